@@ -121,8 +121,9 @@ fn a_node_counts_all_the_memory_that_inboxes_and_rooms_use() {
         }
     };
     for kind in ["user", "room"] {
-        // The first messages allocate memory that later ones reuse. Do not measure these allocations.
-        send(kind, 100_000, 1000);
+        // Each of the 4,096 partitions and each thread allocates some memory once. That is not measured, so the first
+        // messages must reach nearly all partitions.
+        send(kind, 100_000, if kind == "user" { COUNT } else { 1000 });
         let counted = || node.metric("ringpost_inbox_bytes") / 1024;
         let before = (node.resident_kib(), counted());
         send(kind, 0, COUNT);
