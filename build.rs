@@ -22,8 +22,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         .field_attribute(CENTRIFUGE, JSON_FIELD)
         .field_attribute("data", JSON_BYTES)
         .bytes(".ringpost")
-        .extern_path(".ringpost.peer.v1.Requests", "crate::wire::Requests")
-        .extern_path(".ringpost.peer.v1.Replies", "crate::wire::Replies")
         .compile_fds(descriptors)?;
     let api = protox::Compiler::new(["proto"])?
         .open_file(API)?

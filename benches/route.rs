@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
-use prost::Message as _;
 use ringpost::core::frame::{Decoder, FrameLimits};
 use ringpost::core::link::{Envelope, Request};
 use ringpost::core::protocol::{self, Message, Reply, RequestLimits};
@@ -104,12 +103,12 @@ fn client_side(c: &mut Criterion) {
 fn between_nodes(c: &mut Criterion) {
     let request = Request::Envelope(envelope());
     c.bench_function("encode an envelope", |b| {
-        b.iter(|| Requests::new(None, vec![(7, black_box(request.clone()))]).encode_to_vec());
+        b.iter(|| Requests::new(vec![(7, black_box(request.clone()))]).encode_to_vec());
     });
-    let wire = Bytes::from(Requests::new(None, vec![(7, request)]).encode_to_vec());
+    let wire = Bytes::from(Requests::new(vec![(7, request)]).encode_to_vec());
     c.bench_function("decode an envelope", |b| {
         b.iter(|| {
-            let batch = Requests::decode(black_box(wire.clone())).expect("a valid batch");
+            let batch = Requests::decode(black_box(&wire)).expect("a valid batch");
             batch.items.len()
         });
     });

@@ -1,19 +1,39 @@
 //! TLS connections to servers, and the type of connections with and without TLS.
 
 use std::fmt;
-use std::io;
+use std::io::{self, IoSlice, Write as _};
+use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
+use std::task::{Context, Poll};
 
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, ClientConfig, OtherError, RootCertStore};
+use tokio::io::AsyncWrite;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
 /// A connection: plain TCP (`Left`), or TLS over TCP (`Right`).
 pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// Writes several buffers at once. Small ones are joined first, because `send` takes less time than `writev`.
+pub fn poll_write_parts(
+    socket: &mut (impl AsyncWrite + Unpin),
+    cx: &mut Context<'_>,
+    parts: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    const JOINED_BYTES_MAX: usize = 512;
+    if let [only] = parts {
+        return Pin::new(socket).poll_write(cx, only);
+    } else if parts.iter().map(|part| part.len()).sum::<usize>() > JOINED_BYTES_MAX {
+        return Pin::new(socket).poll_write_vectored(cx, parts);
+    }
+    let mut joined = [0; JOINED_BYTES_MAX];
+    let size = (&mut joined[..]).write_vectored(parts)?;
+    Pin::new(socket).poll_write(cx, &joined[..size])
+}
 
 /// Settings named in the advice after a failed handshake: the flag for root certificates, and URL schemes without TLS.
 pub(crate) struct Advice {

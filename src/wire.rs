@@ -17,13 +17,8 @@ pub mod proto {
     tonic::include_proto!("ringpost.peer.v1");
 }
 
-use std::sync::OnceLock;
-
-use bytes::{Buf, BufMut, Bytes};
-use prost::DecodeError;
-use prost::encoding::{
-    self, DecodeContext, WireType, decode_varint, encode_varint, encoded_len_varint,
-};
+use bytes::Bytes;
+use prost::encoding::{WireType, decode_varint, encode_varint, encoded_len_varint};
 
 pub use self::gossip::GossipCodec;
 pub(crate) use self::gossip::sender;
@@ -45,12 +40,12 @@ use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 
 /// The protocol version of this node. It is raised by every change that an older node could misunderstand.
 ///
-/// The even versions from 4 to 18 were skipped, because nodes of the version before would have accepted them and
+/// The even versions from 4 to 20 were skipped, because nodes of the version before would have accepted them and
 /// misunderstood their requests.
-pub const PROTOCOL_VERSION: u32 = 19;
+pub const PROTOCOL_VERSION: u32 = 21;
 
 /// The versions that this node accepts: its own and the next one, so that a cluster can be upgraded node by node.
-pub const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u32> = 19..=20;
+pub const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u32> = 21..=22;
 
 /// A value from a peer is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -294,7 +289,7 @@ impl Value for Bytes {
 }
 
 /// A type that is encoded as a message, field by field.
-pub(crate) trait Fields: Sized {
+pub trait Fields: Sized {
     fn write_fields(&self, to: &mut Writer<'_>);
     fn read_fields(from: &mut Reader<'_>) -> Result<Self, WireError>;
 }
@@ -393,7 +388,7 @@ macro_rules! text {
 }
 use text;
 
-pub(crate) struct Writer<'a> {
+pub struct Writer<'a> {
     /// Number of the next field, at most 15. So the number and the type of a field fit into one byte.
     field: u8,
     to: &'a mut Vec<u8>,
@@ -411,19 +406,20 @@ impl Writer<'_> {
     }
 
     fn message(&mut self, value: &impl Fields) {
-        self.head(WireType::LengthDelimited, 0);
+        // Leaves two bytes for the length. So messages of 128 bytes to 16 KB, which take longer to move, stay where they are.
+        self.head(WireType::LengthDelimited, 0x80);
         let start = self.to.len();
         let (field, to) = (1, &mut *self.to);
         value.write_fields(&mut Writer { field, to });
-        // The length is known now, and may need more than the one byte in front of the fields.
-        let length = self.to.len() - start;
-        let more = encoded_len_varint(length as u64) - 1;
-        if more > 0 {
-            self.to.resize(start + length + more, 0);
-            self.to.copy_within(start..start + length, start + more);
+        let fields = start..self.to.len();
+        let head = start - 2..start - 2 + encoded_len_varint(fields.len() as u64);
+        if head.end != start {
+            let end = head.end + fields.len();
+            self.to.resize(end.max(fields.end), 0);
+            self.to.copy_within(fields.clone(), head.end);
+            self.to.truncate(end);
         }
-        let mut head = &mut self.to[start - 1..start + more];
-        encode_varint(length as u64, &mut head);
+        encode_varint(fields.len() as u64, &mut &mut self.to[head]);
     }
 
     /// Writes what every field begins with: its key, and its number or length.
@@ -454,7 +450,7 @@ const fn key(field: u8, wire_type: WireType) -> u8 {
     (field << 3) | wire_type as u8
 }
 
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     rest: &'a [u8],
     field: u8,
 }
@@ -623,103 +619,66 @@ impl Value for Box<[u8]> {
 
 value!(bool as u64, |it| u64::from(*it), |it| Some(it != 0));
 
-/// Requests with their numbers, which count up from 1 within a stream. A request with the number 0 gets no reply. The
-/// first batch names the caller, and has no requests. The caller sends the second one, which may be empty, as soon as it
-/// can take requests of the receiver.
-pub type Requests = Batch<proto::Caller, (u64, Request)>;
-
-/// Replies. The first batch has this node's key for tickets, if users need tickets.
-pub type Replies = Batch<Bytes, Reply>;
+/// Requests with their numbers, which count up from 1 within a stream. A request with the number 0 gets no reply.
+pub type Requests = Batch<(u64, Request)>;
+pub type Replies = Batch<Reply>;
 
 /// Requests or replies that are sent together.
 #[derive(Debug)]
-pub struct Batch<H, T> {
-    /// Only in the first batch of a stream.
-    pub hello: Option<H>,
+pub struct Batch<T> {
     pub items: Vec<T>,
     /// Numbers of those that were received and are not valid.
     pub refused: Vec<(u64, WireError)>,
-    /// The encoded items: prost asks for their size first.
-    encoded: OnceLock<Vec<u8>>,
 }
 
-const HELLO: u32 = 1;
+/// Number of the field with the items.
 const ITEMS: u8 = 2;
 /// Maximum number of items in a received batch. Nodes send at most 256.
 const ITEMS_MAX: usize = 1024;
 
-impl<H, T> Batch<H, T> {
-    pub fn new(hello: Option<H>, items: Vec<T>) -> Self {
-        Self {
-            hello,
-            items,
-            refused: Vec::new(),
-            encoded: OnceLock::new(),
-        }
-    }
-}
-
-impl<H, T> Default for Batch<H, T> {
-    fn default() -> Self {
-        Self::new(None, Vec::new())
-    }
-}
-
-fn encode_items(items: &Vec<impl Fields>) -> Vec<u8> {
-    // Enough for most batches, so that it need not grow.
-    let mut bytes = Vec::with_capacity(64 * 1024);
-    let (field, to) = (ITEMS, &mut bytes);
-    items.write(&mut Writer { field, to });
-    bytes
-}
-
-impl<H: prost::Message + Default, T: Fields + Send + Sync> prost::Message for Batch<H, T> {
-    fn encode_raw(&self, buffer: &mut impl BufMut) {
-        if let Some(hello) = &self.hello {
-            encoding::message::encode(HELLO, hello, buffer);
-        }
-        buffer.put_slice(self.encoded.get_or_init(|| encode_items(&self.items)));
+impl<T: Fields> Batch<T> {
+    pub fn new(items: Vec<T>) -> Self {
+        let refused = Vec::new();
+        Self { items, refused }
     }
 
-    fn encoded_len(&self) -> usize {
-        let hello = self.hello.as_ref();
-        let hello = hello.map_or(0, |hello| encoding::message::encoded_len(HELLO, hello));
-        let encoded = self.encoded.get_or_init(|| encode_items(&self.items));
-        hello + encoded.len()
+    /// Appends the encoded items.
+    pub fn encode(&self, to: &mut Vec<u8>) {
+        self.items.write(&mut Writer { field: ITEMS, to });
     }
 
-    fn merge_field(
-        &mut self,
-        field: u32,
-        wire_type: WireType,
-        buffer: &mut impl Buf,
-        context: DecodeContext,
-    ) -> Result<(), DecodeError> {
-        if field == HELLO {
-            let hello = self.hello.get_or_insert_default();
-            return encoding::message::merge(wire_type, hello, buffer, context);
-        }
-        if field != u32::from(ITEMS) {
-            return encoding::skip_field(wire_type, field, buffer, context);
-        }
-        if self.items.len() + self.refused.len() >= ITEMS_MAX {
-            // Always fails: no batch is so long, and empty items take more memory than they cost their sender.
-            return encoding::skip_field(WireType::EndGroup, field, buffer, context);
-        }
-        let mut item = Bytes::new();
-        encoding::bytes::merge(wire_type, &mut item, buffer, context)?;
-        match decode(&item) {
-            Ok(item) => self.items.push(item),
-            // The number comes first.
-            Err(error) => {
-                let number = Reader::new(&item).number().unwrap_or_default();
-                self.refused.push((number, error));
+    pub fn encode_to_vec(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.encode(&mut bytes);
+        bytes
+    }
+
+    /// Decodes a batch. An invalid item is listed in `refused`.
+    ///
+    /// # Errors
+    /// If the items cannot be told apart, or if there are too many.
+    pub fn decode(rest: &[u8]) -> Result<Self, WireError> {
+        let (mut from, mut batch) = (Reader { rest, field: ITEMS }, Self::new(Vec::new()));
+        while from.is_present() {
+            // Empty items take more memory than they cost their sender.
+            if batch.items.len() + batch.refused.len() >= ITEMS_MAX {
+                return Err(WireError("a batch that is too long"));
+            }
+            let item = from.bytes()?;
+            from.field = ITEMS;
+            match decode(item) {
+                Ok(item) => batch.items.push(item),
+                Err(error) => {
+                    // The number comes first.
+                    let number = Reader::new(item).number().unwrap_or_default();
+                    batch.refused.push((number, error));
+                }
             }
         }
-        Ok(())
-    }
-
-    fn clear(&mut self) {
-        *self = Self::default();
+        // Newer nodes add fields only at the end.
+        match from.rest.first() {
+            Some(key) if key >> 3 < ITEMS => Err(WireError("a field before the items")),
+            _ => Ok(batch),
+        }
     }
 }

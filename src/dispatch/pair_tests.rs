@@ -1,15 +1,14 @@
 //! Two nodes with a slow connection: their readiness, and the copies of messages.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
-
-use futures_util::FutureExt as _;
-use tokio_util::sync::CancellationToken;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use super::counting_tests::{link, message};
+use super::peers::Origin;
 use super::tests::{Hand, node, session, view_of};
 use super::*;
-use crate::core::link::{Reply as Said, Request};
+use crate::core::link::{Answer, Append, Outcome, Reply as Said, Request};
 use crate::core::protocol::{Qos, Recipient};
 use crate::id::{StreamKey, UserId};
 use crate::lock::locked;
@@ -196,30 +195,57 @@ fn a_full_queue_does_not_keep_messages_from_the_replica() {
     assert_eq!(pair.nodes[1].stream_counts().0, 1);
 }
 
+#[derive(Default)]
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
 #[test]
-fn the_requests_of_a_link_belong_to_its_newest_connection() {
+fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
     let pair = Pair::new(1 << 20);
-    let (node, user) = (&pair.nodes[0], UserId::new("zoe").unwrap());
-    let link = link(node);
-    node.link_disconnected(&link);
-    let next = |is_first, ended: &CancellationToken| {
-        let next = link.next_batch((256, 1 << 20), is_first, ended);
-        next.now_or_never().map(|batch| batch.map(|it| it.len()))
+    let (node, woken) = (&pair.nodes[0], Arc::<Woken>::default());
+    let (link, waker) = (link(node), Waker::from(Arc::clone(&woken)));
+    let next = || link.poll_batch(&Context::from_waker(&waker), usize::MAX, usize::MAX);
+    let was_woken = || woken.0.swap(false, Ordering::Relaxed);
+    let timeout = node.config.node.limits.request_timeout;
+    let send = |wait| {
+        let append = Append {
+            to: StreamKey::from(pair.sender.user()),
+            messages: Vec::new(),
+            previous: None,
+            trace: None,
+        };
+        let (origin, deadline) = (Origin::then(|_, _, _| ()), pair.clock.now() + wait);
+        (link.push(Request::Append(append), Some(origin), deadline)).unwrap();
     };
-    let (old, new) = (CancellationToken::new(), CancellationToken::new());
-    assert_eq!(next(true, &new), None, "there is no connection");
-    node.link_connected(&link);
-    // What the connection begins with.
-    while next(false, &new).is_some() {}
-    assert_eq!(
-        next(true, &new),
-        Some(Some(0)),
-        "the first batch may be empty"
+    while next().is_ready() {}
+    (0..node.config.node.limits.peer_window).for_each(|_| send(timeout));
+    assert!(was_woken());
+    let Poll::Ready(batch) = next() else {
+        panic!("the window is open")
+    };
+    let fill = || {
+        send(2 * timeout);
+        while next().is_ready() {}
+        was_woken();
+    };
+    fill();
+    let (seq, outcome, answer) = (batch[0].0, Outcome::Done, Answer::None);
+    node.link_reply(
+        &link,
+        Said {
+            seq,
+            outcome,
+            answer,
+        },
     );
-    let (key, ends) = (StreamKey::from(&user), true);
-    let request = Request::Watch { key, ends };
-    link.push(request, None, Instant::now()).unwrap();
-    old.cancel();
-    assert_eq!(next(false, &old), Some(None));
-    assert_eq!(next(false, &new), Some(Some(1)));
+    assert!(was_woken(), "after a reply");
+    fill();
+    *locked(&pair.clock.1) += timeout;
+    node.tick();
+    assert!(was_woken(), "after a timeout");
 }

@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::task::{Context, Poll};
 use std::time::Instant;
 
-use tokio::sync::{Notify, oneshot};
+use futures_util::task::AtomicWaker;
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::backend::Pending;
@@ -86,8 +88,8 @@ pub struct PeerLink {
     pub address: Arc<str>,
     link: Mutex<Link<Origin>>,
     counters: Arc<Counters>,
-    /// Notified when requests may be sent.
-    wake: Notify,
+    /// The task that sends the requests.
+    sender: AtomicWaker,
     /// The last connection has failed.
     broken: AtomicBool,
     /// Cancelled when the peer is no longer a member.
@@ -103,7 +105,7 @@ impl PeerLink {
             address: Arc::clone(&member.peer),
             link: Mutex::new(link),
             counters,
-            wake: Notify::new(),
+            sender: AtomicWaker::new(),
             broken: AtomicBool::new(false),
             gone: CancellationToken::new(),
             ticket_key: OnceLock::new(),
@@ -142,13 +144,15 @@ impl PeerLink {
         locked(&self.link)
     }
 
-    /// Calls `act`, and counts if messages begin to wait for the window.
-    fn with_window<R>(&self, act: impl FnOnce(&mut Link<Origin>) -> R) -> R {
+    /// Calls `act`. Counts if messages begin to wait for the window, and wakes the sender if they may go on.
+    pub(super) fn with_window<R>(&self, act: impl FnOnce(&mut Link<Origin>) -> R) -> R {
         let mut link = self.lock();
         let waited = link.waits_for_window();
         let result = act(&mut link);
-        if !waited && link.waits_for_window() {
-            self.counters.peer_window_full.add();
+        match (waited, link.waits_for_window()) {
+            (false, true) => self.counters.peer_window_full.add(),
+            (true, false) => self.sender.wake(),
+            _ => {}
         }
         result
     }
@@ -162,7 +166,7 @@ impl PeerLink {
     ) -> Result<(), Option<Origin>> {
         let pushed = self.with_window(|link| link.push(request, origin, deadline));
         match &pushed {
-            Ok(()) => self.wake.notify_one(),
+            Ok(()) => self.sender.wake(),
             // A closed link refuses requests, but is not full.
             Err(_) if self.gone.is_cancelled() => {}
             Err(_) => self.counters.peer_queue_full.add(),
@@ -175,32 +179,15 @@ impl PeerLink {
         self.with_window(|link| link.take_batch(requests_max, bytes_max))
     }
 
-    /// Waits for requests that may be sent, and takes them. Returns `None` once the connection has `ended`. The first batch
-    /// of a connection may be empty: the peer waits for it before it repeats its own requests.
-    pub async fn next_batch(
+    /// Like [`Self::take_batch`]. If there are none, wakes the caller when there are some.
+    pub fn poll_batch(
         &self,
-        (requests_max, bytes_max): (usize, usize),
-        is_first: bool,
-        ended: &CancellationToken,
-    ) -> Option<Vec<(u64, Request)>> {
-        let take = |link: &mut Link<Origin>| {
-            // Checked under the lock, because the requests belong to the newest connection.
-            let may_take = link.is_connected() && !ended.is_cancelled();
-            let batch = may_take.then(|| link.take_batch(requests_max, bytes_max));
-            batch.filter(|batch| is_first || !batch.is_empty())
-        };
-        let next = next(&self.wake, || self.with_window(take));
-        let batch = ended.run_until_cancelled(next).await;
-        if batch.is_none() {
-            // This wake-up may have been for the next connection.
-            self.nudge();
-        }
-        batch
-    }
-
-    /// Wakes the sender after requests have become ready to send.
-    pub fn nudge(&self) {
-        self.wake.notify_one();
+        cx: &Context<'_>,
+        requests_max: usize,
+        bytes_max: usize,
+    ) -> Poll<Vec<(u64, Request)>> {
+        self.sender.register(cx.waker());
+        unless_empty(self.take_batch(requests_max, bytes_max))
     }
 }
 
@@ -226,7 +213,7 @@ impl ReplyTo {
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
     replies: Mutex<Vec<Reply>>,
-    wake: Notify,
+    sender: AtomicWaker,
 }
 
 impl ReplyQueue {
@@ -238,7 +225,7 @@ impl ReplyQueue {
                 outcome,
                 answer,
             });
-            self.wake.notify_one();
+            self.sender.wake();
         }
     }
 
@@ -246,20 +233,18 @@ impl ReplyQueue {
         std::mem::take(&mut *locked(&self.replies))
     }
 
-    pub async fn next_batch(&self) -> Vec<Reply> {
-        let take = || Some(self.take()).filter(|batch| !batch.is_empty());
-        next(&self.wake, take).await
+    /// Like [`Self::take`]. If there are none, wakes the caller when there are some.
+    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Vec<Reply>> {
+        self.sender.register(cx.waker());
+        unless_empty(self.take())
     }
 }
 
-/// Waits until there is something to take.
-async fn next<T>(wake: &Notify, take: impl Fn() -> Option<T>) -> T {
-    loop {
-        if let Some(taken) = take() {
-            return taken;
-        }
-        wake.notified().await;
+fn unless_empty<T>(items: Vec<T>) -> Poll<Vec<T>> {
+    if items.is_empty() {
+        return Poll::Pending;
     }
+    Poll::Ready(items)
 }
 
 impl Dispatch {
@@ -507,7 +492,6 @@ impl Dispatch {
         drop(outdated);
         self.tell_what_was_missed(link);
         self.tell_again(link.node());
-        link.nudge();
     }
 
     /// Handles a broken connection to a peer. The requests in flight get the outcome `Unknown`.
@@ -519,7 +503,7 @@ impl Dispatch {
     }
 
     pub fn link_reply(&self, link: &Arc<PeerLink>, reply: Reply) {
-        let origin = link.lock().reply(reply.seq);
+        let origin = link.with_window(|link| link.reply(reply.seq));
         if let Some(origin) = origin {
             self.settle_with(origin, reply.outcome, reply.answer, Some(link.node()));
         }

@@ -29,7 +29,7 @@ impl Dispatch {
     pub fn tick(&self) {
         let now = self.clock.now();
         for link in self.topology.load_full().links() {
-            let expired = link.lock().expire(now);
+            let expired = link.with_window(|link| link.expire(now));
             for (origin, outcome) in expired {
                 self.settle(Some(origin), outcome, Some(link.node()));
             }

@@ -24,14 +24,14 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 use tower_service::Service;
 
-use super::Gate;
+use super::{Gate, links};
 use crate::accept::accept_all;
 use crate::core::admission::customer;
 use crate::core::membership::is_in;
 use crate::id::NodeId;
 use crate::lock::locked;
 use crate::tasks::Tasks;
-use crate::tls::Socket;
+use crate::tls::{Socket, poll_write_parts};
 use crate::trust::Admitted;
 
 /// Maximum time for an outgoing connection with its TLS handshake. An attempt would go on after its caller has given up.
@@ -60,7 +60,7 @@ const TLS_RECORD: u8 = 22;
 pub(super) struct PeerStream {
     io: Socket,
     gate: Arc<Gate>,
-    info: PeerInfo,
+    pub info: PeerInfo,
     /// Bytes that were read during the handshake, returned by the next reads.
     head: &'static [u8],
     /// Completes when the peer's certificate is no longer accepted.
@@ -146,7 +146,7 @@ impl AsyncWrite for PeerStream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Polled<usize> {
-        Pin::new(&mut self.get_mut().io).poll_write_vectored(cx, bufs)
+        poll_write_parts(&mut self.get_mut().io, cx, bufs)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -186,7 +186,7 @@ impl Connector {
         self.gate.tls.is_none() || met.as_ref().is_some_and(|it| it.names.has(node))
     }
 
-    async fn dial(self, uri: Uri) -> io::Result<TokioIo<PeerStream>> {
+    pub async fn dial(self, uri: &Uri) -> io::Result<PeerStream> {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
         let port = uri.port_u16().unwrap_or_default();
         let found = tokio::net::lookup_host((host, port)).await?;
@@ -236,7 +236,7 @@ impl Connector {
         if self.wanted.is_some() {
             stream.write_u8(LINK).await?;
         }
-        Ok(TokioIo::new(stream))
+        Ok(stream)
     }
 }
 
@@ -250,57 +250,60 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let dialling = self.clone().dial(uri);
+        let connector = self.clone();
+        let dialling = async move { connector.dial(&uri).await.map(TokioIo::new) };
         Box::pin(async move { timeout(CONNECT_TIMEOUT, dialling).await? })
     }
 }
 
 // ---- incoming -----------------------------------------------------------------------------------
 
-type Passed = mpsc::Receiver<io::Result<PeerStream>>;
-
-/// Accepts connections until the node stops, on the present runtime. Returns the links and all others. Each of the two
-/// belongs to its runtime.
+/// Accepts connections until the node stops, on the present runtime. Answers links on the runtime `network`, and returns
+/// all other connections, which belong to `gossip`.
 pub(super) fn accept(
     gate: Arc<Gate>,
     listener: TcpListener,
     [network, gossip]: [&Handle; 2],
     tasks: &Tasks,
-) -> [Passed; 2] {
-    let (links, incoming_links) = mpsc::channel(AHEAD);
+) -> mpsc::Receiver<io::Result<PeerStream>> {
     let (others, incoming) = mpsc::channel(AHEAD);
     let door = Arc::new(Door {
         gate,
-        links: (links, network.clone()),
-        others: (others, gossip.clone()),
+        network: network.clone(),
+        gossip: gossip.clone(),
+        others,
+        tasks: tasks.clone(),
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
     });
-    let (mut turns, handshakes) = (Turns::new(), tasks.clone());
+    let mut turns = Turns::new();
     tasks.spawn(async move {
         let gate = &door.gate;
         let take = |stream, remote: SocketAddr| {
             if !is_in(&gate.networks, remote.ip()) {
                 gate.refuse(remote, "it is not in --peer-networks");
             } else if let Some(turn) = take_turn(&mut turns, remote.ip()) {
-                handshakes.spawn(Arc::clone(&door).pass(stream, remote, turn));
+                door.tasks
+                    .spawn(Arc::clone(&door).pass(stream, remote, turn));
             } else {
                 gate.refuse(remote, "there are too many handshakes under way");
             }
         };
-        accept_all(listener, gate.dispatch.counters(), &handshakes.stop, take).await;
+        accept_all(listener, gate.dispatch.counters(), &door.tasks.stop, take).await;
     });
-    [incoming_links, incoming]
+    incoming
 }
 
 struct Door {
     gate: Arc<Gate>,
-    links: (mpsc::Sender<io::Result<PeerStream>>, Handle),
-    others: (mpsc::Sender<io::Result<PeerStream>>, Handle),
+    network: Handle,
+    gossip: Handle,
+    others: mpsc::Sender<io::Result<PeerStream>>,
+    tasks: Tasks,
     connections: Arc<Semaphore>,
 }
 
 impl Door {
-    /// Passes a connection on to the gRPC server after its handshake.
+    /// Passes a connection on after its handshake.
     async fn pass(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, turn: Turn) {
         let shaking = timeout(HANDSHAKE_TIMEOUT, self.shake(stream, remote));
         let (mut stream, is_link) = match shaking.await {
@@ -319,12 +322,16 @@ impl Door {
             let reason = "there are too many connections of peers";
             return self.gate.refuse(remote, reason);
         }
-        let (passed, runtime) = if is_link { &self.links } else { &self.others };
+        let runtime = if is_link { &self.network } else { &self.gossip };
         if let Err(error) = stream.move_to(runtime) {
-            return self.gate.refuse(remote, error);
+            self.gate.refuse(remote, error);
+        } else if is_link {
+            let _inside = runtime.enter();
+            (self.tasks).spawn(links::answer(Arc::clone(&self.gate), stream));
+        } else {
+            // Fails only if the node stops.
+            let _ = self.others.send(Ok(stream)).await;
         }
-        // Fails only if the node stops.
-        let _ = passed.send(Ok(stream)).await;
     }
 
     /// Authenticates the other end, and reads the HTTP/2 preface. Returns the connection and whether it is a link, or

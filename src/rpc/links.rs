@@ -2,26 +2,35 @@
 //!
 //! A batch has the requests that are queued when the stream is ready for one. So it needs no timer and adds no latency.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use futures_util::stream::{self, BoxStream, StreamExt as _};
-use tokio::sync::oneshot;
+use prost::Message as _;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::{Status, Streaming};
+use tonic::Status;
+use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 
-use super::connection::Connector;
-use super::{Gate, REASON_CHARS_MAX, client_of};
+use super::connection::{Connector, PeerStream};
+use super::duplex::Duplex;
+use super::{Gate, REASON_CHARS_MAX};
 use crate::core::backoff::Backoff;
-use crate::core::link::{Answer, Outcome, PeerId, Reply};
+use crate::core::link::{Answer, Outcome, Reply};
 use crate::core::trust::TicketKey;
-use crate::dispatch::{Dispatch, PeerLink, ReplyQueue, Topology};
-use crate::id::Shown;
+use crate::dispatch::{PeerLink, ReplyQueue, Topology};
+use crate::id::{NodeId, Shown};
 use crate::lock::locked;
 use crate::seldom::Seldom;
 use crate::tasks::Tasks;
+use crate::wire::proto::Caller;
 use crate::wire::{Replies, Requests};
 
+/// The path of the call, and the keys of its metadata, as in `proto/peer.proto`.
+const METHOD: &str = "/ringpost.peer.v1.Links/Link";
+const CALLER: &str = "caller-bin";
+const TICKET_KEY: &str = "ticket-key-bin";
 /// Maximum time for the connection and the answer that opens the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const BATCH_ITEMS: usize = 256;
@@ -52,13 +61,12 @@ impl Carrier {
         let mut backoff = Backoff::spread(pause_min, pause_min, Duration::from_secs(1));
         let mut refused = Seldom::default();
         loop {
-            let ended = CancellationToken::new();
-            // Also ends the stream of requests, which must not take those for the next connection.
-            let _end = ended.clone().drop_guard();
-            match self.connect(&ended).await {
-                Ok((open, replies)) => {
+            let too_late = || Status::deadline_exceeded("no answer to the link call");
+            let call = timeout(OPEN_TIMEOUT, self.connect()).await;
+            match call.unwrap_or_else(|_| Err(too_late())) {
+                Ok(call) => {
                     backoff.reset();
-                    self.carry(open, replies, &ended).await;
+                    self.carry(call).await;
                 }
                 Err(error) => {
                     self.link.set_reachable(false);
@@ -75,60 +83,41 @@ impl Carrier {
         }
     }
 
-    /// Opens the stream. It takes no requests from the link before the returned sender says that it may.
-    async fn connect(
-        &self,
-        ended: &CancellationToken,
-    ) -> Result<(oneshot::Sender<()>, Streaming<Replies>), Status> {
+    async fn connect(&self) -> Result<Duplex, Status> {
+        let uri = format!("http://{}{METHOD}", self.link.address).parse::<hyper::Uri>();
+        let uri = uri.map_err(|error| Status::invalid_argument(error.to_string()))?;
         let connector = Connector::new(&self.gate, Some(self.link.node().clone()));
-        let mut client = client_of(&self.link.address, connector)?;
-        let hello = Requests::new(Some(self.gate.caller()), Vec::new());
-        let (open, opened) = oneshot::channel();
-        let (link, end) = (Arc::clone(&self.link), ended.clone().drop_guard());
-        let ended = ended.clone();
-        let requests = stream::unfold(
-            (link, ended, end, Some(opened)),
-            async |(link, ended, end, opened)| {
-                let is_first = opened.is_some();
-                if let Some(opened) = opened {
-                    opened.await.ok()?;
-                }
-                let batch = link.next_batch((BATCH_ITEMS, BATCH_BYTES), is_first, &ended);
-                Some((Requests::new(None, batch.await?), (link, ended, end, None)))
-            },
-        );
-        let call = client.link(stream::iter([hello]).chain(requests));
-        let replies = tokio::time::timeout(OPEN_TIMEOUT, call).await;
-        let too_late = |_| Status::deadline_exceeded("no answer to the link call");
-        Ok((open, replies.map_err(too_late)??.into_inner()))
+        // Not `?`, which would report this node's own refusals as those of the peer.
+        let socket = connector.dial(&uri).await;
+        let socket = socket.map_err(|error| Status::unavailable(error.to_string()))?;
+        let caller = metadata(CALLER, Some(&self.gate.caller().encode_to_vec()));
+        let (call, answer) = Duplex::call(socket, uri, caller).await?;
+        let key = answer.get_bin(TICKET_KEY);
+        if let Some(key) = key.and_then(|key| key.to_bytes().ok()?[..].try_into().ok()) {
+            // The key never changes during the life of a link.
+            let _ = self.link.ticket_key.set(TicketKey(key));
+        }
+        Ok(call)
     }
 
-    /// Handles the replies until one of the two streams ends.
-    async fn carry(
-        &self,
-        open: oneshot::Sender<()>,
-        mut replies: Streaming<Replies>,
-        ended: &CancellationToken,
-    ) {
+    /// Sends the requests and handles the replies until the call ends.
+    async fn carry(&self, call: Duplex) {
+        let (dispatch, link) = (Arc::clone(&self.gate.dispatch), Arc::clone(&self.link));
         let (node, peer) = (self.gate.dispatch.me(), self.link.node());
         tracing::info!(%node, %peer, "link is up");
-        self.link.set_reachable(true);
-        self.gate.dispatch.link_connected(&self.link);
+        link.set_reachable(true);
+        // Before the first batch: messages that waited must not reach the peer before the readers are registered again.
+        dispatch.link_connected(&link);
         let _connected = Connected(self);
-        // Not before: messages that waited would reach the peer before the readers who are registered again.
-        let _ = open.send(());
-        let reason = loop {
-            let batch = match ended.run_until_cancelled(replies.message()).await {
-                Some(Ok(Some(batch))) => batch,
-                Some(Ok(None)) | None => break "the peer closed it".to_owned(),
-                Some(Err(error)) => break super::short(&error),
-            };
-            if let Some(key) = batch.hello.and_then(|key| key[..].try_into().ok()) {
-                // The key never changes during the life of a link.
-                let _ = self.link.ticket_key.set(TicketKey(key));
-            }
+        // The peer waits for the first batch before it repeats its own requests.
+        let (mut first, queue) = (Some(Poll::Ready(Vec::new())), Arc::clone(&link));
+        let next = move |cx: &Context<'_>| {
+            (first.take()).unwrap_or_else(|| queue.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES))
+        };
+        let take = move |batch: Replies| {
             let invalid = batch.refused.into_iter().map(|(seq, error)| {
-                tracing::warn!(%node, %peer, %error, "a peer sent an invalid reply");
+                tracing::warn!(node = %dispatch.me(), peer = %link.node(), %error,
+                    "a peer sent an invalid reply");
                 Reply {
                     seq,
                     outcome: Outcome::Unknown,
@@ -136,13 +125,20 @@ impl Carrier {
                 }
             });
             for reply in batch.items.into_iter().chain(invalid) {
-                self.gate.dispatch.link_reply(&self.link, reply);
+                dispatch.link_reply(&link, reply);
             }
-            // Replies may have opened the window for more requests.
-            self.link.nudge();
         };
+        let reason = super::short(&call.run(next, take).await);
         tracing::info!(%node, %peer, reason, "link is down");
     }
+}
+
+fn metadata(key: &'static str, value: Option<&[u8]>) -> MetadataMap {
+    let mut metadata = MetadataMap::new();
+    if let Some(value) = value {
+        metadata.insert_bin(key, BinaryMetadataValue::from_bytes(value));
+    }
+    metadata
 }
 
 /// Marks the link as disconnected on drop, even if its task is cancelled.
@@ -158,61 +154,65 @@ impl Drop for Connected<'_> {
 
 // ---- the called node ----------------------------------------------------------------------------
 
-/// Ends a stream when the same peer begins a newer one. The old stream must end at once, not at its next batch: this
+/// For each peer, the token that ends its newest stream. An older stream must end at once, not at its next batch: this
 /// node has discarded the state that the peer reported on it, and a peer with nothing to send would not notice. The
 /// peer then connects again and repeats its state. The newer stream may be a call that the peer has already given up.
 ///
-/// The lock is held while a batch is handled, so that an old stream never acts after a new one has begun.
-pub(super) type Newest = Arc<Mutex<CancellationToken>>;
+/// The inner lock is held while a batch is handled, so that an old stream never acts after a new one has begun.
+pub(super) type Newest = Mutex<HashMap<NodeId, Arc<Mutex<CancellationToken>>>>;
 
-/// Begins the newest stream of a peer: handles its requests on `tasks`, and returns the replies to them. Ends with the
-/// stream, or when the peer begins a newer one.
-pub(super) fn answer(
-    dispatch: Arc<Dispatch>,
-    peer: PeerId,
-    newest: Newest,
-    mut batches: Streaming<Requests>,
-    tasks: &Tasks,
-) -> BoxStream<'static, Result<Replies, Status>> {
-    // Cancelled when the peer begins a newer stream, and when the requests or the replies of this one end.
+/// Handles the requests on a peer's connection, until it ends or the peer begins a newer stream.
+pub(super) async fn answer(gate: Arc<Gate>, socket: PeerStream) {
+    let (dispatch, info) = (Arc::clone(&gate.dispatch), socket.info.clone());
+    let admit = |path: &str, call: MetadataMap| {
+        if path != METHOD {
+            return Err(Status::unimplemented("this connection is for a link"));
+        }
+        let caller = call.get_bin(CALLER);
+        let caller = caller.and_then(|it| Caller::decode(it.to_bytes().ok()?).ok());
+        let peer = gate.check(Some(&info), caller.as_ref(), None)?;
+        let key = dispatch.ticket_key();
+        Ok((
+            metadata(TICKET_KEY, key.as_ref().map(|key| &key.0[..])),
+            peer,
+        ))
+    };
+    // The caller logs why it has no link.
+    let Ok(Ok((call, peer))) = timeout(OPEN_TIMEOUT, Duplex::answer(socket, admit)).await else {
+        return;
+    };
+    let newest = Arc::clone(locked(&gate.newest).entry(peer.node.clone()).or_default());
     let ended = CancellationToken::new();
     std::mem::replace(&mut *locked(&newest), ended.clone()).cancel();
     let queue = Arc::<ReplyQueue>::default();
-    let key = dispatch.ticket_key().map(|key| key.0.to_vec().into());
-    let hello = key.map(|key| Replies::new(Some(key), Vec::new()));
-    let end = ended.clone().drop_guard();
-    let first = (Arc::clone(&queue), Vec::new().into_iter().peekable(), end);
-    let replies = stream::unfold(first, async |(queue, mut left, end)| {
-        if left.peek().is_none() {
-            left = queue.next_batch().await.into_iter().peekable();
+    let (replies, mut left) = (Arc::clone(&queue), Vec::new().into_iter());
+    let next = move |cx: &Context<'_>| {
+        if left.as_slice().is_empty() {
+            left = ready!(replies.poll_take(cx)).into_iter();
         }
-        let batch = Replies::new(None, next_batch(&mut left));
-        Some((batch, (queue, left, end)))
-    });
-    let replies = stream::iter(hello).chain(replies).map(Ok);
-    let replies = replies.take_until(ended.clone().cancelled_owned());
-    let end = ended.clone().drop_guard();
-    tasks.spawn(async move {
-        let mut is_first = true;
-        while let Some(Ok(Some(batch))) = ended.run_until_cancelled(batches.message()).await {
-            let _newest = locked(&newest);
-            if ended.is_cancelled() {
-                break;
-            }
-            if std::mem::take(&mut is_first) {
-                // Not before: the peer drops its answers until it knows that the stream is open.
-                dispatch.peer_opened(&peer.node);
-            }
-            for (seq, error) in batch.refused {
-                tracing::warn!(node = %dispatch.me(), peer = %peer.node, %error,
-                    "a peer sent an invalid request");
-                queue.push(seq, Outcome::Unreachable, Answer::None);
-            }
-            dispatch.peer_requests(&peer, batch.items, &queue);
+        Poll::Ready(next_batch(&mut left))
+    };
+    let (mut is_first, own, node) = (true, ended.clone(), peer.node.clone());
+    let take = move |batch: Requests| {
+        let newest = locked(&newest);
+        if *newest != own {
+            return;
         }
-        drop(end);
-    });
-    replies.boxed()
+        if std::mem::take(&mut is_first) {
+            // Not before: the peer drops its answers until it knows that the stream is open.
+            dispatch.peer_opened(&peer.node);
+        }
+        for (seq, error) in batch.refused {
+            tracing::warn!(node = %dispatch.me(), peer = %peer.node, %error,
+                "a peer sent an invalid request");
+            queue.push(seq, Outcome::Unreachable, Answer::None);
+        }
+        dispatch.peer_requests(&peer, batch.items, &queue);
+    };
+    if let Some(reason) = ended.run_until_cancelled(call.run(next, take)).await {
+        let reason = super::short(&reason);
+        tracing::debug!(node = %gate.dispatch.me(), peer = %node, reason, "the link of a peer has ended");
+    }
 }
 
 fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {

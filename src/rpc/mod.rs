@@ -3,23 +3,22 @@
 //! Gossip has its own connections, so that a full link never makes a healthy node look dead.
 
 mod connection;
+mod duplex;
 mod gossip;
 mod links;
 
-use std::collections::HashMap;
 use std::fmt::Display;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::stream::BoxStream;
 use ipnet::IpNet;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint, Server};
-use tonic::{Extensions, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 use self::connection::{Connector, PeerInfo};
 pub(crate) use self::gossip::{Command, Driver, LAST_WORDS};
@@ -38,7 +37,7 @@ use crate::trust::PeerTls;
 use crate::wire::proto::peer_client::PeerClient;
 use crate::wire::proto::peer_server::{Peer, PeerServer};
 use crate::wire::proto::{Caller, GossipEnd, GossipPacket, MemberList};
-use crate::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS, Replies, Requests, decode, sender};
+use crate::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS, decode, sender};
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
@@ -51,6 +50,7 @@ const STREAM_WINDOW: u32 = 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 /// Each frame takes a system call at both ends. The default is 16 KiB.
 const FRAME_BYTES_MAX: u32 = 64 * 1024;
+const HEADERS_BYTES_MAX: u32 = 16 * 1024;
 /// Interval of pings on a connection without traffic. A broken network path reports no error.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// A connection is closed if a ping is not answered within this time.
@@ -62,6 +62,7 @@ pub(crate) struct Gate {
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
     dispatch: Arc<Dispatch>,
+    newest: Newest,
     refused: Mutex<Seldom>,
     failed: Mutex<Seldom>,
     doubted: Mutex<Seldom>,
@@ -75,6 +76,7 @@ impl Gate {
             tls,
             networks: config.peer_networks(),
             dispatch,
+            newest: Newest::default(),
             refused: Mutex::default(),
             failed: Mutex::default(),
             doubted: Mutex::default(),
@@ -90,6 +92,51 @@ impl Gate {
             generation: self.dispatch.generation().0,
             partitions: Partitions::DEFAULT.count().into(),
         }
+    }
+
+    /// Refuses callers of another cluster, with an unsupported protocol version or another number of partitions, and
+    /// those whose certificate does not name their id, or who speak for another node.
+    fn check(
+        &self,
+        info: Option<&PeerInfo>,
+        caller: Option<&Caller>,
+        author: Option<&NodeId>,
+    ) -> Result<PeerId, Status> {
+        let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
+        let node = Shown::new(&caller.node);
+        let admitted = info.and_then(|info| info.admitted.as_ref());
+        let names = admitted.map(|admitted| &admitted.names);
+        let partitions = u32::from(Partitions::DEFAULT.count());
+        let refused = if !names.map_or(self.tls.is_none(), |it| it.has(&caller.node)) {
+            let names = names.map(ToString::to_string).unwrap_or_default();
+            let reason = format!("it says it is node {node}, and its certificate is for {names}");
+            Status::permission_denied(reason)
+        } else if caller.cluster != self.cluster {
+            let (theirs, ours) = (Shown::new(&caller.cluster), &self.cluster);
+            let reason = format!("node {node} is of cluster {theirs}, this is cluster {ours:?}");
+            Status::failed_precondition(reason)
+        } else if !PROTOCOL_VERSIONS.contains(&caller.protocol_version) {
+            Status::failed_precondition(format!(
+                "node {node} speaks version {} of the protocol, this node {} to {}",
+                caller.protocol_version,
+                PROTOCOL_VERSIONS.start(),
+                PROTOCOL_VERSIONS.end(),
+            ))
+        } else if caller.partitions != partitions {
+            let theirs = caller.partitions;
+            let reason = format!("node {node} has {theirs} partitions, this node {partitions}");
+            Status::failed_precondition(reason)
+        } else if let Some(author) = author.filter(|author| author.as_str() != caller.node) {
+            Status::permission_denied(format!("node {node} speaks as node {author:?}"))
+        } else {
+            let generation = Generation(caller.generation);
+            let node = NodeId::new(&caller.node)
+                .map_err(|error| Status::invalid_argument(format!("the caller's id: {error}")))?;
+            return Ok(PeerId { node, generation });
+        };
+        let remote = info.map(|info| info.remote.to_string()).unwrap_or_default();
+        self.refuse(remote, refused.message());
+        Err(refused)
     }
 
     /// Counts a peer that was refused or not called, and logs some of them.
@@ -165,99 +212,39 @@ fn short(status: &Status) -> String {
     format!("{:?}: {message}", status.code())
 }
 
-/// Serves the peers of a node until it stops: links on the first runtime, and gossip on the second one.
+/// Serves the peers of a node until it stops: links on the runtime `network`, and all other calls on `gossip`.
 pub(crate) fn serve(
     listener: TcpListener,
     gate: Arc<Gate>,
     commands: mpsc::Sender<Command>,
-    runtimes: [&Handle; 2],
+    [network, gossip]: [&Handle; 2],
     tasks: &Tasks,
 ) {
-    let connections = connection::accept(Arc::clone(&gate), listener, runtimes, tasks);
-    let service = PeerServer::new(PeerService {
-        gate,
-        commands,
-        tasks: tasks.clone(),
-        streams: Mutex::default(),
-    });
-    let service = service
+    let connections = connection::accept(Arc::clone(&gate), listener, [network, gossip], tasks);
+    let service = PeerServer::new(PeerService { gate, commands })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    for (connections, runtime) in connections.into_iter().zip(runtimes) {
-        let connections = ReceiverStream::new(connections);
-        let serving = Server::builder()
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW)
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-            .max_frame_size(FRAME_BYTES_MAX)
-            .max_concurrent_streams(256)
-            .http2_max_header_list_size(16 * 1024)
-            .http2_max_pending_accept_reset_streams(Some(32))
-            .http2_max_local_error_reset_streams(Some(32))
-            .serve_with_incoming(service.clone(), connections);
-        let _inside = runtime.enter();
-        tasks.spawn(async move {
-            if let Err(error) = serving.await {
-                tracing::error!(%error, "the peer listener failed");
-            }
-        });
-    }
+    let serving = Server::builder()
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .max_concurrent_streams(256)
+        .http2_max_header_list_size(HEADERS_BYTES_MAX)
+        .http2_max_pending_accept_reset_streams(Some(32))
+        .http2_max_local_error_reset_streams(Some(32))
+        .serve_with_incoming(service, ReceiverStream::new(connections));
+    let _inside = gossip.enter();
+    tasks.spawn(async move {
+        if let Err(error) = serving.await {
+            tracing::error!(%error, "the peer listener failed");
+        }
+    });
 }
 
 struct PeerService {
     gate: Arc<Gate>,
     commands: mpsc::Sender<Command>,
-    tasks: Tasks,
-    streams: Mutex<HashMap<NodeId, Newest>>,
-}
-
-impl PeerService {
-    /// Refuses callers of another cluster, with an unsupported protocol version or another number of partitions, and
-    /// those whose certificate does not name their id, or who speak for another node.
-    fn check(
-        &self,
-        connection: &Extensions,
-        caller: Option<&Caller>,
-        author: Option<&NodeId>,
-    ) -> Result<PeerId, Status> {
-        let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
-        let node = Shown::new(&caller.node);
-        let info = connection.get::<PeerInfo>();
-        let admitted = info.and_then(|info| info.admitted.as_ref());
-        let names = admitted.map(|admitted| &admitted.names);
-        let partitions = u32::from(Partitions::DEFAULT.count());
-        let refused = if !names.map_or(self.gate.tls.is_none(), |it| it.has(&caller.node)) {
-            let names = names.map(ToString::to_string).unwrap_or_default();
-            let reason = format!("it says it is node {node}, and its certificate is for {names}");
-            Status::permission_denied(reason)
-        } else if caller.cluster != self.gate.cluster {
-            let (theirs, ours) = (Shown::new(&caller.cluster), &self.gate.cluster);
-            let reason = format!("node {node} is of cluster {theirs}, this is cluster {ours:?}");
-            Status::failed_precondition(reason)
-        } else if !PROTOCOL_VERSIONS.contains(&caller.protocol_version) {
-            Status::failed_precondition(format!(
-                "node {node} speaks version {} of the protocol, this node {} to {}",
-                caller.protocol_version,
-                PROTOCOL_VERSIONS.start(),
-                PROTOCOL_VERSIONS.end(),
-            ))
-        } else if caller.partitions != partitions {
-            let theirs = caller.partitions;
-            let reason = format!("node {node} has {theirs} partitions, this node {partitions}");
-            Status::failed_precondition(reason)
-        } else if let Some(author) = author.filter(|author| author.as_str() != caller.node) {
-            Status::permission_denied(format!("node {node} speaks as node {author:?}"))
-        } else {
-            let generation = Generation(caller.generation);
-            let node = NodeId::new(&caller.node)
-                .map_err(|error| Status::invalid_argument(format!("the caller's id: {error}")))?;
-            return Ok(PeerId { node, generation });
-        };
-        let remote = info.map(|info| info.remote.to_string()).unwrap_or_default();
-        self.gate.refuse(remote, refused.message());
-        Err(refused)
-    }
 }
 
 type Answered<T> = Result<Response<T>, Status>;
@@ -269,7 +256,9 @@ impl Peer for PeerService {
         while let Some(packet) = packets.message().await? {
             let author = sender(&packet.packet);
             let author_id = author.as_ref().ok();
-            let caller = self.check(&connection, packet.caller.as_ref(), author_id)?;
+            let caller = self
+                .gate
+                .check(connection.get(), packet.caller.as_ref(), author_id)?;
             author.map_err(|error| {
                 self.gate.doubt(1, &caller.node, error);
                 Status::invalid_argument(error.to_string())
@@ -287,26 +276,14 @@ impl Peer for PeerService {
         let (_, connection, asked) = request.into_parts();
         let from = decode::<Record>(&asked.from).ok();
         let author = from.as_ref().map(|from| &from.id().id);
-        self.check(&connection, asked.caller.as_ref(), author)?;
+        self.gate
+            .check(connection.get(), asked.caller.as_ref(), author)?;
         let (reply, answer) = oneshot::channel();
         let asked = Box::new(asked);
         let command = Command::Exchange { asked, reply };
         let stopping = || Status::unavailable("the node stops");
         self.commands.send(command).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())?.map(Response::new)
-    }
-
-    type LinkStream = BoxStream<'static, Result<Replies, Status>>;
-
-    async fn link(&self, request: Request<Streaming<Requests>>) -> Answered<Self::LinkStream> {
-        let (_, connection, mut batches) = request.into_parts();
-        let first = batches.message().await?;
-        let first = first.ok_or_else(|| Status::invalid_argument("an empty stream"))?;
-        let peer = self.check(&connection, first.hello.as_ref(), None)?;
-        let newest = Newest::clone(locked(&self.streams).entry(peer.node.clone()).or_default());
-        let dispatch = Arc::clone(&self.gate.dispatch);
-        let replies = links::answer(dispatch, peer, newest, batches, &self.tasks);
-        Ok(Response::new(replies))
     }
 }
 

@@ -3,14 +3,13 @@ use std::fmt::Write as _;
 use bytes::{BufMut as _, Bytes};
 use foca::Codec as _;
 use proptest::prelude::*;
-use prost::Message as _;
 
 use super::examples::{
     branch, config, delivery, envelope, inbox, message, number, position, replicas, replies,
     requests, rest, stream, user,
 };
 use super::{
-    Batch, Fields, GossipCodec, Reader, Replies, Requests, WireError, Writer, decode, encode, proto,
+    Batch, Fields, GossipCodec, Reader, Replies, Requests, WireError, Writer, decode, encode,
 };
 use crate::core::link::{Answer, Delivery, Envelope, Outcome, Registration, Reply, Request};
 use crate::core::membership::{Identity, Record};
@@ -40,16 +39,14 @@ fn all_requests() -> Vec<Request> {
 #[test]
 fn requests_and_replies_survive_encoding() {
     let requests: Vec<_> = (1..).zip(all_requests()).collect();
-    let sent = Requests::new(Some(proto::Caller::default()), requests.clone());
-    let bytes = sent.encode_to_vec();
-    assert_eq!(bytes.len(), sent.encoded_len());
-    let received = Requests::decode(Bytes::from(bytes)).unwrap();
-    assert_eq!((received.hello, received.items), (sent.hello, requests));
+    let sent = Requests::new(requests.clone()).encode_to_vec();
+    let received = Requests::decode(&sent).unwrap();
+    assert_eq!(received.items, requests);
     assert!(received.refused.is_empty(), "{:?}", received.refused);
 
     let replies: Vec<_> = replies().into_iter().map(|(_, reply)| reply).collect();
-    let sent = Replies::new(None, replies.clone()).encode_to_vec();
-    let received = Replies::decode(Bytes::from(sent)).unwrap();
+    let sent = Replies::new(replies.clone()).encode_to_vec();
+    let received = Replies::decode(&sent).unwrap();
     assert_eq!((received.items, received.refused), (replies, Vec::new()));
 }
 
@@ -95,16 +92,33 @@ fn newer_fields_are_skipped_and_newer_requests_are_refused() {
     let newer = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();
     assert_eq!(decode(&newer), Ok(delivery()));
 
-    let newer = Batch::<Bytes, _>::new(None, vec![(7_u64, Parts(4711, &[]))]).encode_to_vec();
+    let newer = Batch::new(vec![(7_u64, Parts(4711, &[]))]).encode_to_vec();
     let mut requests =
-        Requests::new(None, vec![(8, Request::UnderReplicated(1, Digest(7)))]).encode_to_vec();
+        Requests::new(vec![(8, Request::UnderReplicated(1, Digest(7)))]).encode_to_vec();
     requests.splice(0..0, newer);
-    let received = Requests::decode(&*requests).unwrap();
+    let received = Requests::decode(&requests).unwrap();
     assert_eq!(
         received.items,
         [(8, Request::UnderReplicated(1, Digest(7)))]
     );
     assert!(matches!(received.refused[..], [(7, _)]));
+}
+
+#[test]
+fn a_malformed_or_too_long_batch_is_refused() {
+    let batch = |count| Batch::new(vec![(7_u64, 8_u64); count]).encode_to_vec();
+    assert!(Requests::decode(&batch(1024)).is_ok());
+    assert!(Requests::decode(&batch(1025)).is_err());
+    assert!(Requests::decode(&batch(1)[..3]).is_err());
+    assert!(Requests::decode(&[&b"\x0a\x00"[..], &batch(1)].concat()).is_err());
+}
+
+#[test]
+fn nested_messages_of_any_size_survive_encoding() {
+    for size in (0..140).chain(16_370..16_390) {
+        let value = (1_u64, (Box::<[u8]>::from(vec![7; size]), 2_u64));
+        assert_eq!(decode(&encoded(&value)), Ok(value));
+    }
 }
 
 /// Returns the message bodies in a request.

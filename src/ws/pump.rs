@@ -45,6 +45,7 @@ use crate::handler::{
 };
 use crate::id::{RoomName, Shown, StreamKey};
 use crate::tasks::Tasks;
+use crate::tls::poll_write_parts;
 use crate::trust::Reloaded;
 
 /// While more bytes than this wait to be written to a client, nothing is read from it.
@@ -272,15 +273,14 @@ impl<S: Stream> Pump<'_, S> {
         }
         // Each write is a system call, so it waits for the frames that other tasks are about to queue.
         let may_wait = self.writing.is_empty() && buffers > 0;
+        let is_busy = may_wait && (buffers > 1 || queued > BUSY_BYTES);
         // A handler may block this thread. Then only a task that another thread can take is sure to run soon.
-        let is_busy = self.server.program.is_none()
-            && (buffers > 1 || queued > BUSY_BYTES)
-            && queued < BACKPRESSURE_BYTES / 2;
-        if may_wait && self.put_off == 0 {
+        let may_yield = self.server.program.is_none() && queued < BACKPRESSURE_BYTES / 2;
+        if is_busy && self.put_off == 0 {
             // First run the tasks that are ready.
             self.put_off = 1;
             cx.waker().wake_by_ref();
-        } else if may_wait && is_busy && self.put_off < PUT_OFF_MAX {
+        } else if is_busy && may_yield && self.put_off < PUT_OFF_MAX {
             // Then also read from all sockets.
             self.put_off += 1;
             let _ = pin!(tokio::task::yield_now()).poll(cx);
@@ -332,8 +332,7 @@ impl<S: Stream> Pump<'_, S> {
                 *slice = IoSlice::new(frame);
             }
             let count = self.writing.len().min(WRITE_FRAMES);
-            let socket = Pin::new(&mut self.socket);
-            let written = ready!(socket.poll_write_vectored(cx, &slices[..count]))?;
+            let written = ready!(poll_write_parts(&mut self.socket, cx, &slices[..count]))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }

@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use prost::Message as _;
 use rand::RngExt as _;
 use ringpost::core::link::PeerId;
 use ringpost::dispatch::{Dispatch, PeerLink, ReplyQueue};
@@ -251,7 +250,7 @@ impl World {
             return;
         }
         self.trace.bytes(&bytes);
-        match Replies::decode(&*bytes) {
+        match Replies::decode(&bytes) {
             Err(error) => self.ledger.fail(format!("an invalid batch: {error}")),
             Ok(batch) => {
                 for (_, error) in batch.refused {
@@ -329,7 +328,7 @@ impl World {
                 if batch.is_empty() {
                     break;
                 }
-                let batch = Requests::new(None, batch).encode_to_vec();
+                let batch = Requests::new(batch).encode_to_vec();
                 self.push_requests(stream, batch);
             }
         }
@@ -348,7 +347,7 @@ impl World {
             };
             let replies = server.replies.take();
             if !replies.is_empty() {
-                self.push_replies(id, Replies::new(None, replies).encode_to_vec());
+                self.push_replies(id, Replies::new(replies).encode_to_vec());
             }
         }
     }

@@ -6,7 +6,6 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use prost::Message as _;
 use ringpost::config::{Config, Shares};
 use ringpost::core::link::PeerId;
 use ringpost::core::partition::{PartitionConfig, Resume, StreamLimits};
@@ -96,13 +95,13 @@ impl Node {
         };
         match kind & 0xf {
             0..=4 => {
-                let batch = Requests::decode(bytes).unwrap_or_default().items;
+                let batch = Requests::decode(bytes).map_or(Vec::new(), |it| it.items);
                 self.dispatch.peer_requests(&peer, batch, &self.replies);
             }
             5..=7 => {
                 let topology = self.dispatch.topology();
                 if let Some(link) = topology.link(&peer.node) {
-                    for reply in Replies::decode(bytes).unwrap_or_default().items {
+                    for reply in Replies::decode(bytes).map_or(Vec::new(), |it| it.items) {
                         self.dispatch.link_reply(link, reply);
                     }
                 }
@@ -216,13 +215,13 @@ impl Node {
 
     /// Checks that peers can decode everything that the node sends, and that frames for clients are within the limit.
     fn carry_out(&mut self) {
-        let replies = Replies::new(None, self.replies.take()).encode_to_vec();
-        let replies = Replies::decode(&*replies).expect("the peer can decode it");
+        let replies = Replies::new(self.replies.take()).encode_to_vec();
+        let replies = Replies::decode(&replies).expect("the peer can decode it");
         assert!(replies.refused.is_empty(), "{:?}", replies.refused);
         let topology = self.dispatch.topology();
         for link in topology.links() {
-            let requests = Requests::new(None, link.take_batch(256, 256 * 1024)).encode_to_vec();
-            let requests = Requests::decode(&*requests).expect("the peer can decode it");
+            let requests = Requests::new(link.take_batch(256, 256 * 1024)).encode_to_vec();
+            let requests = Requests::decode(&requests).expect("the peer can decode it");
             assert!(requests.refused.is_empty(), "{:?}", requests.refused);
         }
         let cx = Context::from_waker(Waker::noop());

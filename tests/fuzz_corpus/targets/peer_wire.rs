@@ -6,7 +6,7 @@ use bytes::Bytes;
 use foca::Codec as _;
 use prost::Message;
 use ringpost::core::membership::Exchange;
-use ringpost::wire::{Batch, GossipCodec, Replies, Requests, proto};
+use ringpost::wire::{Batch, Fields, GossipCodec, Replies, Requests, WireError, proto};
 
 /// Input: one byte that selects a type, then a value. A decoded value must not change when it is encoded and decoded
 /// again.
@@ -24,8 +24,8 @@ pub fn peer_wire(data: &[u8]) {
                 assert_eq!((again.from, again.members), (told.from, told.members));
             }
         }
-        4 => same_again(&decode::<Requests>(bytes).unwrap_or_default()),
-        _ => same_again(&decode::<Replies>(bytes).unwrap_or_default()),
+        4 => same_again(Requests::decode(bytes)),
+        _ => same_again(Replies::decode(bytes)),
     }
 }
 
@@ -34,12 +34,9 @@ fn decode<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     M::decode(Bytes::copy_from_slice(bytes)).ok()
 }
 
-fn same_again<H, T>(batch: &Batch<H, T>)
-where
-    Batch<H, T>: Message + Default,
-    T: PartialEq + Debug,
-{
-    let again = decode::<Batch<H, T>>(&batch.encode_to_vec()).expect("valid bytes");
+fn same_again<T: Fields + PartialEq + Debug>(batch: Result<Batch<T>, WireError>) {
+    let Ok(batch) = batch else { return };
+    let again = Batch::<T>::decode(&batch.encode_to_vec()).expect("valid bytes");
     assert_eq!(again.items, batch.items);
     assert!(again.refused.is_empty(), "a valid item was refused");
 }

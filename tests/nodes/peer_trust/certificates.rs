@@ -1,13 +1,12 @@
 //! Nodes with certificates of a CA.
 
-use ringpost::wire::proto;
 use tonic::{Code, Status};
 
-use super::files::{Ca, give_certificate, peer_file, write};
+use super::files::{Ca, Certified, give_certificate, peer_file, write};
 use super::peer::{self, Caller};
 use super::talk::Talk;
 use super::{assert_apart, members};
-use crate::support::{Cluster, PATIENCE, wait_until};
+use crate::support::{Cluster, Node, PATIENCE, wait_until};
 
 /// Starts nodes with certificates of this CA. The last node of the cluster has no certificate, and is not started.
 fn cluster_and_stranger(count: usize, ca: &Ca) -> Cluster {
@@ -23,16 +22,18 @@ fn cluster_and_stranger(count: usize, ca: &Ca) -> Cluster {
 
 /// Makes the three calls that peers make, and returns their results.
 async fn three_calls(
-    client: &mut proto::peer_client::PeerClient<tonic::transport::Channel>,
+    (node, ca, own): (&Node, &Ca, &Certified),
     caller: &Caller,
     author: &str,
 ) -> [Result<(), Status>; 3] {
     let packets = tokio_stream::once(caller.packet(author));
-    let batches = tokio_stream::once(caller.batch());
+    let connected = peer::with_certificate(node, ca, Some(own)).await;
+    let mut client = connected.expect("the certificate is valid");
+    let link = peer::link(node, Some(peer::tls(ca, Some(own))), caller, Vec::new());
     [
         client.gossip(packets).await.map(drop),
         client.exchange(caller.exchange(author)).await.map(drop),
-        client.link(batches).await.map(drop),
+        link.await.map(drop),
     ]
 }
 
@@ -71,19 +72,17 @@ fn a_certificate_is_valid_only_for_its_own_node() {
     let node = &cluster.nodes[0];
     let n2 = ca.certify("n2");
     peer::runtime().block_on(async {
-        let connected = peer::with_certificate(node, &ca, Some(&n2)).await;
-        let mut client = connected.expect("the certificate is valid");
         let denied = [Code::PermissionDenied; 3];
-        let as_another = three_calls(&mut client, &Caller::new("n3"), "n3").await;
+        let as_another = three_calls((node, &ca, &n2), &Caller::new("n3"), "n3").await;
         assert_eq!(codes(&as_another), denied);
-        let about_another = three_calls(&mut client, &Caller::new("n2"), "n3").await;
+        let about_another = three_calls((node, &ca, &n2), &Caller::new("n2"), "n3").await;
         assert_eq!(
             codes(&about_another)[..2],
             denied[..2],
             "n2 could speak for n3"
         );
         assert_eq!(members(node), ["n1"]);
-        let as_itself = three_calls(&mut client, &Caller::new("n2"), "n2").await;
+        let as_itself = three_calls((node, &ca, &n2), &Caller::new("n2"), "n2").await;
         assert_eq!(codes(&as_itself), [Code::Ok; 3]);
     });
     wait_until(PATIENCE, "n2 is a member", || members(node).len() == 2);

@@ -1,23 +1,42 @@
 //! The link that a node opens to another one.
 
-use tokio_stream::StreamExt as _;
+use prost::Message as _;
+use ringpost::core::link::{Answer, Outcome, Question, Reply, Request};
+use ringpost::id::UserId;
+use ringpost::wire::{Replies, Requests, proto};
 use tonic::Streaming;
-
-use ringpost::wire::Replies;
 
 use super::peer::{self, Caller};
 use crate::support::{Cluster, Node, PATIENCE};
 
-/// Opens a link that stays open and sends nothing after its first batch.
-async fn call(node: &Node) -> Streaming<Replies> {
-    let mut client = peer::plain(node).await.expect("the node listens");
-    let hello = tokio_stream::once(Caller::new("n9").batch());
-    let batches = hello.chain(tokio_stream::pending());
-    client
-        .link(batches)
-        .await
-        .expect("the node accepts the link")
-        .into_inner()
+async fn call(node: &Node, batches: Vec<proto::Batch>) -> Streaming<proto::Batch> {
+    let link = peer::link(node, None, &Caller::new("n9"), batches).await;
+    link.expect("the node accepts the link")
+}
+
+/// Nodes frame the messages of links themselves. The client here is generated from `proto/peer.proto`.
+#[test]
+fn a_link_is_an_ordinary_grpc_call() {
+    let cluster = Cluster::of(1, &[]);
+    let user = UserId::new("bob").expect("a valid name");
+    // Longer than a frame of HTTP/2.
+    let question = Request::Ask(Question::Online(vec![user; 20_000]));
+    let batch = Requests::new(vec![(7, question)]).encode_to_vec();
+    let batch = proto::Batch::decode(&*batch).expect("a batch is protobuf");
+    let replies = peer::runtime().block_on(async {
+        let mut link = call(&cluster.nodes[0], vec![batch]).await;
+        tokio::time::timeout(PATIENCE, link.message()).await
+    });
+    let replies = replies
+        .expect("the node answers")
+        .expect("the call goes on");
+    let replies = Replies::decode(&replies.expect("a batch").encode_to_vec());
+    let expected = Reply {
+        seq: 7,
+        outcome: Outcome::Done,
+        answer: Answer::Online(vec![false; 20_000]),
+    };
+    assert!(replies.expect("a valid batch").items == [expected]);
 }
 
 /// The node forgets the state of the first link. The caller must notice the end, to send that state again.
@@ -25,8 +44,8 @@ async fn call(node: &Node) -> Streaming<Replies> {
 fn a_link_ends_at_once_when_its_node_opens_another() {
     let cluster = Cluster::of(1, &[]);
     peer::runtime().block_on(async {
-        let mut first = call(&cluster.nodes[0]).await;
-        let _second = call(&cluster.nodes[0]).await;
+        let mut first = call(&cluster.nodes[0], Vec::new()).await;
+        let _second = call(&cluster.nodes[0], Vec::new()).await;
         let ended = async { while let Ok(Some(_)) = first.message().await {} };
         let ended = tokio::time::timeout(PATIENCE, ended).await;
         ended.expect("the first link ends");

@@ -8,21 +8,27 @@ use std::task::{Context, Poll};
 use foca::Codec as _;
 use hyper::Uri;
 use hyper_util::rt::TokioIo;
+use prost::Message as _;
 use ringpost::core::membership::{Exchange, Identity, Record};
 use ringpost::core::ring::Partitions;
 use ringpost::core::view::{Member, MemberState};
 use ringpost::id::{Generation, NodeId};
+use ringpost::wire::proto::links_client::LinksClient;
 use ringpost::wire::proto::peer_client::PeerClient;
-use ringpost::wire::{GossipCodec, PROTOCOL_VERSION, Requests, proto};
+use ringpost::wire::{GossipCodec, PROTOCOL_VERSION, proto};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tonic::Status;
+use tokio_stream::StreamExt as _;
+use tokio_util::either::Either;
+use tonic::metadata::BinaryMetadataValue;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Status, Streaming};
 
 use super::files::{Ca, Certified};
 use crate::support::{Node, PATIENCE};
@@ -33,10 +39,7 @@ pub fn runtime() -> Runtime {
 
 /// Connects without TLS.
 pub async fn plain(node: &Node) -> Result<PeerClient<Channel>, Status> {
-    let endpoint = endpoint(node);
-    let channel = endpoint.connect().await;
-    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-    Ok(PeerClient::new(channel))
+    Ok(PeerClient::new(connect(node, None, b"").await?))
 }
 
 /// Connects with TLS, and with the certificate `own` if there is one. The node's certificate must be from `ca`.
@@ -45,13 +48,34 @@ pub async fn with_certificate(
     ca: &Ca,
     own: Option<&Certified>,
 ) -> Result<PeerClient<Channel>, Status> {
-    let connector = Connector {
-        tls: tls(ca, own),
-        name: format!("{}.nodes", node.id),
-    };
+    let channel = connect(node, Some(tls(ca, own)), b"").await;
+    Ok(PeerClient::new(channel?))
+}
+
+/// Opens a link with tonic's client, which sends `batches` and stays open.
+pub async fn link(
+    node: &Node,
+    tls: Option<TlsConnector>,
+    caller: &Caller,
+    batches: Vec<proto::Batch>,
+) -> Result<Streaming<proto::Batch>, Status> {
+    let mut call = Request::new(tokio_stream::iter(batches).chain(tokio_stream::pending()));
+    let caller = BinaryMetadataValue::from_bytes(&caller.0.encode_to_vec());
+    call.metadata_mut().insert_bin("caller-bin", caller);
+    let mut client = LinksClient::new(connect(node, tls, b"L").await?);
+    Ok(client.link(call).await?.into_inner())
+}
+
+/// Connects, and sends `first` before HTTP/2 begins.
+async fn connect(
+    node: &Node,
+    tls: Option<TlsConnector>,
+    first: &'static [u8],
+) -> Result<Channel, Status> {
+    let name = format!("{}.nodes", node.id);
+    let connector = Connector { tls, name, first };
     let channel = endpoint(node).connect_with_connector(connector).await;
-    let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
-    Ok(PeerClient::new(channel))
+    channel.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 fn endpoint(node: &Node) -> Endpoint {
@@ -60,7 +84,7 @@ fn endpoint(node: &Node) -> Endpoint {
     endpoint.expect("a valid address").timeout(PATIENCE)
 }
 
-fn tls(ca: &Ca, own: Option<&Certified>) -> TlsConnector {
+pub fn tls(ca: &Ca, own: Option<&Certified>) -> TlsConnector {
     let certificate =
         |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("valid PEM");
     let mut roots = RootCertStore::empty();
@@ -85,12 +109,13 @@ fn tls(ca: &Ca, own: Option<&Certified>) -> TlsConnector {
 }
 
 struct Connector {
-    tls: TlsConnector,
+    tls: Option<TlsConnector>,
     name: String,
+    first: &'static [u8],
 }
 
 impl tower_service::Service<Uri> for Connector {
-    type Response = TokioIo<TlsStream<TcpStream>>;
+    type Response = TokioIo<Either<TcpStream, TlsStream<TcpStream>>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
@@ -99,12 +124,17 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (tls, name) = (self.tls.clone(), self.name.clone());
+        let (tls, name, first) = (self.tls.clone(), self.name.clone(), self.first);
         Box::pin(async move {
             let address = uri.authority().expect("the URL has an address").as_str();
             let stream = TcpStream::connect(address).await?;
             let name = ServerName::try_from(name).expect("a valid name");
-            Ok(TokioIo::new(tls.connect(name, stream).await?))
+            let mut stream = match tls {
+                None => Either::Left(stream),
+                Some(tls) => Either::Right(tls.connect(name, stream).await?),
+            };
+            stream.write_all(first).await?;
+            Ok(TokioIo::new(stream))
         })
     }
 }
@@ -172,10 +202,5 @@ impl Caller {
             caller: Some(self.0.clone()),
             packet: packet.into(),
         }
-    }
-
-    /// Returns the first batch of a link.
-    pub fn batch(&self) -> Requests {
-        Requests::new(Some(self.0.clone()), Vec::new())
     }
 }
