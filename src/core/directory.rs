@@ -217,6 +217,9 @@ impl<S> Directory<S> {
 
     /// Returns the other nodes with subscribers of a stream, each once.
     pub fn guest_nodes(&self, key: &StreamKey) -> Vec<NodeId> {
+        if self.guests == 0 && !key.is_room() {
+            return Vec::new();
+        }
         let nodes = self.subscribers(key).iter().map(|it| &it.node);
         let others: Set<&NodeId> = nodes.filter(|node| **node != self.me).collect();
         others.into_iter().cloned().collect()

@@ -629,69 +629,73 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Appends the frame for the recipient.
-    pub fn append_frame(&self, frames: &mut Vec<u8>) {
-        frame::append_text(frames, |json| self.append_object(json));
+    /// Returns a size that the frame usually does not exceed, in bytes.
+    pub fn frame_bytes(&self) -> usize {
+        let to = self.to.map_or("", StreamKey::as_str);
+        MESSAGE_BYTES + self.id.len() + self.from.len() + 2 * to.len() + self.body.len()
     }
 
-    /// Appends the object for the recipient.
-    fn append_object(&self, json: &mut Vec<u8>) {
-        Template::of(self).append_object(self.id, self.body, json);
+    /// Appends the frame for the recipient. Returns it as a template for similar messages.
+    pub fn append_frame(&self, frames: &mut Vec<u8>) -> Template {
+        let mut parts = <[Range<usize>; 3]>::default();
+        frame::append_text(frames, |json| parts = self.append_object(json));
+        // The size of the header was not known before, so the object may have moved.
+        let (before, now) = (parts[2].end, frames.len());
+        Template(parts.map(|part| part.start + now - before..part.end + now - before))
     }
-}
 
-/// The object for the recipient of a message, without the id and the body. Messages that differ only in these share it.
-#[derive(Debug)]
-pub struct Template {
-    json: Vec<u8>,
-    id_at: usize,
-    body_at: usize,
-}
-
-impl Template {
-    /// Takes all but the id and the body from `message`. [`Object`] would take twice as long.
-    pub fn of(message: &Message<'_>) -> Self {
-        let to = message.to.map_or("everyone", StreamKey::as_str);
-        let (stream, before, after) = match message.to {
+    /// Appends the object for the recipient. Returns the byte ranges of a [`Template`].
+    /// [`Object`] would take twice as long.
+    fn append_object(&self, json: &mut Vec<u8>) -> [Range<usize>; 3] {
+        let to = self.to.map_or("everyone", StreamKey::as_str);
+        let (stream, before, after) = match self.to {
             Some(StreamKey::Inbox(_)) => ("inbox".into(), r#"{"user":"#, "}"),
             Some(StreamKey::Room(_)) => (Cow::from(format!("room:{to}")), r#"{"room":"#, "}"),
             None => (to.into(), "", ""),
         };
-        let mut json = Vec::with_capacity(MESSAGE_BYTES + message.from.len() + 2 * to.len());
+        let start = json.len();
         json.extend_from_slice(br#"{"type":"message","stream":"#);
-        quote(&mut json, &stream);
-        if let Some(Position { epoch, offset }) = message.position {
+        quote(json, &stream);
+        if let Some(Position { epoch, offset }) = self.position {
             let written = write!(json, r#","epoch":"{epoch}","offset":{offset}"#);
             written.expect("memory takes all");
         }
         json.extend_from_slice(br#","id":"#);
-        let id_at = json.len();
+        let before_id = start..json.len();
+        quote(json, self.id);
+        let start = json.len();
         json.extend_from_slice(br#","from":"#);
-        quote(&mut json, message.from);
+        quote(json, self.from);
         json.extend_from_slice(br#","to":"#);
         json.extend_from_slice(before.as_bytes());
-        quote(&mut json, to);
+        quote(json, to);
         json.extend_from_slice(after.as_bytes());
         json.extend_from_slice(br#","body":"#);
-        let body_at = json.len();
+        let before_body = start..json.len();
+        json.extend_from_slice(self.body.as_bytes());
+        let start = json.len();
         json.extend_from_slice(br#","ts":"#);
-        json.extend_from_slice(itoa::Buffer::new().format(message.ts).as_bytes());
+        json.extend_from_slice(itoa::Buffer::new().format(self.ts).as_bytes());
         json.push(b'}');
-        Self {
-            json,
-            id_at,
-            body_at,
-        }
+        [before_id, before_body, start..json.len()]
     }
+}
 
-    /// Appends the object of a message.
-    pub fn append_object(&self, id: &str, body: &str, json: &mut Vec<u8>) {
-        json.reserve(self.json.len() + id.len() + body.len() + 2);
-        json.extend_from_slice(&self.json[..self.id_at]);
-        quote(json, id);
-        json.extend_from_slice(&self.json[self.id_at..self.body_at]);
-        json.extend_from_slice(body.as_bytes());
-        json.extend_from_slice(&self.json[self.body_at..]);
+/// Three byte ranges in a buffer of frames: the text of a message before its id, between the id and the body, and after it.
+#[derive(Debug)]
+pub struct Template([Range<usize>; 3]);
+
+impl Template {
+    /// Appends the frame of a message with another id and body to the same buffer.
+    pub fn append_frame(&self, id: &str, body: &str, frames: &mut Vec<u8>) {
+        let [before_id, before_body, after] = self.0.clone();
+        frame::append_text(frames, |json| {
+            json.extend_from_within(before_id);
+            quote(json, id);
+            json.extend_from_within(before_body);
+            json.extend_from_slice(body.as_bytes());
+            json.extend_from_within(after);
+        });
     }
 }
 
@@ -921,7 +925,7 @@ impl Reply<'_> {
                 .field("heartbeat_ms", heartbeat_ms)
                 .field("max_message_bytes", max_message_bytes),
             Self::Message(ref message) => {
-                let mut frame = Vec::with_capacity(2 * MESSAGE_BYTES + message.body.len());
+                let mut frame = Vec::with_capacity(message.frame_bytes());
                 message.append_frame(&mut frame);
                 return frame.into();
             }
@@ -1006,9 +1010,9 @@ impl Receipt {
 }
 
 /// Returns the frames of the same receipt for several messages.
-pub fn receipts(ids: &[Box<str>], receipt: &Receipt) -> Bytes {
+pub fn receipts<'a>(ids: impl ExactSizeIterator<Item = &'a str>, receipt: &Receipt) -> Bytes {
     let unnamed = receipt.json(None);
-    let (start, rest) = unnamed.split_at(of_type("receipt").out.len());
+    let (start, rest) = unnamed.split_at(r#"{"type":"receipt""#.len());
     let mut frames = Vec::with_capacity(ids.len() * REPLY_BYTES);
     for id in ids {
         frame::append_text(&mut frames, |json| {

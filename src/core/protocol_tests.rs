@@ -670,7 +670,34 @@ fn receipts_that_are_sent_together_are_the_same_frames() {
         let receipt = &receipt;
         let alone = ids.iter().map(|id| Reply::Receipt { id, receipt }.frame());
         let alone: Vec<_> = alone.collect();
-        assert_eq!(receipts(&ids, receipt), alone.concat());
+        assert_eq!(
+            receipts(ids.iter().map(|id| &**id), receipt),
+            alone.concat()
+        );
+    }
+}
+
+#[test]
+fn a_frame_made_from_a_template_equals_one_made_alone() {
+    let to = StreamKey::from(&user("b\"ob"));
+    // Each size of a header comes first, and follows the others.
+    let bodies = [1, 200, 70_000].map(|size| "1".repeat(size));
+    let message = |id, body| Message {
+        position: None,
+        id,
+        from: "a",
+        to: Some(&to),
+        body,
+        ts: 7,
+    };
+    for first in &bodies {
+        let mut frames = b"before".to_vec();
+        let template = message("m", first).append_frame(&mut frames);
+        for body in &bodies {
+            let start = frames.len();
+            template.append_frame("n\n", body, &mut frames);
+            assert!(frames[start..] == Reply::Message(message("n\n", body)).frame());
+        }
     }
 }
 

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use super::messages::{Sender, random_id};
 use super::peers::Origin;
 use super::{Dispatch, Session};
-use crate::core::frame;
 use crate::core::link::{Envelope, Source};
 use crate::core::partition::Message;
 use crate::core::protocol::{Send, Shape, Template};
@@ -17,8 +16,6 @@ use crate::id::StreamKey;
 
 /// A bundle with so many bytes of frames is sent. An estimate: about what one write to a client takes.
 const FULL_BYTES: usize = 16 * 1024;
-/// Initial capacity for the frames of a bundle. Many bundles have one message.
-const USUAL_BYTES: usize = 512;
 
 /// Messages of one session that were read and are not sent yet. They are sent at the end of the session's turn.
 #[derive(Debug, Default)]
@@ -36,10 +33,11 @@ struct Bundle {
     frames: Vec<u8>,
     /// The shape of the first message.
     shape: Shape<'static>,
-    /// The time at which the first message was read.
-    taken: Instant,
+    /// The time at which the first message was read. `None` if the messages have no receipts.
+    taken: Option<Instant>,
+    /// The first message in `frames`.
     template: Template,
-    /// The client's ids of the messages. None if they have no receipts.
+    /// The client's ids of the messages. Empty if they have no receipts.
     ids: Vec<Box<str>>,
     /// Number of the messages.
     count: u64,
@@ -92,30 +90,39 @@ impl Dispatch {
             // Messages to one recipient stay in order.
             self.send_bundles(session, bundles);
         }
-        let all = &mut bundles.unkept;
-        let known = all.iter().position(|it| it.envelope.to == *to);
-        let place = known.unwrap_or_else(|| {
-            all.push(Bundle {
-                envelope: Envelope {
-                    to: to.clone(),
-                    frames: Bytes::new(),
-                    body_bytes: 0,
-                    except,
-                    hops: 0,
-                    to_guests: false,
-                    trace: None,
-                },
-                frames: Vec::with_capacity(USUAL_BYTES),
-                shape: send.shape.clone().into_owned(),
-                taken: self.clock.now(),
-                template: Template::of(&self.unkept(session.user(), Some(to), "", "")),
-                ids: Vec::new(),
-                count: 0,
-                first_id: random_id(),
-            });
-            all.len() - 1
+        if let Some(place) = bundles.unkept.iter().position(|it| it.envelope.to == *to) {
+            return self.add_to_bundle(session, place, (&send.id, send.body), bundles);
+        }
+        let (first_id, mut number) = (random_id(), itoa::Buffer::new());
+        let (mut ids, mut shown) = (Vec::new(), &*send.id);
+        if has_receipt {
+            ids.push(shown.into());
+        } else {
+            shown = number.format(first_id);
+        }
+        let message = self.unkept(session.user(), Some(to), shown, send.body);
+        let mut frames = Vec::with_capacity(message.frame_bytes());
+        bundles.unkept.push(Bundle {
+            envelope: Envelope {
+                to: to.clone(),
+                frames: Bytes::new(),
+                body_bytes: send.body.len(),
+                except,
+                hops: 0,
+                to_guests: false,
+                trace: None,
+            },
+            template: message.append_frame(&mut frames),
+            frames,
+            shape: send.shape.clone().into_owned(),
+            taken: has_receipt.then(|| self.clock.now()),
+            ids,
+            count: 1,
+            first_id,
         });
-        self.add_to_bundle(session, place, (&send.id, send.body), bundles);
+        if send.body.len() >= FULL_BYTES {
+            self.send_bundles(session, bundles);
+        }
     }
 
     /// Adds a message to a bundle, without a check of rights. `id` is empty if the sender wants no receipt.
@@ -134,9 +141,7 @@ impl Dispatch {
             bundle.ids.push(id.into());
             id
         };
-        frame::append_text(&mut bundle.frames, |json| {
-            bundle.template.append_object(shown, body, json);
-        });
+        (bundle.template).append_frame(shown, body, &mut bundle.frames);
         bundle.count += 1;
         bundle.envelope.body_bytes += body.len();
         if bundle.frames.len() >= FULL_BYTES {
@@ -155,10 +160,10 @@ impl Dispatch {
             self.count_received(bundle.count, bundle.envelope.body_bytes);
             bundle.frames.shrink_to_fit();
             bundle.envelope.frames = bundle.frames.into();
-            let origin = (!bundle.ids.is_empty()).then(|| Origin::Session {
+            let origin = bundle.taken.map(|taken| Origin::Session {
                 session: Arc::clone(session),
                 ids: bundle.ids,
-                taken: bundle.taken,
+                taken,
             });
             self.route(bundle.envelope, origin);
         }

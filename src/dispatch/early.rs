@@ -3,9 +3,10 @@
 
 use std::time::Instant;
 
+use super::Dispatch;
 use super::peers::Origin;
-use super::{Dispatch, Topology};
 use crate::core::link::{Envelope, Outcome};
+use crate::core::ring::PartitionId;
 use crate::lock::locked;
 
 /// Maximum size of the waiting messages of a node, in bytes: half of what a client's queue takes by default. Further ones
@@ -24,7 +25,7 @@ impl Dispatch {
     /// the end of its wait if it has waited before.
     pub(super) fn put_off(
         &self,
-        topology: &Topology,
+        partition: PartitionId,
         envelope: Envelope,
         origin: Option<Origin>,
         until: Option<Instant>,
@@ -32,7 +33,7 @@ impl Dispatch {
         let to = &envelope.to;
         // A user who is online may get the message at once, but a room may have members everywhere.
         let has_reader = || !to.is_room() && self.shard(to).directory.is_read(to);
-        if envelope.to_guests || topology.may_serve(to) || has_reader() {
+        if envelope.to_guests || self.owners.is_ready(partition) || has_reader() {
             return Some((envelope, origin));
         }
         let (now, limits) = (self.clock.now(), &self.config.node.limits);

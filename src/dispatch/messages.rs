@@ -23,7 +23,8 @@ use crate::core::link::{
     Answer, Append, Delivery, Envelope, HOPS_MAX, Item, Outcome, Request, Source, Ticket, Traced,
 };
 use crate::core::partition::{Context, Effect, Message, Position, ReplicaMessage, Resume};
-use crate::core::protocol::{self, Qos, Receipt, Recipient, Reply, Send, check_promise};
+use crate::core::protocol::{self, Qos, Receipt, Recipient, Reply, Send, check_promise, receipts};
+use crate::core::ring::PartitionId;
 use crate::core::rooms::{Content, Posted};
 use crate::core::trace::TraceContext;
 use crate::error::ErrorCode;
@@ -263,35 +264,58 @@ impl Dispatch {
         match waiter {
             Waiter::ReplyTo(reply_to) => reply_to.answer(outcome, answer),
             Waiter::Lane(ticket) => {
-                (shard.lanes).outcome(ctx.now, &ticket, (outcome, &answer), |item, outcome| {
-                    self.tell_sender(item, outcome, &answer, &self.timings.local);
-                });
+                self.answer_lane(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
             }
             Waiter::Removal(part) => part.settle(outcome),
             Waiter::Watched(it) => self.answer_watched(shard, ctx, *it, outcome, answer),
         }
     }
 
-    /// Sends the receipt of a message. `deliveries` records the time if it was accepted.
-    pub(super) fn tell_sender(
+    /// Handles the outcome of a lane's attempt. `deliveries` records the time of accepted messages.
+    pub(super) fn answer_lane(
         &self,
-        item: Item<Sender>,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        ticket: &Ticket,
         outcome: Outcome,
         answer: &Answer,
         deliveries: &Histogram,
     ) {
-        let (sender, message) = (item.sender, item.message);
-        let left = item.deadline.saturating_sub(self.since_start());
+        // Messages that were sent together and have the same outcome get their receipts together.
+        let (mut alike, mut last) = (Vec::<Item<Sender>>::new(), outcome);
+        (shard.lanes).outcome(ctx.now, ticket, (outcome, answer), |item, outcome| {
+            if (alike.first()).is_some_and(|it| (it.deadline, last) != (item.deadline, outcome)) {
+                self.tell_sender(std::mem::take(&mut alike), last, answer, deliveries);
+            }
+            last = outcome;
+            alike.push(item);
+        });
+        self.tell_sender(alike, last, answer, deliveries);
+    }
+
+    /// Sends the receipts of messages that have the same lane, deadline and outcome.
+    pub(super) fn tell_sender(
+        &self,
+        items: Vec<Item<Sender>>,
+        outcome: Outcome,
+        answer: &Answer,
+        deliveries: &Histogram,
+    ) {
+        let Some(first) = items.first() else { return };
+        let (count, left) = (
+            items.len() as u64,
+            first.deadline.saturating_sub(self.since_start()),
+        );
         let took = self.config.node.limits.request_timeout.saturating_sub(left);
-        self.timings.receipts[1].record(took);
-        let (code, mut is_refused) = (self.error_of(outcome, 1), false);
+        self.timings.receipts[1].record_many(took, count);
+        let (code, mut is_refused) = (self.error_of(outcome, count), false);
         let receipt = if let (None, &Answer::Appended { copies, .. }) = (code, answer) {
             let duplicate = outcome == Outcome::Repeated;
             if duplicate {
-                self.counters.repeats.add();
+                self.counters.repeats.add_many(count);
             } else {
-                self.counters.accepted.add();
-                deliveries.record(took);
+                self.counters.accepted.add_many(count);
+                deliveries.record_many(took, count);
             }
             Receipt::Accepted { copies, duplicate }
         } else {
@@ -300,27 +324,40 @@ impl Dispatch {
             if outcome == Outcome::OverNodeShare
                 && let Some(refused) = locked(&self.over_share).due()
             {
-                tracing::warn!(node = %self.me, user = %Shown::new(message.from()), refused,
+                tracing::warn!(node = %self.me, user = %Shown::new(first.message.from()), refused,
                     "a user's messages have filled its share of a node's memory; more are refused");
             }
             let message = why(outcome, code).into();
             Receipt::Failed { code, message }
         };
+        let session = match &first.sender {
+            Sender::Session(session) => Some(Arc::clone(session)),
+            Sender::Backend(_) => None,
+        };
+        let ids = items.iter().map(|item| item.message.id());
+        let frames = session.map(|session| (session, receipts(ids, &receipt)));
         // The id of a refused message may be used for another recipient.
-        match sender {
-            Sender::Session(session) => {
-                if is_refused {
-                    session.free(message.id());
+        for Item {
+            sender, message, ..
+        } in items
+        {
+            match sender {
+                Sender::Session(session) => {
+                    if is_refused {
+                        session.free(message.id());
+                    }
+                    session.take_pending(message.body_len());
                 }
-                session.take_pending(message.body_len());
-                session.tell_receipt(message.id(), &receipt);
-            }
-            Sender::Backend(pending) => {
-                if is_refused {
-                    locked(&self.backend_ids).free(&message.sender(), message.id());
+                Sender::Backend(pending) => {
+                    if is_refused {
+                        locked(&self.backend_ids).free(&message.sender(), message.id());
+                    }
+                    pending.settle(receipt.clone());
                 }
-                pending.settle(receipt);
             }
+        }
+        if let Some((session, frames)) = frames {
+            session.pass_on(&frames);
         }
     }
 
@@ -421,10 +458,12 @@ impl Dispatch {
         let new = new.filter(|(offset, _)| *offset > at.offset);
         let new = new.map(|&(offset, ref message)| (message, Position { epoch, offset }));
         if let Some(session) = session {
-            let (mut frames, mut count, mut bytes) = (Vec::new(), 0, 0);
-            for (message, at) in new {
-                protocol::Message::of(key, message, Some(at)).append_frame(&mut frames);
-                (count, bytes) = (count + 1, bytes + message.body_len());
+            let new = new.map(|(message, at)| protocol::Message::of(key, message, Some(at)));
+            let mut frames = Vec::with_capacity(new.clone().map(|it| it.frame_bytes()).sum());
+            let (mut count, mut bytes) = (0, 0);
+            for message in new {
+                message.append_frame(&mut frames);
+                (count, bytes) = (count + 1, bytes + message.body.len());
             }
             frames.shrink_to_fit();
             let taken = count > 0 && session.pass_on(&frames.into());
@@ -588,17 +627,18 @@ impl Dispatch {
         until: Option<Instant>,
     ) {
         let topology = self.topology.load();
-        let owner = topology.owner_elsewhere(envelope.to.as_str());
+        let partition = topology.view.partition(envelope.to.as_str());
+        let owner = topology.link_to_owner(partition);
         let Some(owner) = owner.filter(|_| !envelope.to_guests) else {
-            if let Some((envelope, origin)) = self.put_off(&topology, envelope, origin, until) {
-                self.deliver(&topology, &envelope, origin);
+            if let Some((envelope, origin)) = self.put_off(partition, envelope, origin, until) {
+                self.deliver(&topology, partition, &envelope, origin);
             }
             return;
         };
         if envelope.hops > 0 {
             self.counters.strays.add_many(envelope.messages());
         }
-        self.forward(topology.link(&owner.id), envelope, origin);
+        self.forward(Some(owner), envelope, origin);
     }
 
     fn forward(
@@ -621,14 +661,20 @@ impl Dispatch {
     }
 
     /// Delivers an envelope to the stream's subscribers on this node. The owner also sends it to those on other nodes.
-    fn deliver(&self, topology: &Topology, envelope: &Envelope, mut origin: Option<Origin>) {
+    fn deliver(
+        &self,
+        topology: &Topology,
+        partition: PartitionId,
+        envelope: &Envelope,
+        mut origin: Option<Origin>,
+    ) {
         if let Some(traced) = &envelope.trace {
             self.log_trace(Some(&traced.context), &traced.id);
         }
         let (to, to_guests) = (&envelope.to, envelope.to_guests);
         let (mut handed, mut nodes) = (0, Vec::new());
         {
-            let shard = &mut *self.shard(to);
+            let shard = &mut *locked(self.mutex_of(partition));
             for reader in shard.directory.readers(to) {
                 // The members of a room may get the message later, so the room takes the origin and answers it then.
                 if let Some(session) = &reader.session {
@@ -648,7 +694,7 @@ impl Dispatch {
         let sent = handed > 0 || to.is_room();
         let outcome = if sent || !nodes.is_empty() {
             Outcome::Done
-        } else if to_guests || topology.may_serve(to) {
+        } else if to_guests || self.owners.is_ready(partition) {
             Outcome::Offline
         } else {
             // Other nodes may have sessions that they have not registered here yet.

@@ -321,8 +321,8 @@ impl Dispatch {
     /// Handles and removes these replication messages. Each partition gets all of its messages at once, so it answers many
     /// operations with one acknowledgement.
     fn replicate(&self, peer: &PeerId, copies: &mut BTreeMap<PartitionId, Vec<ReplicaMessage>>) {
-        let from = Process::new(&peer.node, peer.generation);
         while let Some((partition, messages)) = copies.pop_first() {
+            let from = Process::new(&peer.node, peer.generation);
             self.with_locked(self.mutex_of(partition), |shard, ctx, _| {
                 self.time_copy(shard, (from, partition), &messages);
                 shard.streams.receive(ctx, from, partition, messages);
@@ -538,7 +538,7 @@ impl Dispatch {
                 taken,
             } => {
                 let receipt = self.unkept_receipt((taken, ids.len()), path, outcome);
-                session.pass_on(&receipts(&ids, &receipt));
+                session.pass_on(&receipts(ids.iter().map(|id| &**id), &receipt));
             }
             Origin::Backend { pending, taken } => {
                 pending.settle(self.unkept_receipt((taken, 1), path, outcome));
@@ -556,9 +556,7 @@ impl Dispatch {
                 self.registered(shard, ctx, &key, (id, nonce), outcome, &answer);
             }),
             Origin::Append(ticket) => self.with_shard(&ticket.lane.0, |shard, ctx, _| {
-                (shard.lanes).outcome(ctx.now, &ticket, (outcome, &answer), |item, outcome| {
-                    self.tell_sender(item, outcome, &answer, &self.timings.hop);
-                });
+                self.answer_lane(shard, ctx, &ticket, outcome, &answer, &self.timings.hop);
             }),
             Origin::Delivery {
                 key,

@@ -75,7 +75,7 @@ impl Dispatch {
             // A backend may not repeat its message, so the message is always sent.
             let is_gone = |it: &Sender| matches!(it, Sender::Session(it) if it.is_gone());
             for (item, outcome) in shard.lanes.tick(ctx.now, news, is_gone) {
-                self.tell_sender(item, outcome, &Answer::None, &self.timings.local);
+                self.tell_sender(vec![item], outcome, &Answer::None, &self.timings.local);
             }
             if has_moved {
                 self.rooms_on_view(shard, ctx, topology);

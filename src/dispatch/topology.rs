@@ -7,8 +7,9 @@ use std::time::Duration;
 use super::{Dispatch, PeerLink};
 use crate::core::link::{Envelope, Link, Outcome, Request};
 use crate::core::partition::{Owners, Placement};
+use crate::core::ring::PartitionId;
 use crate::core::view::{Member, MemberState, View};
-use crate::id::{NodeId, StreamKey};
+use crate::id::NodeId;
 use crate::lock::locked;
 
 /// Nodes that start together meet one after the other. If the first two took over all partitions at once, a third of them
@@ -62,9 +63,10 @@ impl Topology {
         self.owner_elsewhere(user).is_none()
     }
 
-    /// Returns whether this node owns the stream and all other nodes have registered their readers.
-    pub(super) fn may_serve(&self, key: &StreamKey) -> bool {
-        self.owners.is_ready(self.view.partition(key.as_str()))
+    /// Returns the link to the owner of a partition, or `None` like [`Self::owner_elsewhere`].
+    pub(super) fn link_to_owner(&self, partition: PartitionId) -> Option<&Arc<PeerLink>> {
+        let place = self.placement.place(&self.view, &self.owners, partition)?;
+        self.links.get(place)?.as_ref()
     }
 
     pub fn link(&self, node: &NodeId) -> Option<&Arc<PeerLink>> {

@@ -3,6 +3,7 @@
 //! The owner and its replicas apply the same operations in the same order. An operation is a plain change: the owner
 //! alone decides about limits, ages and repeats.
 
+use std::cell::RefCell;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
@@ -47,8 +48,17 @@ impl Message {
     /// Like [`Self::new`], for a sender whose name has passed [`UserId::check`].
     pub(crate) fn joined(from: &str, id: &str, body: &str, ts_ms: u64, notify: bool) -> Self {
         let place = |at: usize| u16::try_from(at).expect("user ids and message ids are short");
+        thread_local! {
+            /// An `Arc` cannot be written in parts, and a second allocation for each message would be slower.
+            static JOINED: RefCell<String> = RefCell::default();
+        }
+        let text = JOINED.with_borrow_mut(|text| {
+            text.clear();
+            text.extend([from, id, body]);
+            text.as_str().into()
+        });
         Self {
-            text: [from, id, body].concat().into(),
+            text,
             id_at: place(from.len()),
             body_at: place(from.len() + id.len()),
             ts_ms,

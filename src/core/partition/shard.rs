@@ -126,12 +126,16 @@ impl Placement {
         owners: &Owners,
         partition: PartitionId,
     ) -> Option<&'a Member> {
+        view.members.get(self.place(view, owners, partition)?)
+    }
+
+    /// Like [`Self::owner`], as an index of the view's members.
+    pub fn place(&self, view: &View, owners: &Owners, partition: PartitionId) -> Option<usize> {
         let owner = owners.table[partition.get()].load(Ordering::Relaxed) & !1;
-        let place = match self.sorted.binary_search_by_key(&owner, |(key, _)| *key) {
-            Ok(known) => self.sorted[known].1,
-            Err(_) => view.home(partition).next()?,
-        };
-        view.members.get(place)
+        match self.sorted.binary_search_by_key(&owner, |(key, _)| *key) {
+            Ok(known) => Some(self.sorted[known].1),
+            Err(_) => view.home(partition).next(),
+        }
     }
 }
 
