@@ -31,21 +31,13 @@ pub struct Opening {
     pub session: String,
 }
 
-struct Refused {
-    /// The frame before the Close frame, if there is one.
-    reply: Bytes,
-    code: u16,
-    reason: String,
-}
+/// The last frames to a client that is refused.
+type Refused = Vec<u8>;
 
-impl Refused {
-    fn new(code: u16, reason: impl Into<String>) -> Self {
-        Self {
-            reply: Bytes::new(),
-            code,
-            reason: reason.into(),
-        }
-    }
+/// Logs a refusal, and returns its Close frame.
+fn refused(code: u16, reason: &str) -> Refused {
+    tracing::debug!(code, reason, "refused");
+    frame::close(Some(code), reason).into()
 }
 
 /// Waits for the first command and opens a session. `received` are the bytes that arrived after the handshake.
@@ -63,7 +55,7 @@ pub async fn connect<S: Stream>(
     let first = match timeout(limit, first).await {
         Ok(None) => return,
         Ok(Some(first)) => first,
-        Err(_) => Err(Refused::new(STALE, "no connect command in time")),
+        Err(_) => Err(refused(STALE, "no connect command in time")),
     };
     match first.and_then(|first| accept(&client, opening, first)) {
         Ok((session, translator)) => {
@@ -72,11 +64,8 @@ pub async fn connect<S: Stream>(
             let translator = Some(Box::new(translator));
             pump::spawn(client, session, socket, received, translator, deflate);
         }
-        Err(refused) => {
+        Err(last) => {
             client.server.dispatch.counters().handshakes_refused.add();
-            tracing::debug!(code = refused.code, reason = refused.reason, "refused");
-            let close = frame::close(Some(refused.code), &refused.reason);
-            let last = [refused.reply, close].concat();
             let limits = &client.server.frames;
             pump::say_goodbye(&mut socket, &last, &mut decoder, limits).await;
         }
@@ -103,13 +92,13 @@ async fn first_message<S: Stream>(
                 Ok(Event::Text(message) | Event::Binary(message)) => return Some(Ok(message)),
                 Ok(Event::Ping(_) | Event::Pong(_) | Event::Deflated(_)) => {}
                 Ok(Event::Close(_)) => return None,
-                Err(it) => return Some(Err(Refused::new(it.code.number(), it.reason))),
+                Err(it) => return Some(Err(refused(it.code.number(), it.reason))),
             }
         }
         let mut kept = InspectReader::new(&mut *socket, |read| received.extend_from_slice(read));
         events = pump::read(&mut kept, decoder, limits).await.ok()?;
     }
-    Some(Err(Refused::new(BAD_REQUEST, "no connect command")))
+    Some(Err(refused(BAD_REQUEST, "no connect command")))
 }
 
 /// Authenticates the user of the first command, which must be `connect`.
@@ -121,11 +110,10 @@ fn accept(
     let encoding = opening.encoding;
     let command = encoding.next(&mut first).and_then(Result::ok);
     let Some((id, connect)) = command.and_then(|it| Some((it.id, it.connect?))) else {
-        let reason = "the first command must be connect";
-        return Err(Refused::new(BAD_REQUEST, reason));
+        return Err(refused(BAD_REQUEST, "the first command must be connect"));
     };
     let server = &client.server;
-    let refuse = |reason: &str| Err(Refused::new(INVALID_TOKEN, reason));
+    let refuse = |reason: &str| Err(refused(INVALID_TOKEN, reason));
     let principal = match (&server.tokens, &opening.user) {
         (None, Some(user)) => Principal::believed(user.clone()),
         (None, None) => return refuse("add ?user=NAME to the URL"),
@@ -135,11 +123,13 @@ fn accept(
             verified.map_err(|error| {
                 server.dispatch.counters().unauthorized.add();
                 match error {
-                    TokenError::Expired => Refused {
-                        reply: encoding.frame(&failed(id, TOKEN_EXPIRED, "token expired", false)),
-                        ..Refused::new(CONNECTION_EXPIRED, "the token has expired")
-                    },
-                    error => Refused::new(INVALID_TOKEN, error.to_string()),
+                    TokenError::Expired => {
+                        let reply =
+                            encoding.frame(&failed(id, TOKEN_EXPIRED, "token expired", false));
+                        let close = refused(CONNECTION_EXPIRED, "the token has expired");
+                        [Vec::from(reply), close].concat()
+                    }
+                    error => refused(INVALID_TOKEN, &error.to_string()),
                 }
             })?
         }
