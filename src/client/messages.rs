@@ -169,14 +169,9 @@ pub struct History {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Position {
     /// The epoch that the offset belongs to.
-    #[serde(serialize_with = "str::serialize", deserialize_with = "shared")]
     pub epoch: Arc<str>,
     /// Offset of the entry.
     pub offset: u64,
-}
-
-fn shared<'de, D: Deserializer<'de>>(text: D) -> Result<Arc<str>, D::Error> {
-    String::deserialize(text).map(Arc::from)
 }
 
 impl Position {
