@@ -52,7 +52,7 @@ impl AccessBackend {
             return Ok(None);
         };
         Ok(Some(Self {
-            receiver: Receiver::new(url, config, &trust.roots)?,
+            receiver: Receiver::new(url, config, trust)?,
             timeout: config.access.timeout,
             turns: Semaphore::new(UNDER_WAY_MAX),
             calls: Semaphore::new(UNDER_WAY_MAX),

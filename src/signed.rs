@@ -18,7 +18,7 @@ use crate::config::{Config, ConfigError};
 use crate::core::webhook::{HEADER, header as signature};
 use crate::dispatch::{Clock as _, SystemClock};
 use crate::tls::{Advice, RootCertificates, dial};
-use crate::trust::Reloaded;
+use crate::trust::{Reloaded, Trust};
 
 const ADVICE: Advice = Advice {
     ca: "--https-ca",
@@ -44,15 +44,11 @@ pub(crate) struct Connection {
 
 impl Receiver {
     /// Creates the receiver for a URL that [`Config::check`] has accepted.
-    pub fn new(
-        url: &str,
-        config: &Config,
-        roots: &Arc<Reloaded<RootCertificates>>,
-    ) -> Result<Self, ConfigError> {
+    pub fn new(url: &str, config: &Config, trust: &Trust) -> Result<Self, ConfigError> {
         let secret = config.webhook.secret()?;
         let url: Uri = url.parse().expect("the settings are checked");
         let is_https = url.scheme_str() == Some("https");
-        let roots = is_https.then(|| Arc::clone(roots));
+        let roots = is_https.then(|| Arc::clone(&trust.roots));
         Ok(Self { url, roots, secret })
     }
 
@@ -128,7 +124,6 @@ pub(crate) async fn read(body: Incoming, deadline: Instant) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::trust::Trust;
 
     #[test]
     fn a_request_has_the_host_and_the_path_of_its_url() {
@@ -137,7 +132,7 @@ mod tests {
         let file = dir.join(format!("ringpost-webhook-{}", std::process::id()));
         std::fs::write(&file, "secret\n").unwrap();
         config.webhook.secret_file = Some(file.clone());
-        let roots = Trust::load(&config).unwrap().roots;
+        let trust = Trust::load(&config).unwrap();
         for (url, host, target) in [
             ("http://hooks.example", "hooks.example", "/"),
             ("https://hooks.example/a", "hooks.example", "/a"),
@@ -145,7 +140,7 @@ mod tests {
             ("http://[::1]:8000/a?b=c", "[::1]:8000", "/a?b=c"),
             ("http://127.0.0.1:1/", "127.0.0.1:1", "/"),
         ] {
-            let receiver = Receiver::new(url, &config, &roots).unwrap();
+            let receiver = Receiver::new(url, &config, &trust).unwrap();
             let request = receiver.request(Bytes::new());
             assert_eq!(receiver.secret, b"secret");
             assert_eq!(request.headers()[header::HOST], host, "{url}");

@@ -42,7 +42,7 @@ impl Webhook {
         };
         let origin = (config.id.clone(), generation);
         Ok(Some(Arc::new(Self {
-            receiver: Receiver::new(url, config, &trust.roots)?,
+            receiver: Receiver::new(url, config, trust)?,
             webhooks: Arc::new(Webhooks::new(origin, lane)),
         })))
     }
