@@ -10,8 +10,7 @@ use fastwebsockets::OpCode;
 use xxhash_rust::xxh3::xxh3_64;
 use zlib_rs::{DeflateFlush, InflateFlush, Status};
 
-use super::{Event, Violation, parts};
-use crate::error::CloseCode;
+use super::{Event, NOT_UTF8, TOO_LARGE, Violation, parts};
 use crate::lock::locked;
 
 /// First byte of a header: the message is compressed.
@@ -152,7 +151,7 @@ impl Deflated {
             let mut blocks = 0;
             loop {
                 if filled > bytes_max {
-                    return Err(Violation::new(CloseCode::TooBig, "message too large"));
+                    return Err(TOO_LARGE);
                 }
                 if filled == message.len() {
                     let size = INFLATED_MIN.max(4 * input.len()).max(2 * filled);
@@ -191,7 +190,7 @@ impl Deflated {
         if !self.is_text {
             return Ok(Event::Binary(message));
         }
-        std::str::from_utf8(&message).map_err(|_| Violation::not_utf8("text is not UTF-8"))?;
+        std::str::from_utf8(&message).map_err(|_| NOT_UTF8)?;
         Ok(Event::Text(message))
     }
 }
@@ -201,6 +200,7 @@ mod tests {
     use super::super::tests::{LIMITS, decode_pieces};
     use super::super::{self as frame, Decoder};
     use super::*;
+    use crate::error::CloseCode;
 
     fn text(bytes: usize) -> String {
         let words = (0..).map(|number: usize| format!("{} ", number % 97));

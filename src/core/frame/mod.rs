@@ -35,7 +35,8 @@ const MASKED: u8 = 0x80;
 const LENGTH: u8 = 0x7f;
 const MASK_BYTES: usize = 4;
 
-const NOT_UTF8: &str = "text is not UTF-8";
+const NOT_UTF8: Violation = Violation::new(CloseCode::InvalidUtf8, "text is not UTF-8");
+const TOO_LARGE: Violation = Violation::new(CloseCode::TooBig, "message too large");
 
 /// Bounds of a message. They are an argument of [`Decoder::decode`], so that connections do not store them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,10 +83,6 @@ impl Violation {
 
     const fn protocol(reason: &'static str) -> Self {
         Self::new(CloseCode::Protocol, reason)
-    }
-
-    const fn not_utf8(reason: &'static str) -> Self {
-        Self::new(CloseCode::InvalidUtf8, reason)
     }
 }
 
@@ -210,8 +207,7 @@ impl Decoder {
                 } else {
                     chunk
                 };
-                let text = std::str::from_utf8(whole);
-                if take(text.map_err(|_| Violation::not_utf8(NOT_UTF8))?) {
+                if take(std::str::from_utf8(whole).map_err(|_| NOT_UTF8)?) {
                     continue;
                 }
             }
@@ -290,8 +286,7 @@ impl Decoder {
         if let Some(reason) = broken {
             return Err(Violation::protocol(reason));
         }
-        let too_big = |reason| Violation::new(CloseCode::TooBig, reason);
-        let remaining = usize::try_from(length).map_err(|_| too_big("message too large"))?;
+        let remaining = usize::try_from(length).map_err(|_| TOO_LARGE)?;
         let begun = self.data.take_if(|_| goes_on);
         let mut message = begun.unwrap_or(Message {
             opcode,
@@ -308,10 +303,11 @@ impl Decoder {
                 limits.message_bytes_max
             };
             if remaining > bytes_max.saturating_sub(message.bytes.len()) {
-                return Err(too_big("message too large"));
+                return Err(TOO_LARGE);
             }
             if message.fragments as usize > limits.fragments_max {
-                return Err(too_big("message of too many fragments"));
+                let reason = "message of too many fragments";
+                return Err(Violation::new(CloseCode::TooBig, reason));
             }
         }
         let mut mask = [0; MASK_BYTES];
@@ -349,7 +345,7 @@ impl Message {
             self.checked += match std::str::from_utf8(&self.bytes[self.checked..]) {
                 Ok(valid) => valid.len(),
                 Err(error) if error.error_len().is_none() && !is_last => error.valid_up_to(),
-                Err(_) => return Err(Violation::not_utf8(NOT_UTF8)),
+                Err(_) => return Err(NOT_UTF8),
             };
         }
         Ok(())
@@ -383,8 +379,8 @@ fn close_event(payload: &[u8]) -> Result<Event, Violation> {
     if !close_code_is_valid(code) {
         return Err(Violation::protocol("close code that may not be sent"));
     }
-    let reason = std::str::from_utf8(reason);
-    let reason = reason.map_err(|_| Violation::not_utf8("close reason is not UTF-8"))?;
+    let reason = std::str::from_utf8(reason)
+        .map_err(|_| Violation::new(CloseCode::InvalidUtf8, "close reason is not UTF-8"))?;
     Ok(Event::Close(Some((code, reason.to_owned()))))
 }
 
