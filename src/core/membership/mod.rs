@@ -251,8 +251,7 @@ pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) 
 
 /// Returns whether an address, also IPv4 written as IPv6, is in one of the networks. Always true without networks.
 pub fn is_in(networks: &[IpNet], ip: IpAddr) -> bool {
-    let ip = ip.to_canonical();
-    networks.is_empty() || networks.iter().any(|network| network.contains(&ip))
+    networks.is_empty() || super::handshake::forwarded::is_in(networks, ip)
 }
 
 /// Keeps refused records from foca.
