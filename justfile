@@ -64,6 +64,11 @@ chaos rounds="8":
 bench:
     .ci/run bench
 
+# Profiles a release build, and writes the order of its functions to link/hot.ld. Needs perf.
+hot-functions:
+    cargo build --release
+    link/update target/release/ringpost
+
 # Starts three nodes in one process, with web pages.
 demo:
     cargo run --release -- demo
