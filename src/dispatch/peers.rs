@@ -209,7 +209,7 @@ impl ReplyTo {
     }
 }
 
-/// The answers to one connection of a peer. The peer's window bounds the number of those to messages.
+/// The answers to one connection of a peer. While too many wait, the peer's requests are not read.
 #[derive(Debug, Default)]
 pub struct ReplyQueue {
     replies: Mutex<Vec<Reply>>,
@@ -227,6 +227,10 @@ impl ReplyQueue {
             });
             self.sender.wake();
         }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        locked(&self.replies).len()
     }
 
     pub fn take(&self) -> Vec<Reply> {

@@ -142,7 +142,7 @@ impl Duplex {
     }
 
     /// Sends the batches of `next` and passes the received ones to `take`, until the call ends. Returns the reason.
-    /// `next` is only polled while the peer can take more.
+    /// `next` is only polled while the peer can take more. Nothing is received while `is_full`, which only `next` may end.
     ///
     /// Both run in a task of their own, which polls no timers and no tokens. If this future is dropped, that task may still
     /// be in its last poll.
@@ -150,6 +150,7 @@ impl Duplex {
         mut self,
         mut next: impl FnMut(&Context<'_>) -> Poll<Vec<S>> + Send + 'static,
         mut take: impl FnMut(Batch<R>) + Send + 'static,
+        is_full: impl Fn() -> bool + Send + 'static,
     ) -> Status {
         let has_heard = Arc::new(AtomicBool::new(false));
         let silence = silence(self.pings.take(), Arc::clone(&has_heard));
@@ -170,6 +171,9 @@ impl Duplex {
             if is_deferred {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
+            }
+            if is_full() {
+                return (self.connection)(cx).map_err(Status::from);
             }
             self.poll_receive(cx, &has_heard, &mut take)
         });

@@ -95,7 +95,11 @@ async fn batches_of_any_size_arrive_in_order_in_both_directions() {
     let receivers = [caller, peer].map(|end| {
         let (mut left, (arrive, arrived)) = (items.clone().into_iter(), mpsc::unbounded_channel());
         let next = move |_: &Context<'_>| left.next().map_or(Poll::Pending, |it| vec![it].into());
-        tokio::spawn(end.run(next, move |it: Batch<Item>| arrive.send(it.items).unwrap()));
+        tokio::spawn(end.run(
+            next,
+            move |it: Batch<Item>| arrive.send(it.items).unwrap(),
+            || false,
+        ));
         arrived
     });
     for mut arrived in receivers {
@@ -117,7 +121,9 @@ async fn a_silent_peer_is_sent_a_bounded_amount_and_the_call_ends() {
         count.fetch_add(BYTES, Ordering::Relaxed);
         Poll::<Vec<Item>>::Ready(vec![(1, vec![0; BYTES].into())])
     };
-    let reason = timeout(PATIENCE, caller.run(next, ignore)).await.unwrap();
+    let reason = timeout(PATIENCE, caller.run(next, ignore, || false))
+        .await
+        .unwrap();
     assert_eq!(reason.message(), "the peer does not answer a ping");
     let taken = taken.load(Ordering::Relaxed);
     assert!(
@@ -129,9 +135,9 @@ async fn a_silent_peer_is_sent_a_bounded_amount_and_the_call_ends() {
 #[tokio::test]
 async fn an_idle_call_lasts_until_one_end_is_dropped() {
     let (caller, peer) = open().await;
-    let caller = tokio::spawn(caller.run(nothing, ignore));
+    let caller = tokio::spawn(caller.run(nothing, ignore, || false));
     let idle = KEEPALIVE_INTERVAL + KEEPALIVE_TIMEOUT + KEEPALIVE_INTERVAL / 2;
-    let ended = timeout(idle, peer.run(nothing, ignore)).await;
+    let ended = timeout(idle, peer.run(nothing, ignore, || false)).await;
     assert!(ended.is_err(), "{ended:?}");
     let reason = timeout(PATIENCE, caller).await.unwrap().unwrap();
     assert_eq!(reason.message(), closed().message());
@@ -153,9 +159,30 @@ async fn full_batches_are_sent_without_waiting_for_other_tasks() {
         send.send(round.load(Ordering::Relaxed)).unwrap();
         Poll::Ready(vec![(0_u64, 0_u64); 256])
     };
-    tokio::spawn(caller.run(next, ignore));
+    tokio::spawn(caller.run(next, ignore, || false));
     let first = seen.recv().await;
     for _ in 0..50 {
         assert_eq!(seen.recv().await, first);
     }
+}
+
+#[tokio::test]
+async fn an_end_that_is_full_receives_nothing_until_it_has_sent_its_own_batches() {
+    let (caller, peer) = open().await;
+    let mut one = Some(vec![(1_u64, 1_u64)]);
+    let next = move |_: &Context<'_>| one.take().map_or(Poll::Pending, Poll::Ready);
+    tokio::spawn(caller.run(next, ignore, || false));
+    // Several windows, so the other end's batch arrives long before the last one is sent.
+    let (left, (send, mut seen)) = (Arc::new(AtomicUsize::new(50)), mpsc::unbounded_channel());
+    let [sending, taking] = [Arc::clone(&left), Arc::clone(&left)];
+    let next = move |_: &Context<'_>| -> Poll<Vec<Item>> {
+        let one_less = |left: usize| left.checked_sub(1);
+        match sending.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less) {
+            Ok(_) => Poll::Ready(vec![(1, vec![0; 100_000].into())]),
+            Err(_) => Poll::Pending,
+        }
+    };
+    let take = move |_: Batch<Item>| send.send(taking.load(Ordering::Relaxed)).unwrap();
+    tokio::spawn(peer.run(next, take, move || left.load(Ordering::Relaxed) > 0));
+    assert_eq!(timeout(PATIENCE, seen.recv()).await, Ok(Some(0)));
 }

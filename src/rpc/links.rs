@@ -33,6 +33,8 @@ const CALLER: &str = "caller-bin";
 const TICKET_KEY: &str = "ticket-key-bin";
 /// Maximum time for the connection and the answer that opens the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// No requests of a peer are read while so many replies wait for it, about 5 MB. The peer always reads its replies.
+const REPLIES_MAX: usize = 64 * 1024;
 const BATCH_ITEMS: usize = 256;
 /// Approximate bytes in one batch; a single request or reply may exceed them.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -114,10 +116,13 @@ impl Carrier {
         let next = move |cx: &Context<'_>| {
             (first.take()).unwrap_or_else(|| queue.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES))
         };
+        let mut warnings = Seldom::default();
         let take = move |batch: Replies| {
             let invalid = batch.refused.into_iter().map(|(seq, error)| {
-                tracing::warn!(node = %dispatch.me(), peer = %link.node(), %error,
-                    "a peer sent an invalid reply");
+                if let Some(count) = warnings.due() {
+                    tracing::warn!(node = %dispatch.me(), peer = %link.node(), %error, count,
+                        "a peer sent an invalid reply");
+                }
                 Reply {
                     seq,
                     outcome: Outcome::Unknown,
@@ -128,8 +133,9 @@ impl Carrier {
                 dispatch.link_reply(&link, reply);
             }
         };
-        let reason = super::short(&call.run(next, take).await);
-        tracing::info!(%node, %peer, reason, "link is down");
+        let ended = call.run(next, take, || false).await;
+        let reason = Shown::up_to(REASON_CHARS_MAX, ended.message());
+        tracing::info!(%node, %peer, %reason, "link is down");
     }
 }
 
@@ -192,10 +198,13 @@ pub(super) async fn answer(gate: Arc<Gate>, socket: PeerStream) {
         }
         Poll::Ready(next_batch(&mut left))
     };
+    let waiting = Arc::clone(&queue);
+    let is_full = move || waiting.len() >= REPLIES_MAX;
     let (mut is_first, own, node) = (true, ended.clone(), peer.node.clone());
+    let mut warnings = Seldom::default();
     let take = move |batch: Requests| {
-        let newest = locked(&newest);
-        if *newest != own {
+        let _newest = locked(&newest);
+        if own.is_cancelled() {
             return;
         }
         if std::mem::take(&mut is_first) {
@@ -203,13 +212,18 @@ pub(super) async fn answer(gate: Arc<Gate>, socket: PeerStream) {
             dispatch.peer_opened(&peer.node);
         }
         for (seq, error) in batch.refused {
-            tracing::warn!(node = %dispatch.me(), peer = %peer.node, %error,
-                "a peer sent an invalid request");
+            if let Some(count) = warnings.due() {
+                tracing::warn!(node = %dispatch.me(), peer = %peer.node, %error, count,
+                    "a peer sent an invalid request");
+            }
             queue.push(seq, Outcome::Unreachable, Answer::None);
         }
         dispatch.peer_requests(&peer, batch.items, &queue);
     };
-    if let Some(reason) = ended.run_until_cancelled(call.run(next, take)).await {
+    if let Some(reason) = ended
+        .run_until_cancelled(call.run(next, take, is_full))
+        .await
+    {
         let reason = super::short(&reason);
         tracing::debug!(node = %gate.dispatch.me(), peer = %node, reason, "the link of a peer has ended");
     }

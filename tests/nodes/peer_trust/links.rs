@@ -51,3 +51,23 @@ fn a_link_ends_at_once_when_its_node_opens_another() {
         ended.expect("the first link ends");
     });
 }
+
+#[test]
+fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
+    const BATCHES: usize = 500;
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    // Each item has only the number 1.
+    let items = vec![b"\x08\x01"[..].into(); 1000];
+    peer::runtime().block_on(async {
+        let mut link = call(node, vec![proto::Batch { items }; BATCHES]).await;
+        let mut answered = 0;
+        while answered < BATCHES * 1000 {
+            let batch = tokio::time::timeout(PATIENCE, link.message()).await;
+            let batch = batch.expect("the node answers").expect("the call goes on");
+            answered += batch.expect("a batch").items.len();
+        }
+    });
+    let warnings = node.log_text().matches("an invalid request").count();
+    assert!((1..100).contains(&warnings), "{warnings} warnings");
+}
