@@ -244,8 +244,11 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
         },
     );
     assert!(was_woken(), "after a reply");
+    // Ticks send requests of their own. Those are due before the timeout, so that they do not wake the sender then.
+    *locked(&pair.clock.1) += timeout.saturating_sub(STEP);
+    (0..10).for_each(|_| node.tick());
     fill();
-    *locked(&pair.clock.1) += timeout;
+    *locked(&pair.clock.1) += STEP;
     node.tick();
     assert!(was_woken(), "after a timeout");
 }
