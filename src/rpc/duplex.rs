@@ -1,7 +1,7 @@
-//! One gRPC call with a stream in each direction, on an HTTP/2 connection of its own.
+//! Carries a bidirectional gRPC call on an HTTP/2 connection of its own.
 //!
 //! A single task drives the connection and both streams. With tonic each end of a call has three tasks, and a message is
-//! passed from one to the next, which takes a tenth of a node's processor time at low load. The bytes are the same; see
+//! passed from one to the next, which takes about 7 % of a node's processor time at low load. The bytes are the same; see
 //! <https://grpc.github.io/grpc/core/md_doc__p_r_o_t_o_c_o_l-_h_t_t_p2.html>.
 
 use std::future::poll_fn;
@@ -37,7 +37,7 @@ type Data = Cursor<Vec<u8>>;
 /// Reads and writes the frames of a connection. Ready when the connection has ended.
 type Connection = Box<dyn FnMut(&mut Context<'_>) -> Poll<Result<(), h2::Error>> + Send>;
 
-/// One end of an open call. Dropping it closes the connection.
+/// The caller's or the called node's end of an open call. The connection closes on drop.
 pub(super) struct Duplex {
     connection: Connection,
     pings: Option<PingPong>,
