@@ -445,7 +445,7 @@ fn membership(config: &Config, ready: &Ready, generation: Generation) -> Members
         leaving: false,
         state: MemberState::Alive,
     });
-    let (cluster, seeds, random) = (&config.cluster, config.seeds.len(), rand::random());
+    let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());
     Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
         .with_networks(config.peer_networks())
 }

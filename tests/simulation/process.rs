@@ -29,7 +29,7 @@ pub struct Birth {
     pub id: NodeId,
     pub machine: usize,
     pub generation: u64,
-    pub seeds: usize,
+    pub seeds: Vec<String>,
     pub random: u64,
 }
 
@@ -48,7 +48,7 @@ impl Process {
             state: MemberState::Alive,
         });
         let config = GossipConfig::default();
-        let seeds = birth.seeds;
+        let seeds = birth.seeds.clone();
         let membership = Membership::new(identity, "sim", seeds, config, GossipCodec, birth.random);
         Self {
             view: membership.view(),

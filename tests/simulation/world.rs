@@ -140,7 +140,7 @@ impl World {
             id: id_of(named),
             machine,
             generation,
-            seeds: self.seeds.len(),
+            seeds: self.seeds.iter().map(|&seed| peer(seed)).collect(),
             random: self.rng.random(),
         };
         let slot = &mut self.machines[machine];

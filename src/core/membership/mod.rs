@@ -48,7 +48,8 @@ const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("a bound");
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that is down is kept and contacted for this time.
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(3600);
-/// Interval of exchanges for a young node, and for one without other members: others may be about to start.
+/// Interval of exchanges while others may be about to start: a node has no other members, or it is young and misses a seed
+/// or sees its members change.
 const EAGER_INTERVAL: Duration = Duration::from_millis(400);
 const YOUNG: Duration = Duration::from_secs(10);
 /// Number of seeds, and of members that are suspect or down, in each round of exchanges.
@@ -363,9 +364,12 @@ pub struct Membership<C: foca::Codec<Identity>> {
     effects: Effects,
     rng: StdRng,
     view: Arc<View>,
-    seeds: usize,
+    /// The seeds, as `host:port`.
+    seeds: Vec<String>,
     exchange_interval: Duration,
     exchange_at: Duration,
+    /// Fingerprint of the members at the last round of exchanges.
+    exchanged: u64,
     ask_rival_at: Duration,
     /// An exchange with another node has succeeded.
     accepted: bool,
@@ -374,11 +378,11 @@ pub struct Membership<C: foca::Codec<Identity>> {
 }
 
 impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
-    /// A node without contact to others yet. `seeds` is the number of seeds, and `random` seeds the random generator.
+    /// A node without contact to others yet. `random` seeds the random generator.
     pub fn new(
         identity: Identity,
         cluster: &str,
-        seeds: usize,
+        seeds: Vec<String>,
         config: GossipConfig,
         codec: C,
         random: u64,
@@ -418,6 +422,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             seeds,
             exchange_interval: config.exchange_interval,
             exchange_at: Duration::ZERO,
+            exchanged: 0,
             ask_rival_at: Duration::ZERO,
             accepted: false,
             left: false,
@@ -608,14 +613,19 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     fn exchange(&mut self) {
         let alone = self.foca.num_members() == 0;
         let mut pause = self.exchange_interval;
-        if alone || self.effects.now < YOUNG {
+        let (digest, members) = (self.digest(), &self.view.members);
+        let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
+        let is_member = |seed: &String| {
+            (members.iter()).any(|it| *it.peer == **seed && it.state == MemberState::Alive)
+        };
+        if alone || self.effects.now < YOUNG && (has_changed || !self.seeds.iter().all(is_member)) {
             pause = pause.min(EAGER_INTERVAL);
         }
         // Jitter, since nodes may have been started together.
         pause = pause.mul_f64(self.rng.random_range(0.8..=1.2));
         self.exchange_at = self.effects.now + pause;
-        let seeds = if alone { self.seeds } else { ASKED_AT_ONCE };
-        let seeds = (0..self.seeds).sample(&mut self.rng, seeds);
+        let all = self.seeds.len();
+        let seeds = (0..all).sample(&mut self.rng, if alone { all } else { ASKED_AT_ONCE });
         let live = self.foca.iter_members().choose(&mut self.rng);
         let all = self.foca.iter_membership_state();
         let doubted = all.filter(|record| record.state() != State::Alive);

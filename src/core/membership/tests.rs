@@ -25,7 +25,14 @@ pub fn node(id: &str, generation: u64) -> Identity {
 
 fn membership(id: &str, generation: u64) -> Membership<GossipCodec> {
     let config = GossipConfig::default();
-    Membership::new(node(id, generation), "test", 1, config, GossipCodec, 1)
+    Membership::new(
+        node(id, generation),
+        "test",
+        vec!["seed:7101".into()],
+        config,
+        GossipCodec,
+        1,
+    )
 }
 
 /// Runs an exchange between two memberships.
@@ -589,4 +596,20 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
     let anywhere = Watch::new(node("me", 1));
     let node = node("n1", 1).revised(|it| it.peer = "192.168.0.1:1".into());
     assert_eq!(anywhere.check(&node), Ok(()));
+}
+
+#[test]
+fn a_young_node_exchanges_often_only_while_it_misses_a_seed_or_its_members_change() {
+    let pause = |membership: &mut Membership<GossipCodec>| {
+        membership.exchange();
+        membership.exchange_at.saturating_sub(NOW)
+    };
+    let eager = EAGER_INTERVAL.mul_f64(1.2);
+    let mut membership = membership("a", 1);
+    hear(&mut membership, "b", Vec::new());
+    assert!(pause(&mut membership) <= eager);
+    assert!(pause(&mut membership) <= eager, "the seed is missing");
+    hear(&mut membership, "seed", Vec::new());
+    assert!(pause(&mut membership) <= eager, "the members have changed");
+    assert!(pause(&mut membership) > eager);
 }

@@ -21,7 +21,14 @@ const RECORD_BYTES_MIN: usize = 7;
 pub fn membership(data: &[u8]) {
     let identity = identity("n1");
     let config = GossipConfig::default();
-    let mut membership = Membership::new(identity, "ringpost", 1, config, GossipCodec, 1);
+    let mut membership = Membership::new(
+        identity,
+        "ringpost",
+        vec!["seed:7101".into()],
+        config,
+        GossipCodec,
+        1,
+    );
     let (mut now, mut told) = (Duration::ZERO, 0);
     let mut rest = data;
     while let [kind, high, low, after @ ..] = rest {
