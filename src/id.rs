@@ -1,11 +1,13 @@
 //! Names: nodes, users, rooms, sessions and generations, each a type of its own.
 //!
-//! Names are cheap to clone (a reference count or a number) and are compared byte by byte. Logs use [`Shown`], so that a
-//! name cannot forge log lines.
+//! Names are cheap to clone and are compared byte by byte. Users and rooms with up to 23 bytes need no allocation. Logs use
+//! [`Shown`], so that a name cannot forge log lines.
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
+
+use smol_str::SmolStr;
 
 /// Longest node id, in bytes.
 pub const NODE_ID_BYTES_MAX: usize = 64;
@@ -41,7 +43,7 @@ impl NodeId {
 
 /// A user, the key of the ring: 1 to 256 bytes of UTF-8 without control characters, compared byte by byte.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct UserId(Arc<str>);
+pub struct UserId(SmolStr);
 
 impl UserId {
     /// Checks and wraps a user id.
@@ -60,7 +62,7 @@ impl UserId {
 
 /// The name of a room, with the rules of user ids.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RoomName(Arc<str>);
+pub struct RoomName(SmolStr);
 
 impl RoomName {
     /// Checks and wraps a name.
