@@ -224,7 +224,7 @@ impl Fields for Message {
         }
         self.ts_ms.write(to);
         self.notify.write(to);
-        self.of_backend.write(to);
+        self.is_of_backend().write(to);
     }
 
     fn read_fields(from: &mut Reader<'_>) -> Result<Self, WireError> {
@@ -235,7 +235,9 @@ impl Fields for Message {
         let (ts_ms, notify) = (Value::read(from)?, Value::read(from)?);
         UserId::check(sender).map_err(|_| WireError("an invalid sender"))?;
         let mut message = Self::joined(sender, id, body, ts_ms, notify);
-        message.of_backend = Value::read(from)?;
+        if Value::read(from)? {
+            message.mark_of_backend();
+        }
         Ok(message)
     }
 }

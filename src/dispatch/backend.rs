@@ -172,7 +172,7 @@ impl Dispatch {
         match (&send.to, send.qos) {
             (Recipient::Stream(to), Qos::AtLeastOnce) => {
                 let mut message = self.kept(from, send);
-                message.of_backend = true;
+                message.mark_of_backend();
                 let lane = (to.clone(), Source::Backends(from.clone()));
                 self.send_in_lane(lane, [(Sender::Backend(pending), message)], trace);
             }

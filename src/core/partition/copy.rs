@@ -31,12 +31,12 @@ pub struct Message {
     text: Arc<str>,
     /// Milliseconds since the Unix epoch, set by the node that took the message from its sender.
     pub ts_ms: u64,
+    /// The account in which the message counts.
+    author: Author,
     id_at: u16,
-    body_at: u16,
+    id_bytes: u8,
     /// True if the sender wants to know when the message is acked.
     pub notify: bool,
-    /// True if a backend has sent the message in the sender's name. Such messages count in no user's account.
-    pub of_backend: bool,
 }
 
 impl Message {
@@ -47,7 +47,6 @@ impl Message {
 
     /// Like [`Self::new`], for a sender whose name has passed [`UserId::check`].
     pub(crate) fn joined(from: &str, id: &str, body: &str, ts_ms: u64, notify: bool) -> Self {
-        let place = |at: usize| u16::try_from(at).expect("user ids and message ids are short");
         thread_local! {
             /// An `Arc` cannot be written in parts, and a second allocation for each message would be slower.
             static JOINED: RefCell<String> = RefCell::default();
@@ -59,12 +58,25 @@ impl Message {
         });
         Self {
             text,
-            id_at: place(from.len()),
-            body_at: place(from.len() + id.len()),
+            author: Author::user(from),
+            id_at: u16::try_from(from.len()).expect("user ids are short"),
+            id_bytes: u8::try_from(id.len()).expect("message ids are short"),
             ts_ms,
             notify,
-            of_backend: false,
         }
+    }
+
+    /// Records that a backend has sent the message in the sender's name. Such messages count in no user's account.
+    pub fn mark_of_backend(&mut self) {
+        self.author = Author::BACKEND;
+    }
+
+    pub fn is_of_backend(&self) -> bool {
+        self.author == Author::BACKEND
+    }
+
+    fn body_at(&self) -> usize {
+        usize::from(self.id_at) + usize::from(self.id_bytes)
     }
 
     pub fn from(&self) -> &str {
@@ -76,15 +88,15 @@ impl Message {
     }
 
     pub fn id(&self) -> &str {
-        &self.text[usize::from(self.id_at)..usize::from(self.body_at)]
+        &self.text[usize::from(self.id_at)..self.body_at()]
     }
 
     pub fn body(&self) -> &str {
-        &self.text[usize::from(self.body_at)..]
+        &self.text[self.body_at()..]
     }
 
     pub fn body_len(&self) -> usize {
-        self.text.len() - usize::from(self.body_at)
+        self.text.len() - self.body_at()
     }
 
     /// Returns the message without its body, in memory of its own.
@@ -102,24 +114,17 @@ impl Message {
         self.text.len()
     }
 
-    fn author(&self) -> Author {
-        if self.of_backend {
-            return Author::BACKEND;
-        }
-        Author::user(self.from())
-    }
-
     /// Returns the author, and the bytes that the message adds to the author's account. A user may write to many
     /// inboxes, so one is included.
     pub(super) fn charge(&self) -> (Author, usize) {
-        (self.author(), STREAM_BYTES + ENTRY_BYTES + self.size())
+        (self.author, STREAM_BYTES + ENTRY_BYTES + self.size())
     }
 }
 
 impl fmt::Debug for Message {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = (self.from(), self.id(), self.body());
-        (text, self.ts_ms, self.notify, self.of_backend).fmt(f)
+        (text, self.ts_ms, self.notify, self.is_of_backend()).fmt(f)
     }
 }
 
@@ -269,21 +274,21 @@ impl Stream {
         }
         if limits.take(all, ids, bytes).is_err() {
             let backend_ids = self.recent(Some(Author::BACKEND));
-            let ids = if message.of_backend {
+            let ids = if message.is_of_backend() {
                 backend_ids
             } else {
                 ids - backend_ids
             };
-            let is_alike = |entry: &&Entry| entry.message.of_backend == message.of_backend;
+            let is_alike =
+                |entry: &&Entry| entry.message.is_of_backend() == message.is_of_backend();
             let alike = amount(self.waits().filter(is_alike));
             let taken = limits.take(alike, ids, bytes);
             taken.map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
         }
-        if !message.of_backend {
-            let author = message.author();
-            let is_own = |entry: &&Entry| entry.message.author() == author;
+        if !message.is_of_backend() {
+            let is_own = |entry: &&Entry| entry.message.author == message.author;
             let own = amount(self.waits().filter(is_own));
-            let taken = of_user.take(own, self.recent(Some(author)), bytes);
+            let taken = of_user.take(own, self.recent(Some(message.author)), bytes);
             taken.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
         }
         Ok(())
@@ -297,16 +302,16 @@ impl Stream {
         if let Some(recent) = &self.recent {
             return recent.of(author);
         }
-        let is_theirs = |it: &&Entry| author.is_none_or(|author| it.message.author() == author);
+        let is_theirs = |it: &&Entry| author.is_none_or(|author| it.message.author == author);
         self.entries.iter().filter(is_theirs).count()
     }
 
-    fn append(&mut self, entry: Entry, author: Author) {
+    fn append(&mut self, entry: Entry) {
         if self.entries.len() >= USER_MESSAGES_MIN {
             self.count_recent();
         }
         if let Some(recent) = &mut self.recent {
-            recent.count(author);
+            recent.count(entry.message.author);
         }
         self.push(entry);
     }
@@ -315,7 +320,7 @@ impl Stream {
         self.recent.get_or_insert_with(|| {
             let mut recent = Box::<Recent>::default();
             let entries = self.entries.iter();
-            entries.for_each(|entry| recent.count(entry.message.author()));
+            entries.for_each(|entry| recent.count(entry.message.author));
             recent
         });
     }
@@ -819,12 +824,13 @@ impl Copy {
                 let (author, bytes) = message.charge();
                 self.budget.charge(author, 0, bytes);
                 self.remember(*key, at, author);
-                let entry = Entry::new(at, now, message.clone(), earlier);
-                if self.stream(stream).is_none() {
+                let append =
+                    |it: &mut Stream| it.append(Entry::new(at, now, message.clone(), earlier));
+                if self.change(stream, at, append).is_none() {
                     let floor = self.take_floor(stream);
                     self.insert(stream.clone(), Stream::new(floor, self.horizon));
+                    self.change(stream, at, append);
                 }
-                self.change(stream, at, |stream| stream.append(entry, author));
             }
             Operation::Earlier {
                 stream,

@@ -19,7 +19,9 @@ const SHARES: Shares = Shares {
 
 fn message_from(from: &str) -> Message {
     let mut message = Message::new(&UserId::new(from).unwrap(), "m", "1", 0, false);
-    message.of_backend = from == "backend";
+    if from == "backend" {
+        message.mark_of_backend();
+    }
     message
 }
 
@@ -27,14 +29,13 @@ fn message_from(from: &str) -> Message {
 fn append_to(stream: &mut Stream, from: &str) -> Offset {
     let offset = stream.entries.back().map_or(0, |entry| entry.offset) + 1;
     let message = message_from(from);
-    let author = message.author();
     let entry = Entry {
         offset,
         at_ms: offset,
         message,
         earlier: None,
     };
-    stream.append(entry, author);
+    stream.append(entry);
     offset
 }
 
@@ -248,7 +249,7 @@ fn copies_return_all_memory_to_the_budget() {
     copy.open(Number::after(0, Process::default()), false);
     let user = UserId::new("alice").unwrap();
     let messages = ["1", "2", "3"].map(|id| Message::new(&user, id, "1", 0, false));
-    let author = messages[0].author();
+    let author = messages[0].author;
     let inbox = StreamKey::from(&user);
     for message in messages {
         let append = Operation::Append {
