@@ -27,7 +27,7 @@ pub struct Bundles {
 
 /// Messages with `qos` 0 to one recipient.
 #[derive(Debug)]
-struct Bundle {
+pub(super) struct Bundle {
     /// The envelope, without its frames.
     envelope: Envelope,
     frames: Vec<u8>,
@@ -93,8 +93,18 @@ impl Dispatch {
         if let Some(place) = bundles.unkept.iter().position(|it| it.envelope.to == *to) {
             return self.add_to_bundle(session, place, (&send.id, send.body), bundles);
         }
+        let mut bundle = self.bundle(session, to, send);
+        bundle.shape = send.shape.clone().into_owned();
+        bundles.unkept.push(bundle);
+        if send.body.len() >= FULL_BYTES {
+            self.send_bundles(session, bundles);
+        }
+    }
+
+    /// Begins a bundle with a message.
+    pub(super) fn bundle(&self, session: &Session, to: &StreamKey, send: &Send<'_>) -> Bundle {
         let (first_id, mut number) = (random_id(), itoa::Buffer::new());
-        let (mut ids, mut shown) = (Vec::new(), &*send.id);
+        let (mut ids, mut shown, has_receipt) = (Vec::new(), &*send.id, !send.id.is_empty());
         if has_receipt {
             ids.push(shown.into());
         } else {
@@ -102,26 +112,23 @@ impl Dispatch {
         }
         let message = self.unkept(session.user(), Some(to), shown, send.body);
         let mut frames = Vec::with_capacity(message.frame_bytes());
-        bundles.unkept.push(Bundle {
+        Bundle {
             envelope: Envelope {
                 to: to.clone(),
                 frames: Bytes::new(),
                 body_bytes: send.body.len(),
-                except,
+                except: (!send.echo).then(|| session.id()),
                 hops: 0,
                 to_guests: false,
                 trace: None,
             },
             template: message.append_frame(&mut frames),
             frames,
-            shape: send.shape.clone().into_owned(),
+            shape: Shape::default(),
             taken: has_receipt.then(|| self.clock.now()),
             ids,
             count: 1,
             first_id,
-        });
-        if send.body.len() >= FULL_BYTES {
-            self.send_bundles(session, bundles);
         }
     }
 
@@ -156,16 +163,20 @@ impl Dispatch {
             let sender = || Sender::Session(Arc::clone(session));
             self.send_in_lane(lane, messages.into_iter().map(|it| (sender(), it)), None);
         }
-        for mut bundle in std::mem::take(&mut bundles.unkept) {
-            self.count_received(bundle.count, bundle.envelope.body_bytes);
-            bundle.frames.shrink_to_fit();
-            bundle.envelope.frames = bundle.frames.into();
-            let origin = bundle.taken.map(|taken| Origin::Session {
-                session: Arc::clone(session),
-                ids: bundle.ids,
-                taken,
-            });
-            self.route(bundle.envelope, origin);
+        for bundle in std::mem::take(&mut bundles.unkept) {
+            self.send_bundle(session, bundle);
         }
+    }
+
+    pub(super) fn send_bundle(&self, session: &Arc<Session>, mut bundle: Bundle) {
+        self.count_received(bundle.count, bundle.envelope.body_bytes);
+        bundle.frames.shrink_to_fit();
+        bundle.envelope.frames = bundle.frames.into();
+        let origin = bundle.taken.map(|taken| Origin::Session {
+            session: Arc::clone(session),
+            ids: bundle.ids,
+            taken,
+        });
+        self.route(bundle.envelope, origin);
     }
 }

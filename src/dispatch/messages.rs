@@ -59,6 +59,9 @@ pub enum Waiter {
 impl Dispatch {
     /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
     pub fn send(&self, session: &Arc<Session>, send: &Send<'_>) {
+        if let (Recipient::Stream(to), Qos::AtMostOnce) = (&send.to, send.qos) {
+            return self.send_bundle(session, self.bundle(session, to, send));
+        }
         let mut bundles = Bundles::default();
         self.send_soon(session, send, &mut bundles);
         self.send_bundles(session, &mut bundles);

@@ -113,8 +113,11 @@ pub(super) fn spawn<S: Stream>(
             asks_again: false,
         };
         tokio::select! {
+            biased;
+            // Each poll of the token takes locks that all sessions share. Without a handler the task runs on the node's own
+            // threads, and ends with them.
+            () = stop.cancelled(), if client.server.program.is_some() => {}
             () = pump.run() => {}
-            () = stop.cancelled() => {}
         }
     });
 }
@@ -459,7 +462,8 @@ impl<S: Stream> Pump<'_, S> {
         self.alive();
         let may_send = self.translator.is_none() && self.server.program.is_none();
         let (mut decoder, limits) = (std::mem::take(&mut self.decoder), self.server.frames);
-        let take = |text: &str| may_send && self.send_at_once(text);
+        let half = read.len() / 2;
+        let take = |text: &str| may_send && self.send_at_once(text, text.len() > half);
         let events = decoder.decode_with(&limits, read, take);
         let frames = std::mem::take(&mut decoder.frames);
         self.work.add(work::FRAME * frames);
@@ -467,8 +471,9 @@ impl<S: Stream> Pump<'_, S> {
         self.unread = events.into();
     }
 
-    /// Sends a usual message. Returns false if it has to wait in `unread`.
-    fn send_at_once(&mut self, text: &str) -> bool {
+    /// Sends a usual message. Returns false if it has to wait in `unread`. A message that `fills_read` begins no bundle,
+    /// because few others can follow.
+    fn send_at_once(&mut self, text: &str, fills_read: bool) -> bool {
         if let Some((place, message)) = self.bundles.similar(text) {
             self.work.step(work::of_similar(text.len()));
             if self.admit(Some(message.0)) {
@@ -493,8 +498,14 @@ impl<S: Stream> Pump<'_, S> {
         }
         self.work.step(work::of_message(text.len()));
         self.strange = 0;
-        if self.admit(request.id()) {
-            self.take_request(request);
+        let is_admitted = self.admit(request.id());
+        match request {
+            _ if !is_admitted => {}
+            Request::Send(send) if fills_read => {
+                self.send_bundles();
+                self.server.dispatch.send(self.session, &send);
+            }
+            request => drop(self.take_request(request)),
         }
         true
     }
