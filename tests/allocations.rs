@@ -1,0 +1,131 @@
+//! Counts the allocations of two nodes for a message from one to the other. This is a program of its own, because the
+//! allocator counts for all threads.
+
+use std::alloc::System;
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+
+use ringpost::id::NodeId;
+use ringpost::{Config, Node};
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+const ROUNDS: usize = 20;
+const MESSAGES_OF_ROUND: usize = 64;
+
+/// A WebSocket client that allocates nothing after its handshake.
+struct Client(BufReader<TcpStream>);
+
+impl Client {
+    /// Returns `None` if the node refuses the user or redirects it.
+    fn connect(node: &Node, user: &str) -> Option<Self> {
+        let address = node.ready().url.trim_start_matches("ws://");
+        let mut socket = TcpStream::connect(address).expect("the node listens");
+        socket.set_nodelay(true).ok()?;
+        socket.set_read_timeout(Some(PATIENCE)).ok()?;
+        let request = format!(
+            "GET /ws?user={user} HTTP/1.1\r\nHost: {address}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+             Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\nSec-WebSocket-Version: 13\r\n\r\n"
+        );
+        socket.write_all(request.as_bytes()).ok()?;
+        let mut client = Self(BufReader::new(socket));
+        let head = (&mut client.0).lines().map_while(Result::ok);
+        let head: Vec<_> = head.take_while(|line| !line.is_empty()).collect();
+        head.first().filter(|status| status.contains(" 101 "))?;
+        client.expect("welcome");
+        Some(client)
+    }
+
+    /// Reads the next text, which must contain `part`.
+    fn expect(&mut self, part: &str) {
+        let mut buffer = [0; 1024];
+        let mut read = |buffer: &mut [u8]| self.0.read_exact(buffer).expect("a frame");
+        read(&mut buffer[..2]);
+        let (is_ping, mut length) = (buffer[0] == 0x89, usize::from(buffer[1]));
+        if length == 126 {
+            read(&mut buffer[..2]);
+            length = u16::from_be_bytes([buffer[0], buffer[1]]).into();
+        }
+        read(&mut buffer[..length]);
+        if is_ping {
+            return self.expect(part);
+        }
+        let text = String::from_utf8_lossy(&buffer[..length]);
+        assert!(text.contains(part), "{text}");
+    }
+}
+
+/// Returns a client's frame with a text of 126 bytes or more. Its mask changes nothing.
+fn frame(text: &str) -> Vec<u8> {
+    let length = u16::try_from(text.len()).expect("a short text");
+    let head = [[0x81, 0xfe], length.to_be_bytes(), [0, 0], [0, 0]];
+    [head.as_flattened(), text.as_bytes()].concat()
+}
+
+/// Returns the allocations and reallocations for each message, if the sender writes `together` messages at once. Takes the
+/// best round, because gossip allocates, too.
+fn count([sender, receiver]: [&mut Client; 2], to: &str, qos: u8, together: usize) -> usize {
+    let body = "x".repeat(128);
+    let mut round = |round| {
+        let send = |number| {
+            let id = format!(r#""id":"{together}.{round}.{number}","#);
+            let id = if qos == 0 { "" } else { &id };
+            frame(&format!(
+                r#"{{"type":"send",{id}"to":{{"user":"{to}"}},"qos":{qos},"body":"{body}"}}"#
+            ))
+        };
+        let frames: Vec<_> = (0..MESSAGES_OF_ROUND).map(send).collect();
+        let writes: Vec<_> = frames.chunks(together).map(<[_]>::concat).collect();
+        let before = ALLOCATOR.stats();
+        for write in &writes {
+            (sender.0.get_mut().write_all(write)).expect("the node reads");
+            for _ in 0..together {
+                receiver.expect(&body);
+                if qos == 1 {
+                    sender.expect("accepted");
+                }
+            }
+        }
+        let change = ALLOCATOR.stats() - before;
+        (change.allocations + change.reallocations).div_ceil(MESSAGES_OF_ROUND)
+    };
+    (0..ROUNDS).map(&mut round).min().expect("a round")
+}
+
+#[test]
+fn a_message_between_two_nodes_needs_few_allocations() {
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let start = |id, seeds| {
+        let mut config = Config::new(NodeId::new(id).expect("a valid id"));
+        let any = "127.0.0.1:0".parse().expect("an address");
+        (config.listen, config.peer_listen, config.admin_listen) = (any, any, any);
+        (config.insecure_users, config.seeds, config.threads) = (true, seeds, Some(1));
+        (config.limits.message_rate, config.limits.message_burst) = (1_000_000, 1_000_000);
+        (config.inbox.messages_max, config.inbox.bytes_max) = (100_000, 1 << 24);
+        config.min_members = 2;
+        (runtime.block_on(Node::start(config))).expect("the node starts")
+    };
+    let first = start("n1", Vec::new());
+    let second = start("n2", vec![first.ready().peer.clone()]);
+    let deadline = Instant::now() + PATIENCE;
+    while first.why_not_ready().or(second.why_not_ready()).is_some() {
+        assert!(Instant::now() < deadline, "the nodes are not ready");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let at_home = |node| {
+        let mut users = (0..40).map(|number| format!("u{number}"));
+        let found = users.find_map(|user| Some((Client::connect(node, &user)?, user)));
+        found.expect("the node owns some users")
+    };
+    let ((mut sender, _), (mut receiver, to)) = (at_home(&first), at_home(&second));
+    // The figures are in ARCHITECTURE.md.
+    for (qos, together, most) in [(0, 1, 9), (0, 32, 1), (1, 1, 60), (1, 32, 12)] {
+        let count = count([&mut sender, &mut receiver], &to, qos, together);
+        println!("qos {qos}, {together} at once: {count} allocations for each");
+        assert!(count <= most, "qos {qos}, {together} at once: {count}");
+    }
+}
