@@ -422,6 +422,8 @@ impl Node {
         // Gives the last packets time to leave on open connections.
         tokio::time::sleep(rpc::LAST_WORDS.min(farewell)).await;
         self.tasks.stop.cancel();
+        // Ends the sessions that are left.
+        self.network.end.cancel();
         self.tasks.all.close();
         let written = tokio::time::timeout(LAST_WRITE, self.written.cancelled()).await;
         if written.is_err() {

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use ringpost::Node;
 use ringpost::error::{CloseCode, ErrorCode};
 use ringpost::handler::{Message, RawHandler, RawSession, SessionError};
 use serde_json::json;
@@ -12,7 +13,8 @@ use super::script::{Script, room, say, user};
 use crate::support::client::Event;
 use crate::support::frames::{CLOSE, TEXT};
 use crate::support::herd::{assert_no_herd, closes};
-use crate::support::{Client, PATIENCE};
+use crate::support::raw_ws::RawWs;
+use crate::support::{Client, PATIENCE, promised};
 
 #[test]
 fn a_panic_closes_only_its_session() {
@@ -252,6 +254,21 @@ fn a_drain_redirects_clients_or_closes_their_sessions() {
         assert!(matches!(code, Some(1012 | 4307)), "{code:?}");
     });
     calls.expect(&["close alice"]);
+}
+
+#[test]
+fn a_drain_leaves_no_connection_of_a_node_without_a_handler() {
+    let ring = Ring::of(1, async |mut config| {
+        config.drain_timeout = Duration::ZERO;
+        Node::start(config).await.unwrap()
+    });
+    let address = ring.url(0).strip_prefix("ws://").unwrap();
+    let mut alice = RawWs::connect(address, "/ws?user=alice").unwrap();
+    alice.read_frame().unwrap().expect("the welcome");
+    ring.drain();
+    // A session that still ran would wait two seconds for the answer to its Close frame.
+    let patience = promised(Duration::from_millis(400));
+    while alice.read_frame_within(patience).unwrap().is_some() {}
 }
 
 #[test]

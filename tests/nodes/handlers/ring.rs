@@ -50,7 +50,8 @@ impl Ring {
         Self::of(count, async |config| Node::start(config).await.unwrap())
     }
 
-    fn of(count: usize, start: impl AsyncFn(Config) -> Node) -> Self {
+    /// Starts `count` nodes with `start`, which gets the settings of each.
+    pub fn of(count: usize, start: impl AsyncFn(Config) -> Node) -> Self {
         let turn = turn();
         let runtime = Runtime::new().unwrap();
         let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
