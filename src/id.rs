@@ -1,7 +1,7 @@
 //! Names: nodes, users, rooms, sessions and generations, each a type of its own.
 //!
-//! Names are cheap to clone and are compared byte by byte. Users and rooms with up to 23 bytes need no allocation. Logs use
-//! [`Shown`], so that a name cannot forge log lines.
+//! Names are cheap to clone and are compared byte by byte. Names of users and rooms need no allocation up to 23 bytes.
+//! Logs use [`Shown`], so that a name cannot forge log lines.
 
 use std::borrow::Borrow;
 use std::fmt;

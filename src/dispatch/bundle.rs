@@ -101,7 +101,7 @@ impl Dispatch {
         }
     }
 
-    /// Begins a bundle with a message.
+    /// Returns a bundle with one message. Its shape is empty, so no other request is similar.
     pub(super) fn bundle(&self, session: &Session, to: &StreamKey, send: &Send<'_>) -> Bundle {
         let (first_id, mut number) = (random_id(), itoa::Buffer::new());
         let (mut ids, mut shown, has_receipt) = (Vec::new(), &*send.id, !send.id.is_empty());
@@ -164,11 +164,12 @@ impl Dispatch {
             self.send_in_lane(lane, messages.into_iter().map(|it| (sender(), it)), None);
         }
         for bundle in std::mem::take(&mut bundles.unkept) {
-            self.send_bundle(session, bundle);
+            self.route_bundle(session, bundle);
         }
     }
 
-    pub(super) fn send_bundle(&self, session: &Arc<Session>, mut bundle: Bundle) {
+    /// Sends a bundle towards its recipient.
+    pub(super) fn route_bundle(&self, session: &Arc<Session>, mut bundle: Bundle) {
         self.count_received(bundle.count, bundle.envelope.body_bytes);
         bundle.frames.shrink_to_fit();
         bundle.envelope.frames = bundle.frames.into();

@@ -60,7 +60,8 @@ impl Dispatch {
     /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
     pub fn send(&self, session: &Arc<Session>, send: &Send<'_>) {
         if let (Recipient::Stream(to), Qos::AtMostOnce) = (&send.to, send.qos) {
-            return self.send_bundle(session, self.bundle(session, to, send));
+            // Saves two allocations: the list of bundles, and the copy of the shape.
+            return self.route_bundle(session, self.bundle(session, to, send));
         }
         let mut bundles = Bundles::default();
         self.send_soon(session, send, &mut bundles);

@@ -114,8 +114,8 @@ pub(super) fn spawn<S: Stream>(
         };
         tokio::select! {
             biased;
-            // Each poll of the token takes locks that all sessions share. Without a handler the task runs on the node's own
-            // threads, and ends with them.
+            // Each poll of the token takes locks that all sessions share. Without a handler the task runs on the network
+            // threads, which the node ends when it stops.
             () = stop.cancelled(), if client.server.program.is_some() => {}
             () = pump.run() => {}
         }
@@ -471,9 +471,9 @@ impl<S: Stream> Pump<'_, S> {
         self.unread = events.into();
     }
 
-    /// Sends a usual message. Returns false if it has to wait in `unread`. A message that `fills_read` begins no bundle,
-    /// because few others can follow.
-    fn send_at_once(&mut self, text: &str, fills_read: bool) -> bool {
+    /// Sends a usual message. Returns false if it has to wait in `unread`. `is_alone` is true if the message takes more
+    /// than half of the read. Few others can follow then, so it does not wait in `bundles`.
+    fn send_at_once(&mut self, text: &str, is_alone: bool) -> bool {
         if let Some((place, message)) = self.bundles.similar(text) {
             self.work.step(work::of_similar(text.len()));
             if self.admit(Some(message.0)) {
@@ -498,14 +498,14 @@ impl<S: Stream> Pump<'_, S> {
         }
         self.work.step(work::of_message(text.len()));
         self.strange = 0;
-        let is_admitted = self.admit(request.id());
-        match request {
-            _ if !is_admitted => {}
-            Request::Send(send) if fills_read => {
-                self.send_bundles();
-                self.server.dispatch.send(self.session, &send);
-            }
-            request => drop(self.take_request(request)),
+        if !self.admit(request.id()) {
+            return true;
+        }
+        if let (Request::Send(send), true) = (&request, is_alone) {
+            self.send_bundles();
+            self.server.dispatch.send(self.session, send);
+        } else {
+            self.take_request(request);
         }
         true
     }

@@ -48,8 +48,8 @@ const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("a bound");
 const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
 /// A member that is down is kept and contacted for this time.
 const FORGET_DOWN_AFTER: Duration = Duration::from_secs(3600);
-/// Interval of exchanges while others may be about to start: a node has no other members, or it is young and misses a seed
-/// or sees its members change.
+/// Interval of exchanges while others may be about to start: a node has no other members, or it is young and misses a seed,
+/// or it is young and its members have changed since the last round.
 const EAGER_INTERVAL: Duration = Duration::from_millis(400);
 const YOUNG: Duration = Duration::from_secs(10);
 /// Number of seeds, and of members that are suspect or down, in each round of exchanges.
@@ -615,17 +615,19 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let mut pause = self.exchange_interval;
         let (digest, members) = (self.digest(), &self.view.members);
         let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
+        // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the advertised address.
         let is_member = |seed: &String| {
             (members.iter()).any(|it| *it.peer == **seed && it.state == MemberState::Alive)
         };
-        if alone || self.effects.now < YOUNG && (has_changed || !self.seeds.iter().all(is_member)) {
+        let is_forming = has_changed || !self.seeds.iter().all(is_member);
+        if alone || (is_forming && self.effects.now < YOUNG) {
             pause = pause.min(EAGER_INTERVAL);
         }
         // Jitter, since nodes may have been started together.
         pause = pause.mul_f64(self.rng.random_range(0.8..=1.2));
         self.exchange_at = self.effects.now + pause;
-        let all = self.seeds.len();
-        let seeds = (0..all).sample(&mut self.rng, if alone { all } else { ASKED_AT_ONCE });
+        let count = self.seeds.len();
+        let seeds = (0..count).sample(&mut self.rng, if alone { count } else { ASKED_AT_ONCE });
         let live = self.foca.iter_members().choose(&mut self.rng);
         let all = self.foca.iter_membership_state();
         let doubted = all.filter(|record| record.state() != State::Alive);

@@ -598,7 +598,7 @@ pub(super) fn part_size(streams: &[StreamState], rest: Option<&Rest>) -> usize {
     rest + streams.iter().map(StreamState::size).sum::<usize>()
 }
 
-/// Streams by their keys. About half of the places are empty. Each takes 9 bytes, and in a `HashMap` it would take 33.
+/// Streams by their keys. About half of the places are empty. Each takes 9 bytes, and in a `HashMap` it would take 41.
 #[derive(Debug, Default)]
 struct Streams {
     table: HashTable<Box<(StreamKey, Stream)>>,
