@@ -239,6 +239,31 @@ fn a_qos_0_send_without_an_id_is_delivered_and_never_answered() {
 }
 
 #[test]
+fn a_large_message_does_not_overtake_a_small_one_of_the_same_read() {
+    let cluster = Cluster::of(1, &[]);
+    let address = cluster.nodes[0].listen.to_string();
+    let mut client = RawWs::connect(&address, "/ws?user=alice").expect("the handshake succeeds");
+    for (small, large) in [(0, 0), (0, 1), (1, 1)] {
+        let send = |(name, qos, bytes): (&str, u8, usize)| {
+            let (id, body) = (format!("{name}{small}{large}"), "x".repeat(bytes));
+            let send = json!({"type":"send","id":id,"to":{"user":"alice"},"qos":qos,"body":body});
+            ClientFrame::text(send.to_string()).encode()
+        };
+        let packet = [("a", small, 1), ("b", large, 1000), ("c", large, 1)].map(send);
+        client.send_raw(&packet.concat()).expect("frames sent");
+        let mut names = String::new();
+        while names.len() < packet.len() {
+            let frame = client.read_frame().expect("a frame").expect("no end");
+            let reply: Value = serde_json::from_slice(&frame.payload).unwrap_or_default();
+            if reply["type"] == "message" {
+                names.push_str(&reply["id"].as_str().expect("an id")[..1]);
+            }
+        }
+        assert_eq!(names, "abc", "qos {small}, then {large}");
+    }
+}
+
+#[test]
 fn a_message_sent_right_before_the_close_still_gets_its_receipt() {
     let cluster = Cluster::of(1, &[]);
     let address = cluster.nodes[0].listen.to_string();
