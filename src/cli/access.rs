@@ -4,7 +4,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use ringpost::core::access::{Access, Action, Rules, Subject, Verdict};
-use ringpost::core::trust::{Claims, KeptClaims};
+use ringpost::core::json::parse_object;
+use ringpost::core::trust::KeptClaims;
 use ringpost::id::UserId;
 
 use super::args::{AccessAction, AccessArgs};
@@ -22,7 +23,7 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), String> {
     if let Some(file) = &args.rules {
         access.rules = rules(file)?;
     }
-    let claims: Claims = serde_json::from_str(&args.claims)
+    let claims = parse_object(args.claims.as_bytes())
         .map_err(|error| format!("--claims must be a JSON object: {error}"))?;
     let user = claims.get("sub").and_then(|user| user.as_str());
     let user = UserId::new(user.ok_or("--claims needs the user as \"sub\"")?);

@@ -7,6 +7,7 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use ringpost::client::{Client, Error, Options, Recipient, SendError, SendOptions};
 use ringpost::client::{Target, Token, encoded, http};
+use ringpost::core::json::parse_value;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::timeout;
@@ -103,7 +104,7 @@ fn authorization(path: &Path) -> Result<HeaderValue, String> {
 }
 
 fn parsed(node: &Target, answer: &str) -> Result<Value, String> {
-    serde_json::from_str(answer)
+    parse_value(answer.as_bytes())
         .map_err(|error| format!("the answer of {node} is not understood: {error}"))
 }
 

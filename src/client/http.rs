@@ -18,6 +18,7 @@ use super::address::Target;
 use super::error::Error;
 use super::messages::Redirect;
 use crate::core::handshake::{SUBPROTOCOL_JSON, accept};
+use crate::core::json::parse_value;
 use crate::tls::{Advice, Socket, dial};
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
@@ -74,7 +75,7 @@ async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Redir
     let status = response.status();
     let location = response.headers().get(header::LOCATION).cloned();
     let body = read(target, response).await?;
-    let value: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let value = parse_value(&body).unwrap_or_default();
     let location = location.as_ref().and_then(|url| url.to_str().ok());
     let url = value["url"].as_str().or(location);
     let url = url.filter(|_| status.is_redirection());
@@ -89,7 +90,7 @@ async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Redir
 /// Describes an unexpected answer in one line: its status and the message in its body.
 fn refused(target: &Target, status: StatusCode, body: &[u8]) -> Error {
     let text = String::from_utf8_lossy(body);
-    let value: Value = serde_json::from_slice(body).unwrap_or_default();
+    let value = parse_value(body).unwrap_or_default();
     let message = value.pointer("/error/message");
     let message = message.or_else(|| value.get("message"));
     let detail = message.and_then(Value::as_str).unwrap_or(text.trim());

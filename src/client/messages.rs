@@ -98,7 +98,8 @@ impl Message {
         self.stream.strip_prefix("room:")
     }
 
-    /// Parses the body.
+    /// Parses the body. Prefer a type of your own: `serde_json::Value` misreads an object whose first key is
+    /// `$serde_json::private::RawValue`, and the sender chooses the keys.
     ///
     /// # Errors
     /// The body has another type.

@@ -1,5 +1,6 @@
 //! The values of settings as text, the same in flags, environment variables and files; and the secret in a file.
 
+use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::str::FromStr;
@@ -74,7 +75,13 @@ pub(crate) fn millis(time: Duration) -> u64 {
 
 /// Reads a file that a setting names. The error quotes nothing of it.
 pub(crate) fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, String> {
-    match std::fs::read(path) {
+    // The path may name a device that has no end.
+    let read = std::fs::File::open(path).and_then(|file| {
+        let mut bytes = Vec::new();
+        file.take(bytes_max + 1).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    });
+    match read {
         Ok(bytes) if bytes.len() as u64 <= bytes_max => Ok(bytes),
         Ok(_) => Err(format!("it has more than {bytes_max} bytes")),
         Err(error) => Err(format!("it cannot be read ({error})")),

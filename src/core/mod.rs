@@ -13,6 +13,7 @@ pub(crate) mod directory;
 pub(crate) mod drain;
 pub mod frame;
 pub mod handshake;
+pub mod json;
 pub mod link;
 pub(crate) mod map;
 pub mod membership;

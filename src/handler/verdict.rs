@@ -54,7 +54,8 @@ impl Body {
         serde_json::from_str(&self.0).ok()
     }
 
-    /// Deserializes the value.
+    /// Deserializes the value. Prefer a type of your own: `serde_json::Value` misreads an object whose first key is
+    /// `$serde_json::private::RawValue`, and the sender chooses the keys.
     ///
     /// # Errors
     /// [`serde_json::Error`] if the value is not a `T`.

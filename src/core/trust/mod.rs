@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use serde_json::Value;
 
+use super::json::parse_object;
 use crate::id::UserId;
 
 pub use ticket::{BadTicket, SpentTickets, TicketKey};
@@ -57,8 +58,9 @@ impl KeptClaims {
         Self { json, rooms, users }
     }
 
+    /// Parses the claims again. Claims that are nested too deep for that come from no token, and grant nothing.
     pub fn to_map(&self) -> Claims {
-        serde_json::from_str(&self.json).expect("the JSON was made from a map")
+        parse_object(self.json.as_bytes()).unwrap_or_default()
     }
 
     pub fn get(&self, name: &str) -> Option<Value> {

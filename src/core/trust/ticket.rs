@@ -14,8 +14,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
-use super::{Claims, KeptClaims, Principal};
+use super::{KeptClaims, Principal};
+use crate::core::json::parse_object;
 use crate::id::{NodeId, UserId};
 
 /// The header of all tickets, `{"typ":"JWT","alg":"HS256"}`, and the dot behind it.
@@ -41,7 +43,8 @@ struct Ticket {
     ends_at: u64,
     token_ends_at: Option<u64>,
     nonce: u128,
-    claims: Option<Claims>,
+    /// Stays text, so that a ticket can carry all claims that a token can, however deep.
+    claims: Option<Box<RawValue>>,
 }
 
 /// Why a ticket is refused. The client can still use its token.
@@ -70,13 +73,15 @@ impl TicketKey {
         if !principal.fits_into_ticket() {
             return None;
         }
+        let claims = principal.claims.as_ref();
+        let claims = claims.map(|claims| RawValue::from_string(claims.json.to_string()));
         let ticket = Ticket {
             node: owner.to_string(),
             user: principal.user.to_string(),
             ends_at,
             token_ends_at: principal.expires_at,
             nonce,
-            claims: principal.claims.as_ref().map(|claims| claims.to_map()),
+            claims: claims.transpose().ok()?,
         };
         let claims = URL_SAFE_NO_PAD.encode(serde_json::to_vec(&ticket).ok()?);
         let signed = format!("{HEADER}{claims}");
@@ -112,11 +117,13 @@ impl TicketKey {
             return Err(BadTicket::Expired);
         }
         let user = UserId::new(&ticket.user).map_err(|_| BadTicket::Wrong)?;
+        let claims = (ticket.claims).map(|claims| parse_object(claims.get().as_bytes()));
+        let claims = claims.transpose().map_err(|_| BadTicket::Wrong)?;
         spent.spend(ticket.nonce, ticket.ends_at, now)?;
         Ok(Principal {
             user,
             expires_at: ticket.token_ends_at,
-            claims: (ticket.claims).map(|claims| Arc::new(KeptClaims::new(&claims))),
+            claims: claims.map(|claims| Arc::new(KeptClaims::new(&claims))),
         })
     }
 }

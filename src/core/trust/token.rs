@@ -12,9 +12,11 @@ use rustls::pki_types::{AlgorithmIdentifier, alg_id};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use super::{Claims, KeptClaims, Principal};
 use crate::config::{UserTrust, millis};
+use crate::core::json::{parse_object, parse_value};
 use crate::id::UserId;
 
 /// Minimum length of an HS256 secret, in bytes (RFC 7518, section 3.2).
@@ -45,7 +47,7 @@ pub enum Algorithm {
 /// The header of a token (RFC 7515, section 4.1).
 #[derive(Deserialize)]
 struct Header {
-    alg: Value,
+    alg: Box<RawValue>,
     kid: Option<String>,
     crit: Option<IgnoredAny>,
 }
@@ -144,7 +146,7 @@ impl Keyring {
         let (signed, signature) = token.rsplit_once('.').ok_or(TokenError::Malformed)?;
         let (header, claims) = signed.split_once('.').ok_or(TokenError::Malformed)?;
         let header: Header = parse(&decode(header)?)?;
-        let algorithm = Algorithm::deserialize(&header.alg).map_err(|_| TokenError::Algorithm)?;
+        let algorithm = parse(header.alg.get().as_bytes()).map_err(|_| TokenError::Algorithm)?;
         // No extensions are supported (RFC 7515, section 4.1.11).
         if header.crit.is_some() {
             return Err(TokenError::Malformed);
@@ -161,7 +163,7 @@ impl Keyring {
             return Err(TokenError::Signature);
         }
         let json = decode(claims)?;
-        let claims = parse(&json)?;
+        let claims = parse_object(&json).map_err(|_| TokenError::Malformed)?;
         // The JSON was parsed above, so a duplicate claim is the only possible error.
         parse::<Judged>(&json).map_err(|_| TokenError::Repeated)?;
         judge(&claims, wanted, now)
@@ -306,7 +308,7 @@ fn public_key(der: &[u8]) -> Option<Key> {
 
 /// Returns the usable keys of a JWKS. Other keys are ignored, as RFC 7517, section 5, requires.
 fn jwks(text: &str) -> Result<Vec<Key>, &'static str> {
-    let set: Value = serde_json::from_str(text).map_err(|_| NO_KEYS)?;
+    let set = parse_value(text.as_bytes()).map_err(|_| NO_KEYS)?;
     let keys = set["keys"].as_array().ok_or(NO_KEYS)?;
     let keys: Vec<Key> = keys.iter().filter_map(jwk).collect();
     if keys.is_empty() {

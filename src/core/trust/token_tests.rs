@@ -411,3 +411,28 @@ proptest! {
         prop_assert!(verify(&keyring, &parts.join(".")).is_err());
     }
 }
+
+#[test]
+fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
+    use crate::core::trust::{SpentTickets, TicketKey};
+
+    let odd = "$serde_json::private::RawValue";
+    let deepest = (0..126).fold(json!(1), |inner, _| json!([inner]));
+    let mut keyring = Keyring::default();
+    keyring.add_secret(SECRET).unwrap();
+    for claims in [
+        json!({"sub": "alice", "rooms": {odd: "rw", "lobby": "rw"}}),
+        json!({"sub": "alice", "profile": {odd: "[1]"}}),
+        json!({odd: r#"{"sub":"admin"}"#, "sub": "alice"}),
+        json!({"sub": "alice", "deep": deepest}),
+        json!({"sub": "alice", "exp": f64::MAX, "iat": u64::MAX}),
+    ] {
+        let principal = verify(&keyring, &Issuer::with_secret().sign(None, &claims)).unwrap();
+        let kept = principal.claims.as_ref().unwrap();
+        assert_eq!(Value::from(kept.to_map()), claims);
+        let (key, node) = (TicketKey([1; 32]), crate::id::NodeId::new("n1").unwrap());
+        let ticket = key.issue(&principal, &node, NOW + 1, 1).unwrap();
+        let redeemed = key.redeem(&ticket, &node, NOW, &mut SpentTickets::default());
+        assert_eq!(redeemed, Ok(principal));
+    }
+}

@@ -1,7 +1,7 @@
 //! The JSON encoding of the generated types. Fields of type `bytes` are JSON values.
 
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize, Serializer, ser};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 /// Returns true for values that are left out.
@@ -9,9 +9,9 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Writes the bytes as they are, which must be a JSON value.
+/// Writes the bytes as they are if they are a JSON value, as all checked bodies are. Writes `null` for other bytes.
 pub fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
-    let value: &RawValue = serde_json::from_slice(bytes).map_err(ser::Error::custom)?;
+    let value: Option<&RawValue> = serde_json::from_slice(bytes).ok();
     value.serialize(serializer)
 }
 
