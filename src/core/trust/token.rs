@@ -32,7 +32,7 @@ const ED25519_KEY_BYTES: usize = 32;
 /// Reasons why a file of keys is refused. They quote nothing of the file.
 const NO_KEYS: &str =
     "it is neither a public key in PEM nor a JWKS (JSON); a secret belongs to --jwt-secret-file";
-const NO_PUBLIC_KEY: &str = "it is no public key for RS256, ES256 (P-256) or EdDSA (Ed25519)";
+const NO_PUBLIC_KEY: &str = "it is no public key for RS256, ES256 (P-256) or EdDSA (Ed25519); an RSA key needs 2048 to 8192 bits";
 
 /// Signature algorithm of a token (RFC 7518, section 3.1, and RFC 8037).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -171,11 +171,11 @@ impl Keyring {
 }
 
 impl Key {
-    /// Returns `None` if the length is wrong.
+    /// Returns `None` if the key is too weak, or could verify no signature.
     fn new(algorithm: Algorithm, bytes: &[u8]) -> Option<Self> {
         let fits = match algorithm {
             Algorithm::HS256 => bytes.len() >= SECRET_BYTES_MIN,
-            Algorithm::RS256 => true,
+            Algorithm::RS256 => is_usable_rsa_key(bytes),
             Algorithm::ES256 => bytes.len() == P256_POINT_BYTES,
             Algorithm::EdDSA => bytes.len() == ED25519_KEY_BYTES,
         };
@@ -199,6 +199,21 @@ impl Key {
         let key = UnparsedPublicKey::new(how, &self.bytes);
         key.verify(message, signature).is_ok()
     }
+}
+
+/// Returns whether *ring* verifies signatures with this `RSAPublicKey`: it has an odd modulus of 2,048 (RFC 7518,
+/// section 3.3) to 8,192 bits, and an odd exponent of 2 to 33 bits.
+fn is_usable_rsa_key(der: &[u8]) -> bool {
+    let parts = yasna::parse_der(der, |reader| {
+        reader.read_sequence(|parts| {
+            Ok((parts.next().read_bigint_bytes()?, parts.next().read_u64()?))
+        })
+    });
+    parts.is_ok_and(|((modulus, is_positive), exponent)| {
+        let bytes = modulus.iter().skip_while(|byte| **byte == 0).count();
+        let are_odd = modulus.last().is_some_and(|last| last % 2 == 1) && exponent % 2 == 1;
+        is_positive && are_odd && (256..=1024).contains(&bytes) && (3..1 << 33).contains(&exponent)
+    })
 }
 
 fn judge(claims: &Claims, wanted: &UserTrust, now: u64) -> Result<Principal, TokenError> {
@@ -312,7 +327,9 @@ fn jwks(text: &str) -> Result<Vec<Key>, &'static str> {
     let keys = set["keys"].as_array().ok_or(NO_KEYS)?;
     let keys: Vec<Key> = keys.iter().filter_map(jwk).collect();
     if keys.is_empty() {
-        return Err("it has no key for RS256, ES256, EdDSA or HS256");
+        return Err(
+            "it has no key for RS256, ES256, EdDSA or HS256; an RSA key needs 2048 to 8192 bits",
+        );
     }
     Ok(keys)
 }

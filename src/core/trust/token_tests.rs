@@ -436,3 +436,34 @@ fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
         assert_eq!(redeemed, Ok(principal));
     }
 }
+
+#[test]
+fn an_rsa_key_that_could_verify_no_token_is_refused() {
+    for (bits, exponent, is_usable) in [
+        (1024, 65_537_u64, false),
+        (2048, 65_537, true),
+        (8192, 3, true),
+        (8200, 65_537, false),
+        (2048, 1, false),
+        (2048, 65_536, false),
+    ] {
+        let modulus = vec![0xff; bits / 8];
+        let der = yasna::construct_der(|writer| {
+            writer.write_sequence(|parts| {
+                parts.next().write_bigint_bytes(&modulus, true);
+                parts.next().write_u64(exponent);
+            });
+        });
+        let [n, e] = [&modulus[..], &exponent.to_be_bytes()].map(|it| URL_SAFE_NO_PAD.encode(it));
+        let jwks = json!({"keys": [{"kty": "RSA", "n": n, "e": e}]}).to_string();
+        for file in [jwks, pem::encode(&pem::Pem::new("RSA PUBLIC KEY", der))] {
+            let added = Keyring::default().add_file(file.as_bytes());
+            assert_eq!(
+                added.is_ok(),
+                is_usable,
+                "{bits} bits, {exponent}: {added:?}"
+            );
+            assert!(added.err().is_none_or(|reason| reason.contains("2048")));
+        }
+    }
+}
