@@ -1,4 +1,4 @@
-//! The schedule of a drain: when each session is told to move or is closed.
+//! The schedule of a drain: when each session is told to move or is closed, and whether to wait for other nodes.
 
 use std::time::Duration;
 
@@ -6,6 +6,26 @@ use std::time::Duration;
 const GRACE: Duration = Duration::from_secs(5);
 /// Time that the last clients have to read and answer their Close frame.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
+/// Time that a drain waits for members that were down before it began. A supervisor restarts a process within it.
+const COMEBACK: Duration = Duration::from_secs(4);
+
+/// Another member, as a draining node sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct Peer {
+    pub is_live: bool,
+    /// The member was live when the drain began.
+    pub was_live: bool,
+    /// The member drains, or has left by a drain.
+    pub is_draining: bool,
+}
+
+/// Returns whether another node can take over, now or probably soon. The drain began `elapsed` ago.
+pub fn has_successor(peers: &[Peer], elapsed: Duration) -> bool {
+    // If the other live nodes stop, too, the operator stops the cluster, and starts none that is down.
+    let all_stop = (peers.iter()).any(|peer| peer.is_draining && (peer.is_live || peer.was_live));
+    let may_return = |peer: &Peer| !all_stop && (peer.was_live || elapsed < COMEBACK);
+    (peers.iter()).any(|peer| !peer.is_draining && (peer.is_live || may_return(peer)))
+}
 
 /// The times of a drain, counted from its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +64,36 @@ mod tests {
 
     const fn secs(secs: u64) -> Duration {
         Duration::from_secs(secs)
+    }
+
+    #[test]
+    fn a_drain_waits_only_for_nodes_that_may_take_over() {
+        let peer = |is_live, was_live, is_draining| Peer {
+            is_live,
+            was_live,
+            is_draining,
+        };
+        let (live, just_died, long_dead) = (
+            peer(true, true, false),
+            peer(false, true, false),
+            peer(false, false, false),
+        );
+        let (draining, just_left, long_gone) = (
+            peer(true, true, true),
+            peer(false, true, true),
+            peer(false, false, true),
+        );
+        for (peers, at_first, later) in [
+            (&[][..], false, false),
+            (&[live, draining, long_dead], true, true),
+            (&[just_died, long_gone], true, true),
+            (&[long_dead, long_gone], true, false),
+            (&[long_dead, draining], false, false),
+            (&[just_died, just_left], false, false),
+        ] {
+            let waits = [Duration::ZERO, COMEBACK].map(|elapsed| has_successor(peers, elapsed));
+            assert_eq!(waits, [at_first, later], "{peers:?}");
+        }
     }
 
     #[test]

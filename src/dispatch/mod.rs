@@ -25,7 +25,7 @@ mod webhooks;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
@@ -129,6 +129,8 @@ pub struct Dispatch {
     guests: Mutex<VecDeque<(Instant, Weak<Session>)>>,
     moves: Mutex<Used>,
     draining: AtomicBool,
+    /// When the drain began, and the other members that were live then.
+    drain_start: OnceLock<(Instant, Vec<NodeId>)>,
     /// Free bytes for messages from backends.
     backend_room: Arc<Semaphore>,
     backend_ids: Mutex<RecentIds>,
@@ -208,6 +210,7 @@ impl Dispatch {
             failed_seeds: Mutex::default(),
             guests: Mutex::default(),
             draining: AtomicBool::new(false),
+            drain_start: OnceLock::new(),
             backend_room: Arc::new(Semaphore::new(backend::ROOM_BYTES)),
             backend_ids: Mutex::default(),
             missed: Mutex::default(),

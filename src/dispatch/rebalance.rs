@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 use super::messages::Sender;
 use super::readers::owner_of;
 use super::{Dispatch, Session};
-use crate::core::drain::Schedule;
+use crate::core::drain::{Peer, Schedule, has_successor};
 use crate::core::link::{Answer, Outcome};
 use crate::core::protocol::{Reason, Reply};
 use crate::core::rate::Rate;
+use crate::core::view::{Member, MemberState};
 use crate::error::CloseCode;
 use crate::id::{NodeId, StreamKey};
 use crate::lock::locked;
@@ -23,6 +24,9 @@ const REPORT_TICKS: u32 = 4;
 const MOVE_SPREAD_MS: u64 = 1000;
 /// Minimum time that a guest stays where it is. Until then some nodes may not know the user's current owner yet.
 const GUEST_TIME: Duration = Duration::from_secs(2);
+/// Time after which the log says what a drain waits for, and the time between further lines.
+const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
+const EXPLAIN_EVERY: Duration = Duration::from_secs(10);
 
 impl Dispatch {
     /// Applies timeouts, retries what has failed, and tells the next few sessions to move.
@@ -164,6 +168,11 @@ impl Dispatch {
 
     /// Prepares for leaving the ring. From now on only [`Self::drain`] tells sessions to move.
     pub fn start_draining(&self) {
+        self.drain_start.get_or_init(|| {
+            let topology = self.topology.load();
+            let live = topology.links().map(|link| link.node().clone());
+            (self.clock.now(), live.collect())
+        });
         self.draining.store(true, Ordering::Relaxed);
         locked(&self.guests).clear();
     }
@@ -182,9 +191,13 @@ impl Dispatch {
         let sessions: Vec<_> = self.sessions().iter().map(Arc::downgrade).collect();
         let schedule = Schedule::new(sessions.len(), self.config.node.rebalance_rate, left);
         let has_no_sessions = || self.counts().0 == 0;
+        if !sessions.is_empty() && self.has_successor() {
+            tracing::info!(node = %self.me, sessions = sessions.len(), within = ?schedule.spread,
+                "the drain moves the sessions to other nodes, at --rebalance-rate");
+        }
         for (session, moment) in sessions.iter().zip(schedule.moments(sessions.len())) {
             // Each client reconnects at its own moment. If no node remains, waiting has no use.
-            if self.others_stay() {
+            if self.has_successor() {
                 wait_for(start + moment, has_no_sessions).await;
             }
             if let Some(session) = session.upgrade()
@@ -194,8 +207,10 @@ impl Dispatch {
             }
         }
         // The clients have nowhere to go if all other nodes stop, too.
-        let is_over = || has_no_sessions() || !self.others_stay();
-        wait_for(start + schedule.close_after, is_over).await;
+        let is_over = || has_no_sessions() || !self.has_successor();
+        let reason = || "clients have not moved yet";
+        self.wait_in_drain(start + schedule.close_after, reason, is_over)
+            .await;
         for session in self.sessions() {
             let code = if can_be_told(&session) {
                 CloseCode::Redirect
@@ -204,9 +219,58 @@ impl Dispatch {
             };
             session.outbox().finish(code, "the node stops");
         }
-        wait_for(deadline, has_no_sessions).await;
-        let is_replicated = || !self.is_needed() || self.under_replicated() == 0;
-        wait_for(deadline, is_replicated).await;
+        let reason = || "sessions have not ended yet";
+        self.wait_in_drain(deadline, reason, has_no_sessions).await;
+        let is_replicated = || self.may_stop() || self.under_replicated() == 0;
+        self.wait_in_drain(deadline, || self.why_needed(), is_replicated)
+            .await;
+    }
+
+    /// Like [`wait_for`], and logs the reason if the wait is long.
+    async fn wait_in_drain(
+        &self,
+        deadline: Instant,
+        reason: impl Fn() -> &'static str,
+        is_met: impl Fn() -> bool,
+    ) {
+        let mut pause = EXPLAIN_AFTER;
+        loop {
+            wait_for(deadline.min(Instant::now() + pause), &is_met).await;
+            let left = deadline.saturating_duration_since(Instant::now());
+            if is_met() || left.is_zero() {
+                return;
+            }
+            tracing::info!(node = %self.me, seconds_left = left.as_secs(), "the drain waits: {}", reason());
+            pause = EXPLAIN_EVERY;
+        }
+    }
+
+    /// Returns whether another node can take this one's clients and messages, now or probably soon.
+    fn has_successor(&self) -> bool {
+        let Some((start, live_at_start)) = self.drain_start.get() else {
+            return self.others_stay();
+        };
+        let topology = self.topology.load();
+        let others = topology.view.members.iter().filter(|it| it.id != self.me);
+        let peer = |member: &Member| Peer {
+            is_live: member.state != MemberState::Down,
+            was_live: live_at_start.contains(&member.id),
+            is_draining: member.draining,
+        };
+        has_successor(&others.map(peer).collect::<Vec<_>>(), self.since(*start))
+    }
+
+    /// Returns whether a drain has handed over everything, or nobody is left to take it.
+    fn may_stop(&self) -> bool {
+        !self.is_needed() || !self.has_successor()
+    }
+
+    fn why_needed(&self) -> &'static str {
+        if self.topology.load().view.ring.is_empty() {
+            "no other node can take this node's messages, but one that is down may come back"
+        } else {
+            "other nodes have not taken over all partitions yet"
+        }
     }
 
     /// Returns whether another node stays. Nodes that are down count, because clients may still reach them.
@@ -228,7 +292,8 @@ impl Dispatch {
 
     /// Waits until other nodes have taken all copies of this node, which must have announced that it leaves.
     pub async fn give_copies_away(&self, deadline: Instant) {
-        wait_for(deadline, || !self.is_needed()).await;
+        self.wait_in_drain(deadline, || self.why_needed(), || self.may_stop())
+            .await;
         let left = self.stream_counts().0;
         // With a data directory, the next process of this node has them again.
         if left > 0 && self.journal.is_none() {
