@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 
-use crate::config::{Config, ConfigError};
+use crate::config::Config;
 use crate::core::access::{Answer, Answers, Question};
 use crate::dispatch::Counters;
 use crate::error::{ErrorCode, Refusal};
@@ -47,12 +47,10 @@ pub(crate) struct AccessBackend {
 
 impl AccessBackend {
     /// Creates the configured backend, or returns `None` without `--access-url`.
-    pub fn new(config: &Config, trust: &Trust) -> Result<Option<Self>, ConfigError> {
-        let Some(url) = &config.access.url else {
-            return Ok(None);
-        };
-        Ok(Some(Self {
-            receiver: Receiver::new(url, config, trust)?,
+    pub fn new(config: &Config, trust: &Trust) -> Option<Self> {
+        let url = config.access.url.as_ref()?;
+        Some(Self {
+            receiver: Receiver::new(url, trust),
             timeout: config.access.timeout,
             turns: Semaphore::new(UNDER_WAY_MAX),
             calls: Semaphore::new(UNDER_WAY_MAX),
@@ -61,7 +59,7 @@ impl AccessBackend {
             idle: Mutex::default(),
             answers: Mutex::default(),
             complaints: Mutex::default(),
-        }))
+        })
     }
 
     /// Returns true if half of all turns are taken. Then only clients that wait for an answer should ask.

@@ -5,22 +5,27 @@
 
 use std::error::Error;
 use std::ops::RangeBounds;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use redb::{Database, DatabaseError, TableDefinition, WriteTransaction};
+use redb::{Database, DatabaseError, TableDefinition, TableError, WriteTransaction};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{Config, DiskSync};
 use crate::core::partition::{Changes, Journal, Replay};
+use crate::data_dir;
 use crate::dispatch::Dispatch;
 use crate::lock::locked;
 use crate::node::StartError;
+use crate::supervisor::{message_of, propagate_panic};
 use crate::wire::{decode, encode};
 
+/// The name of the database in the data directory.
+const FILE: &str = "ringpost.redb";
 /// The changes by their number, each entry with a checksum of 8 bytes at its end.
 const CHANGES: TableDefinition<u64, &[u8]> = TableDefinition::new("changes");
 /// The format, the cluster, the node, and how the last process has ended.
@@ -62,15 +67,11 @@ impl Disk {
     /// Opens or creates the database, and repeats its changes. Also returns whether the last messages may be missing, and
     /// whether the database was damaged.
     fn open(directory: &Path, config: &Config, replay: &mut Replay) -> Result<(Self, bool, bool)> {
-        std::fs::create_dir_all(directory)?;
+        data_dir::create(directory)?;
         let is_strict = config.sync == DiskSync::Always;
         let mut disk = Self {
-            file: directory.join("ringpost.redb"),
-            about: [
-                ("format", "1".to_owned()),
-                ("cluster", config.cluster.clone()),
-                ("node", config.id.to_string()),
-            ],
+            file: directory.join(FILE),
+            about: about(config),
             end: if is_strict { "always" } else { TIMED },
             ..Self::default()
         };
@@ -90,7 +91,7 @@ impl Disk {
                 let there = table.insert(what, here.as_str())?;
                 let there = there.map(|there| there.value().to_owned());
                 if let Some(there) = there.filter(|there| *there != here) {
-                    return Err(format!("it belongs to the {what} {there}").into());
+                    return Err(foreign(what, &there));
                 }
             }
             let before = table.insert(END, end)?;
@@ -103,7 +104,8 @@ impl Disk {
             let mut builder = Database::builder();
             // Pages are read only at the start.
             builder.set_cache_size(16 * 1024 * 1024);
-            self.database = Some(builder.create(&self.file).map_err(|error| match error {
+            let file = data_dir::open_file(&self.file)?;
+            self.database = Some(builder.create_file(file).map_err(|error| match error {
                 DatabaseError::DatabaseAlreadyOpen => "another process uses it".into(),
                 error => Failure::from(error),
             })?);
@@ -201,6 +203,54 @@ impl Disk {
     }
 }
 
+/// Returns the format, the cluster and the node, as in [`ABOUT`].
+fn about(config: &Config) -> [(&'static str, String); 3] {
+    [
+        ("format", "1".to_owned()),
+        ("cluster", config.cluster.clone()),
+        ("node", config.id.to_string()),
+    ]
+}
+
+fn foreign(what: &str, there: &str) -> Failure {
+    format!("it belongs to the {what} {there}").into()
+}
+
+/// Reads a database that an earlier process has left. redb panics on some damaged files, such as truncated ones.
+fn unless_unreadable<T>(read: impl FnOnce() -> Result<T>) -> Result<T> {
+    catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|panic| {
+        let reason = message_of(&panic);
+        Err(format!("{FILE} is damaged ({reason}); move it away, and the node gets its copies from the others").into())
+    })
+}
+
+/// Checks that this node could use a data directory. Creates nothing that lasts. A database that a process uses passes:
+/// operators check new settings while the node runs.
+pub(crate) fn check(directory: &Path, config: &Config) -> Result {
+    data_dir::check_writable(directory)?;
+    let file = directory.join(FILE);
+    // An empty file becomes a new database.
+    if !file.exists() || file.is_file() && file.metadata()?.len() == 0 {
+        return Ok(());
+    }
+    unless_unreadable(|| {
+        let database = match Database::open(&file) {
+            Err(DatabaseError::DatabaseAlreadyOpen) => return Ok(()),
+            opened => opened?,
+        };
+        let table = match database.begin_read()?.open_table(ABOUT) {
+            Err(TableError::TableDoesNotExist(_)) => return Ok(()),
+            opened => opened?,
+        };
+        for (what, here) in about(config) {
+            if let Some(there) = table.get(what)?.filter(|there| there.value() != here) {
+                return Err(foreign(what, there.value()));
+            }
+        }
+        Ok(())
+    })
+}
+
 /// Returns the content of an entry, unless it is damaged.
 fn checked(entry: &[u8]) -> Option<&[u8]> {
     let (content, sum) = entry.split_last_chunk()?;
@@ -220,7 +270,7 @@ pub(crate) fn open(
     };
     let journal = Arc::new(Journal::new(config.sync == DiskSync::Always));
     let mut replay = dispatch.replay(&journal);
-    let opened = Disk::open(path, config, &mut replay);
+    let opened = unless_unreadable(|| Disk::open(path, config, &mut replay));
     let (mut disk, has_loss, is_damaged) = opened.map_err(|reason| StartError::DataDir {
         path: path.clone(),
         reason: reason.to_string(),
@@ -350,11 +400,11 @@ impl Keeper {
         let disk = Arc::clone(&self.disk);
         let mut done = tokio::task::spawn_blocking(move || work(&mut locked(&disk)));
         if let Ok(done) = tokio::time::timeout(SLOW, &mut done).await {
-            return done?;
+            return propagate_panic(done)?;
         }
         tracing::warn!(node = %self.dispatch.me(), "the data directory has not answered for {SLOW:?}");
         self.journal.set_failed(true);
-        done.await?
+        propagate_panic(done.await)?
     }
 }
 

@@ -174,4 +174,13 @@ pub enum RunError {
         /// The other process's `host:port` for nodes.
         peer: String,
     },
+    /// A bug in Ringpost has caused a panic in a task that the node needs, or under a lock. The node has stopped as in a
+    /// crash, and its sockets are closed. A new node can be started in its place.
+    #[error("the node has failed by a panic in its task \"{task}\": {message}")]
+    Panicked {
+        /// The task that could not go on.
+        task: &'static str,
+        /// The message of the panic.
+        message: String,
+    },
 }

@@ -24,6 +24,7 @@ pub mod client;
 pub mod config;
 #[doc(hidden)]
 pub mod core;
+mod data_dir;
 mod disk;
 #[doc(hidden)]
 pub mod dispatch;
@@ -31,13 +32,17 @@ pub mod error;
 pub mod handler;
 pub mod id;
 mod lock;
+#[doc(hidden)]
+pub mod log_queue;
 mod node;
 mod rpc;
 mod seldom;
 mod signed;
+mod supervisor;
 mod tasks;
 mod tls;
 mod trust;
+mod watchdog;
 mod webhook;
 #[doc(hidden)]
 pub mod wire;

@@ -2,10 +2,11 @@
 //!
 //! A node has threads of its own, in three runtimes. The *network* threads serve clients and the links to other nodes. The
 //! *control* threads run ticks, handshakes of other nodes and the admin address. One thread has only gossip, so that nothing
-//! makes a healthy node look dead.
+//! makes a healthy node look dead. It also runs the [`watchdog`]. The [`Supervisor`] decides what a panic means.
 
 use std::io;
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Once};
 use std::thread::{self, JoinHandle};
@@ -36,11 +37,12 @@ use crate::error::RunError;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::{Generation, NodeId};
 use crate::rpc::{Command, Driver, Gate};
+use crate::supervisor::Supervisor;
 use crate::tasks::Tasks;
 use crate::trust::Trust;
 use crate::webhook::Webhook;
 use crate::wire::GossipCodec;
-use crate::{disk, rpc, ws};
+use crate::{disk, rpc, trust, watchdog, ws};
 
 /// After this time without an answer from a seed, a node forms a cluster of its own.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
@@ -118,15 +120,16 @@ struct Threads {
 
 impl Threads {
     /// Starts the network threads, by default for half of the processors, the control threads, and the one for gossip.
-    fn start(network: Option<u16>) -> io::Result<[Self; 3]> {
+    /// All of them end with `halt`.
+    fn start(network: Option<u16>, halt: &CancellationToken) -> io::Result<[Self; 3]> {
         let processors = thread::available_parallelism().map_or(1, usize::from);
         let network = network.map_or((processors / 2).max(1), usize::from);
-        let network = Self::named("ringpost-net", network)?;
-        let control = Self::named("ringpost-ctl", processors)?;
-        Ok([network, control, Self::named("ringpost-gossip", 1)?])
+        let network = Self::named("ringpost-net", network, halt)?;
+        let control = Self::named("ringpost-ctl", processors, halt)?;
+        Ok([network, control, Self::named("ringpost-gossip", 1, halt)?])
     }
 
-    fn named(name: &str, count: usize) -> io::Result<Self> {
+    fn named(name: &str, count: usize, halt: &CancellationToken) -> io::Result<Self> {
         let mut builder = match count {
             // Takes about a tenth less processor time than a scheduler for several threads.
             1 => runtime::Builder::new_current_thread(),
@@ -134,7 +137,7 @@ impl Threads {
         };
         builder.worker_threads(count).thread_name(name);
         let runtime = builder.enable_all().build()?;
-        let (handle, end) = (runtime.handle().clone(), CancellationToken::new());
+        let (handle, end) = (runtime.handle().clone(), halt.child_token());
         let ended = end.clone();
         let owner = thread::Builder::new().name(name.to_owned());
         let owner = Some(owner.spawn(move || {
@@ -169,6 +172,9 @@ pub struct Node {
     control: Threads,
     _end: DropGuard,
     tasks: Tasks,
+    supervisor: Arc<Supervisor>,
+    /// Each change makes the node read its files.
+    reloads: watch::Sender<()>,
     ready: Ready,
     handle: Handle,
     commands: mpsc::Sender<Command>,
@@ -210,12 +216,27 @@ impl Node {
         Prepared::new(config, Generation::default()).map(drop)
     }
 
+    /// Checks what [`Node::check`] leaves out, because it may change while the settings stay the same: whether the data
+    /// directory can be used, and whether clients and other nodes would accept this node's certificates today.
+    ///
+    /// # Errors
+    /// The first setting with which the node would fail to start, or be of no use.
+    pub fn check_environment(config: &Config) -> Result<(), ConfigError> {
+        if let Some(path) = &config.data_dir {
+            let refused =
+                |reason| ConfigError::new("data-dir", path.display(), format!("{reason}"));
+            disk::check(path, config).map_err(refused)?;
+        }
+        trust::check_certificates(config)
+    }
+
     async fn launch(config: Arc<Config>, program: Option<Program>) -> Result<Self, StartError> {
         let generation = Generation(SystemClock.unix_ms());
         let prepared = Prepared::new(&config, generation)?;
         let (webhook, trust) = (prepared.webhook, prepared.trust);
+        let halt = CancellationToken::new();
         let [network, control, gossip] =
-            Threads::start(config.threads).map_err(StartError::Threads)?;
+            Threads::start(config.threads, &halt).map_err(StartError::Threads)?;
         let sessions = match program {
             None => network.handle.clone(),
             Some(_) => runtime::Handle::current(),
@@ -243,7 +264,9 @@ impl Node {
         let gate = Arc::new(Gate::new(&config, trust.peers, Arc::clone(&dispatch)));
         let driver = Driver::new(membership, config.seeds.clone(), Arc::clone(&gate));
 
-        let tasks = Tasks::default();
+        let counters = Arc::clone(dispatch.counters());
+        let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
+        let tasks = Tasks::supervised(&supervisor);
         let node = Self {
             gossip,
             network,
@@ -257,19 +280,13 @@ impl Node {
             commands: driver.commands.clone(),
             ended: driver.ended.subscribe(),
             written: CancellationToken::new(),
+            supervisor,
+            reloads: watch::Sender::default(),
             tasks,
         };
         let (tasks, dispatch) = (&node.tasks, &node.handle.dispatch);
         let _inside = node.control.handle.enter();
-        tasks.spawn(trust.files.follow(Arc::clone(dispatch)));
-        if let Some(webhook) = webhook {
-            for lane in 0..LANES {
-                tasks.spawn(Arc::clone(&webhook).send(Arc::clone(dispatch), lane));
-            }
-        }
-        let (written, stop) = (node.written.clone(), tasks.stop.clone());
-        let writing = OptionFuture::from(keeper.map(|keeper| keeper.run(stop)));
-        tasks.all.spawn(writing.map(move |_| written.cancel()));
+        node.spawn_background(trust.files, webhook, keeper);
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
         let admin = Admin {
@@ -279,7 +296,7 @@ impl Node {
             message_bytes_max: config.limits.message_bytes_max,
             tasks: tasks.clone(),
         };
-        tasks.spawn(Arc::new(admin).run(operators));
+        tasks.spawn_essential("admin listener", Arc::new(admin).run(operators));
         let limits = &config.limits;
         let server = ws::Server {
             dispatch: Arc::clone(dispatch),
@@ -309,11 +326,37 @@ impl Node {
         let dispatch = Arc::clone(dispatch);
         // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
         let _inside = sessions.enter();
-        tasks.spawn(async move { dispatch.keep_fanning_out().await });
-        tasks.spawn(Arc::new(server).run(clients));
+        tasks.spawn_essential("fan-out", async move { dispatch.keep_fanning_out().await });
+        tasks.spawn_essential("client listener", Arc::new(server).run(clients));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
             admin = node.ready.admin, "started");
         Ok(node)
+    }
+
+    /// Follows the files, sends the webhooks and writes the journal, on the present runtime.
+    fn spawn_background(
+        &self,
+        files: trust::Files,
+        webhook: Option<Arc<Webhook>>,
+        keeper: Option<disk::Keeper>,
+    ) {
+        let (tasks, dispatch) = (&self.tasks, &self.handle.dispatch);
+        if let Err(error) = trust::check_certificates(&dispatch.config.node) {
+            tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
+        }
+        let following = files.follow(Arc::clone(dispatch), self.reloads.subscribe());
+        tasks.spawn_essential("files", following);
+        if let Some(webhook) = webhook {
+            for lane in 0..LANES {
+                let sending = Arc::clone(&webhook).send(Arc::clone(dispatch), lane);
+                tasks.spawn_essential("webhooks", sending);
+            }
+        }
+        let (written, stop) = (self.written.clone(), tasks.stop.clone());
+        let writing = OptionFuture::from(keeper.map(|keeper| keeper.run(stop)));
+        let writing = writing.map(move |_| written.cancel());
+        // After a panic there is no last write: the journal must not count as complete.
+        tasks.spawn_essential_until(self.supervisor.halt.clone(), "journal", writing);
     }
 
     /// Serves the other nodes, and drives the membership.
@@ -321,7 +364,9 @@ impl Node {
         let runtimes = [&self.network.handle, &self.gossip.handle];
         rpc::serve(listener, gate, self.commands.clone(), runtimes, &self.tasks);
         let _inside = self.gossip.handle.enter();
-        self.tasks.spawn(driver.run());
+        self.tasks.spawn_essential("gossip", driver.run());
+        let dispatch = Arc::clone(&self.handle.dispatch);
+        watchdog::spawn(&self.network.handle, dispatch, &self.tasks);
     }
 
     /// Publishes new views, runs the links to new members, and drives the ticks.
@@ -329,7 +374,7 @@ impl Node {
         let dispatch = Arc::clone(&self.handle.dispatch);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
         // Views and ticks share a task, so that they are never handled at the same time.
-        self.tasks.spawn(async move {
+        self.tasks.spawn_essential("ticks", async move {
             let mut ticks = tokio::time::interval(TICK);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
@@ -346,7 +391,7 @@ impl Node {
             }
         });
         let dispatch = Arc::clone(&self.handle.dispatch);
-        self.tasks.spawn(async move {
+        self.tasks.spawn_essential("bootstrap", async move {
             tokio::time::sleep(BOOTSTRAP_GRACE).await;
             // A node with a wrong clock has reached other nodes, and must join them.
             while dispatch.has_wrong_clock() {
@@ -372,24 +417,45 @@ impl Node {
 
     /// Returns why clients should use another node for now, like `/readyz`, or `None` if the node is ready.
     pub fn why_not_ready(&self) -> Option<&'static str> {
-        self.handle.dispatch.why_not_ready()
+        match self.supervisor.failure() {
+            Some(_) => Some("the node has failed"),
+            None => self.handle.dispatch.why_not_ready(),
+        }
     }
 
-    /// Waits until the node ends by itself.
+    /// Reads the files with keys, secrets, certificates and rules now, without waiting for the next check. The log has
+    /// the result.
+    pub fn reload(&self) {
+        self.reloads.send_replace(());
+    }
+
+    /// Waits until the node ends by itself. A node never ends the process: a program that needs it should end, or start
+    /// a new one, when this returns an error.
     ///
     /// # Errors
     /// [`RunError`]: the reason.
     pub async fn wait(&self) -> Result<(), RunError> {
         let mut ended = self.ended.clone();
-        match ended.wait_for(Option::is_some).await {
-            Ok(ended) => ended.clone().map_or(Ok(()), Err),
-            Err(_) => Ok(()),
+        let replaced = async { ended.wait_for(Option::is_some).await.ok()?.clone() };
+        let replaced = self.tasks.stop.run_until_cancelled(replaced).await;
+        if let Some(replaced) = replaced.flatten() {
+            return Err(replaced);
         }
+        // If gossip has panicked, its channel closes before the supervisor knows.
+        self.tasks.stop.cancelled().await;
+        self.supervisor.failure().cloned().map_or(Ok(()), Err)
     }
 
     /// Stops the node gracefully: leaves the ring, redirects the clients to their new owners, and ends when they are
-    /// gone or after the configured time.
+    /// gone or after the configured time. Ends at once if the node fails; [`Node::wait`] then returns the reason.
     pub async fn drain(&self) {
+        let draining = AssertUnwindSafe(self.hand_over_and_stop()).catch_unwind();
+        if let Some(Err(panic)) = self.supervisor.halt.run_until_cancelled(draining).await {
+            self.supervisor.fail("drain", &panic);
+        }
+    }
+
+    async fn hand_over_and_stop(&self) {
         let config = &self.handle.dispatch.config.node;
         let timeout = config.drain_timeout;
         let webhook_farewell = match config.webhook.url {
@@ -517,13 +583,16 @@ impl Prepared {
         let allowed_origins = allowed_origins.collect::<Result<_, _>>()?;
         let trust = Trust::load(config)?;
         Ok(Self {
-            webhook: Webhook::new(config, generation, &trust)?,
-            access_backend: AccessBackend::new(config, &trust)?,
+            webhook: Webhook::new(config, generation, &trust),
+            access_backend: AccessBackend::new(config, &trust),
             allowed_origins,
             trust,
         })
     }
 }
+
+#[cfg(test)]
+mod failure_tests;
 
 #[cfg(test)]
 mod tests {

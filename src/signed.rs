@@ -14,7 +14,6 @@ use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::config::{Config, ConfigError};
 use crate::core::webhook::{HEADER, header as signature};
 use crate::dispatch::{Clock as _, SystemClock};
 use crate::tls::{Advice, RootCertificates, dial};
@@ -30,7 +29,7 @@ pub(crate) struct Receiver {
     url: Uri,
     /// Root certificates for an `https://` URL; `None`: plain HTTP.
     roots: Option<Arc<Reloaded<RootCertificates>>>,
-    secret: Vec<u8>,
+    secret: Arc<Reloaded<Vec<u8>>>,
 }
 
 /// A connection to the receiver. It takes one request at a time.
@@ -43,13 +42,13 @@ pub(crate) struct Connection {
 }
 
 impl Receiver {
-    /// Creates the receiver for a URL that [`Config::check`] has accepted.
-    pub fn new(url: &str, config: &Config, trust: &Trust) -> Result<Self, ConfigError> {
-        let secret = config.webhook.secret()?;
+    /// Creates the receiver for a URL that [`crate::Config::check`] has accepted.
+    pub fn new(url: &str, trust: &Trust) -> Self {
+        let secret = Arc::clone(&trust.backend_secret);
         let url: Uri = url.parse().expect("the settings are checked");
         let is_https = url.scheme_str() == Some("https");
         let roots = is_https.then(|| Arc::clone(&trust.roots));
-        Ok(Self { url, roots, secret })
+        Self { url, roots, secret }
     }
 
     fn authority(&self) -> &str {
@@ -64,7 +63,7 @@ impl Receiver {
             .header(header::HOST, self.authority())
             .header(header::CONTENT_TYPE, "application/json")
             .header(header::USER_AGENT, agent)
-            .header(HEADER, signature(&self.secret, seconds, &body))
+            .header(HEADER, signature(&self.secret.load(), seconds, &body))
             .body(Full::new(body))
             .expect("a URL and a signature are visible ASCII")
     }
@@ -124,6 +123,7 @@ pub(crate) async fn read(body: Incoming, deadline: Instant) -> Option<Bytes> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::Config;
 
     #[test]
     fn a_request_has_the_host_and_the_path_of_its_url() {
@@ -140,9 +140,9 @@ mod tests {
             ("http://[::1]:8000/a?b=c", "[::1]:8000", "/a?b=c"),
             ("http://127.0.0.1:1/", "127.0.0.1:1", "/"),
         ] {
-            let receiver = Receiver::new(url, &config, &trust).unwrap();
+            let receiver = Receiver::new(url, &trust);
             let request = receiver.request(Bytes::new());
-            assert_eq!(receiver.secret, b"secret");
+            assert_eq!(**receiver.secret.load(), b"secret");
             assert_eq!(request.headers()[header::HOST], host, "{url}");
             assert_eq!(request.uri().to_string(), target, "{url}");
             assert_eq!(receiver.roots.is_some(), url.starts_with("https"), "{url}");

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use hyper::header;
 use tokio::time::Instant;
 
-use crate::config::{Config, ConfigError};
+use crate::config::Config;
 use crate::core::webhook::{LANES, LaneConfig, Verdict};
 use crate::dispatch::{Dispatch, Webhooks};
 use crate::id::Generation;
@@ -24,15 +24,9 @@ pub(crate) struct Webhook {
 
 impl Webhook {
     /// Creates the configured webhooks, or returns `None` without `--webhook-url`.
-    pub fn new(
-        config: &Config,
-        generation: Generation,
-        trust: &Trust,
-    ) -> Result<Option<Arc<Self>>, ConfigError> {
+    pub fn new(config: &Config, generation: Generation, trust: &Trust) -> Option<Arc<Self>> {
         let webhook = &config.webhook;
-        let Some(url) = &webhook.url else {
-            return Ok(None);
-        };
+        let url = webhook.url.as_ref()?;
         // An event takes at most 1 KiB beside its message.
         let least = config.limits.message_bytes_max + 1024;
         let lane = LaneConfig {
@@ -41,10 +35,10 @@ impl Webhook {
             retry_for: webhook.retry_for,
         };
         let origin = (config.id.clone(), generation);
-        Ok(Some(Arc::new(Self {
-            receiver: Receiver::new(url, config, trust)?,
+        Some(Arc::new(Self {
+            receiver: Receiver::new(url, trust),
             webhooks: Arc::new(Webhooks::new(origin, lane)),
-        })))
+        }))
     }
 
     /// Sends the events of a lane, one request at a time. Never returns.

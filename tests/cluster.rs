@@ -98,7 +98,7 @@ fn a_killed_node_is_down_everywhere_within_five_seconds() {
     for node in cluster.running() {
         let view = node.view().expect("the node answers");
         assert!(!view.on_ring("n2"), "{view:?}");
-        let log = node.log_text();
+        let log = node.log_with("n2 is down");
         assert_eq!(log.matches("n2 is down").count(), 1, "{log}");
     }
     for user in &users {

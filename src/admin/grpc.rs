@@ -47,7 +47,7 @@ pub(super) fn services(admin: &Arc<Admin>) -> Services {
     // A request has the name of a service, and needs no key.
     let health = health.max_decoding_message_size(1024);
     let reporting = report_health(Arc::clone(admin), reporter);
-    admin.tasks.spawn(reporting);
+    admin.tasks.spawn_essential("gRPC health", reporting);
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(api::FILE_DESCRIPTOR_SET)

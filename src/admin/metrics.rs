@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::core::view::{Member, MemberState};
 use crate::dispatch::{BOUNDS, Dispatch, Durations};
+use crate::log_queue::dropped_lines;
 
 pub(super) fn render(dispatch: &Dispatch) -> String {
     let mut text = Exposition::default();
@@ -17,6 +18,14 @@ pub(super) fn render(dispatch: &Dispatch) -> String {
     for (name, help, value) in dispatch.counters().all() {
         text.single("counter", &format!("ringpost_{name}_total"), help, value);
     }
+    let help =
+        "Lines of the log dropped because standard error was not read in time or was closed.";
+    text.single(
+        "counter",
+        "ringpost_log_lines_dropped_total",
+        help,
+        dropped_lines(),
+    );
     durations(&mut text, dispatch);
     streams_and_sessions(&mut text, dispatch);
     cluster(&mut text, dispatch);

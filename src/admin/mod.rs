@@ -205,7 +205,10 @@ impl Admin {
             self.has_cluster()?;
         }
         Ok(match pattern {
-            "/healthz" => text(200, "ok\n"),
+            "/healthz" => match self.dispatch.why_not_healthy() {
+                None => text(200, "ok\n"),
+                Some(why) => text(503, format!("{why}\n")),
+            },
             "/readyz" => match self.dispatch.why_not_ready() {
                 None if self.dispatch.is_alone_in_spite_of_seeds() => text(200, ALONE),
                 None => text(200, "ready\n"),
@@ -251,7 +254,14 @@ impl Admin {
     }
 
     /// Fails before the node has joined: without a view of the cluster it would be the owner of every user.
+    /// Fails while it is stalled, too: it would accept messages that it cannot copy.
     fn has_cluster(&self) -> Result<(), Fault> {
+        if let Some(why) = self.dispatch.why_not_healthy() {
+            return Err(Fault::new(
+                ErrorCode::Unreachable,
+                format!("{why}: try another node"),
+            ));
+        }
         if self.dispatch.has_joined() {
             return Ok(());
         }

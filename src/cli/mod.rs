@@ -18,20 +18,24 @@ use clap::CommandFactory as _;
 
 use args::Cli;
 pub use args::DemoArgs;
-use output::complain;
+use output::{complain, flush_log};
 use settings::Settings;
 
 pub fn main() -> ExitCode {
-    run().unwrap_or_else(|Failure { code, sentence }| {
+    // The log has the panic, and must be flushed after it, too.
+    let outcome = std::panic::catch_unwind(run).unwrap_or(Ok(ExitCode::FAILURE));
+    let code = outcome.unwrap_or_else(|Failure { code, sentence }| {
         complain(&sentence);
         ExitCode::from(code)
-    })
+    });
+    flush_log();
+    code
 }
 
 fn run() -> Outcome {
     let (command, settings) = Settings::read(std::env::args_os()).map_err(refused)?;
     match command {
-        Cli::Serve(args) => serve::run(*args, &settings),
+        Cli::Serve(args) => on_runtime(serve::run(*args, &settings)),
         Cli::Demo(args) => on_runtime(async { Ok(crate::demo::run(args).await?) }),
         Cli::Locate(args) => on_runtime(ask::locate(args)),
         Cli::Status(args) => on_runtime(ask::status(args)),

@@ -1,11 +1,41 @@
-//! Standard output and standard error, either of which may be closed, and the log.
+//! Standard output and standard error, either of which may be closed or stand still, and the log.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, IsTerminal as _, Write};
+use std::panic::PanicHookInfo;
+use std::sync::{Arc, OnceLock};
+use std::thread;
+use std::time::Duration;
 
 use clap::ValueEnum;
+use ringpost::log_queue::LogQueue;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
+
+/// Longest wait for the log at the end of the process, and before a line on standard output.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The target of the log's lines about panics.
+const PANIC_TARGET: &str = "ringpost::panic";
+
+/// The only way to standard error once the log has started.
+static LOG: OnceLock<Arc<LogQueue>> = OnceLock::new();
+
+/// Waits until the log is written, unless its reader stands still.
+pub fn flush_log() {
+    if let Some(log) = LOG.get() {
+        log.flush_within(FLUSH_TIMEOUT);
+    }
+}
+
+/// Like [`print`], after the lines of the log so far, and without waiting for a reader.
+pub fn print_in_background(text: String) {
+    thread::spawn(move || {
+        flush_log();
+        print(&text);
+    });
+}
 
 /// Prints lines to standard output. Ignores a reader that has gone away.
 pub fn print(text: &str) {
@@ -19,7 +49,11 @@ pub fn complain(sentence: &str) {
 
 /// Prints one sentence to standard error, behind a word that says what it is.
 pub fn complain_as(prefix: &str, sentence: &str) {
-    let _ = writeln!(io::stderr().lock(), "{prefix}{}", printable(sentence));
+    let line = format!("{prefix}{}\n", printable(sentence));
+    match LOG.get() {
+        Some(log) => log.push(line.as_bytes()),
+        None => drop(io::stderr().write_all(line.as_bytes())),
+    }
 }
 
 /// Replaces control characters, which a terminal would obey.
@@ -49,26 +83,44 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts the log on standard error. `RUST_LOG` sets the levels, such as `info,ringpost=debug`; without it `level` counts.
-pub fn start_log(level: LevelFilter, format: LogFormat) -> Result<(), String> {
+/// Returns the levels of `RUST_LOG`, such as `info,ringpost=debug`; without it `level` counts.
+pub fn log_filter(level: LevelFilter) -> Result<Targets, String> {
     let levels = std::env::var("RUST_LOG").unwrap_or_default();
     let levels = levels.replace(char::is_whitespace, "");
     let levels: Vec<_> = levels.split(',').filter(|part| !part.is_empty()).collect();
-    let filter = match &*levels.join(",") {
-        "" => Targets::new().with_default(level),
-        levels => (levels.parse()).map_err(|error| format!("RUST_LOG is not a filter: {error}"))?,
-    };
+    match &*levels.join(",") {
+        "" => Ok(Targets::new().with_default(level)),
+        levels => (levels.parse()).map_err(|error| format!("RUST_LOG is not a filter: {error}")),
+    }
+}
+
+/// Starts the log on standard error, with the levels of [`log_filter`]. Call [`flush_log`] before the process ends.
+pub fn start_log(level: LevelFilter, format: LogFormat) -> Result<(), String> {
+    // No filter hides a panic.
+    let filter = log_filter(level)?.with_target(PANIC_TARGET, LevelFilter::ERROR);
+    let queue = LogQueue::start(io::stderr());
+    let queue = queue.map_err(|error| format!("the log cannot be started: {error}"))?;
     let log = tracing_subscriber::fmt()
         .with_max_level(LevelFilter::TRACE)
-        .with_writer(io::stderr)
+        .with_writer(Arc::clone(LOG.get_or_init(|| queue)))
         .with_ansi(io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none())
-        // Reporting these errors would panic on a closed standard error.
+        // These errors would go to standard error directly, which may block or panic.
         .log_internal_errors(false);
     match format {
         LogFormat::Text => log.finish().with(filter).init(),
         LogFormat::Json => log.json().finish().with(filter).init(),
     }
+    // The default hook writes to standard error directly.
+    std::panic::set_hook(Box::new(log_panic));
     Ok(())
+}
+
+fn log_panic(panic: &PanicHookInfo<'_>) {
+    let (thread, backtrace) = (thread::current(), Backtrace::capture());
+    let has_backtrace = backtrace.status() == BacktraceStatus::Captured;
+    let backtrace = has_backtrace.then(|| tracing::field::display(&backtrace));
+    let message = panic.to_string().replace(char::is_control, " ");
+    tracing::error!(target: PANIC_TARGET, thread = thread.name(), backtrace, "{message}");
 }
 
 #[cfg(test)]

@@ -1,29 +1,39 @@
 //! `ringpost serve`: one node, from its configuration to its end.
 
 use std::convert::Infallible;
+use std::io::ErrorKind;
+use std::net::TcpListener;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use ringpost::{Config, Node, Ready};
+use ringpost::config::ConfigError;
+use ringpost::{Config, Node, Ready, RunError};
+use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 use tracing_subscriber::filter::LevelFilter;
 
 use super::args::ServeArgs;
-use super::output::{complain_as, print, start_log};
+use super::output::{complain_as, flush_log, log_filter, print, print_in_background, start_log};
 use super::settings::{Settings, misspelt};
-use super::signals::signals;
-use super::{Outcome, access, on_runtime, raise_open_files, refused};
+use super::signals::{reload_signals, signals};
+use super::{Outcome, access, raise_open_files, refused};
 
 /// Checks the configuration, and runs the node until it ends unless only the check was asked for.
-pub fn run(args: ServeArgs, settings: &Settings) -> Outcome {
+pub async fn run(args: ServeArgs, settings: &Settings) -> Outcome {
+    // Before any file is read, so that these signals do not end a node that is starting.
+    let reloads = reload_signals();
     let config = args.node;
-    Node::check(&config)
-        .map_err(|error| refused(settings.refusal(error.key, &error.value, &error.reason)))?;
+    let refusal =
+        |error: ConfigError| refused(settings.refusal(error.key, &error.value, &error.reason));
+    Node::check(&config).map_err(refusal)?;
     let misspelt = misspelt(std::env::vars_os().map(|(name, _)| name));
     if args.check {
+        Node::check_environment(&config).map_err(refusal)?;
+        log_filter(LevelFilter::INFO).map_err(refused)?;
         let rules = (config.access.rules.iter()).filter_map(|file| access::rules(file).ok());
         let of_rules = rules.flat_map(|rules| rules.warnings());
-        for warning in (config.warnings().into_iter().chain(misspelt)).chain(of_rules) {
+        let warnings = config.warnings().into_iter().chain(misspelt);
+        for warning in warnings.chain(of_rules).chain(foreign_addresses(&config)) {
             // Like the output on standard output, this is TOML.
             complain_as("# warning: ", &warning);
         }
@@ -42,10 +52,26 @@ pub fn run(args: ServeArgs, settings: &Settings) -> Outcome {
     for warning in warnings.chain(files) {
         warn!("{warning}");
     }
-    on_runtime(run_node(config))
+    run_node(config, reloads).await
 }
 
-async fn run_node(config: Config) -> Outcome {
+/// Returns a warning for each listener whose IP address this machine does not have. That is no error, because the
+/// settings may be for another machine. Ports are not tried: the node may be running.
+fn foreign_addresses(config: &Config) -> impl Iterator<Item = String> {
+    let listeners = [
+        ("listen", config.listen),
+        ("peer-listen", config.peer_listen),
+        ("admin-listen", config.admin_listen),
+    ];
+    listeners.into_iter().filter_map(|(flag, address)| {
+        let error = TcpListener::bind((address.ip(), 0)).err()?;
+        (error.kind() == ErrorKind::AddrNotAvailable).then(|| {
+            format!("--{flag} = {address}: this machine does not have this address, so the node cannot start here")
+        })
+    })
+}
+
+async fn run_node(config: Config, mut reloads: mpsc::Receiver<&'static str>) -> Outcome {
     let mut signals = signals();
     let started = tokio::select! {
         started = Node::start(config) => started,
@@ -54,31 +80,52 @@ async fn run_node(config: Config) -> Outcome {
     let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
     announce(node.ready());
     tokio::select! {
-        ended = node.wait() => {
-            return ended.map(|()| ExitCode::SUCCESS).map_err(|error| {
-                error!(%error, "the node has ended");
-                error.to_string().into()
-            });
-        }
+        ended = node.wait() => return outcome(ended),
         Some((signal, _)) = signals.recv() => {
             info!(signal, "draining; a second signal exits at once");
         }
         never = tell_readiness(&node) => match never {},
+        never = reload_on(&mut reloads, &node) => match never {},
     }
     tell_systemd("STOPPING=1\nSTATUS=draining");
     tokio::select! {
-        () = node.drain() => Ok(ExitCode::SUCCESS),
+        () = node.drain() => match node.wait().await {
+            // The next process of this node may start during the drain.
+            Err(RunError::Replaced { .. }) => Ok(ExitCode::SUCCESS),
+            ended => outcome(ended),
+        },
+        never = reload_on(&mut reloads, &node) => match never {},
         Some((signal, exit_code)) = signals.recv() => {
             warn!(signal, "exiting without having drained");
+            flush_log();
             std::process::exit(exit_code)
         }
     }
 }
 
+fn outcome(ended: Result<(), RunError>) -> Outcome {
+    ended.map(|()| ExitCode::SUCCESS).map_err(|error| {
+        error!(%error, "the node has ended");
+        error.to_string().into()
+    })
+}
+
+/// Makes the node read its files at each signal. Never returns.
+async fn reload_on(signals: &mut mpsc::Receiver<&'static str>, node: &Node) -> Infallible {
+    while let Some(signal) = signals.recv().await {
+        info!(
+            signal,
+            "reading keys, secrets, certificates and rules again; other settings need a restart"
+        );
+        node.reload();
+    }
+    std::future::pending().await
+}
+
 /// Prints the addresses of the listeners, once they are bound. They are visible ASCII, which JSON quotes as Rust does.
 fn announce(ready: &Ready) {
     let (id, url, peer, admin) = (&ready.id, &ready.url, &ready.peer, &ready.admin);
-    print(&format!(
+    print_in_background(format!(
         r#"{{"ready":true,"id":"{id}","url":{url:?},"peer":{peer:?},"admin":{admin:?}}}"#
     ));
 }

@@ -1,4 +1,4 @@
-//! Signals that end the program.
+//! Signals that end the program, and those that make a node read its files.
 
 use tokio::signal::ctrl_c;
 #[cfg(unix)]
@@ -21,5 +21,26 @@ pub fn signals() -> mpsc::UnboundedReceiver<Signal> {
     tokio::spawn(
         async move { while ctrl_c().await.is_ok() && sender.send(("SIGINT", 130)).is_ok() {} },
     );
+    receiver
+}
+
+/// Receives SIGHUP from now on, and SIGUSR1 and SIGUSR2, which hooks written for other servers send. By default each of
+/// them ends the process at once. Signals that arrive before the last one is taken count as one.
+pub fn reload_signals() -> mpsc::Receiver<&'static str> {
+    let (sender, receiver) = mpsc::channel(1);
+    #[cfg(unix)]
+    for (name, kind) in [
+        ("SIGHUP", SignalKind::hangup()),
+        ("SIGUSR1", SignalKind::user_defined1()),
+        ("SIGUSR2", SignalKind::user_defined2()),
+    ] {
+        if let Ok(mut signal) = signal(kind) {
+            let sender = sender.clone();
+            tokio::spawn(async move {
+                while signal.recv().await.is_some() && sender.send(name).await.is_ok() {}
+            });
+        }
+    }
+    drop(sender);
     receiver
 }

@@ -19,7 +19,7 @@ use super::machine::{Attempt, ConnectionId, Input, Machine};
 use super::messages::{Said, parse};
 use super::options::{Options, Token};
 use crate::core::frame::{self, Decoder, Event, FrameLimits};
-use crate::lock::locked;
+use crate::lock::locked_ignoring_poison;
 use crate::tasks::Tasks;
 use crate::tls::Socket;
 
@@ -71,7 +71,7 @@ impl Shared {
 
     /// Changes the machine, and wakes all who may have waited for that.
     pub fn with<T>(self: &Arc<Self>, change: impl FnOnce(&mut Machine) -> T) -> T {
-        let machine = &mut *locked(&self.machine);
+        let machine = &mut *locked_ignoring_poison(&self.machine);
         let (news, deadline) = (machine.news(), machine.next_deadline());
         let changed = change(machine);
         if let Some(attempt) = machine.attempt.take() {

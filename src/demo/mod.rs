@@ -13,7 +13,7 @@ use tokio::net::TcpListener;
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::cli::DemoArgs;
-use crate::cli::output::{LogFormat, print, start_log};
+use crate::cli::output::{LogFormat, print_in_background, start_log};
 use crate::cli::signals::signals;
 use cluster::Cluster;
 use page::Page;
@@ -46,7 +46,7 @@ pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
         let (peer, admin) = (machine.config.peer_listen, machine.config.admin_listen);
         format!("  {id:<4} clients {url}   peers {peer}   admin http://{admin}\n")
     });
-    print(&format!(
+    print_in_background(format!(
         "These nodes run in this process:\n\n{}\nOpen http://{at}/ in a browser: send messages as some users, and kill \
          their nodes. Ctrl-C ends everything.",
         nodes.collect::<String>()

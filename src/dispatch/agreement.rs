@@ -28,10 +28,22 @@ impl Dispatch {
         self.joined.load(Ordering::Acquire)
     }
 
+    /// Records whether the network threads stand still. Returns whether they did before.
+    pub(crate) fn set_stalled(&self, is_stalled: bool) -> bool {
+        self.stalled.swap(is_stalled, Ordering::Relaxed)
+    }
+
+    /// Returns the reason why the node cannot serve anybody and should be restarted, or `None` if it is healthy.
+    pub fn why_not_healthy(&self) -> Option<&'static str> {
+        (self.stalled.load(Ordering::Relaxed)).then_some("the network threads stand still")
+    }
+
     /// Returns the reason why the node is not ready for clients, or `None` if it is. Once the node has taken over its
     /// partitions, it stays ready until it drains: trouble on other nodes is no reason to avoid this one.
     pub fn why_not_ready(&self) -> Option<&'static str> {
-        if self.is_draining() {
+        if let Some(why) = self.why_not_healthy() {
+            Some(why)
+        } else if self.is_draining() {
             Some("draining")
         } else if self.has_wrong_clock() {
             Some("the clocks of this node and of the other nodes differ by more than a day")

@@ -109,6 +109,10 @@ counters! {
     protocol_errors,
     /// Calls of the program's handler that panicked.
     handler_panics,
+    /// Connections and requests that ended by a panic in Ringpost. The node goes on.
+    connection_panics,
+    /// Times that the network threads stood still, so that the node left its users to the others.
+    network_stalls,
     /// Handshakes and lookups refused because of an invalid or missing token or ticket.
     unauthorized,
     /// Handshakes refused because the node had too many connections.

@@ -131,6 +131,8 @@ pub struct Dispatch {
     draining: AtomicBool,
     /// When the drain began, and the other members that were live then.
     drain_start: OnceLock<(Instant, Vec<NodeId>)>,
+    /// The network threads stand still.
+    stalled: AtomicBool,
     /// Free bytes for messages from backends.
     backend_room: Arc<Semaphore>,
     backend_ids: Mutex<RecentIds>,
@@ -211,6 +213,7 @@ impl Dispatch {
             guests: Mutex::default(),
             draining: AtomicBool::new(false),
             drain_start: OnceLock::new(),
+            stalled: AtomicBool::new(false),
             backend_room: Arc::new(Semaphore::new(backend::ROOM_BYTES)),
             backend_ids: Mutex::default(),
             missed: Mutex::default(),
@@ -258,7 +261,7 @@ impl Dispatch {
         self.topology.load()
     }
 
-    pub(crate) fn counters(&self) -> &Counters {
+    pub(crate) fn counters(&self) -> &Arc<Counters> {
         &self.counters
     }
 

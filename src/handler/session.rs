@@ -16,7 +16,7 @@ pub use crate::core::trust::Claims;
 use crate::dispatch;
 use crate::error::{CloseCode, ErrorCode};
 use crate::id::{RoomName, SessionId, UserId};
-use crate::lock::locked;
+use crate::lock::locked_ignoring_poison;
 
 /// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the connection. After its end
 /// a connection can be kept, but does nothing.
@@ -77,12 +77,12 @@ impl Connection {
 
     /// Stores a value with the session, one per type, and returns the previous one. The last clone drops the values.
     pub fn insert<T: Any + Send + Sync>(&self, value: T) -> Option<Arc<T>> {
-        locked(&self.0.values).insert(Arc::new(value))
+        locked_ignoring_poison(&self.0.values).insert(Arc::new(value))
     }
 
     /// Returns the value of this type.
     pub fn get<T: Any + Send + Sync>(&self) -> Option<Arc<T>> {
-        locked(&self.0.values).get().cloned()
+        locked_ignoring_poison(&self.0.values).get().cloned()
     }
 
     /// Closes the connection after its queued messages. Returns false if it was already closing. The reason is cut to

@@ -276,7 +276,7 @@ pub(super) fn accept(
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
     });
     let mut turns = Turns::new();
-    tasks.spawn(async move {
+    tasks.spawn_essential("peer listener", async move {
         let gate = &door.gate;
         let take = |stream, remote: SocketAddr| {
             if !is_in(&gate.networks, remote.ip()) {
@@ -327,7 +327,7 @@ impl Door {
             self.gate.refuse(remote, error);
         } else if is_link {
             let _inside = runtime.enter();
-            (self.tasks).spawn(links::answer(Arc::clone(&self.gate), stream));
+            (self.tasks).spawn_essential("link", links::answer(Arc::clone(&self.gate), stream));
         } else {
             // Fails only if the node stops.
             let _ = self.others.send(Ok(stream)).await;

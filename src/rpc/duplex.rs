@@ -23,6 +23,7 @@ use tonic::metadata::MetadataMap;
 
 use super::{CONNECTION_WINDOW, FRAME_BYTES_MAX, HEADERS_BYTES_MAX, STREAM_WINDOW};
 use super::{KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX};
+use crate::supervisor::propagate_panic;
 use crate::wire::{Batch, Fields};
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -179,14 +180,14 @@ impl Duplex {
         });
         let mut traffic = AbortOnDropHandle::new(tokio::spawn(traffic));
         tokio::select! {
-            ended = &mut traffic => match ended {
+            ended = &mut traffic => match propagate_panic(ended) {
                 Ok(ended) => ended.err().unwrap_or_else(closed),
                 Err(error) => Status::internal(error.to_string()),
             },
             reason = silence => {
                 traffic.abort();
                 // The old call must not take a batch that is meant for the next one.
-                let _ = traffic.await;
+                let _ = propagate_panic(traffic.await);
                 reason
             }
         }

@@ -40,6 +40,8 @@ pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
 /// Most packets that wait to be sent to one peer. More are dropped, and the failure detector treats them as lost.
 const PACKETS_MAX: usize = 64;
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest time until a silent node notices that it is healthy again.
+const SILENCE_STEP: Duration = Duration::from_millis(100);
 /// Connections that were not used for this time are closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
@@ -88,6 +90,10 @@ impl Driver {
         let started = Instant::now();
         loop {
             self.carry_out();
+            if self.pool.gate.dispatch.why_not_healthy().is_some() {
+                self.keep_silent(started).await;
+                continue;
+            }
             let deadline = self.membership.next_deadline();
             let timer = started + deadline.unwrap_or_default();
             tokio::select! {
@@ -96,6 +102,15 @@ impl Driver {
                 Some(command) = self.queue.recv() => self.take(started.elapsed(), command),
                 () = tokio::time::sleep_until(timer.into()), if deadline.is_some() => self.membership.on_timeout(started.elapsed()),
             }
+        }
+    }
+
+    /// Waits for a moment without probing or answering, so that the other nodes find this one down. Later the
+    /// membership goes on as after a pause of the process. The node can still drain.
+    async fn keep_silent(&mut self, started: Instant) {
+        let command = timeout(SILENCE_STEP, self.queue.recv()).await;
+        if let Ok(Some(command @ Command::Input(Input::Drain { .. } | Input::Leave))) = command {
+            self.take(started.elapsed(), command);
         }
     }
 

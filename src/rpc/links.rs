@@ -47,7 +47,10 @@ pub(crate) fn spawn_links(gate: &Arc<Gate>, before: &Topology, now: &Topology, t
     for link in now.links().filter(is_new) {
         let (gate, link) = (Arc::clone(gate), Arc::clone(link));
         let gone = link.gone.clone();
-        tasks.spawn(gone.run_until_cancelled_owned(Carrier { gate, link }.run()));
+        tasks.spawn_essential(
+            "link",
+            gone.run_until_cancelled_owned(Carrier { gate, link }.run()),
+        );
     }
 }
 

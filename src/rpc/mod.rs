@@ -235,7 +235,7 @@ pub(crate) fn serve(
         .http2_max_local_error_reset_streams(Some(32))
         .serve_with_incoming(service, ReceiverStream::new(connections));
     let _inside = gossip.enter();
-    tasks.spawn(async move {
+    tasks.spawn_essential("peer service", async move {
         if let Err(error) = serving.await {
             tracing::error!(%error, "the peer listener failed");
         }

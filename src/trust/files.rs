@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::{ConfigError, read_file};
 use crate::dispatch::Dispatch;
+use crate::supervisor::propagate_panic;
 
 /// The setting with the rules for clients. When they change, the rights of all sessions are checked again.
 pub(super) const RULES: &str = "access";
@@ -86,25 +88,29 @@ impl Files {
     }
 
     /// Reads the files again whenever they change. A file that cannot be read for long delays no others.
-    pub async fn follow(self, dispatch: Arc<Dispatch>) {
+    /// A change of `reloads` makes it look at once.
+    pub async fn follow(self, dispatch: Arc<Dispatch>, reloads: watch::Receiver<()>) {
         let all = self.0.into_iter();
-        join_all(all.map(|files| files.follow(Arc::clone(&dispatch)))).await;
+        join_all(all.map(|files| files.follow(Arc::clone(&dispatch), reloads.clone()))).await;
     }
 }
 
 impl Followed {
-    async fn follow(mut self, dispatch: Arc<Dispatch>) {
+    async fn follow(mut self, dispatch: Arc<Dispatch>, mut reloads: watch::Receiver<()>) {
         let are_rules = self.seen.iter().any(|file| file.key == RULES);
         let mut ticks = tokio::time::interval(Duration::from_secs(2));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            ticks.tick().await;
+            let is_requested = tokio::select! {
+                _ = ticks.tick() => false,
+                Ok(()) = reloads.changed() => true,
+            };
             let counted = Arc::clone(&dispatch);
             let checked = tokio::task::spawn_blocking(move || {
-                let is_renewed = self.check(&counted);
+                let is_renewed = self.check(&counted, is_requested);
                 (self, is_renewed)
             });
-            let Ok((files, is_renewed)) = checked.await else {
+            let Ok((files, is_renewed)) = propagate_panic(checked.await) else {
                 return;
             };
             self = files;
@@ -116,10 +122,11 @@ impl Followed {
 
     /// Makes a new value if the files have changed. Returns whether it is in use. If a file is unreadable or invalid, the
     /// error is logged and counted, the old value stays, and counts as stale until the files are valid again.
-    fn check(&mut self, dispatch: &Dispatch) -> bool {
+    /// If an operator has requested the check, an error is logged again.
+    fn check(&mut self, dispatch: &Dispatch, is_requested: bool) -> bool {
         let read = self.seen.iter().map(|it| File::read((it.key, &it.path)));
         let read: Vec<_> = read.collect();
-        if read == self.seen {
+        if read == self.seen && !(is_requested && self.is_stale) {
             return false;
         }
         self.seen = read;

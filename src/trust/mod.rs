@@ -1,6 +1,7 @@
 //! Keys, secrets, certificates and access rules from files that are read again when they change.
 
 mod api_keys;
+mod certificates;
 mod files;
 mod peers;
 mod tls;
@@ -8,6 +9,7 @@ mod tls;
 use std::sync::Arc;
 
 pub(crate) use self::api_keys::ApiKeys;
+pub(crate) use self::certificates::check_certificates;
 pub(crate) use self::files::{Files, Reloaded};
 pub(crate) use self::peers::{Admitted, PeerTls, reason};
 pub(crate) use self::tls::{ServerTls, speaks_plain_http};
@@ -32,6 +34,8 @@ pub(crate) struct Trust {
     pub admin_tls: Option<ServerTls>,
     /// Root certificates for the `https://` URLs that the node calls.
     pub roots: Arc<Reloaded<RootCertificates>>,
+    /// Signs requests to the backend; empty if the node makes none.
+    pub backend_secret: Arc<Reloaded<Vec<u8>>>,
     pub files: Files,
 }
 
@@ -57,6 +61,7 @@ impl Trust {
             peers: peers.transpose()?,
             access: access(config, &mut files)?,
             roots: roots(config, &mut files)?,
+            backend_secret: backend_secret(config, &mut files)?,
             files,
         })
     }
@@ -100,6 +105,17 @@ fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
             is_open,
             clients_may_broadcast,
         })
+    })
+}
+
+fn backend_secret(config: &Config, files: &mut Files) -> Loaded<Vec<u8>> {
+    let webhook = config.webhook.clone();
+    if webhook.url.is_none() && config.access.url.is_none() && webhook.secret_file.is_none() {
+        return Ok(Arc::default());
+    }
+    let file = config.webhook.secret_file.iter();
+    files.load(file.map(|path| ("webhook-secret-file", path)), move |_| {
+        webhook.secret()
     })
 }
 

@@ -187,7 +187,10 @@ impl Admitted {
             "/locate" | "/connection/sse" | "/connection/http_stream" | "/emulation" => {
                 self.cors(path, head, body).await
             }
-            "/healthz" => Ok(response(200, &[TEXT], "ok\n")),
+            "/healthz" => match self.server.dispatch.why_not_healthy() {
+                None => Ok(response(200, &[TEXT], "ok\n")),
+                Some(why) => Err(Rejection::new(503, why)),
+            },
             "/readyz" => match self.server.dispatch.why_not_ready() {
                 None => Ok(response(200, &[TEXT], "ready\n")),
                 Some(why) => Err(Rejection::new(503, why)),

@@ -44,7 +44,6 @@ use crate::handler::{
     self, Body, Connection, Incoming, Message, Moment, Program, RawSession, SessionError, Verdict,
 };
 use crate::id::{RoomName, Shown, StreamKey};
-use crate::tasks::Tasks;
 use crate::tls::poll_write_parts;
 use crate::trust::Reloaded;
 
@@ -78,9 +77,10 @@ pub(super) fn spawn<S: Stream>(
     translator: Option<Box<Translator>>,
     deflate: Option<Deflate>,
 ) {
-    let Tasks { all, stop } = client.server.tasks.clone();
+    let tasks = client.server.tasks.clone();
+    let stop = tasks.stop.clone();
     let session = client.server.dispatch.open(config);
-    all.spawn(async move {
+    tasks.spawn_unstopped(async move {
         let now = Instant::now();
         let mut pump = Pump {
             client: &client,

@@ -119,7 +119,7 @@ fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
     wait_until(PATIENCE, "the node reports the error", || {
         node.get_admin("/readyz").status == 503 && node.metric("ringpost_disk_errors_total") > 0
     });
-    assert!(node.log_text().contains("its file was deleted"));
+    node.log_with("its file was deleted");
     fs::create_dir(&directory).expect("a new directory");
     let receipt = alice.find(2 * PATIENCE, |reply| reply["id"] == "during");
     let receipt = receipt.expect("the message has an outcome");
@@ -186,4 +186,89 @@ fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
     bob.expect_messages(&["later"]);
     drop(cluster);
     fs::remove_dir_all(directory).expect("the directory exists");
+}
+
+#[cfg(unix)]
+#[test]
+fn the_directory_and_its_file_are_private_also_if_they_were_not() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let mut cluster = Cluster::reserve(1).with_disks("always");
+    let directory = cluster.directory.join("n1");
+    let file = database(&directory);
+    let mode = |path: &Path| path.metadata().expect("it exists").permissions().mode() & 0o777;
+    let mut modes_after_start = || {
+        cluster.nodes[0].start();
+        cluster.nodes[0].signal(Signal::Kill);
+        let modes = (mode(&directory), mode(&file));
+        for (path, mode) in [(&directory, 0o755), (&file, 0o644)] {
+            fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("our own path");
+        }
+        modes
+    };
+    assert_eq!(modes_after_start(), (0o700, 0o600));
+    assert_eq!(modes_after_start(), (0o700, 0o600));
+    fs::create_dir(directory.join("of-another-program")).expect("a new directory");
+    assert_eq!(modes_after_start(), (0o755, 0o600));
+}
+
+#[test]
+fn the_check_refuses_a_directory_that_the_node_cannot_use() {
+    let mut cluster = Cluster::reserve(1);
+    let directory = cluster.directory.join("new/data");
+    let check = |id: &str, directory: &Path| {
+        let mut command = std::process::Command::new(crate::support::node::BINARY);
+        command.args([
+            "serve",
+            "--check",
+            "--insecure-users",
+            "--id",
+            id,
+            "--data-dir",
+        ]);
+        let output = command.arg(directory).output().expect("the program starts");
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&output.stderr).into_owned(),
+        )
+    };
+    let assert_refused = |id: &str, directory: &Path, words: &str| {
+        let (code, error) = check(id, directory);
+        assert_eq!(code, Some(2), "{error}");
+        assert!(
+            error.contains("--data-dir") && error.contains(words),
+            "{error}"
+        );
+    };
+    assert_eq!(check("n1", &directory).0, Some(0));
+    assert!(!cluster.directory.join("new").exists());
+    let node = &mut cluster.nodes[0];
+    node.args
+        .extend(["--data-dir".to_owned(), directory.display().to_string()]);
+    node.start();
+    assert_eq!(
+        check("n1", &directory).0,
+        Some(0),
+        "beside the running node"
+    );
+    node.signal(Signal::Kill);
+    assert_refused("n2", &directory, "belongs to the node n1");
+    assert_eq!(check("n1", &directory).0, Some(0));
+    let file = database(&directory);
+    assert_refused("n1", &file, "cannot be written");
+    // Not even root can write there.
+    #[cfg(target_os = "linux")]
+    assert_refused("n1", Path::new("/proc/ringpost"), "cannot be written");
+    let truncated = fs::File::options()
+        .write(true)
+        .open(&file)
+        .and_then(|it| it.set_len(8192));
+    truncated.expect("our own file");
+    assert_refused("n1", &directory, "");
+    let start = node.command().output().expect("the program starts");
+    let error = String::from_utf8_lossy(&start.stderr);
+    assert!(
+        start.status.code() == Some(1) && error.contains("--data-dir"),
+        "{error}"
+    );
 }

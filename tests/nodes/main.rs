@@ -17,6 +17,7 @@ mod handlers;
 mod handshake;
 mod inbox;
 mod leaks;
+mod lifecycle;
 mod limits;
 mod messages;
 mod metrics;

@@ -25,6 +25,7 @@ pub enum Signal {
     Stop,
     Continue,
     Terminate,
+    Hangup,
 }
 
 impl Signal {
@@ -34,6 +35,7 @@ impl Signal {
             Self::Stop => "STOP",
             Self::Continue => "CONT",
             Self::Terminate => "TERM",
+            Self::Hangup => "HUP",
         }
     }
 }
@@ -222,6 +224,14 @@ impl Node {
 
     pub fn log_text(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits until the log has these words, and returns it. A node may write a line after its event shows.
+    #[track_caller]
+    pub fn log_with(&self, words: &str) -> String {
+        let what = format!("the log of {} has: {words}", self.id);
+        wait_until(PATIENCE, &what, || self.log_text().contains(words));
+        self.log_text()
     }
 
     /// Returns the resident memory of the process in KiB.

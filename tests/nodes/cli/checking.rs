@@ -113,3 +113,52 @@ fn unsafe_settings_give_warnings_and_no_error() {
         assert!(warned[1].contains("--api-keys-file") && warned[1].contains("chmod"));
     }
 }
+
+#[test]
+fn a_certificate_that_nobody_would_accept_is_refused() {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let key_file = Secret::new("certificate-key", &key.serialize_pem());
+    let certificate = |name: &str, years: [i32; 2]| {
+        let mut params = rcgen::CertificateParams::new(["n1".to_owned()]).unwrap();
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
+        [params.not_before, params.not_after] = years.map(|year| rcgen::date_time_ymd(year, 1, 1));
+        Secret::new(name, &params.self_signed(&key).unwrap().pem())
+    };
+    let valid = certificate("valid", [2000, 3000]);
+    let other = certificate("other", [2000, 3000]);
+    let expired = certificate("expired", [2000, 2001]);
+    let future = certificate("future", [2999, 3000]);
+    for (kind, file, refusal) in [
+        ("tls", &valid, None),
+        ("peer", &valid, None),
+        ("tls", &expired, Some("has expired")),
+        ("admin-tls", &future, Some("not valid yet")),
+        ("peer", &other, Some("--peer-ca would refuse")),
+    ] {
+        let mut command = ringpost(CHECK);
+        command.arg(format!("--{kind}-cert")).arg(&file.0);
+        command.arg(format!("--{kind}-key")).arg(&key_file.0);
+        if kind == "peer" {
+            command.arg("--peer-ca").arg(&valid.0);
+        }
+        let (code, _, error) = output(&mut command);
+        assert_eq!(code, refusal.map_or(0, |_| 2), "{kind}: {error}");
+        assert!(error.contains(refusal.unwrap_or_default()), "{error}");
+    }
+}
+
+#[test]
+fn the_check_finds_what_else_would_prevent_a_start() {
+    let (code, _, error) = output(ringpost(CHECK).env("RUST_LOG", "ringpost=loud"));
+    assert!(code == 2 && error.contains("RUST_LOG"), "{error}");
+    let (code, _, error) = output(ringpost(CHECK).args(["--api-keys-file", "/dev/zero"]));
+    assert!(code == 2 && error.contains("--api-keys-file"), "{error}");
+    // An address for documentation (RFC 5737).
+    let (code, _, error) = output(ringpost(CHECK).args(["--listen", "203.0.113.9:7001"]));
+    assert!(
+        code == 0 && error.contains("does not have this address"),
+        "{error}"
+    );
+}

@@ -68,10 +68,24 @@ fn checked(args: &[&str], variables: &Variables) -> toml::Table {
         .envs(variables)
         .args(args)
         .arg("--check");
-    let output = command.output().unwrap();
+    let mut output = command.output().unwrap();
+    // The data directory is a volume of the deployment, which this machine's user may be unable to create.
+    let error = String::from_utf8_lossy(&output.stderr).into_owned();
+    let refused = error.strip_prefix("ringpost: --data-dir = ");
+    let volume = refused.and_then(|rest| rest.split([' ', ':']).next());
+    if volume.is_some() {
+        let directory = Directory::new();
+        output = command
+            .args(["--data-dir", directory.path()])
+            .output()
+            .unwrap();
+    }
     let error = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{args:?} {variables:#?}: {error}");
-    toml::from_str(&String::from_utf8(output.stdout).unwrap()).unwrap()
+    let mut settings: toml::Table =
+        toml::from_str(&String::from_utf8(output.stdout).unwrap()).unwrap();
+    settings.extend(volume.map(|path| ("data_dir".to_owned(), path.into())));
+    settings
 }
 
 /// Parses a number of seconds, with or without the unit `s`.

@@ -66,6 +66,7 @@ fn the_unit_starts_a_node_that_can_drain_and_has_enough_files() {
     // Exit code 2 means an invalid configuration, so a restart would not help.
     assert_eq!(value("Type"), "notify");
     assert_eq!(value("RestartPreventExitStatus"), "2");
+    assert!(value("ExecReload").ends_with("kill -HUP $MAINPID"));
     let files: i64 = value("LimitNOFILE").parse().unwrap();
     let connections = settings["max_connections"].as_integer().unwrap();
     assert!(files > connections + 1024, "{files}, {connections}");

@@ -95,7 +95,7 @@ fn the_log_names_a_refused_origin_only_once() {
         let page = Handshake::to(&node.url("alice")).header("Origin", "https://other.example");
         assert_eq!(page.connect().expect_err("a refusal").status, 403);
     }
-    let log = node.log_text();
+    let log = node.log_with("a page is refused");
     let mut lines = log
         .lines()
         .filter(|line| line.contains("a page is refused"));

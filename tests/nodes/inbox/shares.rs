@@ -48,7 +48,7 @@ fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
         refused.len() as u64
     );
     assert_eq!(metric("ringpost_messages_inbox_full_total"), 0);
-    let log = cluster.nodes[0].log_text();
+    let log = cluster.nodes[0].log_with("share of a node's memory");
     let named = |line: &&str| line.contains("share of a node's memory") && line.contains("greedy");
     assert!(log.lines().any(|line| named(&line)), "{log}");
     let mut alice = session_at(&cluster, 1, "alice", "").0;

@@ -170,6 +170,5 @@ fn malformed_slow_and_untrusted_proxy_headers_are_refused_and_counted() {
     assert!(ends_within(&mut slow, Duration::from_secs(10)));
     counts("a slow header is counted");
     assert_eq!(status_behind(PROXY, node, good), Some(101));
-    let log = node.log_text();
-    assert!(log.contains("--trusted-proxies"), "{log}");
+    node.log_with("--trusted-proxies");
 }

@@ -34,7 +34,7 @@ fn after_a_burst_an_address_can_make_a_limited_number_of_handshakes_a_second() {
     assert_eq!(of(101) + of(429), 30, "{before:?}");
     let over = node.metric("ringpost_handshakes_over_rate_total");
     assert_eq!(usize::try_from(over).unwrap(), of(429));
-    let log = node.log_text();
+    let log = node.log_with("--handshake-rate = 1");
     let named = |line: &&str| line.contains("--handshake-rate = 1") && line.contains("127.0.0.1");
     assert_eq!(log.lines().filter(named).count(), 1, "{log}");
     assert_served_elsewhere(node);

@@ -47,8 +47,7 @@ fn a_connection_from_another_network_is_closed_at_once() {
     assert!(read.expect("the node closes the connection").is_err());
     assert_eq!(node.metric("ringpost_peers_refused_total"), 1);
     // The reason must be the address, not a timeout.
-    let log = node.log_text();
-    assert!(log.contains("it is not in --peer-networks"), "{log}");
+    node.log_with("it is not in --peer-networks");
 }
 
 #[test]

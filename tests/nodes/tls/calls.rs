@@ -141,8 +141,7 @@ fn questions_about_access_go_to_an_https_url_with_a_host_name() {
     let refused = join("j1");
     assert_eq!(refused["error"]["code"], "unreachable", "{refused}");
     assert_eq!(node.metric("ringpost_access_unanswered_total"), 1);
-    let log = node.log_text();
-    assert!(log.contains("no connection to localhost:"), "{log}");
+    node.log_with("no connection to localhost:");
     write(&ca, &authority.pem());
     wait_until(PATIENCE, "the node reloads the file", || {
         node.metric("ringpost_key_reloads_total") == 1

@@ -69,3 +69,16 @@ fn come_and_go(node: &Node, user: &str) -> String {
     wait_until(DELIVERY, "the session has ended", || ended() > before);
     session
 }
+
+#[test]
+fn a_changed_secret_signs_the_next_requests() {
+    let (cluster, receiver) = cluster_and_receiver(1, &[], |_| 204);
+    let node = &cluster.nodes[0];
+    let new = cluster.directory.join("new-secret");
+    fs::write(&new, "another secret").expect("the directory can be written to");
+    fs::rename(new, cluster.directory.join("secret")).expect("the file exists");
+    node.log_with("changed files are in use");
+    come_and_go(node, "alice");
+    wait_until(DELIVERY, "a request", || !receiver.requests().is_empty());
+    receiver.requests()[0].verified("another secret");
+}

@@ -1,0 +1,84 @@
+//! The data directory and its files, which only the node's user may access: they have messages in plain text.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+#[cfg(unix)]
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::path::Path;
+
+/// Creates the directory with mode 700, or takes the rights of others away from one that exists. Missing parents get
+/// the usual mode, because other users may have directories there, too.
+pub(crate) fn create(directory: &Path) -> io::Result<()> {
+    if let Some(parent) = directory.parent() {
+        fs::create_dir_all(parent)?;
+    }
+    let mut builder = DirBuilder::new();
+    #[cfg(unix)]
+    builder.mode(0o700);
+    builder.recursive(true).create(directory)?;
+    restrict(directory);
+    Ok(())
+}
+
+/// Opens a file for reading and writing. Creates it with mode 600, or takes the rights of others away.
+pub(crate) fn open_file(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    #[cfg(unix)]
+    options.mode(0o600);
+    let file = options
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(path)?;
+    restrict(path);
+    Ok(file)
+}
+
+/// Writes and deletes a file in the directory, or in its nearest parent that exists. Modes alone do not show a file
+/// system that is read-only or full.
+pub(crate) fn check_writable(directory: &Path) -> Result<(), String> {
+    let mut ancestors = directory.ancestors();
+    let nearest = ancestors.find(|path| path.symlink_metadata().is_ok());
+    let nearest = nearest.unwrap_or(Path::new("."));
+    let probe = nearest.join(format!(".ringpost-check-{:016x}", rand::random::<u64>()));
+    let written = File::create_new(&probe).and_then(|mut file| {
+        let written = file.write_all(b"\n");
+        drop(file);
+        fs::remove_file(&probe).and(written)
+    });
+    written.map_err(|error| format!("{} cannot be written ({error})", nearest.display()))
+}
+
+/// Takes all rights away from the group and from others. A failure is only logged: a volume of Kubernetes belongs to
+/// root, and the node writes to it as a member of its group.
+#[cfg(unix)]
+fn restrict(path: &Path) {
+    const NOT_OWNER: u32 = 0o077;
+    let restricted = path.metadata().and_then(|metadata| {
+        let mode = metadata.permissions().mode();
+        if mode & NOT_OWNER == 0 {
+            return Ok(());
+        }
+        if metadata.is_dir() && is_shared(path, mode)? {
+            return Err(io::Error::other("it is not the node's alone"));
+        }
+        fs::set_permissions(path, fs::Permissions::from_mode(mode & !NOT_OWNER))
+    });
+    if let Err(error) = restricted {
+        tracing::warn!(path = %path.display(), %error, "other users keep their access to this path (--data-dir)");
+    }
+}
+
+/// Other systems have no such modes.
+#[cfg(not(unix))]
+fn restrict(_: &Path) {}
+
+/// Recognises directories such as `/tmp` and `/var/lib`. Making them private would break other programs.
+#[cfg(unix)]
+fn is_shared(directory: &Path, mode: u32) -> io::Result<bool> {
+    const STICKY: u32 = 0o1000;
+    let is_foreign =
+        |entry: fs::DirEntry| entry.path().is_dir() && entry.file_name() != "lost+found";
+    Ok(mode & STICKY != 0 || fs::read_dir(directory)?.flatten().any(is_foreign))
+}

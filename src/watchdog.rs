@@ -1,0 +1,160 @@
+//! Notices when the network threads stand still: in a deadlock, an endless loop, or a system call that does not return.
+//!
+//! Gossip and the admin address have other threads, so such a node would stay a healthy member that serves nobody.
+//! While it is *stalled*, its probes fail and its gossip is silent, and the other nodes take over as after a crash. When
+//! the threads move again, it returns as after a network partition.
+//!
+//! The watchdog counts its own samples, not time. So it does not react to a pause of the whole process.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+use crate::dispatch::Dispatch;
+use crate::tasks::Tasks;
+
+/// Time between two samples.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Number of samples in a row without progress, 5 s, after which the node is stalled. A task runs for milliseconds.
+const STALLED_AFTER: u32 = 10;
+
+/// Starts to watch the runtime `network`, from the present runtime.
+pub(crate) fn spawn(network: &Handle, dispatch: Arc<Dispatch>, tasks: &Tasks) {
+    let beats = Arc::new(AtomicU64::new(0));
+    let (metrics, seen) = (network.metrics(), Arc::clone(&beats));
+    let sample = move || Sample {
+        beats: seen.load(Ordering::Relaxed),
+        workers: (0..metrics.num_workers())
+            .map(|worker| Worker {
+                busy: metrics.worker_total_busy_duration(worker),
+                parks: metrics.worker_park_unpark_count(worker),
+            })
+            .collect(),
+    };
+    tasks.spawn_essential("watchdog", async move {
+        let mut detector = Detector::new(sample());
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let is_stalled = detector.observe(sample());
+            let node = dispatch.me();
+            match (dispatch.set_stalled(is_stalled), is_stalled) {
+                (false, true) => {
+                    dispatch.counters().network_stalls.add();
+                    tracing::error!(%node, "the network threads stand still: this node leaves its users to the others");
+                }
+                (true, false) => tracing::warn!(%node, "the network threads run again"),
+                _ => {}
+            }
+        }
+    });
+    let _inside = network.enter();
+    tasks.spawn_essential("heartbeat", async move {
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            beats.fetch_add(1, Ordering::Relaxed);
+        }
+    });
+}
+
+/// The progress of a runtime so far.
+#[derive(Debug, Clone, Default)]
+struct Sample {
+    /// Number of times that a timer has woken a task. Shows that the runtime polls timers and sockets.
+    beats: u64,
+    workers: Vec<Worker>,
+}
+
+/// The progress of one thread. Tokio updates it when the thread sleeps or wakes, and after every 61 tasks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Worker {
+    busy: Duration,
+    /// Number of times that the thread fell asleep or woke up. Odd while it sleeps.
+    parks: u64,
+}
+
+/// Tells a runtime that stands still from one that is idle or overloaded.
+#[derive(Debug)]
+struct Detector {
+    last: Sample,
+    /// Number of samples in a row in which the runtime as a whole made no progress.
+    silent: u32,
+    /// The same for each thread that is awake. One of several threads may hang while it runs a link.
+    stuck: Vec<u32>,
+}
+
+impl Detector {
+    fn new(first: Sample) -> Self {
+        Self {
+            silent: 0,
+            stuck: vec![0; first.workers.len()],
+            last: first,
+        }
+    }
+
+    /// Takes the next sample. Returns whether the runtime is stalled.
+    fn observe(&mut self, now: Sample) -> bool {
+        let count = |samples: u32, is_still| {
+            if is_still {
+                samples.saturating_add(1)
+            } else {
+                0
+            }
+        };
+        let mut busy = Duration::ZERO;
+        let workers = self.last.workers.iter().zip(&now.workers);
+        for (stuck, (before, now)) in self.stuck.iter_mut().zip(workers) {
+            *stuck = count(*stuck, before == now && now.parks.is_multiple_of(2));
+            busy += now.busy.saturating_sub(before.busy);
+        }
+        // On an overloaded runtime the heartbeat may wait behind thousands of tasks, but these tasks run.
+        self.silent = count(
+            self.silent,
+            now.beats == self.last.beats && busy < INTERVAL / 2,
+        );
+        self.last = now;
+        (self.stuck.iter().chain([&self.silent])).any(|samples| *samples >= STALLED_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of the sample that shows a stall, if two threads advance by `step` each time.
+    fn stalled_at(step: impl Fn(&mut Sample)) -> Option<u32> {
+        let asleep = Worker {
+            busy: Duration::ZERO,
+            parks: 1,
+        };
+        let mut sample = Sample {
+            beats: 0,
+            workers: vec![asleep; 2],
+        };
+        let mut detector = Detector::new(sample.clone());
+        (1..100).find(|_| {
+            step(&mut sample);
+            detector.observe(sample.clone())
+        })
+    }
+
+    #[test]
+    fn idle_and_overloaded_threads_are_not_stalled() {
+        assert_eq!(stalled_at(|it| it.beats += 1), None);
+        let overloaded = |it: &mut Sample| {
+            it.workers[0].parks = 2;
+            it.workers[0].busy += INTERVAL;
+        };
+        assert_eq!(stalled_at(overloaded), None);
+    }
+
+    #[test]
+    fn a_thread_that_hangs_in_a_task_or_on_the_sockets_is_a_stall() {
+        let one_hangs = |it: &mut Sample| (it.beats, it.workers[1].parks) = (it.beats + 1, 2);
+        assert_eq!(stalled_at(one_hangs), Some(STALLED_AFTER + 1));
+        // Other runtimes still wake a thread from time to time.
+        let no_timers = |it: &mut Sample| it.workers[0].parks += 2;
+        assert_eq!(stalled_at(no_timers), Some(STALLED_AFTER));
+    }
+}
