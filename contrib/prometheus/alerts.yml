@@ -262,3 +262,69 @@ groups:
           summary: "{{ $labels.instance }} cannot accept connections"
           description: "Most often it may not open more files."
           runbook_url: docs/operations.md#alert-ringpostaccepterrors
+
+      - alert: RingpostDiskErrors
+        expr: increase(ringpost_disk_errors_total[10m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its data directory"
+          description: "The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes."
+          runbook_url: docs/operations.md#alert-ringpostdiskerrors
+
+      - alert: RingpostNetworkStalled
+        expr: increase(ringpost_network_stalls_total[10m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The network threads of {{ $labels.instance }} stood still"
+          description: "The node has left its users to the other nodes for that time."
+          runbook_url: docs/operations.md#alert-ringpostnetworkstalled
+
+      - alert: RingpostConnectionPanics
+        expr: increase(ringpost_connection_panics_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A connection of {{ $labels.instance }} has ended by a panic"
+          description: "This is a bug in Ringpost. The node goes on."
+          runbook_url: docs/operations.md#alert-ringpostconnectionpanics
+
+      - alert: RingpostLogLinesDropped
+        expr: increase(ringpost_log_lines_dropped_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} drops lines of its log"
+          description: "Its standard error is not read in time, or is closed."
+          runbook_url: docs/operations.md#alert-ringpostloglinesdropped
+
+      - alert: RingpostBackendUnanswered
+        expr: increase(ringpost_access_unanswered_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The backend at --access-url does not answer {{ $labels.instance }}"
+          description: "Requests of clients that need the backend fail."
+          runbook_url: docs/operations.md#alert-ringpostbackendunanswered
+
+      - alert: RingpostRecordsRefused
+        expr: increase(ringpost_records_refused_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} refuses records of members"
+          description: "A node has an invalid address or a wrong clock, or sends invalid gossip."
+          runbook_url: docs/operations.md#alert-ringpostrecordsrefused
+
+      - alert: RingpostRoomMessagesDropped
+        expr: increase(ringpost_room_messages_dropped_total[2m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} drops room messages with qos 0"
+          description: "A room gets more messages than this node can pass on to its members."
+          runbook_url: docs/operations.md#alert-ringpostroommessagesdropped

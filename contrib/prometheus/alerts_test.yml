@@ -93,3 +93,19 @@ tests:
               summary: 5 webhook events of n1 wait for their receiver
               description: The receiver accepts none. Events are dropped when they are too old or too many.
               runbook_url: docs/operations.md#alert-ringpostwebhooksstuck
+
+  - name: A single error of the disk is seen at once.
+    interval: 15s
+    input_series:
+      - { series: 'ringpost_disk_errors_total{job="ringpost",instance="n1"}', values: "0x20 1x80" }
+    alert_rule_test:
+      - { eval_time: 4m, alertname: RingpostDiskErrors }
+      - eval_time: 6m
+        alertname: RingpostDiskErrors
+        exp_alerts:
+          - exp_labels: { severity: critical, job: ringpost, instance: n1 }
+            exp_annotations:
+              summary: n1 cannot use its data directory
+              description: The disk is full, has failed or is damaged. Messages may not survive a restart of all nodes.
+              runbook_url: docs/operations.md#alert-ringpostdiskerrors
+      - { eval_time: 20m, alertname: RingpostDiskErrors }

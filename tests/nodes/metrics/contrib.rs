@@ -140,6 +140,26 @@ fn every_metric_of_the_dashboard_and_of_the_alerts_exists() {
 }
 
 #[test]
+fn every_counter_of_the_nodes_own_errors_has_an_alert() {
+    // Any stranger causes these.
+    const OF_CLIENTS: [&str; 3] = ["protocol_errors", "tls_errors", "admin_tls_errors"];
+    // `ringpost_key_files_unusable` and `ringpost_suspicions_total` show the same, for as long as it matters.
+    const COVERED: [&str; 2] = ["key_reload_errors", "gossip_dropped"];
+    let cluster = Cluster::of(1, &[]);
+    let alerted = metrics_in(&read(ALERTS));
+    for name in metrics_in(&cluster.nodes[0].get_admin("/metrics").text()) {
+        let short = name
+            .trim_start_matches("ringpost_")
+            .trim_end_matches("_total");
+        let is_error = ["_errors", "_panics", "_stalls", "_dropped"]
+            .iter()
+            .any(|it| short.ends_with(it));
+        let is_excused = OF_CLIENTS.contains(&short) || COVERED.contains(&short);
+        assert!(!is_error || is_excused || alerted.contains(&name), "{name}");
+    }
+}
+
+#[test]
 fn panels_of_the_dashboard_do_not_overlap() {
     let dashboard = dashboard();
     let panels = dashboard["panels"]
