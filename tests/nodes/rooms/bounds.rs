@@ -53,7 +53,7 @@ fn a_join_is_not_recovered_after_the_only_message_of_the_room_expired() {
 
 #[test]
 fn an_empty_room_is_removed_after_its_history_expired() {
-    let args = "--room-age 1s --request-timeout 4s --dedupe-window 8s";
+    let args = "--room-age 8s --request-timeout 4s --dedupe-window 8s";
     let args: Vec<_> = args.split(' ').collect();
     let cluster = Cluster::of(2, &args);
     let mut sender = session_at(&cluster, 0, "eve");
