@@ -446,9 +446,10 @@ pub struct InboxConfig {
     #[arg(id = "max_dedupe_ids", value_name = "N", value_parser = number::<usize>, default_value_t = 64 * 1024)]
     pub dedupe_ids_max: usize,
 
-    /// Memory for everything that this node stores, copies included; then `inbox_full`. Default: 1073741824
+    /// Memory for everything that this node stores, copies included. Default: 1073741824
     ///
-    /// Half of what the node may use. At least `--max-inbox-bytes`.
+    /// Half of what the node may use. At least `--max-inbox-bytes`. When it runs short, the oldest acknowledged messages
+    /// and messages of rooms are dropped. When unread messages fill it, senders get `inbox_full`.
     #[arg(id = "max_node_inbox_bytes", value_name = "BYTES", value_parser = number::<usize>,
           default_value_t = 1024 * 1024 * 1024)]
     pub node_bytes_max: usize,
@@ -471,7 +472,8 @@ impl InboxConfig {
 pub struct Shares {
     /// Percent of `--max-node-inbox-bytes` that one user's messages may fill. Default: 10
     ///
-    /// Past it the user's own messages are refused with `inbox_full`. Backends have no such bound.
+    /// When it runs short, the user's oldest messages that were read are dropped. When unread ones fill it, the user gets
+    /// `inbox_full`. Backends have no such bound.
     #[arg(id = "max_user_node_share", value_name = "PERCENT", value_parser = number::<u8>, default_value_t = 10)]
     pub user_of_node: u8,
 

@@ -28,7 +28,7 @@ use crate::core::link::{
     Reply, Request, Traced, UserReport, UserSession,
 };
 use crate::core::partition::{
-    Branch, Change, Changes, Config, Entry, Epoch, History, Message, MessageKey, Number,
+    Branch, Change, Changes, Config, Entry, Epoch, Eviction, History, Message, MessageKey, Number,
     OFFSET_END, Offset, Operation, Part, Position, Process, Replica, ReplicaMessage, Report, Rest,
     Resume, StreamHash, StreamHistory, StreamState,
 };
@@ -40,12 +40,12 @@ use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 
 /// The protocol version of this node. It is raised by every change that an older node could misunderstand.
 ///
-/// The even versions from 4 to 20 were skipped, because nodes of the version before would have accepted them and
+/// The even versions from 4 to 22 were skipped, because nodes of the version before would have accepted them and
 /// misunderstood their requests.
-pub const PROTOCOL_VERSION: u32 = 21;
+pub const PROTOCOL_VERSION: u32 = 23;
 
 /// The versions that this node accepts: its own and the next one, so that a cluster can be upgraded node by node.
-pub const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u32> = 21..=22;
+pub const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u32> = 23..=24;
 
 /// A value from a peer is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -71,7 +71,9 @@ message! { enum Request {
     15 => Remove { removal, from },
     16 => Disconnect { user, begun_by_ms },
     17 => Command(key, command),
+    18 => Evict(eviction),
 } }
+message! { Eviction { partition, through, user } }
 message! { Envelope { to, frames, body_bytes, except, hops, to_guests, trace } }
 message! { Traced { context, id } }
 message! { Append { to, messages, previous, trace } if |it| !it.messages.is_empty() }
@@ -153,6 +155,7 @@ message! { enum Operation {
     6 => ForgetIds(through),
     7 => ForgetFloors(through),
     8 => Barrier,
+    9 => Evict { stream, offsets },
 } }
 // Only on disk, with the replication messages above. Entries of an older version must stay readable, so those may only
 // get new fields and variants.

@@ -63,6 +63,9 @@ fn streams_and_sessions(text: &mut Exposition, dispatch: &Dispatch) {
     text.gauge("streams_owned", "Streams that this node owns.", owned);
     let help = "Bytes of kept messages on this node, copies included, as of seconds ago.";
     text.gauge("inbox_bytes", help, bytes);
+    let help =
+        "The part of ringpost_inbox_bytes that cannot be evicted: unread messages, remembered ids.";
+    text.gauge("promised_bytes", help, dispatch.memory().promised);
     let help = "Streams of this node that lack copies or are being taken over.";
     let lacking = dispatch.under_replicated();
     text.gauge("streams_under_replicated", help, lacking);

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use super::frame;
 use super::map::Map;
 use super::partition::{
-    Message, MessageKey, Offset, Position, ReplicaMessage, Resume, StreamHistory,
+    Eviction, Message, MessageKey, Offset, Position, ReplicaMessage, Resume, StreamHistory,
 };
 use super::protocol::Page;
 use super::ring::{Digest, PartitionId};
@@ -199,6 +199,8 @@ pub enum Request {
     Deliver(Delivery),
     /// Marks the inbox of a user whom the receiver owns as read up to a position. Gets no reply.
     Ack(UserId, Position),
+    /// Asks the owner of a partition to remove history, because the sender is short of memory. Gets no reply.
+    Evict(Eviction),
     /// Reports how many streams of the sender wait for a copy on this ring. Gets no reply.
     UnderReplicated(u64, Digest),
     Ask(Question),

@@ -138,6 +138,6 @@ impl Dispatch {
     pub fn stream_counts(&self) -> (usize, usize, usize) {
         let held = self.sum(|shard| shard.streams.counts().0);
         let owned = self.sum(|shard| shard.streams.counts().1);
-        (held, owned, self.budget.taken())
+        (held, owned, self.memory().total())
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 
 use crate::config::{Config, millis};
-use crate::core::access::Access;
+use crate::core::access::{Access, WhenFull};
 use crate::core::partition::{PartitionConfig, StreamLimits};
 use crate::core::rooms::FAN_OUT_WORK;
 
@@ -40,6 +40,7 @@ impl DispatchConfig {
                 read_bytes_max: inbox.bytes_max,
                 age_max_ms: millis(inbox.age_max),
                 ids_max: inbox.dedupe_ids_max,
+                when_full: WhenFull::Refuse,
             },
             rooms: StreamLimits {
                 waiting_max: ROOM_UNDELIVERED_MAX,
@@ -48,6 +49,7 @@ impl DispatchConfig {
                 read_bytes_max: room.bytes_max,
                 age_max_ms: millis(room.age_max),
                 ids_max: room.dedupe_ids_max,
+                when_full: WhenFull::Refuse,
             },
             ids_ms: millis(inbox.dedupe_window),
             node_bytes_max: inbox.node_bytes_max,

@@ -69,6 +69,10 @@ counters! {
     messages_over_room_rate,
     /// Stored messages that were too old and dropped before they were acked.
     expired,
+    /// Acked messages and messages of rooms that were dropped early because memory was short.
+    history_evicted,
+    /// Unacked messages that a full inbox dropped for newer ones, as its rule says.
+    unread_dropped,
     /// Copies of inboxes and rooms that a node still had when it stopped after a drain.
     left_behind,
     /// Sessions closed because a backend disconnected their user.

@@ -217,6 +217,8 @@ impl Dispatch {
                     }
                 }
                 Effect::Expired(count) => self.counters.expired.add_many(count as u64),
+                Effect::Evicted(count) => self.counters.history_evicted.add_many(count as u64),
+                Effect::Displaced(count) => self.counters.unread_dropped.add_many(count as u64),
                 Effect::Silent(process) => {
                     self.counters.holders_passed_over.add();
                     let peer = ctx.placement.member(ctx.view, process);
@@ -963,8 +965,8 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         }
         Outcome::NodeFull => "the recipient's node has no memory left for more messages",
         Outcome::OverNodeShare => {
-            "your messages have filled your share of the memory of the recipient's node; it takes more once some \
-             of them are acked or too old"
+            "your unread messages have filled your share of the memory of the recipient's node; it takes more once \
+             some of them are acked or too old"
         }
         _ => code.message(),
     }

@@ -11,6 +11,7 @@ mod commands;
 mod config;
 mod counters;
 mod early;
+mod eviction;
 mod journal;
 mod messages;
 mod peers;
@@ -55,7 +56,9 @@ use crate::core::directory::Directory;
 use crate::core::link::{Envelope, Lanes};
 use crate::core::map::{Map, Set};
 use crate::core::missed::Missed;
-use crate::core::partition::{Budget, Journal, Offset, Owners, Partition, PartitionSet, Process};
+use crate::core::partition::{
+    Budget, Evictor, Journal, Offset, Owners, Partition, PartitionSet, Process,
+};
 use crate::core::rate::Used;
 use crate::core::ring::{Digest, PartitionId};
 use crate::core::roster::Rosters;
@@ -103,6 +106,7 @@ pub struct Dispatch {
     joined: AtomicBool,
     shards: Box<[Locked]>,
     budget: Arc<Budget>,
+    evictor: Mutex<Evictor>,
     /// `None` without `--data-dir`.
     journal: Option<Arc<Journal>>,
     writer_wakes: Notify,
@@ -168,7 +172,9 @@ impl Dispatch {
         let generation = view.me().map_or_else(Default::default, |me| me.generation);
         let process = Process::new(&me, generation);
         let partitions = view.partitions;
-        let (budget, owners) = (Arc::default(), Arc::new(Owners::new(partitions)));
+        let streams = &config.streams;
+        let budget = Budget::new(streams.node_bytes_max, streams.shares.user_of_node);
+        let (budget, owners) = (Arc::new(budget), Arc::new(Owners::new(partitions)));
         let shard = |index| {
             Mutex::new(Shard {
                 directory: Directory::new(me.clone()),
@@ -195,6 +201,7 @@ impl Dispatch {
             shards: (0..Self::SHARDS).map(shard).collect(),
             owners,
             budget,
+            evictor: Mutex::default(),
             journal: None,
             writer_wakes: Notify::new(),
             has_met: AtomicBool::new(true),

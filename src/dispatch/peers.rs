@@ -370,6 +370,10 @@ impl Dispatch {
                     shard.streams.ack(ctx, &inbox, position);
                 });
             }
+            Request::Evict(eviction) => {
+                let shard = self.mutex_of(eviction.partition);
+                self.with_locked(shard, |shard, ctx, _| Self::evict(shard, ctx, &eviction));
+            }
             Request::UnderReplicated(streams, ring) => {
                 locked(&self.waiting).insert(peer.node.clone(), (streams, ring));
             }

@@ -40,6 +40,7 @@ impl Dispatch {
         }
         self.update_shards(self.has_just_met());
         self.route_early();
+        self.evict_history();
         // The count takes longer than the rest while many partitions move.
         let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
         if ticks.is_multiple_of(REPORT_TICKS) {

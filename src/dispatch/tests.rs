@@ -24,6 +24,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 1 << 20,
     age_max_ms: 3_600_000,
     ids_max: 1000,
+    when_full: crate::core::access::WhenFull::Refuse,
 };
 
 pub(crate) fn view(names: &[&str]) -> Arc<View> {

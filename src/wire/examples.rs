@@ -6,8 +6,9 @@ use crate::core::link::{
     Reply, Request, Traced, UserReport, UserSession,
 };
 use crate::core::partition::{
-    Branch, Config, Entry, Epoch, History, Message, Number, Offset, Operation, Part, Position,
-    Process, Replica, ReplicaMessage, Report, Rest, Resume, StreamHash, StreamHistory, StreamState,
+    Branch, Config, Entry, Epoch, Eviction, History, Message, Number, Offset, Operation, Part,
+    Position, Process, Replica, ReplicaMessage, Report, Rest, Resume, StreamHash, StreamHistory,
+    StreamState,
 };
 use crate::core::ring::{Digest, PartitionId};
 use crate::core::roster::{RosterPage, Standing};
@@ -240,6 +241,14 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
             Request::Ask(Question::Online(vec![user("alice"), bob()])),
         ),
         ("sessions", Request::Ask(Question::Sessions(bob()))),
+        (
+            "evict",
+            Request::Evict(Eviction {
+                partition: PartitionId(300),
+                through: position(20),
+                user: Some(bob()),
+            }),
+        ),
     ]
 }
 
@@ -404,6 +413,10 @@ pub fn replicas() -> Vec<Request> {
             through: 20,
         },
         drop(None),
+        Operation::Evict {
+            stream: stream.clone(),
+            offsets: vec![4, 20],
+        },
         drop(Some(user("alice"))),
         Operation::Merged {
             branches: vec![branch()],

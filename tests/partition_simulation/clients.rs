@@ -183,19 +183,17 @@ impl World {
         let copy = machine
             .filter(|machine| machine.is_owner())
             .and_then(|machine| machine.copy());
-        if let (
-            Operation::Drop {
-                stream, through, ..
-            },
-            Some(copy),
-        ) = (operation, copy)
-        {
+        if let (Some(stream), Some(copy)) = (operation.stream(), copy) {
             let entries = copy
                 .stream(stream)
                 .into_iter()
                 .flat_map(|stream| stream.after(0));
             let dropped = entries
-                .take_while(|entry| entry.offset <= *through)
+                .filter(|entry| match operation {
+                    Operation::Drop { through, .. } => entry.offset <= *through,
+                    Operation::Evict { offsets, .. } => offsets.contains(&entry.offset),
+                    _ => false,
+                })
                 .map(MessageId::of);
             for id in dropped.collect::<Vec<_>>() {
                 self.dropped.insert(id);
@@ -340,6 +338,11 @@ impl World {
         match self.rng.below(9) {
             0 => Operation::ForgetFloors(through),
             1..4 => Operation::Read { stream, through },
+            // As for the share of one user, other messages stay between those that go.
+            4 => Operation::Evict {
+                stream,
+                offsets: (1..=through).step_by(2).collect(),
+            },
             _ => Operation::Drop {
                 stream,
                 from: None,

@@ -77,6 +77,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4 * 1024 * 1024,
     age_max_ms: 3_600_000,
     ids_max: 100_000,
+    when_full: ringpost::core::access::WhenFull::Refuse,
 };
 
 fn config(scenario: &Scenario) -> DispatchConfig {

@@ -291,6 +291,18 @@ struct UserRule {
     send: Source,
     #[serde(default)]
     presence: Source,
+    when_full: Option<WhenFull>,
+}
+
+/// What an inbox does with a new message when as many unread ones wait as its limits allow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WhenFull {
+    /// The sender gets `inbox_full`.
+    #[default]
+    Refuse,
+    /// The oldest unread messages are dropped.
+    DropOldest,
 }
 
 impl Rules {
@@ -323,28 +335,30 @@ impl Rules {
         Ok(rules)
     }
 
-    /// Explains which options have no effect, since an earlier rule matches all their rooms.
+    /// Explains which options have no effect, since an earlier rule matches all their rooms or users.
     pub fn warnings(&self) -> Vec<String> {
-        let hidden = |(at, rule): (usize, &RoomRule)| {
-            let name = &rule.name;
-            // A `*` in this name is a plain character, which only a `*` or placeholder of the earlier rule matches.
-            let is_first = |it: &&RoomRule| pattern::matches(&it.name, name, None);
-            let first = &self.room[..at].iter().find(is_first)?.name;
-            let has_options = rule.messages.or(rule.bytes).is_some();
-            (has_options || rule.age.is_some() || rule.announce.is_some()).then(|| {
-                format!(
-                    "the options of the rule {name:?} have no effect: the rule {first:?} comes first and matches \
-                     the same rooms (for options, placeholders match any text)"
-                )
-            })
-        };
-        self.room.iter().enumerate().filter_map(hidden).collect()
+        let rooms = self.room.iter().map(|rule| {
+            let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
+            (&*rule.name, has_limits || rule.announce.is_some())
+        });
+        let users = self.user.iter();
+        let users = users.map(|rule| (&*rule.name, rule.when_full.is_some()));
+        let mut warnings = hidden_options("rooms", &rooms.collect::<Vec<_>>());
+        warnings.extend(hidden_options("users", &users.collect::<Vec<_>>()));
+        warnings
     }
 
     /// The options of a room. They are the same for all sessions, so placeholders match any text.
     pub fn options_of(&self, room: &str) -> Option<&RoomRule> {
         let mut rules = self.room.iter();
         rules.find(|rule| pattern::matches(&rule.name, room, None))
+    }
+
+    /// The option of a user's inbox. It is the same for all senders, so placeholders match any text.
+    pub fn when_full(&self, user: &str) -> WhenFull {
+        let mut rules = self.user.iter();
+        let rule = rules.find(|rule| pattern::matches(&rule.name, user, None));
+        rule.and_then(|rule| rule.when_full).unwrap_or_default()
     }
 
     /// The source that decides about an action, and the name of the rule that names it.
@@ -368,6 +382,23 @@ impl Rules {
         let users = self.user.iter().flat_map(|rule| [rule.send, rule.presence]);
         rooms.chain(users).any(|source| source == Source::Backend)
     }
+}
+
+/// Returns a warning for each rule whose options an earlier rule hides. `rules` has the name of each rule, and whether the
+/// rule has options.
+fn hidden_options(subjects: &str, rules: &[(&str, bool)]) -> Vec<String> {
+    let hidden = |(at, &(name, has_options)): (usize, &(&str, bool))| {
+        // A `*` in this name is a plain character, which only a `*` or placeholder of the earlier rule matches.
+        let mut earlier = rules[..at].iter().map(|(name, _)| name);
+        let first = earlier.find(|first| pattern::matches(first, name, None))?;
+        has_options.then(|| {
+            format!(
+                "the options of the rule {name:?} have no effect: the rule {first:?} comes first and matches \
+                 the same {subjects} (for options, placeholders match any text)"
+            )
+        })
+    };
+    rules.iter().enumerate().filter_map(hidden).collect()
 }
 
 fn name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {

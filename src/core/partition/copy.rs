@@ -13,16 +13,26 @@ use hashbrown::HashTable;
 use indexmap::IndexMap;
 use ring::digest::{Context, SHA256};
 
+use super::budget::{Budget, Usage};
 use super::history::{Branch, History, Number, Offset, Position, Process, covers};
 use super::journal::{Change, Journal, Log};
 use super::limits::{
-    Amount, Author, Budget, ENTRY_BYTES, FLOOR_BYTES, ID_BYTES, Millis, Recent, STREAM_BYTES,
-    StreamLimits, USER_MESSAGES_MIN, shrink,
+    Amount, Author, ENTRY_BYTES, FLOOR_BYTES, ID_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits,
+    USER_MESSAGES_MIN, shrink,
 };
 use crate::config::Shares;
+use crate::core::access::WhenFull;
 use crate::core::link::Outcome;
 use crate::core::ring::PartitionId;
 use crate::id::{StreamKey, UserId};
+
+/// Memory of an id by which a repeat is recognised.
+const ID: Usage = Usage::promised(ID_BYTES);
+
+/// Returns the memory of the floors of empty streams.
+const fn floors(count: usize) -> Usage {
+    Usage::promised(count * FLOOR_BYTES)
+}
 
 /// A kept message, without its place in a stream. A clone copies no text.
 #[derive(Clone, PartialEq, Eq)]
@@ -186,6 +196,16 @@ impl Entry {
         entry
     }
 
+    /// Returns the author, and what the message adds to the author's account. See [`Stream::history_end`].
+    fn charge(&self, history_end: Offset) -> (Author, Usage) {
+        let (author, bytes) = self.message.charge();
+        if self.offset <= history_end {
+            (author, Usage::history(bytes))
+        } else {
+            (author, Usage::promised(bytes))
+        }
+    }
+
     pub fn earlier(&self) -> &[Position] {
         self.earlier.as_ref().map_or(&[], |earlier| earlier)
     }
@@ -256,22 +276,75 @@ impl Stream {
         STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize
     }
 
+    /// Returns the offset up to which the budget counts messages as history.
+    ///
+    /// That is all of a room, because only its owner knows which messages are delivered. The others are delivered in a
+    /// moment, and the owner does not evict them before.
+    fn history_end(&self, key: &StreamKey) -> Offset {
+        if key.is_room() {
+            Offset::MAX
+        } else {
+            self.read
+        }
+    }
+
+    /// Returns the messages that the budget counts as history, the oldest first.
+    pub(super) fn history(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
+        let end = self.history_end(key);
+        (self.entries.iter()).take_while(move |entry| entry.offset <= end)
+    }
+
+    fn usage(&self, key: &StreamKey) -> Usage {
+        let waiting = self.waiting();
+        if key.is_room() || waiting.messages == 0 {
+            return Usage::history(self.taken());
+        }
+        let promised = STREAM_BYTES + waiting.messages * ENTRY_BYTES + waiting.bytes;
+        Usage::promised(promised) + Usage::history(self.taken() - promised)
+    }
+
     /// Checks whether a new message fits. The limits hold for the messages of all users together, and separately for
     /// those of all backends, so neither can crowd out the other. Each user has a share.
+    ///
+    /// Returns the offsets of the unread messages that have to go first, which are none unless the limits say
+    /// [`WhenFull::DropOldest`]. A user who has filled a share pushes out only messages of that share.
     pub(super) fn takes(
         &self,
         message: &Message,
         is_room: bool,
         limits: &StreamLimits,
         shares: Shares,
-    ) -> Result<(), Outcome> {
-        let refusal = |of_room, of_inbox| if is_room { of_room } else { of_inbox };
+    ) -> Result<Vec<Offset>, Outcome> {
         let (all, ids, bytes) = (self.waiting(), self.recent(None), message.size());
         let of_user = limits.of_one_user(shares.user_of_inbox);
+        let mut displaced = Vec::new();
         if of_user.take(all, ids, bytes).is_ok() {
             // The whole stream is below the share of one user, so nothing has to be added up.
-            return Ok(());
+            return Ok(displaced);
         }
+        let mut fit = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
+            let stays = |it: &&Entry| counts(it) && displaced.binary_search(&it.offset).is_err();
+            let mut oldest = self.waits().filter(stays);
+            let (mut there, mut more) = (amount(oldest.clone()), Vec::new());
+            while limits.when_full == WhenFull::DropOldest
+                && !limits.has_space(there, bytes)
+                && let Some(entry) = oldest.next()
+            {
+                more.push(entry.offset);
+                there.messages -= 1;
+                there.bytes -= entry.message.size();
+            }
+            displaced.append(&mut more);
+            displaced.sort_unstable();
+            limits.take(there, ids, bytes)
+        };
+        let own = if message.is_of_backend() {
+            Ok(())
+        } else {
+            let is_own = |entry: &Entry| entry.message.author == message.author;
+            fit(&of_user, self.recent(Some(message.author)), &is_own)
+        };
+        let refusal = |of_room, of_inbox| if is_room { of_room } else { of_inbox };
         if limits.take(all, ids, bytes).is_err() {
             let backend_ids = self.recent(Some(Author::BACKEND));
             let ids = if message.is_of_backend() {
@@ -279,22 +352,14 @@ impl Stream {
             } else {
                 ids - backend_ids
             };
-            let is_alike =
-                |entry: &&Entry| entry.message.is_of_backend() == message.is_of_backend();
-            let alike = amount(self.waits().filter(is_alike));
-            let taken = limits.take(alike, ids, bytes);
-            taken.map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
+            let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
+            fit(limits, ids, &is_alike).map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
         }
-        if !message.is_of_backend() {
-            let is_own = |entry: &&Entry| entry.message.author == message.author;
-            let own = amount(self.waits().filter(is_own));
-            let taken = of_user.take(own, self.recent(Some(message.author)), bytes);
-            taken.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
-        }
-        Ok(())
+        own.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
+        Ok(displaced)
     }
 
-    fn waits(&self) -> impl Iterator<Item = &Entry> {
+    fn waits(&self) -> impl Iterator<Item = &Entry> + Clone {
         self.entries.range(self.read_messages as usize..)
     }
 
@@ -381,21 +446,16 @@ impl Stream {
         last.map(|entry| entry.offset)
     }
 
-    /// Removes the messages up to an offset, or only those of one user, and returns them.
-    fn remove(&mut self, from: Option<&UserId>, through: Offset) -> VecDeque<Entry> {
+    /// Removes and returns those of the messages up to an offset for which `goes` is true.
+    fn remove(&mut self, through: Offset, goes: impl Fn(&Entry) -> bool) -> Vec<Entry> {
         let end = self.index_after(through);
-        if from.is_some() || end < self.entries.len() {
+        if end < self.entries.len() || !self.entries.iter().all(&goes) {
             self.count_recent();
         }
-        let removed: VecDeque<Entry> = if let Some(from) = from {
-            let goes = |it: &Entry| it.offset <= through && it.message.from() == from.as_str();
-            let all = std::mem::take(&mut self.entries);
-            let (removed, left) = all.into_iter().partition(goes);
-            self.entries = left;
-            removed
-        } else {
-            self.entries.drain(..end).collect()
-        };
+        let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(goes);
+        for entry in left.into_iter().rev() {
+            self.entries.push_front(entry);
+        }
         for entry in &removed {
             let bytes = count(entry.message.size());
             self.bytes -= bytes;
@@ -406,8 +466,9 @@ impl Stream {
             self.floor = self.floor.max(entry.offset);
             self.has_dropped = true;
         }
-        if self.entries.is_empty() {
-            self.entries = VecDeque::new();
+        // The budget counts no more than two places for each message.
+        if self.entries.len() < self.entries.capacity() / 2 {
+            self.entries.shrink_to(self.entries.len() * 3 / 2);
         }
         removed
     }
@@ -418,6 +479,14 @@ fn amount<'a>(entries: impl Iterator<Item = &'a Entry>) -> Amount {
         messages: sum.messages + 1,
         bytes: sum.bytes + entry.message.size(),
     })
+}
+
+/// Takes messages out of the accounts of their authors. See [`Stream::history_end`].
+fn refund<'a>(budget: &Budget, removed: impl IntoIterator<Item = &'a Entry>, history_end: Offset) {
+    for entry in removed {
+        let (author, usage) = entry.charge(history_end);
+        budget.charge(author, usage, Usage::NONE);
+    }
 }
 
 fn count(number: usize) -> u32 {
@@ -448,6 +517,12 @@ pub enum Operation {
         from: Option<UserId>,
         through: Offset,
     },
+    /// Removes messages to make space for newer ones.
+    Evict {
+        stream: StreamKey,
+        /// Offsets of the messages, rising.
+        offsets: Vec<Offset>,
+    },
     /// Ends the merge of another copy, after its messages. So a replica that has only some of these messages does not
     /// claim the other copy's branches.
     Merged {
@@ -473,7 +548,8 @@ impl Operation {
             Self::Append { stream, .. }
             | Self::Earlier { stream, .. }
             | Self::Read { stream, .. }
-            | Self::Drop { stream, .. } => Some(stream),
+            | Self::Drop { stream, .. }
+            | Self::Evict { stream, .. } => Some(stream),
             _ => None,
         }
     }
@@ -485,6 +561,7 @@ impl Operation {
             Self::Append {
                 stream, message, ..
             } => stream.as_str().len() + message.size(),
+            Self::Evict { offsets, .. } => size_of_val(offsets.as_slice()),
             Self::Merged { missing, ids, .. } => 8 * missing.len() + size_of_val(ids.as_slice()),
             _ => 0,
         };
@@ -729,6 +806,16 @@ impl Copy {
         floor.unwrap_or(self.horizon)
     }
 
+    /// Returns the offset up to which the floors of empty streams have to be forgotten, if there are more than `max`.
+    /// About half of `max` are left then.
+    pub(super) fn surplus_floors(&self, max: usize) -> Option<Offset> {
+        (self.floors.len() > max).then(|| {
+            let mut floors: Vec<Offset> = self.floors.values().copied().collect();
+            let last = floors.len() - max / 2 - 1;
+            *floors.select_nth_unstable(last).1
+        })
+    }
+
     /// Returns true if nothing is lost when this copy is deleted.
     pub fn is_empty(&self) -> bool {
         self.streams().len() == 0 && self.floors.is_empty() && self.ids.is_empty()
@@ -821,11 +908,13 @@ impl Copy {
                 message,
                 earlier,
             } => {
-                let (author, bytes) = message.charge();
-                self.budget.charge(author, 0, bytes);
-                self.remember(*key, at, author);
-                let append =
-                    |it: &mut Stream| it.append(Entry::new(at, now, message.clone(), earlier));
+                self.remember(*key, at, message.author);
+                let append = |it: &mut Stream, budget: &Budget| {
+                    let entry = Entry::new(at, now, message.clone(), earlier);
+                    let (author, usage) = entry.charge(it.history_end(stream));
+                    budget.charge(author, Usage::NONE, usage);
+                    it.append(entry);
+                };
                 if self.change(stream, at, append).is_none() {
                     let floor = self.take_floor(stream);
                     self.insert(stream.clone(), Stream::new(floor, self.horizon));
@@ -837,7 +926,7 @@ impl Copy {
                 offset,
                 earlier,
             } => {
-                self.change(stream, at, |stream| {
+                self.change(stream, at, |stream, _| {
                     let mut entries = stream.entries.iter_mut();
                     if let Some(entry) = entries.find(|entry| entry.offset == *offset) {
                         entry.add_earlier(earlier);
@@ -845,15 +934,27 @@ impl Copy {
                 });
             }
             Operation::Read { stream, through } => {
-                self.change(stream, at, |stream| stream.mark_read(*through));
+                self.change(stream, at, |it, budget| {
+                    for entry in it.read_by(*through) {
+                        let (author, before) = entry.charge(it.history_end(stream));
+                        budget.charge(author, before, Usage::history(before.total()));
+                    }
+                    it.mark_read(*through);
+                });
             }
             Operation::Drop {
                 stream,
                 from,
                 through,
             } => {
-                let removed = self.change(stream, at, |s| s.remove(from.as_ref(), *through));
-                self.refund(removed.iter().flatten());
+                let from = from.as_ref().map(UserId::as_str);
+                let goes = |it: &Entry| from.is_none_or(|from| it.message.from() == from);
+                self.remove(stream, at, *through, goes);
+            }
+            Operation::Evict { stream, offsets } => {
+                let through = offsets.last().copied().unwrap_or_default();
+                let goes = |it: &Entry| offsets.binary_search(&it.offset).is_ok();
+                self.remove(stream, at, through, goes);
             }
             Operation::Merged {
                 branches,
@@ -879,7 +980,7 @@ impl Copy {
             Operation::ForgetFloors(through) => {
                 let before = self.floors.len();
                 self.floors.retain(|_, floor| *floor > *through);
-                (self.budget).replace(before * FLOOR_BYTES, self.floors.len() * FLOOR_BYTES);
+                (self.budget).replace(floors(before), floors(self.floors.len()));
                 shrink(&mut self.floors);
                 self.horizon = self.horizon.max(*through);
             }
@@ -893,77 +994,85 @@ impl Copy {
             return None;
         }
         let floor = self.floors.remove(&stream_hash(key))?;
-        self.budget.replace(FLOOR_BYTES, 0);
+        self.budget.replace(floors(1), Usage::NONE);
         Some(floor)
     }
 
-    /// Changes a stream and updates the memory count. Returns `None` if the stream has no messages.
-    fn change<R>(
+    /// Changes a stream and updates the node's memory count; `change` updates the accounts of authors. Returns `None` if
+    /// the stream has no messages.
+    fn change(
         &mut self,
         key: &StreamKey,
         at: Offset,
-        change: impl FnOnce(&mut Stream) -> R,
-    ) -> Option<R> {
+        change: impl FnOnce(&mut Stream, &Budget),
+    ) -> Option<()> {
         let stream = self.streams.get_mut(key)?;
-        let before = stream.taken();
+        let before = stream.usage(key);
         stream.last = at;
-        let result = change(stream);
-        self.budget.replace(before, stream.taken());
+        change(stream, &self.budget);
+        self.budget.replace(before, stream.usage(key));
         if stream.entries.is_empty() {
             self.take_out(key);
         }
-        Some(result)
+        Some(())
+    }
+
+    /// Removes messages by the operation at `at`; see [`Stream::remove`].
+    fn remove(
+        &mut self,
+        key: &StreamKey,
+        at: Offset,
+        through: Offset,
+        goes: impl Fn(&Entry) -> bool,
+    ) {
+        self.change(key, at, |stream, budget| {
+            let removed = stream.remove(through, goes);
+            refund(budget, &removed, stream.history_end(key));
+        });
     }
 
     fn insert(&mut self, key: StreamKey, stream: Stream) {
         if let Some(before) = self.streams.remove(&key) {
-            self.release(&before);
+            self.release(&key, &before);
         }
-        self.budget.replace(0, stream.taken());
+        self.budget.replace(Usage::NONE, stream.usage(&key));
         for entry in &stream.entries {
-            let (author, bytes) = entry.message.charge();
-            self.budget.charge(author, 0, bytes);
+            let (author, usage) = entry.charge(stream.history_end(&key));
+            self.budget.charge(author, Usage::NONE, usage);
         }
         self.streams.insert(key, stream);
     }
 
     fn take_out(&mut self, key: &StreamKey) {
         if let Some(stream) = self.streams.remove(key) {
-            self.release(&stream);
+            self.release(key, &stream);
             self.set_floor(stream_hash(key), stream.floor);
         }
     }
 
-    fn release(&self, stream: &Stream) {
-        self.budget.replace(stream.taken(), 0);
-        self.refund(&stream.entries);
+    fn release(&self, key: &StreamKey, stream: &Stream) {
+        self.budget.replace(stream.usage(key), Usage::NONE);
+        refund(&self.budget, &stream.entries, stream.history_end(key));
     }
 
     fn set_floor(&mut self, hash: StreamHash, floor: Offset) {
         if floor > self.horizon && self.floors.insert(hash, floor).is_none() {
-            self.budget.replace(0, FLOOR_BYTES);
-        }
-    }
-
-    fn refund<'a>(&self, removed: impl IntoIterator<Item = &'a Entry>) {
-        for Entry { message, .. } in removed {
-            let (author, bytes) = message.charge();
-            self.budget.charge(author, bytes, 0);
+            self.budget.replace(Usage::NONE, floors(1));
         }
     }
 
     fn remember(&mut self, key: MessageKey, at: Offset, author: Author) {
-        self.budget.charge(author, 0, ID_BYTES);
+        self.budget.charge(author, Usage::NONE, ID);
         match self.ids.insert(key, Accepted { at, author }) {
-            Some(before) => self.budget.charge(before.author, ID_BYTES, 0),
-            None => self.budget.replace(0, ID_BYTES),
+            Some(before) => self.budget.charge(before.author, ID, Usage::NONE),
+            None => self.budget.replace(Usage::NONE, ID),
         }
     }
 
     fn forget_ids(&mut self, through: Offset) {
         for (_, forgotten) in self.ids.extract_if(|_, accepted| accepted.at <= through) {
-            self.budget.replace(ID_BYTES, 0);
-            self.budget.charge(forgotten.author, ID_BYTES, 0);
+            self.budget.replace(ID, Usage::NONE);
+            self.budget.charge(forgotten.author, ID, Usage::NONE);
         }
         shrink(&mut self.ids);
     }
@@ -1065,7 +1174,7 @@ impl Copy {
         // Streams that are still to come keep the floor that they had here.
         self.floors.retain(|hash, _| there.contains(hash));
         self.floors.extend(rest.floors);
-        (self.budget).replace(before * FLOOR_BYTES, self.floors.len() * FLOOR_BYTES);
+        (self.budget).replace(floors(before), floors(self.floors.len()));
         self.horizon = rest.horizon;
         if !has_all {
             return;
@@ -1305,8 +1414,8 @@ impl Copy {
 impl Drop for Copy {
     /// Releases the memory, also in the accounts of authors, and the space on disk.
     fn drop(&mut self) {
-        self.streams().for_each(|(_, stream)| self.release(stream));
-        self.budget.replace(self.floors.len() * FLOOR_BYTES, 0);
+        self.streams().for_each(|(key, it)| self.release(key, it));
+        self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
         self.note(|| Change::End);
     }

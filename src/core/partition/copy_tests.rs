@@ -11,6 +11,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 1 << 20,
     age_max_ms: 1000,
     ids_max: 200,
+    when_full: WhenFull::Refuse,
 };
 const SHARES: Shares = Shares {
     user_of_node: 100,
@@ -72,14 +73,38 @@ fn messages_that_are_read_at_once_are_bounded_by_their_remembered_ids() {
     let mut stream = Stream::new(None, 0);
     let takes = |stream: &Stream| stream.takes(&message_from("backend"), false, &LIMITS, SHARES);
     for _ in 0..LIMITS.ids_max {
-        assert_eq!(takes(&stream), Ok(()));
+        assert_eq!(takes(&stream), Ok(Vec::new()));
         let offset = append_to(&mut stream, "backend");
         stream.mark_read(offset);
     }
     assert_eq!(takes(&stream), Err(Outcome::InboxFull));
     let recent = stream.recent.as_mut().unwrap();
     (0..PERIODS).for_each(|_| recent.next_period());
-    assert_eq!(takes(&stream), Ok(()));
+    assert_eq!(takes(&stream), Ok(Vec::new()));
+}
+
+#[test]
+fn a_new_message_displaces_the_oldest_of_its_own_share_or_else_of_its_kind() {
+    let mut stream = Stream::new(None, 0);
+    for from in ["backend", "alice", "bob", "carol", "dave"] {
+        fill(&mut stream, from);
+    }
+    let limits = StreamLimits {
+        when_full: WhenFull::DropOldest,
+        ..LIMITS
+    };
+    let displaced = |from| stream.takes(&message_from(from), false, &limits, SHARES);
+    assert_eq!(displaced("backend"), Ok(vec![1]));
+    assert_eq!(displaced("dave"), Ok(vec![101]), "below the share");
+    assert_eq!(displaced("bob"), Ok(vec![131]), "at the share");
+}
+
+#[test]
+fn the_oldest_floors_are_forgotten_if_there_are_too_many() {
+    let mut copy = Copy::new(Process::default(), &Arc::default());
+    (1..=10).for_each(|floor| copy.set_floor(StreamHash(floor), floor));
+    let surplus = [10, 8, 0].map(|max| copy.surplus_floors(max));
+    assert_eq!(surplus, [None, Some(6), Some(10)]);
 }
 
 #[test]
@@ -89,7 +114,7 @@ fn the_oldest_read_messages_and_all_expired_ones_are_removed() {
     assert_eq!(stream.surplus(&LIMITS), None);
     assert_eq!(stream.mark_read(4), 4);
     assert_eq!(stream.surplus(&LIMITS), Some(2));
-    assert_eq!(offsets(&stream.remove(None, 2)), [1, 2]);
+    assert_eq!(offsets(&stream.remove(2, |_| true)), [1, 2]);
     assert_eq!((stream.surplus(&LIMITS), stream.floor), (None, 2));
     assert_eq!(stream.expired(1002, &LIMITS), None);
     assert_eq!(stream.expired(1005, &LIMITS), Some(5));
@@ -102,8 +127,8 @@ fn the_messages_of_one_sender_can_be_removed() {
         append_to(&mut stream, from);
     }
     stream.mark_read(2);
-    let alice = UserId::new("alice").unwrap();
-    assert_eq!(offsets(&stream.remove(Some(&alice), 4)), [1, 3]);
+    let is_of_alice = |entry: &Entry| entry.message.from() == "alice";
+    assert_eq!(offsets(&stream.remove(4, is_of_alice)), [1, 3]);
     assert_eq!(offsets(stream.after(0)), [2, 4, 5]);
     assert_eq!(stream.floor, 3);
     assert_eq!(stream.waiting().messages, 2);
@@ -260,7 +285,7 @@ fn copies_return_all_memory_to_the_budget() {
         };
         copy.apply(0, &append);
     }
-    let taken = || (budget.taken(), budget.taken_by(author));
+    let taken = || (budget.usage().total(), budget.usage_of(author).total());
     let once = taken();
     assert!(once.0 > 0 && once.1 > 0);
     let double = copy.before_gap();
@@ -278,7 +303,7 @@ fn copies_return_all_memory_to_the_budget() {
         Operation::ForgetIds(end),
         Operation::ForgetFloors(end),
     ] {
-        assert_ne!(budget.taken(), 0, "before {operation:?}");
+        assert_ne!(taken().0, 0, "before {operation:?}");
         copy.apply(0, &operation);
     }
     assert_eq!(taken(), (0, 0));

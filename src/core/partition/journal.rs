@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use super::budget::Budget;
 use super::copy::{Copy, Operation, Rest, StreamState, part_size};
 use super::history::{Branch, Process};
-use super::limits::{Budget, Millis};
+use super::limits::Millis;
 use crate::core::ring::PartitionId;
 use crate::lock::locked;
 

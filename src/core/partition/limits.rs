@@ -1,13 +1,11 @@
-//! Limits of a stream's messages, and of the memory that all partitions of a node take.
+//! Limits of a stream's messages, and the memory that each part of a stream takes.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{LazyLock, Mutex, MutexGuard};
+use std::sync::LazyLock;
 
-use crate::config::Shares;
+use crate::core::access::WhenFull;
 use crate::core::link::Outcome;
-use crate::lock::locked;
 
 /// Milliseconds of a node's own clock.
 pub type Millis = u64;
@@ -20,11 +18,6 @@ pub const ENTRY_BYTES: usize = 180;
 pub const ID_BYTES: usize = 60;
 /// Memory of the floor of an empty inbox or room, in bytes.
 pub const FLOOR_BYTES: usize = 28;
-
-/// Percentage of a node's memory that the messages of all users together may fill. The rest is reserved for backends.
-const USERS_PERCENT: u8 = 90;
-/// Number of locks for the accounts of users. A guess: more than most machines have processors.
-const LOCKS: usize = 16;
 
 /// Number of messages that one user may always have waiting in an inbox, however small the user's share is.
 pub const USER_MESSAGES_MIN: usize = 20;
@@ -48,6 +41,16 @@ impl Author {
         let hash = u32::try_from(KEY.hash_one(name) >> 32).unwrap_or_default();
         Self(hash.max(2))
     }
+
+    /// Returns true for a user, whose messages count in a share of the node.
+    pub(super) fn has_account(self) -> bool {
+        self > Self::UNKNOWN
+    }
+
+    /// Spreads authors evenly over `count` places.
+    pub(super) fn index(self, count: usize) -> usize {
+        self.0 as usize % count
+    }
 }
 
 /// Returns `percent` percent of `of`, without an overflow.
@@ -64,74 +67,7 @@ pub fn shrink<K: Hash + Eq, V, S: BuildHasher>(map: &mut HashMap<K, V, S>) {
 }
 
 /// A map with a fast hash function. That is safe, because authors are hashes with a random key and cannot be chosen.
-type ByAuthor<T> = HashMap<Author, T, foldhash::fast::RandomState>;
-
-/// Memory that all partitions of a node take, in bytes.
-#[derive(Debug, Default)]
-pub struct Budget {
-    taken: AtomicUsize,
-    /// Bytes of the messages of each author.
-    authors: [Mutex<ByAuthor<usize>>; LOCKS],
-}
-
-impl Budget {
-    pub fn taken(&self) -> usize {
-        self.taken.load(Ordering::Relaxed)
-    }
-
-    /// Checks whether a message that takes `bytes` fits into the node's memory of `max` bytes.
-    pub(super) fn takes(
-        &self,
-        (author, bytes): (Author, usize),
-        max: usize,
-        shares: Shares,
-    ) -> Result<(), Outcome> {
-        // Backends have no account. Each user may always store one message.
-        let of_user = share(max, shares.user_of_node).max(bytes);
-        if self.taken_by(author) + bytes > of_user {
-            return Err(Outcome::OverNodeShare);
-        }
-        let of_all = if author == Author::BACKEND {
-            max
-        } else {
-            share(max, USERS_PERCENT)
-        };
-        if self.taken() + bytes > of_all {
-            return Err(Outcome::NodeFull);
-        }
-        Ok(())
-    }
-
-    pub(super) fn taken_by(&self, author: Author) -> usize {
-        let taken = self.authors_with(author).get(&author).copied();
-        taken.unwrap_or_default()
-    }
-
-    fn authors_with(&self, author: Author) -> MutexGuard<'_, ByAuthor<usize>> {
-        locked(&self.authors[author.0 as usize % LOCKS])
-    }
-
-    /// Counts `after` bytes instead of `before`.
-    pub(super) fn replace(&self, before: usize, after: usize) {
-        // The difference may be negative. The addition wraps, so the sum is right again.
-        let difference = after.wrapping_sub(before);
-        self.taken.fetch_add(difference, Ordering::Relaxed);
-    }
-
-    /// Counts `after` bytes instead of `before` in the account of an author.
-    pub(super) fn charge(&self, author: Author, before: usize, after: usize) {
-        if author <= Author::UNKNOWN {
-            return;
-        }
-        let mut authors = self.authors_with(author);
-        let taken = authors.entry(author).or_default();
-        *taken = (*taken + after).saturating_sub(before);
-        if *taken == 0 {
-            authors.remove(&author);
-            shrink(&mut authors);
-        }
-    }
-}
+pub(super) type ByAuthor<T> = HashMap<Author, T, foldhash::fast::RandomState>;
 
 /// Number of some messages, and their size in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -154,6 +90,8 @@ pub struct StreamLimits {
     pub age_max_ms: Millis,
     /// Maximum number of messages that the stream may get within the time in which repeats are recognised.
     pub ids_max: usize,
+    /// What happens to a message that does not fit beside the unread ones.
+    pub when_full: WhenFull,
 }
 
 impl StreamLimits {
@@ -174,11 +112,16 @@ impl StreamLimits {
             // This limit may last as long as repeats are recognised, which is too long for a sender to wait.
             return Err(Outcome::RateLimited);
         }
-        if there.messages >= self.waiting_max || there.bytes + bytes > self.waiting_bytes_max {
+        if !self.has_space(there, bytes) {
             // Messages in a room wait only until all nodes with members have them, so the sender may retry soon.
             return Err(Outcome::Busy);
         }
         Ok(())
+    }
+
+    /// Returns true if one more message of `bytes` may wait beside those that are `there`.
+    pub(super) fn has_space(&self, there: Amount, bytes: usize) -> bool {
+        there.messages < self.waiting_max && there.bytes + bytes <= self.waiting_bytes_max
     }
 }
 

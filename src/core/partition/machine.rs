@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::sync::Arc;
 
+use super::budget::Budget;
 use super::copy::{Copy, Operation, Rest, Resume, Resumed, StreamState, part_size};
 use super::history::{Branch, History, Number, Offset, Position, Process};
 use super::journal::Journal;
-use super::limits::{Budget, Millis};
+use super::limits::Millis;
 use crate::core::link::Outcome;
 use crate::core::ring::PartitionId;
 use crate::id::StreamKey;

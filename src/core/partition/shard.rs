@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use super::budget::Budget;
 use super::copy::{Copy, Message, MessageKey, Operation, Resume, Resumed, Stream};
+use super::eviction::Eviction;
 use super::history::{Offset, Position, Process};
 use super::journal::Journal;
-use super::limits::{Budget, Millis, StreamLimits};
+use super::limits::{FLOOR_BYTES, Millis, StreamLimits};
 use super::machine::{Members, Output, Partition, ReplicaMessage, Step};
 use crate::config::{Shares, millis};
 use crate::core::access::Rules;
@@ -28,6 +30,9 @@ const PART_BYTES: usize = 64 * 1024;
 const UPKEEP_MAX_MS: Millis = 30_000;
 /// Minimum interval between two searches for expired messages.
 const UPKEEP_MIN_MS: Millis = 100;
+/// Floors of empty streams may take this fraction of a node's memory, spread evenly over all partitions, once half of the
+/// memory is used. Each evicted stream leaves a floor, so they would otherwise fill the node in place of the history.
+const FLOORS_FRACTION: usize = 8;
 
 #[derive(Debug, Clone, Copy)]
 pub struct PartitionConfig {
@@ -38,7 +43,7 @@ pub struct PartitionConfig {
     pub rooms: StreamLimits,
     /// Time for which repeats of a message are recognised.
     pub ids_ms: Millis,
-    /// Memory for all partitions of the node, in bytes. Above it new messages are refused. See [`super::Budget`].
+    /// Memory for all partitions of the node, in bytes. See [`super::Budget`].
     pub node_bytes_max: usize,
     /// Shares of these limits that the messages of one user may fill.
     pub shares: Shares,
@@ -165,8 +170,14 @@ impl<'a> Context<'a> {
     }
 
     pub fn limits(&self, key: &StreamKey) -> StreamLimits {
-        let StreamKey::Room(room) = key else {
-            return self.config.inboxes;
+        let room = match key {
+            StreamKey::Room(room) => room,
+            StreamKey::Inbox(user) => {
+                return StreamLimits {
+                    when_full: self.rules.when_full(user.as_str()),
+                    ..self.config.inboxes
+                };
+            }
         };
         let mut limits = self.config.rooms;
         if let Some(options) = self.rules.options_of(room.as_str()) {
@@ -213,6 +224,10 @@ pub enum Effect<T> {
     Read(UserId, Box<str>, StreamKey),
     /// Count messages that expired unread.
     Expired(usize),
+    /// Count messages of the history that were evicted because memory was short.
+    Evicted(usize),
+    /// Count unread messages that a full inbox has dropped for newer ones.
+    Displaced(usize),
     Silent(Process),
 }
 
@@ -673,12 +688,44 @@ impl<T> PartitionSet<T> {
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         let ids = upkeep.ids.older_than(ids_ms, now, committed);
         operations.extend(ids.map(Operation::ForgetIds));
-        let floors = upkeep.floors.older_than(oldest_ms, now, committed);
+        let mut floors = upkeep.floors.older_than(oldest_ms, now, committed);
+        let bytes_max = ctx.config.node_bytes_max;
+        if copy.budget.usage().total() > bytes_max / 2 {
+            let floors_max = bytes_max / FLOORS_FRACTION / FLOOR_BYTES;
+            let surplus = copy.surplus_floors(floors_max / usize::from(self.partitions.count()));
+            floors = floors.max(surplus.map(|through| through.min(committed)));
+        }
         operations.extend(floors.map(Operation::ForgetFloors));
         self.apply(ctx, partition, operations);
         if expired > 0 {
             self.effects.push_back(Effect::Expired(expired));
         }
+    }
+
+    /// Removes history as a node asks, if this node owns the partition. `is_empty` is true for a room that has no members
+    /// on any node. A new owner has not seen the deliveries of such a room, and there will be none.
+    pub fn evict(
+        &mut self,
+        ctx: &Context<'_>,
+        eviction: &Eviction,
+        is_empty: impl Fn(&StreamKey) -> bool,
+    ) {
+        let Some((copy, committed)) = self.of(eviction.partition).served() else {
+            return;
+        };
+        let operations = eviction.operations(copy, |key, stream| {
+            if key.is_room() && is_empty(key) {
+                committed
+            } else {
+                stream.read
+            }
+        });
+        let count = operations.iter().map(|operation| match operation {
+            Operation::Evict { offsets, .. } => offsets.len(),
+            _ => 0,
+        });
+        self.effects.push_back(Effect::Evicted(count.sum()));
+        self.apply(ctx, eviction.partition, operations);
     }
 
     fn apply(&mut self, ctx: &Context<'_>, partition: PartitionId, operations: Vec<Operation>) {
@@ -704,14 +751,20 @@ impl<T> PartitionSet<T> {
         sender: T,
     ) {
         let lacks_disk = self.journal.iter().any(|journal| journal.refuses());
+        let mut displaced_count = 0;
         self.change(ctx, ctx.partition(stream), |machine, step| {
             let mut outcomes = Vec::with_capacity(messages.len());
             for message in messages {
                 let key = message.key(stream);
-                let known = check(ctx, machine, lacks_disk, (stream, key), &message, previous);
-                outcomes.push(match known {
-                    Ok(Some(offset)) => (offset, Outcome::Repeated),
-                    Ok(None) => {
+                let checked = check(ctx, machine, lacks_disk, (stream, key), &message, previous);
+                outcomes.push(match checked {
+                    Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
+                    Ok(Admission::New { displaced: offsets }) => {
+                        if !offsets.is_empty() {
+                            displaced_count += offsets.len();
+                            let stream = stream.clone();
+                            machine.append(step, &Operation::Evict { stream, offsets });
+                        }
                         let operation = Operation::Append {
                             stream: stream.clone(),
                             key,
@@ -730,6 +783,9 @@ impl<T> PartitionSet<T> {
             }
             machine.wait(step, sender, outcomes);
         });
+        if displaced_count > 0 {
+            self.effects.push_back(Effect::Displaced(displaced_count));
+        }
     }
 
     /// Marks an inbox as read up to a position.
@@ -902,6 +958,12 @@ impl<T> PartitionSet<T> {
         (self.all.iter().map(streams).sum(), owned.map(streams).sum())
     }
 
+    /// Returns this node's copies, without those that are set aside.
+    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, &Copy)> {
+        let all = self.ids().zip(&self.all);
+        all.filter_map(|(id, partition)| Some((id, partition.copy()?)))
+    }
+
     /// Returns the number of streams with too few copies, and true if all partitions have their owner and copies.
     pub fn lacking(&self, ctx: &Context<'_>) -> (usize, bool) {
         let (mut lacking, mut is_settled) = (0, true);
@@ -975,7 +1037,15 @@ fn members<'a>(
     }
 }
 
-/// Checks whether a message can be accepted. Returns its offset if it was accepted before.
+/// The way in which a message is accepted.
+enum Admission {
+    /// The message was accepted before, at this offset.
+    Repeat(Offset),
+    /// The message is stored in place of the unread ones at these offsets, which are mostly none.
+    New { displaced: Vec<Offset> },
+}
+
+/// Checks whether a message can be accepted.
 fn check<T>(
     ctx: &Context<'_>,
     machine: &Partition<T>,
@@ -983,26 +1053,31 @@ fn check<T>(
     (stream, key): (&StreamKey, MessageKey),
     message: &Message,
     previous: Option<MessageKey>,
-) -> Result<Option<Offset>, Outcome> {
+) -> Result<Admission, Outcome> {
     let accepting = machine.accepting();
     let (copy, copies) = accepting.ok_or_else(|| refusal(ctx, ctx.partition(stream)))?;
     if let Some(offset) = copy.accepted(&key) {
-        return Ok(Some(offset));
+        return Ok(Admission::Repeat(offset));
     }
     // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
     // and not only the first one. A refused message breaks no order.
     if lacks_disk || copies < ctx.config.min_copies {
         return Err(Outcome::Unreachable);
     }
-    let (bytes_max, shares) = (ctx.config.node_bytes_max, ctx.config.shares);
-    copy.budget.takes(message.charge(), bytes_max, shares)?;
+    copy.budget.takes(message.charge())?;
+    let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
     if let Some(there) = copy.stream(stream) {
-        there.takes(message, stream.is_room(), &ctx.limits(stream), shares)?;
+        displaced = there.takes(message, stream.is_room(), &ctx.limits(stream), shares)?;
+    }
+    let committed = machine.served().map(|(_, committed)| committed);
+    if displaced.last().copied() > committed {
+        // Not even a connected reader has had the chance to get that message.
+        return Err(Outcome::Busy);
     }
     if previous.is_some_and(|previous| copy.accepted(&previous).is_none()) {
         return Err(Outcome::OutOfOrder);
     }
-    Ok(None)
+    Ok(Admission::New { displaced })
 }
 
 /// Returns the outcome of a request that this node does not serve now.
@@ -1017,6 +1092,7 @@ fn refusal(ctx: &Context<'_>, partition: PartitionId) -> Outcome {
 mod tests {
     use super::super::machine::{Part, Report};
     use super::*;
+    use crate::core::access::WhenFull;
     use crate::core::ring::Seed;
     use crate::core::view::MemberState::{Alive, Down};
     use crate::id::{Generation, NodeId};
@@ -1028,6 +1104,7 @@ mod tests {
         read_bytes_max: 1 << 20,
         age_max_ms: 20_000,
         ids_max: 100,
+        when_full: WhenFull::Refuse,
     };
 
     /// Returns the view of `n1`.
@@ -1072,7 +1149,7 @@ mod tests {
                 placement: Placement::new(&view),
                 owners: Arc::new(Owners::new(view.partitions)),
                 view,
-                budget: Arc::default(),
+                budget: Arc::new(Budget::new(1 << 20, 100)),
                 config: PartitionConfig {
                     min_copies: 1,
                     inboxes: LIMITS,
@@ -1143,7 +1220,7 @@ mod tests {
         assert!((19..23).contains(&last(|(message, _)| *message)));
         assert!((39..55).contains(&last(|(_, id)| *id)));
         assert!(partitions.of(partition).copy().unwrap().is_empty());
-        assert_eq!(world.budget.taken(), 0);
+        assert_eq!(world.budget.usage().total(), 0);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 mod acking;
 mod bounds;
+mod eviction;
 mod guests;
 mod keeping;
 mod ordering;
@@ -9,8 +10,19 @@ mod repeating;
 mod resuming;
 mod shares;
 
-use crate::support::{Client, Cluster};
+use crate::support::{Client, Cluster, Node, http};
 use serde_json::Value;
+
+/// Sends messages as a backend. All must be accepted.
+fn send_all(node: &Node, messages: &[Value]) {
+    let headers = [("Content-Type", "application/json")];
+    let body = Value::from(messages).to_string();
+    let answer = http::call(node.admin, ("POST", "/v1/send"), &headers, body.as_bytes());
+    let answer = answer.expect("the node answers").json();
+    for receipt in answer.as_array().expect("the answer is an array") {
+        assert_eq!(receipt["status"], "accepted", "{receipt}");
+    }
+}
 
 /// Opens a session at this node, even if another node owns the user. `query` is added to the URL. Returns the welcome,
 /// too.

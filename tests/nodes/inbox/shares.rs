@@ -2,21 +2,10 @@
 
 use serde_json::{Value, json};
 
-use super::session_at;
+use super::{send_all, session_at};
 use crate::support::client::outcome;
 use crate::support::kept::RECEIPT;
-use crate::support::{Cluster, Node, PATIENCE, http, wait_until};
-
-/// Sends messages as a backend. All must be accepted.
-fn send_all(node: &Node, messages: &[Value]) {
-    let headers = [("Content-Type", "application/json")];
-    let body = Value::from(messages).to_string();
-    let answer = http::call(node.admin, ("POST", "/v1/send"), &headers, body.as_bytes());
-    let answer = answer.expect("the node answers").json();
-    for receipt in answer.as_array().expect("the answer is an array") {
-        assert_eq!(receipt["status"], "accepted", "{receipt}");
-    }
-}
+use crate::support::{Cluster, PATIENCE, wait_until};
 
 #[test]
 fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
