@@ -26,9 +26,13 @@ use crate::lock::locked;
 pub(super) type Outcome = (Option<String>, Receipt);
 
 impl Admin {
-    pub(super) async fn send(&self, request: Request<Incoming>) -> Answer {
+    pub(super) async fn send(&self, request: &Request<()>, body: &mut Incoming) -> Answer {
+        if !is_json(request) {
+            let message = "the body must be JSON, with the Content-Type application/json";
+            return Err(Fault::with_status(415, ErrorCode::BadRequest, message));
+        }
         let trace = trace_of(request.headers());
-        let body = self.body(request).await?;
+        let body = self.body(body).await?;
         Ok(match parse(&body, self.message_bytes_max)? {
             Order::One(item) => {
                 let (id, receipt) = self.send_one(item, trace).await;
@@ -126,13 +130,10 @@ impl Admin {
         cluster.list("failed_seeds", failed).end()
     }
 
-    async fn body(&self, request: Request<Incoming>) -> Result<Bytes, Fault> {
-        if !is_json(&request) {
-            let message = "the body must be JSON, with the Content-Type application/json";
-            return Err(Fault::with_status(415, ErrorCode::BadRequest, message));
-        }
+    /// Reads the body of a request, within bounds of size and time.
+    pub(super) async fn body(&self, body: &mut Incoming) -> Result<Bytes, Fault> {
         let bytes_max = body_bytes_max(self.message_bytes_max);
-        let body = Limited::new(request.into_body(), bytes_max).collect();
+        let body = Limited::new(body, bytes_max).collect();
         match tokio::time::timeout(Duration::from_secs(30), body).await {
             Ok(Ok(body)) => Ok(body.to_bytes()),
             Ok(Err(error)) if error.is::<LengthLimitError>() => {

@@ -23,9 +23,9 @@ use crate::api::{
     self, DisconnectRequest, DisconnectResponse, GetMessagesRequest, SendBatchRequest,
     SendBatchResponse, SendRequest,
 };
-use crate::core::api::order::{Item, Refused, too_large};
+use crate::core::api::order::{Item, Refused, check_count, push_for_users, too_large};
 use crate::core::api::route::{ROOM_USERS_MAX, position};
-use crate::core::api::{BATCH_MESSAGES_MAX, Fault, bad, body_bytes_max, room_name, user_id};
+use crate::core::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use crate::core::link::{Removal, UserSession};
 use crate::core::partition::Position;
 use crate::core::protocol::{
@@ -109,7 +109,11 @@ impl Api for ApiService {
     async fn send(&self, request: Request<SendRequest>) -> Reply<api::Receipt> {
         let trace = trace_of(request.metadata().as_ref());
         let message = request.into_inner();
-        let item = item_of(&message, self.0.message_bytes_max);
+        let mut item = item_of(&message, self.0.message_bytes_max);
+        if item.is_ok() && users_of(&message).is_some() {
+            let fault = bad("`users` needs SendBatch, which returns a receipt for each user");
+            item = Err((Some(message.id.clone()), fault));
+        }
         let sent = self.0.send_one(item, trace).await;
         Ok(Response::new(receipt_to_wire(sent)))
     }
@@ -117,14 +121,20 @@ impl Api for ApiService {
     async fn send_batch(&self, request: Request<SendBatchRequest>) -> Reply<SendBatchResponse> {
         let trace = trace_of(request.metadata().as_ref());
         let messages = request.into_inner().messages;
-        if messages.len() > BATCH_MESSAGES_MAX {
-            let message = format!("at most {BATCH_MESSAGES_MAX} messages in one call");
-            return Err(Fault::new(ErrorCode::TooLarge, message).into());
-        }
-        let sent = messages.iter().map(|message| {
+        check_count(messages.len())?;
+        let mut items = Vec::new();
+        for message in &messages {
             let item = item_of(message, self.0.message_bytes_max);
-            self.0.send_one(item, trace)
-        });
+            match users_of(message) {
+                None => items.push(item),
+                Some(list) => {
+                    let users = list.users.iter().map(|name| user_id(name));
+                    push_for_users(&mut items, &item, users)?;
+                }
+            }
+        }
+        check_count(items.len())?;
+        let sent = items.into_iter().map(|item| self.0.send_one(item, trace));
         let sent = join_all(sent).await.into_iter();
         let receipts = sent.map(receipt_to_wire).collect();
         Ok(Response::new(SendBatchResponse { receipts }))
@@ -225,10 +235,20 @@ impl Api for ApiService {
     }
 }
 
-/// Checks a message. `bytes_max` bounds its encoded size.
+/// Returns the recipients of a message to several users.
+fn users_of(message: &SendRequest) -> Option<&api::Users> {
+    match message.to.as_ref()?.to.as_ref()? {
+        api::target::To::Users(users) => Some(users),
+        _ => None,
+    }
+}
+
+/// Checks a message. `bytes_max` bounds its encoded size without a list of users. With such a list, the recipient is a
+/// placeholder that the caller must replace.
 fn item_of(message: &SendRequest, bytes_max: usize) -> Result<Item<'_>, Refused> {
     let id = Some(&message.id).filter(|id| is_request_id(id));
-    let item = if prost::Message::encoded_len(message) > bytes_max {
+    let users_bytes = users_of(message).map_or(0, prost::Message::encoded_len);
+    let item = if prost::Message::encoded_len(message) - users_bytes > bytes_max {
         Err(too_large(bytes_max))
     } else if id.is_some() {
         checked(message)
@@ -245,6 +265,7 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         None => return Err(bad("`to` is missing")),
         Some(api::target::To::User(name)) => Recipient::Stream(StreamKey::Inbox(user_id(name)?)),
         Some(api::target::To::Room(name)) => Recipient::Stream(StreamKey::Room(room_name(name)?)),
+        Some(api::target::To::Users(_)) => Recipient::from(&user_id(&message.from)?),
         Some(api::target::To::Everyone(_)) => Recipient::Everyone,
     };
     let body = std::str::from_utf8(&message.body);

@@ -26,7 +26,7 @@ use tokio::sync::Semaphore;
 use tokio_io_timeout::TimeoutStream;
 
 use crate::accept::accept_all;
-use crate::core::api::route::{CLIENT_PATHS, messages_of, page_of, route};
+use crate::core::api::route::{CLIENT_PATHS, check_query, messages_of, page_of, route};
 use crate::core::api::{Fault, bad, reply, room_name, user_id};
 use crate::core::handshake::origin::host_and_port;
 use crate::core::handshake::{headers_of, set_headers, single};
@@ -199,10 +199,19 @@ impl Connection {
 
 impl Admin {
     async fn call(&self, request: Request<Incoming>) -> Answer {
-        let (pattern, name) = route(request.method().as_str(), request.uri().path())?;
-        if pattern.starts_with("/v1/") && pattern != "/v1/cluster" {
-            refuse_browsers(&request)?;
-            self.has_cluster()?;
+        let (head, mut body) = request.into_parts();
+        let request = Request::from_parts(head, ());
+        let method = request.method().as_str();
+        let (pattern, name) = route(method, request.uri().path())?;
+        if pattern.starts_with("/v1/") {
+            if pattern != "/v1/cluster" {
+                refuse_browsers(&request)?;
+                self.has_cluster()?;
+            }
+            check_query(method, pattern, request.uri().query().unwrap_or_default())?;
+            if pattern != "/v1/send" && !self.body(&mut body).await?.is_empty() {
+                return Err(bad(format!("{method} {pattern} takes no body")));
+            }
         }
         Ok(match pattern {
             "/healthz" => match self.dispatch.why_not_healthy() {
@@ -219,7 +228,7 @@ impl Admin {
                 respond(200, kind, metrics::render(&self.dispatch).into())
             }
             "/v1/cluster" => json(200, self.cluster()),
-            "/v1/send" => self.send(request).await?,
+            "/v1/send" => self.send(&request, &mut body).await?,
             "/v1/users/{user}" => self.sessions(&user_id(&name)?).await?,
             "/v1/users/{user}/sessions" => {
                 let user = user_id(&name)?;

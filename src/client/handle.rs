@@ -107,8 +107,8 @@ impl Client {
             .end();
         let send = |machine: &mut Machine, caller| {
             machine.request(&id, text, kind, caller)?;
-            if !options.echo {
-                machine.silent.insert(id.clone());
+            if let (Recipient::Room(room), false) = (to, options.echo) {
+                machine.sent_without_echo(room, &id);
             }
             Ok(())
         };

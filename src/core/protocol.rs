@@ -21,7 +21,7 @@ use super::rooms::{Joined as Start, PAGE_BYTES};
 use super::roster::RosterPage;
 use super::trust::Hidden;
 use crate::error::{self, ErrorCode};
-use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::id::{NodeId, RoomName, SessionId, Shown, StreamKey, UserId};
 
 /// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
@@ -251,14 +251,42 @@ pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, R
     request(&kind, &fields, limits).map_err(|fault| refuse(&fields, fault))
 }
 
-/// Parses a message of a backend: a `send` without `type`, with the sender in `from`.
-pub(crate) fn parse_of_backend(text: &str) -> Result<(UserId, Send<'_>), Refusal> {
-    let fields = fields_of(text)?;
-    let read = || {
-        id(&fields)?;
-        Ok((user(&fields.string("from")?)?, send(&fields)?))
-    };
-    read().map_err(|fault| refuse(&fields, fault))
+/// The fields of a backend's message. `echo` concerns the sending session, and a backend has none.
+const BACKEND_FIELDS: [&str; 8] = ["from", "to", "id", "body", "qos", "notify", "echo", "type"];
+
+/// A parsed message of a backend.
+pub(crate) struct BackendMessage<'a> {
+    /// The JSON list in `"to":{"users":[…]}`, also if the message is invalid.
+    pub users: Option<&'a str>,
+    /// The sender and the message. With `users`, the recipient is a placeholder that the caller must replace.
+    pub message: Result<(UserId, Send<'a>), Refusal>,
+}
+
+/// Parses a message of a backend: a `send` that needs no `type`, with the sender in `from`. Unknown fields are refused.
+pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
+    let mut users = None;
+    let message = fields_of(text).and_then(|fields| {
+        let to = fields.required("to").ok();
+        let to = to.and_then(|to| Fields::of(to).ok()).unwrap_or_default();
+        users = to.required("users").ok().filter(|it| it.starts_with('['));
+        let read = || {
+            id(&fields)?;
+            fields.allow_only(&BACKEND_FIELDS)?;
+            to.allow_only(&["user", "users", "room"])?;
+            if fields.get("type")?.is_some() && fields.string("type")? != "send" {
+                return Err(bad("`type` must be \"send\", or absent"));
+            }
+            let from = user(&fields.string("from")?)?;
+            let send = match (to.get("users")?, users) {
+                (None, _) => send(&fields)?,
+                (_, Some(_)) if to.0.len() == 1 => send_to(&fields, Recipient::from(&from))?,
+                _ => return Err(bad("`users` must be a list, and the only field of `to`")),
+            };
+            Ok((from, send))
+        };
+        read().map_err(|fault| refuse(&fields, fault))
+    });
+    BackendMessage { users, message }
 }
 
 pub fn not_the_protocol(message: &str) -> Refusal {
@@ -337,7 +365,11 @@ fn room(name: &str) -> Result<RoomName, Fault> {
 }
 
 fn send<'a>(fields: &Fields<'a>) -> Result<Send<'a>, Fault> {
-    let to = recipient(fields.required("to")?)?;
+    send_to(fields, recipient(fields.required("to")?)?)
+}
+
+/// Reads all fields of a `send` except `to`.
+fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<Send<'a>, Fault> {
     let body = within_depth(fields.required("body")?).map_err(bad)?;
     let qos = match fields.get("qos")? {
         None => Qos::default_for(&to),
@@ -606,7 +638,7 @@ fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Fa
 pub struct Message<'a> {
     /// The position in the stream; `None` for messages that are not kept (qos 0).
     pub position: Option<Position>,
-    /// The sender's id for the message, unique together with `from`.
+    /// The sender's id for the message, unique together with `from` and the stream.
     pub id: &'a str,
     pub from: &'a str,
     /// The recipient; `None` stands for everyone.
@@ -1255,6 +1287,16 @@ impl<'a> Fields<'a> {
             }
         }
         Ok(found)
+    }
+
+    /// Refuses the first field that is not one of `known`.
+    fn allow_only(&self, known: &[&str]) -> Result<(), Fault> {
+        let mut names = self.0.iter().map(|(name, _)| &**name);
+        let Some(name) = names.find(|name| !known.contains(name)) else {
+            return Ok(());
+        };
+        let (name, known) = (Shown::new(name), known.join(", "));
+        Err(bad(format!("unknown field {name}; the fields are {known}")))
     }
 
     fn required(&self, name: &str) -> Result<&'a str, Fault> {

@@ -65,13 +65,13 @@ fn a_send_has_an_id_a_recipient_and_an_unchanged_body() {
 #[test]
 fn a_sender_is_read_from_backends_and_ignored_from_clients() {
     let text = r#"{"from":"sh\u006fp","to":{"user":"bob"},"id":"m1","body":1,"notify":true}"#;
-    let (from, send) = parse_of_backend(text).unwrap();
+    let (from, send) = parse_of_backend(text).message.unwrap();
     assert_eq!((from.as_str(), send.to), ("shop", inbox("bob")));
     assert!(send.notify);
     let text = r#"{"type":"send","from":1,"x":2,"x":3,"to":{"user":"bob"},"id":"m1","body":1}"#;
     assert!(matches!(read(text), Ok(Request::Send(_))));
     let text = r#"{"from":"a","from":"b","to":{"user":"bob"},"id":"m1","body":1}"#;
-    let twice = parse_of_backend(text).unwrap_err();
+    let twice = parse_of_backend(text).message.unwrap_err();
     assert_eq!(
         (twice.id.as_deref(), twice.code),
         (Some("m1"), ErrorCode::BadRequest)

@@ -1,7 +1,6 @@
 //! Requests from backends: to send messages in a user's name, to list and close sessions, and to remove stored
 //! messages. Messages from backends at this node in one user's name to one recipient share a lane, and stay in order.
 
-use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,7 +14,7 @@ use super::{Dispatch, PeerLink};
 use crate::core::link::{
     Answer, InboxReport, Outcome, Question, Removal, Request, Source, UserReport, UserSession,
 };
-use crate::core::partition::{self, MessageKey, Partition};
+use crate::core::partition::{self, Partition};
 use crate::core::protocol::{Messages, Page, Qos, Receipt, Recipient, Send};
 use crate::core::roster::RosterPage;
 use crate::core::trace::TraceContext;
@@ -27,8 +26,6 @@ use crate::lock::locked;
 pub(super) const ROOM_BYTES: usize = 64 * 1024 * 1024;
 /// Approximate memory of a message in addition to its body, in bytes.
 const MESSAGE_BYTES: usize = 256;
-/// Number of recent stored messages from backends that are remembered, to detect one id for two recipients. A guess.
-const RECENT_MAX: usize = 4096;
 /// Tolerated difference between the clocks of two nodes when sessions are selected by their start, in milliseconds.
 const CLOCKS_DIFFER_MS: u64 = 1000;
 /// Pause before a question is repeated, because a new view may lead to an answer.
@@ -48,36 +45,6 @@ impl Pending {
     pub(super) fn settle(self, receipt: Receipt) {
         // The backend may have closed its connection.
         let _ = self.receipt.send(receipt);
-    }
-}
-
-#[derive(Debug, Default)]
-pub(super) struct RecentIds {
-    recipients: HashMap<MessageKey, StreamKey>,
-    /// The messages, the oldest first. A freed one stays until it is the oldest.
-    order: VecDeque<MessageKey>,
-}
-
-impl RecentIds {
-    /// Returns whether an id is new or was used for the same recipient.
-    fn may_use(&mut self, from: &UserId, id: &str, to: &StreamKey) -> bool {
-        let message = MessageKey::new(&StreamKey::from(from), "", id);
-        if let Some(before) = self.recipients.get(&message) {
-            return before == to;
-        }
-        if self.order.len() >= RECENT_MAX
-            && let Some(oldest) = self.order.pop_front()
-        {
-            self.recipients.remove(&oldest);
-        }
-        self.order.push_back(message);
-        self.recipients.insert(message, to.clone());
-        true
-    }
-
-    pub(super) fn free(&mut self, from: &UserId, id: &str) {
-        let message = MessageKey::new(&StreamKey::from(from), "", id);
-        self.recipients.remove(&message);
     }
 }
 
@@ -147,6 +114,7 @@ impl Drop for Removing {
 
 impl Dispatch {
     /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.
+    /// Only the owner of the stream recognises repeats, so one id may go to several recipients.
     pub(crate) fn send_of_backend(
         &self,
         from: &UserId,
@@ -157,7 +125,7 @@ impl Dispatch {
         let bytes = send.body.len() as u64;
         self.counters.received_bytes.add_many(bytes);
         let (sender, receipt) = oneshot::channel();
-        let room = match self.room_for(from, send) {
+        let room = match self.room_for(send) {
             Ok(room) => room,
             Err(code) => {
                 // The caller holds the receiver.
@@ -189,16 +157,10 @@ impl Dispatch {
         receipt
     }
 
-    fn room_for(&self, from: &UserId, send: &Send<'_>) -> Result<OwnedSemaphorePermit, ErrorCode> {
+    fn room_for(&self, send: &Send<'_>) -> Result<OwnedSemaphorePermit, ErrorCode> {
         let bytes = u32::try_from(MESSAGE_BYTES + send.body.len()).unwrap_or(u32::MAX);
         let room = Arc::clone(&self.backend_room).try_acquire_many_owned(bytes);
-        let room = room.map_err(|_| ErrorCode::RateLimited)?;
-        if let (Recipient::Stream(to), Qos::AtLeastOnce) = (&send.to, send.qos)
-            && !locked(&self.backend_ids).may_use(from, &send.id, to)
-        {
-            return Err(ErrorCode::IdReused);
-        }
-        Ok(room)
+        room.map_err(|_| ErrorCode::RateLimited)
     }
 
     /// Returns the sessions and the state of the inbox of a user, as known to the user's owner.
@@ -464,41 +426,6 @@ mod tests {
     use super::super::{Clock, SystemClock};
     use super::*;
     use crate::core::protocol::Shape;
-
-    fn user(name: &str) -> UserId {
-        UserId::new(name).unwrap()
-    }
-
-    fn inbox(name: &str) -> StreamKey {
-        StreamKey::Inbox(user(name))
-    }
-
-    #[test]
-    fn an_id_cannot_be_used_for_another_recipient_until_it_is_freed() {
-        let (shop, alice, bob) = (user("shop"), inbox("alice"), inbox("bob"));
-        let mut recent = RecentIds::default();
-        assert!(recent.may_use(&shop, "m1", &bob));
-        assert!(recent.may_use(&shop, "m1", &bob), "a repeat");
-        assert!(!recent.may_use(&shop, "m1", &alice));
-        assert!(
-            recent.may_use(&user("alice"), "m1", &alice),
-            "another sender"
-        );
-        recent.free(&shop, "m1");
-        assert!(recent.may_use(&shop, "m1", &alice));
-    }
-
-    #[test]
-    fn the_oldest_ids_are_forgotten() {
-        let (shop, alice, bob) = (user("shop"), inbox("alice"), inbox("bob"));
-        let mut recent = RecentIds::default();
-        for number in 0..RECENT_MAX + 10 {
-            assert!(recent.may_use(&shop, &number.to_string(), &bob));
-        }
-        assert_eq!(recent.recipients.len(), RECENT_MAX);
-        assert!(!recent.may_use(&shop, "10", &alice));
-        assert!(recent.may_use(&shop, "9", &alice));
-    }
 
     /// A clock that advances by a millisecond with each call.
     #[derive(Debug)]

@@ -178,5 +178,18 @@ fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
         };
         dispatch.send(&sender, &send);
     }
-    assert!(!sender.is_muted(sender.user().as_str(), "m"));
+    assert!(!sender.is_muted(&StreamKey::from(&theirs), sender.user().as_str(), "m"));
+}
+
+#[test]
+fn a_message_without_echo_does_not_hide_its_id_in_another_stream() {
+    let (dispatch, _, _, sender) = linked();
+    let room = |name| StreamKey::Room(crate::id::RoomName::new(name).unwrap());
+    let send = Send {
+        echo: false,
+        ..message("m", Recipient::Stream(room("a")), Qos::AtLeastOnce)
+    };
+    dispatch.send(&sender, &send);
+    let is_muted = |name| sender.is_muted(&room(name), sender.user().as_str(), "m");
+    assert!(is_muted("a") && !is_muted("b"));
 }

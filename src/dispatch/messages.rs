@@ -78,7 +78,7 @@ impl Dispatch {
             Recipient::Stream(to) => {
                 if session.may_use(&send.id, to) {
                     if !send.echo {
-                        session.mute(&send.id);
+                        session.mute(to, &send.id);
                     }
                     session.add_pending(send.body.len());
                     self.bundle_kept(session, to, send, bundles);
@@ -354,12 +354,7 @@ impl Dispatch {
                     }
                     session.take_pending(message.body_len());
                 }
-                Sender::Backend(pending) => {
-                    if is_refused {
-                        locked(&self.backend_ids).free(&message.sender(), message.id());
-                    }
-                    pending.settle(receipt.clone());
-                }
+                Sender::Backend(pending) => pending.settle(receipt.clone()),
             }
         }
         if let Some((session, frames)) = frames {
@@ -845,7 +840,7 @@ impl Dispatch {
         let give = |session: &Arc<Session>, posted: &mut Posted<_>| {
             let (is_taken, messages, body_bytes) = match &mut posted.content {
                 Content::Kept(message, encoded) => (
-                    !session.is_muted(message.from(), message.id())
+                    !session.is_muted(key, message.from(), message.id())
                         && session.tell_as(encoded, told(key, message, posted.at)),
                     1,
                     message.body_len(),

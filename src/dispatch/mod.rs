@@ -46,7 +46,6 @@ pub use self::session::{Outbox, Session, SessionConfig, Taken};
 pub use self::topology::Topology;
 pub(crate) use self::webhooks::Webhooks;
 
-use self::backend::RecentIds;
 use self::commands::{CommandKey, Inlet};
 use self::early::Early;
 use self::messages::{Sender, Waiter};
@@ -139,7 +138,6 @@ pub struct Dispatch {
     stalled: AtomicBool,
     /// Free bytes for messages from backends.
     backend_room: Arc<Semaphore>,
-    backend_ids: Mutex<RecentIds>,
     /// Requests to repeat to lost members when they return.
     missed: Mutex<Missed>,
     early: Mutex<Early>,
@@ -222,7 +220,6 @@ impl Dispatch {
             drain_start: OnceLock::new(),
             stalled: AtomicBool::new(false),
             backend_room: Arc::new(Semaphore::new(backend::ROOM_BYTES)),
-            backend_ids: Mutex::default(),
             missed: Mutex::default(),
             early: Mutex::default(),
             over_share: Mutex::default(),

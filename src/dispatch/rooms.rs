@@ -493,7 +493,7 @@ impl Dispatch {
         }
         let epoch = page.upto.epoch;
         for (offset, message) in page.messages {
-            if !session.is_muted(message.from(), message.id()) {
+            if !session.is_muted(&key, message.from(), message.id()) {
                 let taken = session.tell(&told(&key, &message, Some(Position { epoch, offset })));
                 (self.counters).handed(u64::from(taken), 1, message.body_len());
             }

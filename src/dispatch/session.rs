@@ -287,21 +287,21 @@ impl Session {
         (all.as_mut()).is_some_and(|rooms| rooms.watched.swap_remove(key))
     }
 
-    /// Records that the session does not want to receive its own message with this id.
-    pub(super) fn mute(&self, id: &str) {
+    /// Records that the session does not want to receive its own message with this id in this stream.
+    pub(super) fn mute(&self, stream: &StreamKey, id: &str) {
         let mut all = locked(&self.rooms);
         let muted = &mut all.get_or_insert_default().muted;
         if muted.len() >= MUTED_MAX {
             muted.pop_front();
         }
-        muted.push_back(secret_hash(id));
+        muted.push_back(secret_hash(&(stream, id)));
     }
 
     /// Returns whether this is the session's own message, which it does not want to receive.
-    pub(super) fn is_muted(&self, from: &str, id: &str) -> bool {
+    pub(super) fn is_muted(&self, stream: &StreamKey, from: &str, id: &str) -> bool {
         self.user.as_str() == from
             && (locked(&self.rooms).as_ref()).is_some_and(|rooms| {
-                !rooms.muted.is_empty() && rooms.muted.contains(&secret_hash(id))
+                !rooms.muted.is_empty() && rooms.muted.contains(&secret_hash(&(stream, id)))
             })
     }
 

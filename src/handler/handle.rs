@@ -29,8 +29,8 @@ pub struct Handle {
 /// Options of a message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SendOptions {
-    /// Identifies the message together with its sender, 1 to 64 bytes. The cluster recognises repeats of kept messages
-    /// by it. `None`: a new id.
+    /// Identifies the message together with its sender and its recipient, 1 to 64 bytes. The cluster recognises repeats
+    /// of kept messages by it. `None`: a new id.
     pub id: Option<String>,
     /// Delivery guarantee. `None`: [`Qos::AtMostOnce`] to everyone, otherwise [`Qos::AtLeastOnce`].
     pub qos: Option<Qos>,

@@ -89,7 +89,8 @@ class Client {
     if (qos !== 0 && qos !== 1) throw new RingpostError("bad_request", "`qos` must be 0 or 1");
     const repeatable = qos === 1 && to !== "everyone";
     const message = { type: "send", to, body, qos: +repeatable, notify, echo };
-    return this.#do((machine) => machine.request(message, { id, repeatable, isSilent: echo === false }));
+    const silentIn = echo === false ? Object(to).room : undefined;
+    return this.#do((machine) => machine.request(message, { id, repeatable, silentIn }));
   }
 
   /** @type {Api["join"]} */

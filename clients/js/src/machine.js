@@ -21,12 +21,12 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `repeatable`: may be sent again on another connection
  * - `keys`: the users or the room whose presence it asks for
  * - `subscribe`: whether it starts or ends a presence subscription
- * - `isSilent`: a message that must not come back to this client
+ * - `silentIn`: the room from which this message must not come back to this client
  * - `written`: the last connection on which it was sent
  * - `repeated`: it was sent more than once
  * @typedef {{
  *   id: string, text: string, bytes: number, repeatable: boolean, number: number, written?: Link, repeated?: boolean,
- *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, isSilent?: boolean,
+ *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, silentIn?: string,
  *   resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
  * }} Request
  */
@@ -52,7 +52,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  *   random: () => number,
  * }} Host
  */
-/** @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "isSilent">>} RequestOptions */
+/** @typedef {Partial<Pick<Request, "id" | "repeatable" | "room" | "rewinds" | "keys" | "subscribe" | "silentIn">>} RequestOptions */
 /** @typedef {ReturnType<typeof createMachine>} Machine */
 
 const ID_BYTES_MAX = 64;
@@ -196,7 +196,7 @@ export function createMachine(settings, host) {
     const name = roomOf(message);
     const room = rooms.get(name ?? "");
     let item;
-    if (room && silent.has(message.from, message.id)) room.seen.add(message.from, message.id);
+    if (room && silent.has(name ?? "", message.from, message.id)) room.seen.add(message.from, message.id);
     if (room) item = rooms.message(room, message, positionOf(message)) ? inbox.add(message) : undefined;
     else if (message.stream === "inbox") item = inbox.message(message);
     // Accept messages of unknown rooms, because a node may have added the client, but not while it leaves the room.
@@ -255,7 +255,7 @@ export function createMachine(settings, host) {
       const message = `${bytes} bytes exceed ${link.bytesMax}`;
       return reject(new RingpostError("too_large", message, { definite: !written }));
     }
-    if (request.isSilent) silent.add(user, id);
+    if (request.silentIn) silent.add(request.silentIn, user, id);
     request.repeated = !!written;
     request.written = link;
     host.write(link, text);

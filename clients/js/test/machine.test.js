@@ -380,7 +380,7 @@ describe("messages", () => {
     const link = script.connect();
     void outcomeOf(script.machine.join("a"));
     script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
-    void send(script, "mine", { to: { room: "a" }, isSilent: true });
+    void send(script, "mine", { to: { room: "a" }, silentIn: "a" });
     script.closed(link, 1006);
     script.at(script.machine.deadline());
     const next = script.located().link;
@@ -394,6 +394,24 @@ describe("messages", () => {
     assert.deepEqual(items.map(({ message }) => message.from), ["bob"]);
     items.forEach(script.machine.taken);
     assert.deepEqual(script.machine.roomHanded("a"), { epoch: "r", offset: 2 });
+  });
+
+  it("the same sender and id in another stream is another message, also after echo: false", () => {
+    const script = scripted();
+    const link = script.connect();
+    for (const room of ["a", "b", "c"]) {
+      void outcomeOf(script.machine.join(room));
+      script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 0 });
+    }
+    void send(script, "m", { to: { room: "a" }, silentIn: "a" });
+    script.done();
+    for (const offset of [1, 2]) {
+      for (const stream of ["room:a", "room:b", "room:c", "inbox", "everyone"]) {
+        script.message(link, offset, { stream, from: "alice", id: "m" });
+      }
+    }
+    const streams = script.done("message").map(([, item]) => item.message.stream);
+    assert.deepEqual(streams, ["room:b", "room:c", "inbox", "everyone"]);
   });
 
   it("a room that the client has left brings no more messages", () => {

@@ -202,8 +202,13 @@ pub(super) struct Machine {
     rooms: BTreeMap<String, Room>,
     /// Time of the next attempt to rejoin rooms.
     rejoin_at: Option<Instant>,
-    /// Ids of messages that the program sent without echo. The next node does not know them, and sends them back.
-    pub silent: Seen,
+    /// Messages that the program sent without echo, by [`echo_name`]. The next node does not know them, and sends them back.
+    silent: Seen,
+}
+
+/// Names one of the program's own messages. A backend may use the same sender and id in another room.
+fn echo_name(room: &str, id: &str) -> String {
+    format!("{}:{room}{id}", room.len())
 }
 
 /// A deadline, and the method to call then.
@@ -478,6 +483,11 @@ impl Machine {
         }
     }
 
+    /// Records a message to a room that must not come back to the program.
+    pub fn sent_without_echo(&mut self, room: &str, id: &str) {
+        self.silent.insert(echo_name(room, id));
+    }
+
     fn message(&mut self, now: Instant, message: Message) {
         let room = message.room();
         // A backend may have put the client into an unknown room: drop its messages only if a leave is pending.
@@ -486,8 +496,8 @@ impl Machine {
         if self.close_by.is_some() || room.is_some_and(is_left) {
             return;
         }
-        let is_echo = message.from == self.user && self.silent.contains(&message.id);
-        let wanted = room.is_none() || !is_echo;
+        let is_silent = |room| self.silent.contains(&echo_name(room, &message.id));
+        let wanted = message.from != self.user || !room.is_some_and(is_silent);
         if self.stream_of(&message).arrive(&message, wanted) {
             self.events.push_back(Event::Message(message));
         } else {

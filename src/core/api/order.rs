@@ -1,9 +1,9 @@
-//! The body of `POST /v1/send`: one message or a list.
+//! The body of `POST /v1/send`: one message or a list. A message to several users is short for a list.
 
 use serde_json::value::RawValue;
 
-use super::{BATCH_MESSAGES_MAX, Fault, bad};
-use crate::core::protocol::{Send, parse_of_backend};
+use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
+use crate::core::protocol::{BackendMessage, Recipient, Send, parse_of_backend};
 use crate::error::ErrorCode;
 use crate::id::UserId;
 
@@ -11,7 +11,7 @@ use crate::id::UserId;
 pub enum Order<'a> {
     /// A single message. The response is its receipt, with the matching HTTP status.
     One(Result<Item<'a>, Refused>),
-    /// A list. The response is the list of receipts.
+    /// A list, with one item for each user of a message to several. The response is the list of receipts.
     Many(Vec<Result<Item<'a>, Refused>>),
 }
 
@@ -32,27 +32,90 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
     let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
     let value: &RawValue = serde_json::from_str(text).map_err(|_| bad("the body is not JSON"))?;
     let text = value.get();
+    let mut items = Vec::new();
     if text.starts_with('{') {
-        return Ok(Order::One(item(text, message_bytes_max)));
+        return Ok(match item(text, message_bytes_max) {
+            (valid @ Ok(_), Some(users)) => {
+                push_for_users(
+                    &mut items,
+                    &valid,
+                    users_in(users)?.into_iter().map(user_in),
+                )?;
+                Order::Many(items)
+            }
+            (item, _) => Order::One(item),
+        });
     }
-    let Ok(items) = serde_json::from_str::<Vec<&RawValue>>(text) else {
+    let Ok(list) = serde_json::from_str::<Vec<&RawValue>>(text) else {
         return Err(bad("the body must be an object or a list of objects"));
     };
-    if items.len() > BATCH_MESSAGES_MAX {
-        let message = format!("at most {BATCH_MESSAGES_MAX} messages in one request");
-        return Err(Fault::new(ErrorCode::TooLarge, message));
+    check_count(list.len())?;
+    for raw in list {
+        match item(raw.get(), message_bytes_max) {
+            (item, None) => items.push(item),
+            (item, Some(users)) => {
+                push_for_users(&mut items, &item, users_in(users)?.into_iter().map(user_in))?;
+            }
+        }
     }
-    let items = items.iter().map(|raw| item(raw.get(), message_bytes_max));
-    Ok(Order::Many(items.collect()))
+    check_count(items.len())?;
+    Ok(Order::Many(items))
 }
 
-fn item(text: &str, message_bytes_max: usize) -> Result<Item<'_>, Refused> {
-    let (from, send) =
-        parse_of_backend(text).map_err(|it| (it.id, Fault::new(it.code, it.message)))?;
-    if text.len() > message_bytes_max {
-        return Err((Some(send.id.into_owned()), too_large(message_bytes_max)));
+/// Parses a message. Also returns its JSON list of users, if it has one. That list does not count in its size.
+fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Refused>, Option<&str>) {
+    let BackendMessage { users, message } = parse_of_backend(text);
+    let item = match message {
+        Err(it) => Err((it.id, Fault::new(it.code, it.message))),
+        Ok((_, send)) if text.len() - users.map_or(0, str::len) > message_bytes_max => {
+            Err((Some(send.id.into_owned()), too_large(message_bytes_max)))
+        }
+        Ok((from, send)) => Ok(Item { from, send }),
+    };
+    (item, users)
+}
+
+fn users_in(list: &str) -> Result<Vec<&RawValue>, Fault> {
+    serde_json::from_str(list).map_err(|_| bad("`users` must be a list"))
+}
+
+fn user_in(raw: &RawValue) -> Result<UserId, Fault> {
+    let name = serde_json::from_str::<String>(raw.get());
+    user_id(&name.map_err(|_| bad("each of `users` must be a string"))?)
+}
+
+/// Appends a copy of `message` for each of `users`. An invalid message is refused for each of them, so that the
+/// receipts of later messages keep their places.
+///
+/// # Errors
+/// See [`check_count`]. Nothing is appended then.
+pub fn push_for_users<'a>(
+    items: &mut Vec<Result<Item<'a>, Refused>>,
+    message: &Result<Item<'a>, Refused>,
+    users: impl ExactSizeIterator<Item = Result<UserId, Fault>>,
+) -> Result<(), Fault> {
+    check_count(items.len() + users.len())?;
+    items.extend(users.map(|user| {
+        let mut item = message.clone()?;
+        let user = user.map_err(|fault| (Some(item.send.id.to_string()), fault))?;
+        item.send.to = Recipient::from(&user);
+        Ok(item)
+    }));
+    Ok(())
+}
+
+/// Checks the number of messages in a request.
+///
+/// # Errors
+/// `too_large` above [`BATCH_MESSAGES_MAX`].
+pub fn check_count(messages: usize) -> Result<(), Fault> {
+    if messages > BATCH_MESSAGES_MAX {
+        let message = format!(
+            "at most {BATCH_MESSAGES_MAX} messages in one request; each of `users` counts as one"
+        );
+        return Err(Fault::new(ErrorCode::TooLarge, message));
     }
-    Ok(Item { from, send })
+    Ok(())
 }
 
 pub fn too_large(message_bytes_max: usize) -> Fault {
@@ -80,7 +143,7 @@ mod tests {
 
     #[test]
     fn a_message_is_a_send_with_a_sender() {
-        let text = r#" {"from":"shop","to":{"user":"bob"},"id":"o1","body": {"a": 1.0 } ,"qos":0,"x":1}
+        let text = r#" {"from":"shop","to":{"user":"bob"},"id":"o1","body": {"a": 1.0 } ,"qos":0}
         "#;
         let item = one(text).unwrap();
         assert_eq!(item.from.as_str(), "shop");
@@ -135,6 +198,69 @@ mod tests {
         ] {
             assert_eq!(refused(text), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn an_unknown_field_is_refused_by_name_also_in_the_recipient() {
+        for (fields, name) in [
+            (r#""to":{"user":"b"},"ttl":5"#, "ttl"),
+            (r#""to":{"user":"b"},"Qos":null"#, "Qos"),
+            (r#""to":{"user":"b"},"type":"delete""#, "`type`"),
+            (r#""to":{"user":"b","session":"1"}"#, "session"),
+            (r#""to":{"room":"r","except":["b"]}"#, "except"),
+            (r#""to":{"room":"r","users":["b"]}"#, "`users`"),
+            (r#""to":{"users":"b"}"#, "`users`"),
+            (r#""to":{"users":["b"],"users":["c"]}"#, "`users`"),
+            (r#""to":{"users":["b"]},"ttl":5"#, "ttl"),
+        ] {
+            let text = format!(r#"{{"from":"a","id":"1","body":{{"ttl":1}},{fields}}}"#);
+            let (id, fault) = one(&text).unwrap_err();
+            assert_eq!((id.as_deref(), fault.status), (Some("1"), 400), "{text}");
+            assert!(fault.message.contains(name), "{text}: {fault:?}");
+        }
+        let all = r#"{"type":"send","from":"a","to":{"user":"b"},"id":"1","body":1,"qos":1,"notify":true,"echo":true}"#;
+        assert!(one(all).is_ok());
+    }
+
+    fn to(recipient: &str) -> String {
+        format!(r#"{{"from":"a","to":{recipient},"id":"1","body":1,"notify":true}}"#)
+    }
+
+    #[test]
+    fn a_message_to_several_users_is_short_for_a_list() {
+        let short = to(r#"{"users":["b","","c"]}"#);
+        let long = [r#"{"user":"b"}"#, r#"{"user":""}"#, r#"{"user":"c"}"#].map(to);
+        let long = long.join(",");
+        let list = format!("[{long}]");
+        assert_eq!(parse(short.as_bytes(), 1000), parse(list.as_bytes(), 1000));
+        let (short, long) = (format!("[7,{short},8]"), format!("[7,{long},8]"));
+        assert_eq!(parse(short.as_bytes(), 1000), parse(long.as_bytes(), 1000));
+        let nobody = to(r#"{"users":[]}"#);
+        assert_eq!(parse(nobody.as_bytes(), 1000), Ok(Order::Many(Vec::new())));
+    }
+
+    #[test]
+    fn an_invalid_message_in_a_list_is_refused_for_each_of_its_users() {
+        let list = format!("[{}]", to(r#"{"users":["b","c"]},"ttl":5"#));
+        let Ok(Order::Many(items)) = parse(list.as_bytes(), 1000) else {
+            panic!("not a list");
+        };
+        assert!(matches!(items[..], [Err(_), Err(_)]), "{items:?}");
+    }
+
+    #[test]
+    fn users_count_in_the_length_of_the_list_and_not_in_the_size_of_the_message() {
+        let users = |count| to(&format!(r#"{{"users":{:?}}}"#, vec!["bob"; count]));
+        let valid = |text: String| match parse(text.as_bytes(), 100) {
+            Ok(Order::Many(items)) => Ok(items.iter().flatten().count()),
+            Ok(one) => panic!("{one:?}"),
+            Err(fault) => Err(fault.status),
+        };
+        assert_eq!(valid(users(1000)), Ok(1000));
+        assert_eq!(valid(users(1001)), Err(413));
+        assert_eq!(valid(format!("[{},{}]", users(600), users(400))), Ok(1000));
+        assert_eq!(valid(format!("[{},{}]", users(600), users(401))), Err(413));
+        assert_eq!(valid(format!("[{},7]", users(1000))), Err(413));
     }
 
     #[test]

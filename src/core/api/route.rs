@@ -8,7 +8,7 @@ use super::{Fault, bad, user_id};
 use crate::core::partition::{OFFSET_END, Resume, is_epoch};
 use crate::core::protocol::{PAGE_MESSAGES_MAX, Page};
 use crate::error::ErrorCode;
-use crate::id::UserId;
+use crate::id::{Shown, UserId};
 
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
@@ -31,7 +31,14 @@ const READ: &str = "GET, HEAD";
 const STREAM: &str = "GET, HEAD, DELETE";
 
 /// Paths of the client address. A client that asks for one of them here has the wrong port.
-pub const CLIENT_PATHS: [&str; 3] = ["/ws", "/locate", "/connection/websocket"];
+pub const CLIENT_PATHS: [&str; 6] = [
+    "/ws",
+    "/locate",
+    "/connection/websocket",
+    "/connection/http_stream",
+    "/connection/sse",
+    "/emulation",
+];
 
 /// Finds the pattern of a path, and the name that stands for its `{…}`.
 ///
@@ -66,6 +73,40 @@ fn matches<'a>(pattern: &str, path: &'a str) -> Option<&'a str> {
     let (_, end) = rest.split_once('}')?;
     let name = path.strip_prefix(start)?.strip_suffix(end)?;
     (!name.contains('/')).then_some(name)
+}
+
+/// Checks that a query has only parameters of this call, each once and with a value. A parameter that is ignored could
+/// turn the removal of one message into the removal of all.
+///
+/// # Errors
+/// 400, with the name of the parameter.
+pub fn check_query(method: &str, pattern: &str, query: &str) -> Result<(), Fault> {
+    let known: &[&str] = match (method, pattern) {
+        ("GET" | "HEAD", "/v1/rooms/{room}") => &["after", "limit"],
+        ("GET" | "HEAD", "/v1/users/{user}/messages" | "/v1/rooms/{room}/messages") => {
+            &["before", "since", "limit"]
+        }
+        _ => &[],
+    };
+    let mut given = Vec::new();
+    for part in query.split('&').filter(|part| !part.is_empty()) {
+        let name = part.split_once('=').map_or(part, |(name, _)| name);
+        if !known.contains(&name) {
+            let takes = match known {
+                [] => "none".to_owned(),
+                names => names.join(", "),
+            };
+            let name = Shown::new(name);
+            return Err(bad(format!(
+                "unknown parameter {name}; {method} {pattern} takes {takes}"
+            )));
+        }
+        if name == part || given.contains(&name) {
+            return Err(bad(format!("`{name}` must be given once, with a value")));
+        }
+        given.push(name);
+    }
+    Ok(())
 }
 
 /// Reads the query for a page of a room's users: the last user of the page before, and the size of the page.
@@ -160,7 +201,7 @@ mod tests {
         for (text, expected) in [
             ("", page(None, 1000)),
             ("limit=7", page(None, 7)),
-            ("after=b%26b&limit=1&x", page(Some("b&b"), 1)),
+            ("after=b%26b&limit=1", page(Some("b&b"), 1)),
             ("after=b+b", page(Some("b b"), 1000)),
         ] {
             assert_eq!(page_of(text), expected, "{text}");
@@ -168,6 +209,20 @@ mod tests {
         for wrong in ["limit=0", "limit=1001", "limit=x", "after=", "after=%ff"] {
             assert_eq!(page_of(wrong).unwrap_err().status, 400, "{wrong}");
         }
+    }
+
+    #[test]
+    fn a_query_has_only_parameters_of_its_call_and_each_once() {
+        let messages = "/v1/rooms/{room}/messages";
+        for query in ["", "&", "limit=1", "since=0:0&limit=1&"] {
+            assert_eq!(check_query("GET", messages, query), Ok(()), "{query}");
+        }
+        for query in ["id=1", "after=b", "x", "=1", "limit", "limit=1&limit=1"] {
+            assert!(check_query("HEAD", messages, query).is_err(), "{query}");
+        }
+        let fault = check_query("DELETE", messages, "limit=1").unwrap_err();
+        let message = "unknown parameter \"limit\"; DELETE /v1/rooms/{room}/messages takes none";
+        assert_eq!((fault.status, &*fault.message), (400, message));
     }
 
     #[test]

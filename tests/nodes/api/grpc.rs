@@ -75,6 +75,45 @@ fn grpc_sends_messages_and_returns_receipts_like_http() {
 }
 
 #[test]
+fn a_batch_has_a_receipt_for_each_user_of_a_message() {
+    let cluster = Cluster::of(1, &[]);
+    let to_users = |users: &[&str]| {
+        let users = users.iter().map(ToString::to_string).collect();
+        let to = Some(api::target::To::Users(api::Users { users }));
+        SendRequest {
+            to: Some(api::Target { to }),
+            ..request("", "m", "1")
+        }
+    };
+    runtime().block_on(async {
+        let mut client = ApiClient::new(channel(&cluster.nodes[0]).await);
+        let single = client.send(to_users(&["ann"])).await.expect("a receipt");
+        assert_eq!(
+            single.into_inner().error.expect("an error").code,
+            "bad_request"
+        );
+        let messages = vec![to_users(&["ann"; 600]), to_users(&["bob"; 401])];
+        let refused = client.send_batch(SendBatchRequest { messages }).await;
+        assert_eq!(
+            refused.expect_err("too many").code(),
+            Code::ResourceExhausted
+        );
+        let messages = vec![to_users(&["ann", "", "bob"]), request("bob", "m", "1")];
+        let sent = client.send_batch(SendBatchRequest { messages }).await;
+        let receipts = sent.expect("receipts").into_inner().receipts;
+        let outcomes = receipts.iter().map(|it| (it.status(), it.duplicate));
+        let (accepted, failed) = (api::Status::Accepted, api::Status::Failed);
+        let expected = [
+            (accepted, false),
+            (failed, false),
+            (accepted, false),
+            (accepted, true),
+        ];
+        assert_eq!(outcomes.collect::<Vec<_>>(), expected);
+    });
+}
+
+#[test]
 fn receipts_of_a_batch_are_in_its_order() {
     let cluster = Cluster::of(2, &[]);
     let users = [0, 1].map(|index| cluster.user_of(index, "u"));

@@ -141,6 +141,45 @@ fn the_server_has_exactly_the_described_paths_and_methods() {
 }
 
 #[test]
+fn every_call_refuses_what_it_does_not_take_and_changes_nothing() {
+    let cluster = Cluster::of(1, &[]);
+    let (node, root) = (&cluster.nodes[0], description());
+    let mut bob = super::session_at(&cluster, 0, "bob").0;
+    let to = |to, id| json!({"from": "bob", "to": to, "id": id, "body": 1});
+    let stored = [json!({"user": "bob"}), json!({"room": "lobby"})].map(|it| to(it, "m1"));
+    assert_eq!(super::send(node, &json!(stored)).0, 200);
+    bob.expect_messages(&["m1"]);
+    let new = to(json!({"user": "bob"}), "m2").to_string();
+    let with_ttl = new.replacen('{', r#"{"ttl":5,"#, 1);
+    let calls = documented().into_iter();
+    for (path, methods) in calls.filter(|(path, _)| path.starts_with("/v1/")) {
+        let target = path.replace("{user}", "bob").replace("{room}", "lobby");
+        for method in methods.iter().filter(|method| *method != "HEAD") {
+            let body = if method == "POST" { &*new } else { "" };
+            let mut requests = vec![
+                ("?id=m1", body),
+                ("?limit=1&limit=2", body),
+                ("", &with_ttl),
+            ];
+            if method != "GET" {
+                requests.extend([("?limit=1", body), ("?before=0:0", body)]);
+            }
+            for (query, body) in requests {
+                let response = call(node, method, &format!("{target}{query}"), body);
+                assert_eq!(response.status, 400, "{method} {target}{query} {body}");
+                assert_eq!(response.json()["error"]["code"], "bad_request");
+                assert_described(&root, &path, method, &response);
+            }
+        }
+    }
+    for stream in ["users/bob", "rooms/lobby"] {
+        let page = call(node, "GET", &format!("/v1/{stream}/messages?limit=5"), "").json();
+        assert_eq!(page["messages"].as_array().map(Vec::len), Some(1), "{page}");
+    }
+    bob.assert_quiet_and_alive();
+}
+
+#[test]
 fn answers_fit_their_schemas() {
     let cluster = Cluster::of(2, &["--max-inbox-messages", "1"]);
     let node = &cluster.nodes[0];
@@ -159,6 +198,7 @@ fn answers_fit_their_schemas() {
         kept.clone(),
         with("id", json!("o2")),
         with("to", json!({"user": "carol"})),
+        with("to", json!({"users": ["carol", "dave", ""]})),
         json!({"from": "shop", "to": "everyone", "id": "o3", "body": 1}),
         json!({"from": "shop", "to": {"room": "lobby"}, "id": "o4", "body": 1}),
         with("qos", json!(0)),
@@ -176,7 +216,7 @@ fn answers_fit_their_schemas() {
         assert_described(&root, "/v1/send", "POST", &response);
         statuses.insert(response.status);
     }
-    assert_eq!(statuses, [200, 400, 409, 507].into());
+    assert_eq!(statuses, [200, 400, 507].into());
     for (method, path, target) in [
         ("GET", "/v1/users/{user}", format!("/v1/users/{bob}")),
         ("GET", "/v1/users/{user}", "/v1/users/%ff".to_owned()),
@@ -224,7 +264,7 @@ fn every_error_code_is_described_with_its_status() {
     assert_eq!(told, all.map(str::to_owned).into());
     let responses = root["paths"]["/v1/send"]["post"]["responses"].as_object();
     let statuses: BTreeSet<_> = responses.expect("responses").keys().cloned().collect();
-    for status in [400, 403, 404, 409, 413, 429, 503, 504, 507] {
+    for status in [400, 403, 404, 413, 429, 503, 504, 507] {
         assert!(statuses.contains(&status.to_string()), "{status}");
     }
 }

@@ -95,16 +95,37 @@ fn a_repeat_is_recognised_by_its_id_at_any_node() {
 }
 
 #[test]
-fn an_id_used_for_another_recipient_is_refused() {
-    let cluster = Cluster::of(2, &[]);
-    let node = &cluster.nodes[0];
-    assert_eq!(send(node, &message("shop", "bob", "o1", &json!(1))).0, 200);
-    let (status, receipt) = send(node, &message("shop", "carol", "o1", &json!(1)));
+fn one_id_goes_to_several_users_and_is_a_repeat_only_for_the_same_one() {
+    let cluster = Cluster::of(3, &[]);
+    // With so many users, some share a partition.
+    let mut users: Vec<_> = (0..998).map(|number| format!("u{number}")).collect();
+    users.extend([0, 1].map(|index| cluster.user_of(index, "bob")));
+    let mut sessions = [998, 999].map(|at| (session_at(&cluster, 2, &users[at]).0, &users[at]));
+    let duplicates = |node: usize, request: Value| -> Vec<bool> {
+        let (status, receipts) = send(&cluster.nodes[node], &request);
+        assert_eq!(status, 200, "{receipts}");
+        let receipts = receipts.as_array().expect("a list").iter();
+        receipts
+            .inspect(|receipt| assert_eq!(receipt["status"], "accepted", "{receipt}"))
+            .map(|receipt| receipt["duplicate"] == true)
+            .collect()
+    };
+    let to = |to: Value| json!({"from": "shop", "to": to, "id": "o1", "body": 1});
+    assert_eq!(duplicates(0, to(json!({"users": users}))), [false; 1000]);
+    let singles = users.iter().map(|user| to(json!({"user": user})));
+    assert_eq!(duplicates(1, singles.collect()), [true; 1000]);
+    let mixed = [
+        json!({"users": ["u1", "new", "new"]}),
+        json!({"room": "u1"}),
+    ];
     assert_eq!(
-        (status, &receipt["error"]["code"]),
-        (409, &json!("id_reused"))
+        duplicates(0, json!(mixed.map(to))),
+        [true, false, true, false]
     );
-    assert_eq!(send(node, &message("shop", "bob", "o1", &json!(1))).0, 200);
+    for (session, user) in &mut sessions {
+        assert_eq!(session.expect("message")["to"], json!({"user": user}));
+        session.assert_quiet_and_alive();
+    }
 }
 
 #[test]
@@ -172,9 +193,6 @@ fn a_full_inbox_gets_507() {
         (status, &receipt["error"]["code"]),
         (507, &json!("inbox_full"))
     );
-    // The refused message does not use up its id.
-    let carol = cluster.user_of(0, "carol");
-    assert_eq!(send(node, &message("shop", &carol, "3", &json!(1))).0, 200);
 }
 
 #[test]

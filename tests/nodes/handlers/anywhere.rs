@@ -64,10 +64,11 @@ fn a_handle_returns_the_receipt_of_a_message() {
             let copies = 1;
             assert_eq!(receipt, Receipt::Accepted { copies, duplicate });
         }
-        let reused = handle
+        let to_another = handle
             .send_with(&shop, &shop, "x", options("2", None))
             .await;
-        assert_eq!(code(&reused), Some(ErrorCode::IdReused));
+        let (copies, duplicate) = (1, false);
+        assert_eq!(to_another, Receipt::Accepted { copies, duplicate });
         let kept = Some(Qos::AtLeastOnce);
         let everyone = Recipient::Everyone;
         let impossible = handle

@@ -138,10 +138,22 @@ fn a_joined_room_delivers_each_message_once() {
 }
 
 #[test]
+fn a_message_sent_without_echo_does_not_hide_its_id_in_another_room() {
+    let (mut script, first) = in_a_room();
+    script.machine.sent_without_echo("other", "mine");
+    script.events();
+    script.text(
+        first,
+        r#"{"type":"message","stream":"room:r","epoch":"e","offset":8,"id":"mine","from":"alice","to":{"room":"r"},"body":1,"ts":1}"#,
+    );
+    assert!(matches!(script.events()[..], [Event::Message(_)]));
+}
+
+#[test]
 fn a_message_sent_without_echo_does_not_come_back_after_a_reconnect() {
     let (mut script, first) = in_a_room();
     script.request("mine", true);
-    script.machine.silent.insert("mine".to_owned());
+    script.machine.sent_without_echo("r", "mine");
     let second = script.reconnect(first);
     script.events();
     for (offset, from) in [(8, "alice"), (9, "bob")] {
