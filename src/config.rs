@@ -539,7 +539,7 @@ pub struct WebhookConfig {
           default_value = "connected,disconnected,offline_message,inbox_full")]
     pub events: std::vec::Vec<WebhookEvent>,
 
-    /// Bytes of events that may wait; then new ones are dropped. Default: 67108864
+    /// Bytes of events that may wait; then the newest of the sender who has most are dropped. Default: 67108864
     ///
     /// At least `--max-message-bytes`. The queue has 16 equal parts, each for a sixteenth of the users.
     #[arg(id = "webhook_queue_bytes", value_name = "BYTES", value_parser = number::<usize>,

@@ -77,16 +77,26 @@ impl Receiver {
         deadline: Instant,
     ) -> Result<(Response<Incoming>, Connection), String> {
         let request = self.request(body);
-        let connected = timeout_at(deadline, self.connect(idle)).await;
+        let mut connection = self.connect_until(idle, deadline).await?;
         let place = self.authority();
-        let mut connection = connected
-            .map_err(|_| format!("no connection to {place} in time"))?
-            .map_err(|reason| format!("no connection to {place}: {reason}"))?;
         let answer = timeout_at(deadline, connection.requests.send_request(request))
             .await
             .map_err(|_| format!("{place} gave no answer in time"))?
             .map_err(|error| format!("the request to {place} failed: {error}"))?;
         Ok((answer, connection))
+    }
+
+    /// Like [`Self::connect`], with a deadline. The error is a reason for the log.
+    pub async fn connect_until(
+        &self,
+        idle: Option<Connection>,
+        deadline: Instant,
+    ) -> Result<Connection, String> {
+        let connected = timeout_at(deadline, self.connect(idle)).await;
+        let place = self.authority();
+        connected
+            .map_err(|_| format!("no connection to {place} in time"))?
+            .map_err(|reason| format!("no connection to {place}: {reason}"))
     }
 
     /// Returns the idle connection, if it is still open and its certificates are still trusted, or makes a new one.

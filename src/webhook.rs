@@ -3,7 +3,6 @@
 //! [`crate::core::webhook`] decides about events, retries and answers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::header;
@@ -49,7 +48,14 @@ impl Webhook {
         loop {
             let body = Bytes::from(hooks.next_body(lane).await);
             let deadline = Instant::now() + timeout;
-            match self.receiver.post(body, idle.take(), deadline).await {
+            let connection = match self.receiver.connect_until(idle.take(), deadline).await {
+                Ok(connection) => connection,
+                Err(reason) => {
+                    settle(Verdict::Unreachable, &reason);
+                    continue;
+                }
+            };
+            match self.receiver.post(body, Some(connection), deadline).await {
                 Ok((answer, connection)) => {
                     let (head, body) = answer.into_parts();
                     let retry_after = head.headers.get(header::RETRY_AFTER);
@@ -60,7 +66,7 @@ impl Webhook {
                     idle = read(body, deadline).await.map(|_| connection);
                 }
                 // The receiver may or may not have the event.
-                Err(reason) => settle(Verdict::Again(Duration::ZERO), &reason),
+                Err(reason) => settle(Verdict::Refused, &reason),
             }
         }
     }

@@ -45,6 +45,11 @@ fn sent(lane: &mut Lane, now: Instant) -> Vec<u64> {
     }
 }
 
+/// Settles the batch in flight, on a node whose other lanes are idle.
+fn settle(lane: &mut Lane, now: Instant, verdict: Verdict, random: u32) -> Settled {
+    lane.settle(now, verdict, &mut Health::default(), random)
+}
+
 const AGAIN: Verdict = Verdict::Again(Duration::ZERO);
 
 #[test]
@@ -53,25 +58,25 @@ fn events_that_arrive_during_a_request_are_in_the_next_batch() {
     let mut lane = filled(CONFIG, now, 2);
     assert_eq!(sent(&mut lane, now), [0, 1]);
     lane.push(now, connected(2));
-    let settled = lane.settle(now, Verdict::Taken, 0);
+    let settled = settle(&mut lane, now, Verdict::Taken, 0);
     assert_eq!(
         (settled.sent, settled.dropped, settled.again),
         (2, 0, false)
     );
     assert_eq!(sent(&mut lane, now), [2]);
-    lane.settle(now, Verdict::Taken, 0);
+    settle(&mut lane, now, Verdict::Taken, 0);
     assert_eq!(lane.next(now), Next::Nothing);
     assert_eq!(lane.len(), 0);
 }
 
 #[test]
-fn after_a_failure_the_same_events_are_sent_again_with_growing_waits() {
+fn without_a_connection_the_same_events_are_sent_again_with_growing_waits() {
     let mut now = Instant::now();
     let mut lane = filled(CONFIG, now, 3);
     let mut waits = Vec::new();
     for _ in 0..8 {
         assert_eq!(sent(&mut lane, now), [0, 1, 2]);
-        assert!(lane.settle(now, AGAIN, u32::MAX).again);
+        assert!(settle(&mut lane, now, Verdict::Unreachable, u32::MAX).again);
         let Next::Wait(until) = lane.next(now) else {
             panic!("the lane does not wait");
         };
@@ -81,10 +86,10 @@ fn after_a_failure_the_same_events_are_sent_again_with_growing_waits() {
     assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 16000, 30000, 30000]);
     // The receiver works again.
     assert_eq!(sent(&mut lane, now).len(), 3);
-    lane.settle(now, Verdict::Taken, 0);
+    settle(&mut lane, now, Verdict::Taken, 0);
     lane.push(now, connected(3));
     assert_eq!(sent(&mut lane, now), [3]);
-    lane.settle(now, AGAIN, 0);
+    settle(&mut lane, now, AGAIN, 0);
     assert_eq!(lane.next(now), Next::Wait(now + RETRY_MIN));
 }
 
@@ -94,9 +99,11 @@ fn a_receiver_can_set_the_wait_within_bounds() {
     for status in [301, 307, 400, 401, 404, 410, 413] {
         assert_eq!(Verdict::of(status, Some("1")), Verdict::Refused, "{status}");
     }
-    for status in [408, 429, 500, 502, 503, 599] {
+    for status in [408, 429, 502, 503] {
         assert_eq!(Verdict::of(status, None), AGAIN, "{status}");
     }
+    assert_eq!(Verdict::of(500, None), Verdict::Refused);
+    assert_eq!(Verdict::of(500, Some("0")), AGAIN);
     let seconds = |text| Verdict::of(503, Some(text));
     assert_eq!(seconds("7"), Verdict::Again(Duration::from_secs(7)));
     assert_eq!(seconds("86400"), Verdict::Again(RETRY_MAX));
@@ -104,7 +111,7 @@ fn a_receiver_can_set_the_wait_within_bounds() {
     let now = Instant::now();
     let mut lane = filled(CONFIG, now, 1);
     sent(&mut lane, now);
-    lane.settle(now, seconds("7"), 0);
+    settle(&mut lane, now, seconds("7"), 0);
     assert_eq!(lane.next(now), Next::Wait(now + Duration::from_secs(7)));
 }
 
@@ -116,38 +123,33 @@ fn a_failed_request_drops_only_events_that_are_too_old() {
     let later = start + CONFIG.retry_for;
     // Even old events are sent once.
     assert_eq!(sent(&mut lane, later), [0, 1, 2]);
-    let settled = lane.settle(later, AGAIN, 0);
+    let settled = settle(&mut lane, later, Verdict::Unreachable, 0);
     assert_eq!((settled.sent, settled.dropped, settled.again), (0, 2, true));
     let later = later + Duration::from_secs(1);
     assert_eq!(sent(&mut lane, later), [2]);
-    let settled = lane.settle(later, AGAIN, 0);
+    let settled = settle(&mut lane, later, Verdict::Unreachable, 0);
     assert_eq!((settled.dropped, settled.again), (1, false));
     assert_eq!(lane.len(), 0);
     assert_eq!(lane.bytes, 0);
 }
 
 #[test]
-fn a_refused_batch_is_split_and_only_refused_events_are_dropped() {
+fn a_sender_who_fills_a_lane_loses_its_newest_events_to_other_senders() {
     let now = Instant::now();
-    let mut lane = filled(CONFIG, now, 4);
-    assert_eq!(sent(&mut lane, now), [0, 1, 2, 3]);
-    let settled = lane.settle(now, Verdict::Refused, 0);
-    assert_eq!((settled.dropped, settled.again), (0, true));
-    lane.push(now, connected(4));
-    lane.push(now, connected(5));
-    for number in 0..4 {
-        assert_eq!(sent(&mut lane, now), [number]);
-        let bad = number == 2;
-        let verdict = if bad {
-            Verdict::Refused
-        } else {
-            Verdict::Taken
-        };
-        let settled = lane.settle(now, verdict, 0);
-        assert_eq!(settled.dropped, usize::from(bad));
-        assert_eq!(settled.sent, usize::from(!bad));
-    }
-    assert_eq!(sent(&mut lane, now), [4, 5], "one batch again");
+    let config = LaneConfig {
+        bytes_max: 3 * connected(0).size(),
+        ..CONFIG
+    };
+    let mut lane = filled(config, now, 3);
+    let of_ann = |number| event(number, &user("ann"), What::Connected(SessionId(number)));
+    assert_eq!(lane.push(now, of_ann(3)), Pushed::Displaced(1));
+    assert_eq!(lane.push(now, connected(4)), Pushed::NoRoom);
+    assert_eq!(sent(&mut lane, now), [0, 1, 3]);
+    assert_eq!(
+        lane.push(now, of_ann(5)),
+        Pushed::NoRoom,
+        "all are in flight"
+    );
 }
 
 #[test]
@@ -166,7 +168,7 @@ fn a_full_lane_drops_new_events_until_a_batch_is_settled() {
         Pushed::NoRoom,
         "the batch is in flight"
     );
-    lane.settle(now, Verdict::Taken, 0);
+    settle(&mut lane, now, Verdict::Taken, 0);
     assert_eq!(lane.push(now, connected(5)), Pushed::Queued);
     assert_eq!(sent(&mut lane, now), [5]);
 }
@@ -176,16 +178,16 @@ fn a_batch_is_bounded_in_events_and_bytes_but_takes_one_large_event() {
     let now = Instant::now();
     let mut lane = filled(CONFIG, now, 150);
     assert_eq!(sent(&mut lane, now).len(), BATCH_EVENTS);
-    lane.settle(now, Verdict::Taken, 0);
+    settle(&mut lane, now, Verdict::Taken, 0);
     assert_eq!(sent(&mut lane, now).len(), 50);
-    lane.settle(now, Verdict::Taken, 0);
+    settle(&mut lane, now, Verdict::Taken, 0);
     for (number, bytes) in [(0, BATCH_BYTES * 2), (1, BATCH_BYTES / 2), (2, 10)] {
         let what = What::OfflineMessage(Box::new(message(bytes)));
         lane.push(now, event(number, &user("bob"), what));
     }
     for expected in [&[0][..], &[1, 2]] {
         assert_eq!(sent(&mut lane, now), expected);
-        lane.settle(now, Verdict::Taken, 0);
+        settle(&mut lane, now, Verdict::Taken, 0);
     }
 }
 
@@ -211,47 +213,56 @@ fn at_the_end_waiting_events_are_sent_at_once_and_the_rest_is_counted() {
     let now = Instant::now();
     let mut lane = filled(CONFIG, now, 2);
     sent(&mut lane, now);
-    lane.settle(now, Verdict::Again(RETRY_MAX), 0);
+    settle(&mut lane, now, Verdict::Again(RETRY_MAX), 0);
     assert!(matches!(lane.next(now), Next::Wait(_)));
     lane.hurry();
-    assert_eq!(sent(&mut lane, now), [0, 1]);
+    assert_eq!(sent(&mut lane, now), [0]);
     assert_eq!(lane.give_up(), 2);
     // The answer comes too late to count.
-    assert_eq!(lane.settle(now, Verdict::Taken, 0), Settled::default());
+    assert_eq!(
+        settle(&mut lane, now, Verdict::Taken, 0),
+        Settled::default()
+    );
     assert_eq!(lane.len(), 0);
 }
 
 proptest! {
     #[test]
-    fn events_stay_in_order_and_count_once_for_any_answers(
-        steps in prop::collection::vec((0_u8..4, any::<u32>(), 0_u64..120), 1..300),
+    fn events_of_a_user_stay_in_order_and_count_once_for_any_answers(
+        steps in prop::collection::vec((0_u8..5, any::<u32>(), 0_u64..40), 1..300),
     ) {
         let config = LaneConfig { bytes_max: 20 * connected(0).size(), ..CONFIG };
-        let mut lane = Lane::new(config);
+        let (mut lane, mut health) = (Lane::new(config), Health::default());
         let mut now = Instant::now();
         let (mut pushed, mut gone) = (0, 0);
         for (step, random, seconds) in steps {
             now += Duration::from_secs(seconds);
             if step == 0 {
-                for _ in 0..random % 5 {
-                    match lane.push(now, connected(pushed)) {
+                for bits in (0..random % 5).map(|turn| random >> (4 * turn + 4)) {
+                    let [from, to] = [bits & 3, bits >> 2 & 3].map(|it| user(&it.to_string()));
+                    let what = What::OfflineMessage(Box::new(Message::new(&from, "m", "1", 0, false)));
+                    match lane.push(now, event(pushed as u64, &to, what)) {
                         Pushed::Queued => pushed += 1,
+                        Pushed::Displaced(count) => (pushed, gone) = (pushed + 1, gone + count),
                         Pushed::NoRoom => {}
                         Pushed::Like => panic!("unexpected duplicate"),
                     }
                 }
-                continue;
+            } else if let Next::Send(_) = lane.next(now) {
+                let mut waiting = HashSet::new();
+                for queued in &lane.events {
+                    let overtakes = queued.is_in_flight && waiting.contains(&queued.event.user);
+                    prop_assert!(!overtakes || lane.in_flight.unwrap().is_probe);
+                    waiting.extend((!queued.is_in_flight).then_some(&queued.event.user));
+                }
+                let verdicts = [Verdict::Taken, Verdict::Refused, AGAIN, Verdict::Unreachable];
+                let settled = lane.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
+                gone += settled.sent + settled.dropped;
             }
-            let batch = sent(&mut lane, now);
-            if batch.is_empty() {
-                continue;
-            }
-            prop_assert_eq!(batch[0], gone);
-            prop_assert!(batch.windows(2).all(|pair| pair[0] + 1 == pair[1]));
-            let verdict = [Verdict::Taken, Verdict::Refused, AGAIN][usize::from(step) - 1];
-            let settled = lane.settle(now, verdict, random);
-            gone += (settled.sent + settled.dropped) as u64;
-            prop_assert_eq!(lane.len() as u64, pushed - gone);
+            prop_assert_eq!(lane.len(), pushed - gone);
+            prop_assert!(lane.bytes <= config.bytes_max);
+            prop_assert_eq!(lane.bytes, lane.senders.values().map(|it| it.bytes).sum::<usize>());
+            prop_assert!(lane.events.iter().all(|it| it.failures.is_none() || lane.suspicion(it) > 0));
         }
     }
 }

@@ -14,7 +14,9 @@ use super::{Dispatch, Session, Shard};
 use crate::config::WebhookEvent;
 use crate::core::link::{Answer, Outcome};
 use crate::core::partition::{Context, Message};
-use crate::core::webhook::{Event, LANES, Lane, LaneConfig, Next, Pushed, Verdict, What, body};
+use crate::core::webhook::{
+    Event, Health, LANES, Lane, LaneConfig, Next, Pushed, Verdict, What, body,
+};
 use crate::id::{Generation, NodeId, StreamKey, UserId};
 use crate::lock::locked;
 use crate::seldom::Seldom;
@@ -26,6 +28,8 @@ pub struct Webhooks {
     generation: Generation,
     numbers: AtomicU64,
     lanes: Vec<Slot>,
+    /// Locked after a lane.
+    health: Mutex<Health>,
     failures: Mutex<Seldom>,
     drops: Mutex<Seldom>,
 }
@@ -33,7 +37,7 @@ pub struct Webhooks {
 #[derive(Debug)]
 struct Slot {
     lane: Mutex<Lane>,
-    /// Notified when an event was queued.
+    /// Notified when an event was queued, or a pause was shortened.
     wake: Notify,
 }
 
@@ -57,6 +61,7 @@ impl Webhooks {
             generation,
             numbers: AtomicU64::new(1),
             lanes: (0..LANES).map(|_| slot()).collect(),
+            health: Mutex::default(),
             failures: Mutex::default(),
             drops: Mutex::default(),
         }
@@ -116,6 +121,10 @@ impl Dispatch {
         drop(lane);
         match pushed {
             Pushed::Queued => slot.wake.notify_one(),
+            Pushed::Displaced(count) => {
+                slot.wake.notify_one();
+                self.webhook_dropped(webhooks, count, "too many events are queued");
+            }
             Pushed::Like => {}
             Pushed::NoRoom => self.webhook_dropped(webhooks, 1, "too many events are queued"),
         }
@@ -182,7 +191,16 @@ impl Dispatch {
 
     /// Records the outcome of a lane's current request. `why` is the reason for the log.
     pub fn webhook_settled(&self, webhooks: &Webhooks, lane: usize, verdict: Verdict, why: &str) {
-        let settled = (webhooks.lane(lane)).settle(Instant::now(), verdict, rand::random());
+        let settled = {
+            let (mut lane, mut health) = (webhooks.lane(lane), locked(&webhooks.health));
+            lane.settle(Instant::now(), verdict, &mut health, rand::random())
+        };
+        if settled.has_recovered {
+            for slot in &webhooks.lanes {
+                locked(&slot.lane).resume();
+                slot.wake.notify_one();
+            }
+        }
         self.counters.webhook_sent.add_many(settled.sent as u64);
         let retried = u64::from(settled.again);
         self.counters.webhook_requests_retried.add_many(retried);

@@ -209,6 +209,55 @@ fn an_event_refused_with_400_is_dropped_and_the_others_are_sent() {
 }
 
 #[test]
+fn events_that_the_receiver_fails_on_do_not_stop_those_of_other_users() {
+    let (cluster, receiver) = cluster_and_receiver(1, &[], |request| {
+        let is_bad = |event: &Value| event["body"] == 17;
+        if request.events().iter().any(is_bad) {
+            500
+        } else {
+            200
+        }
+    });
+    let (mut mallory, _) = session_at(&cluster.nodes[0], "mallory");
+    let (mut shop, _) = session_at(&cluster.nodes[0], "shop");
+    for number in 0..60 {
+        mallory.keep_accepted(&format!("away{number}"), &format!("m{number}"), "17");
+        shop.keep_accepted(&format!("other{number}"), &format!("m{number}"), "1");
+    }
+    for number in 0..60 {
+        receiver.wait_for(&format!("other{number}"), 1);
+    }
+}
+
+#[test]
+fn a_receiver_that_answers_404_for_a_while_loses_no_event() {
+    let is_deployed = Arc::new(AtomicBool::new(false));
+    let deployed = Arc::clone(&is_deployed);
+    let answer = move |_: &_| {
+        if deployed.load(Ordering::SeqCst) {
+            200
+        } else {
+            404
+        }
+    };
+    let (cluster, receiver) = cluster_and_receiver(1, &[], answer);
+    let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
+    for id in ["m1", "m2", "m3"] {
+        alice.keep_accepted("bob", id, "1");
+    }
+    wait_until(DELIVERY, "the node has tried again", || {
+        receiver.requests().len() >= 4
+    });
+    is_deployed.store(true, Ordering::SeqCst);
+    assert_eq!(
+        message_ids(&receiver.wait_for("bob", 3)),
+        ["m1", "m2", "m3"]
+    );
+    receiver.wait_for("alice", 1);
+    assert_eq!(counts(&cluster.nodes[0])[2], 0, "no event was dropped");
+}
+
+#[test]
 fn a_full_queue_drops_new_events_and_messages_are_still_delivered() {
     let flags = ["--max-message-bytes=3000", "--webhook-queue-bytes=3000"];
     let (cluster, address) = cluster_and_dead_receiver(2, &flags);
