@@ -15,7 +15,8 @@ imagePullSecrets: []
 ingress:
   # The host name in your clients' URL, such as ws.example.com. Empty: no Ingress; only clients inside the cluster can
   # reach the nodes.
-  # The Ingress takes only /ws, /locate and the paths of the nodes, so your web site can have the same host name.
+  # The Ingress takes only /ws, /locate, /connection/websocket, /connection/http_stream, /connection/sse, /emulation
+  # and the paths of the nodes, so your web site can have the same host name.
   host: ""
   # path-per-node: each node has a URL of its own, such as wss://ws.example.com/ringpost-0. Clients are redirected to
   #   the node that has their messages. They stay connected while nodes are restarted one after the other.

@@ -28,7 +28,7 @@ spec:
       http:
         paths:
           # Paths for new clients.
-          {{- range list "/ws" "/locate" }}
+          {{- range list "/ws" "/locate" "/connection/websocket" "/connection/http_stream" "/connection/sse" "/emulation" }}
           - path: {{ . }}
             pathType: Exact
             backend:

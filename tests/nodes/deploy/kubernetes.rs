@@ -7,6 +7,7 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, KeyPair};
+use ringpost::core::api::route::CLIENT_PATHS;
 use serde::Deserialize as _;
 use serde_yaml_ng::{Deserializer, Value};
 
@@ -171,8 +172,15 @@ impl Objects {
         )
     }
 
-    /// Returns the Service behind a client URL.
+    /// Returns the Service behind a client URL. Asserts that all paths of clients lead to it.
     fn service_at(&self, url: &str) -> &Value {
+        let [first, rest @ ..] = CLIENT_PATHS.map(|path| self.service_of_path(url, path));
+        assert!(rest.iter().all(|service| *service == first), "{url}");
+        first
+    }
+
+    /// Returns the Service behind a path below a client URL.
+    fn service_of_path(&self, url: &str, client_path: &str) -> &Value {
         let (scheme, rest) = url.split_once("://").unwrap();
         let Some(ingress) = self.find("Ingress", "ringpost") else {
             let (pod, rest) = rest.split_once('.').unwrap();
@@ -186,14 +194,16 @@ impl Objects {
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let rule = &items(&spec["rules"])[0];
         assert_eq!(text(&rule["host"]), host);
-        let path = format!("{path}/ws");
+        let path = format!("{path}{client_path}");
         let matches = |rule: &&Value| match (text(&rule["pathType"]), text(&rule["path"])) {
             ("Exact", exact) => path == exact,
             ("Prefix", prefix) => path.starts_with(&format!("{prefix}/")),
             other => panic!("{other:?}"),
         };
         let mut rules = items(&rule["http"]["paths"]).iter().filter(matches);
-        let rule = rules.next().unwrap_or_else(|| panic!("no path for {url}"));
+        let rule = rules
+            .next()
+            .unwrap_or_else(|| panic!("no path for {url}{client_path}"));
         assert!(rules.next().is_none(), "two paths for {url}");
         let service = &rule["backend"]["service"];
         assert_eq!(text(&service["port"]["name"]), "clients");

@@ -6,13 +6,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
+use ringpost::core::api::route::CLIENT_PATHS;
+use serde_json::json;
 
 use super::book::{read, root};
 use super::crowd::{Crowd, Kind};
 use super::place::Place;
-use super::snippets::taking_tokens;
+use super::snippets::{signed, taking_tokens};
 use crate::support::cluster::free_addresses;
-use crate::support::wait::{PATIENCE, promised, wait_until};
+use crate::support::wait::{PATIENCE, promised, wait_until, within};
 use crate::support::{Cluster, Signal, skipped};
 
 /// Returns the maximum time that a client may be disconnected. A slow machine gets at most twice the time, because the
@@ -204,6 +206,25 @@ impl Scene {
         }
     }
 
+    /// Asserts that every path of clients works below each of these prefixes. The replies in responses without an end are
+    /// short, so they do not arrive if the proxy buffers them.
+    fn assert_passes_all_paths(&mut self, prefixes: &[&str]) {
+        self.place.write("paths.mjs", include_str!("paths.mjs"));
+        let token = signed(json!({"sub": "walker", "users": {"*": "w"}}));
+        let url = self.url.replace("wss:", "https:");
+        let urls = prefixes.iter().map(|prefix| format!("{url}{prefix}"));
+        let (paths, urls) = (CLIENT_PATHS.join(","), urls.collect::<Vec<_>>().join(" "));
+        let command = format!("NODE_EXTRA_CA_CERTS=ca.pem node paths.mjs {token} {paths} {urls}");
+        let mut running = self.place.start(&command);
+        let has_ended = within(3 * PATIENCE, || running.status().is_some());
+        let works = has_ended.is_some() && running.status().is_some_and(|it| it.success());
+        assert!(
+            works,
+            "the last of these paths fails:\n{}",
+            running.output()
+        );
+    }
+
     /// Drains a node and starts it again.
     fn restart(&mut self, index: usize) {
         let cluster = &mut self.place.cluster;
@@ -256,6 +277,7 @@ fn write_certificates(place: &Place) {
 }
 
 /// Restarts a node while clients of three libraries use the proxy. One of the libraries does not follow redirects.
+/// Then uses every path of clients.
 fn serves(proxy: Proxy) {
     let kinds = [Kind::Websockets, Kind::Ws, Kind::Node];
     if !kinds.into_iter().all(Kind::can_run) {
@@ -271,6 +293,7 @@ fn serves(proxy: Proxy) {
         crowd.wait_home(&scene.place);
     }
     crowd.finish(&scene.place, break_max());
+    scene.assert_passes_all_paths(if with_paths { &["", "/n2"] } else { &[""] });
     if cfg!(target_os = "linux") {
         scene.assert_names_clients();
     }
