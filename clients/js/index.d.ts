@@ -149,7 +149,7 @@ export interface EventMap {
   /** A new message. Repeats are dropped. */
   message: Message;
   state: State;
-  /** A message that was sent with `notify` has reached its recipient. */
+  /** The recipient's client has acknowledged a message that was sent with `notify`. */
   delivered: { id: string; user: string };
   /** Another user has joined a room of this client. */
   joined: { room: string; user: string };

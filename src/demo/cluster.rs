@@ -2,7 +2,6 @@
 //!
 //! A kill drops the node, as kill -9 would: its tasks end at once, the system closes its sockets, and no node is told.
 
-use std::iter;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::thread;
 use std::time::Duration;
@@ -165,12 +164,12 @@ async fn run(node: Node, state: watch::Sender<State>) {
 /// Distance between two bases: a hundred ports of each kind.
 const BLOCK: u16 = 300;
 
-/// Possible bases of the nodes' ports: that of `ringpost serve`, then others.
+/// Possible bases of the nodes' ports. They leave the ports of `ringpost serve` and of the documentation free.
 ///
 /// A stopped node keeps its ports, so they must not be ephemeral: the system could give them to another connection, even to
 /// one that tries to reach the stopped node and then connects to itself. Most systems use them from 32768 on.
 fn bases() -> impl Iterator<Item = u16> {
-    iter::once(7000).chain((10_000..32_000).step_by(BLOCK.into()))
+    (10_000..32_000).step_by(BLOCK.into())
 }
 
 /// The ports of a node for clients, for peers and for operators. Numbers begin at 1.
@@ -190,12 +189,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_ports_are_distinct_and_below_the_ephemeral_ports() {
+    fn all_ports_are_distinct_and_between_the_default_and_the_ephemeral_ports() {
         for base in bases() {
             let ports = (1..=NODES_MAX).flat_map(|number| ports(base, number));
             let ports: HashSet<_> = ports.collect();
             assert_eq!(ports.len(), 24);
-            assert!(ports.iter().all(|port| *port < 32_768), "{ports:?}");
+            assert!(
+                ports.iter().all(|port| (10_000..32_768).contains(port)),
+                "{ports:?}"
+            );
         }
     }
 }

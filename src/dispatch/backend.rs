@@ -316,7 +316,7 @@ impl Dispatch {
         closed
     }
 
-    /// Removes stored messages on all nodes and returns their number. All copies are removed by then. A repeat of a
+    /// Removes stored messages on all nodes and returns their number. The copies of all members are removed by then. A repeat of a
     /// removed message within the dedupe window does not bring it back. Fails with [`ErrorCode::Unknown`] if a node has
     /// not answered in time. The other nodes have removed their messages.
     pub(crate) async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {

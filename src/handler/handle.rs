@@ -149,7 +149,8 @@ impl Handle {
     }
 
     /// Removes all kept messages from a user's inbox, and returns their number. Clients that have not received them are
-    /// told that messages may be missing.
+    /// told that messages may be missing. The messages can come back from a node that misses the removal: after a network
+    /// split, or from an old data directory.
     ///
     /// # Errors
     /// [`ErrorCode::Unknown`] if a node has not answered in time. The messages on the other nodes are removed.
