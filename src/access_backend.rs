@@ -10,20 +10,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::StatusCode;
 use serde_json::value::RawValue;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use crate::config::Config;
-use crate::core::access::{Answer, Answers, Question};
-use crate::dispatch::Counters;
+use crate::core::access::{Answer, Answered, Lease, Question};
+use crate::dispatch::{Counters, Dispatch};
 use crate::error::{ErrorCode, Refusal};
 use crate::handler::Body;
+use crate::id::UserId;
 use crate::lock::locked;
 use crate::seldom::Seldom;
 use crate::signed::{Connection, Receiver, read};
 use crate::trust::Trust;
 
-/// Most questions of a node at the backend at a time; more wait. A guess: enough for 6,000 a second at 10 ms each.
+/// Most questions of a node at the backend at a time, and as many calls and renewals; more wait. A guess: enough for 6,000 a second at 10 ms each.
 const UNDER_WAY_MAX: usize = 64;
 /// Maximum number of these for one user, over all sessions, so that no user can block the others.
 pub(crate) const OF_USER_MAX: usize = 16;
@@ -32,6 +33,9 @@ const GROUPS: u64 = 1024;
 /// Maximum wait of a question before it is sent, in multiples of `--access-timeout`.
 const WAIT_TIMEOUTS: u32 = 4;
 
+/// The permission for one request to the backend: of the user's group, and of the node.
+pub(crate) type Turn<'a> = [Option<SemaphorePermit<'a>>; 2];
+
 pub(crate) struct AccessBackend {
     receiver: Receiver,
     timeout: Duration,
@@ -39,9 +43,11 @@ pub(crate) struct AccessBackend {
     /// The turns of clients' calls. They may take long, and must not hold up questions.
     calls: Semaphore,
     of_users: Vec<Semaphore>,
+    /// The turns of renewals, in all and for each group of users. No request of a client can hold them up.
+    renewals: Semaphore,
+    renewals_of_users: Vec<Semaphore>,
     hasher: RandomState,
     idle: Mutex<Vec<Connection>>,
-    answers: Mutex<Answers>,
     complaints: Mutex<Seldom>,
 }
 
@@ -55,16 +61,12 @@ impl AccessBackend {
             turns: Semaphore::new(UNDER_WAY_MAX),
             calls: Semaphore::new(UNDER_WAY_MAX),
             of_users: (0..GROUPS).map(|_| Semaphore::new(OF_USER_MAX)).collect(),
+            renewals: Semaphore::new(UNDER_WAY_MAX),
+            renewals_of_users: (0..GROUPS).map(|_| Semaphore::new(OF_USER_MAX)).collect(),
             hasher: RandomState::new(),
             idle: Mutex::default(),
-            answers: Mutex::default(),
             complaints: Mutex::default(),
         })
-    }
-
-    /// Returns true if half of all turns are taken. Then only clients that wait for an answer should ask.
-    pub fn is_busy(&self) -> bool {
-        self.turns.available_permits() < UNDER_WAY_MAX / 2
     }
 
     /// The maximum time from a question to its answer, including the wait for a turn.
@@ -72,20 +74,62 @@ impl AccessBackend {
         self.timeout * (WAIT_TIMEOUTS + 1)
     }
 
-    /// Asks the backend, unless the answer is known. Fails if the backend refuses, or gives no valid answer in time.
-    pub async fn ask(&self, question: &Question, counters: &Counters) -> Result<(), Refusal> {
-        match self.answer(question).await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(question.refused()),
-            Err(reason) => {
-                self.complain(&reason, counters);
-                Err(question.unanswered())
+    /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
+    /// or gives no valid answer in time.
+    pub async fn ask(&self, question: &Question, dispatch: &Dispatch) -> Result<Lease, Refusal> {
+        let answered = async {
+            if let Some(cached) = dispatch.with_answers(|all, now| all.get(now, question)) {
+                return Ok(cached);
             }
-        }
+            let _turn = self.client_turn(&question.user, &self.turns).await?;
+            self.answer(question, dispatch).await
+        };
+        self.lease(question, answered.await, dispatch)
+    }
+
+    /// Waits for a turn to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
+    pub async fn renewal_turn(&self, user: &UserId) -> Turn<'_> {
+        (self.turn(user, &self.renewals_of_users, &self.renewals)).await
+    }
+
+    /// Like [`Self::ask`], but takes a cached answer only if that is not due for a renewal itself.
+    pub async fn renew(
+        &self,
+        question: &Question,
+        _turn: Turn<'_>,
+        dispatch: &Dispatch,
+    ) -> Result<Lease, Refusal> {
+        let fresh =
+            dispatch.with_answers(|all, now| all.get(now, question).filter(|it| it.is_fresh(now)));
+        let answered = match fresh {
+            Some(cached) => Ok(cached),
+            None => self.answer(question, dispatch).await,
+        };
+        self.lease(question, answered, dispatch)
+    }
+
+    fn lease(
+        &self,
+        question: &Question,
+        answered: Result<Answered, String>,
+        dispatch: &Dispatch,
+    ) -> Result<Lease, Refusal> {
+        let answered = answered.map_err(|reason| {
+            self.complain(&reason, dispatch.counters());
+            question.unanswered()
+        })?;
+        let lease = answered.lease(Instant::now().into());
+        lease.ok_or_else(|| question.refused())
     }
 
     /// Passes a client's call on to the backend. Returns the result, a JSON value.
     pub async fn call(&self, question: &Question, counters: &Counters) -> Result<Body, Refusal> {
+        let turn = self.client_turn(&question.user, &self.calls).await;
+        let _turn = turn.map_err(|reason| {
+            self.complain(reason, counters);
+            let message = "too many calls wait for the backend; this one was not sent";
+            Refusal::new(ErrorCode::Unreachable, message)
+        })?;
         let answer = self.post(question, false).await;
         let called = answer.and_then(|answer| {
             let fields: HashMap<String, &RawValue> =
@@ -101,7 +145,7 @@ impl AccessBackend {
         });
         called.unwrap_or_else(|reason| {
             self.complain(&reason, counters);
-            let message = "the backend does not answer; it may have carried out the call";
+            let message = "the backend gave no valid answer; it may have carried out the call";
             Err(Refusal::new(ErrorCode::Unknown, message))
         })
     }
@@ -113,26 +157,48 @@ impl AccessBackend {
         }
     }
 
-    async fn answer(&self, question: &Question) -> Result<bool, String> {
-        if let Some(allow) = locked(&self.answers).get(Instant::now().into(), question) {
-            return Ok(allow);
-        }
+    /// Asks the backend, and caches its answer. The caller has a turn.
+    async fn answer(&self, question: &Question, dispatch: &Dispatch) -> Result<Answered, String> {
+        let asked_at = Instant::now().into();
         let body = self.post(question, true).await?;
         let answer: Result<Answer, _> = serde_json::from_slice(&body);
-        let answer = answer.map_err(|error| format!("its answer is not valid: {error}"))?;
-        locked(&self.answers).keep(Instant::now().into(), question, answer);
-        Ok(answer.allow)
+        let answered = Answered {
+            answer: answer.map_err(|error| format!("its answer is not valid: {error}"))?,
+            asked_at,
+            answered_at: Instant::now().into(),
+        };
+        dispatch.with_answers(|all, _| all.keep(question, answered));
+        Ok(answered)
     }
 
-    /// Waits for a turn, and returns the body of the backend's answer. A question that is not `repeatable` gets a new
+    /// Waits for one of `turns`, for a limited time because a client waits.
+    async fn client_turn<'a>(
+        &'a self,
+        user: &UserId,
+        turns: &'a Semaphore,
+    ) -> Result<Turn<'a>, &'static str> {
+        let turn = self.turn(user, &self.of_users, turns);
+        let turn = timeout(self.timeout * WAIT_TIMEOUTS, turn).await;
+        turn.map_err(|_| "too many requests wait for it")
+    }
+
+    async fn turn<'a>(
+        &self,
+        user: &UserId,
+        of_users: &'a [Semaphore],
+        turns: &'a Semaphore,
+    ) -> Turn<'a> {
+        let group = (self.hasher.hash_one(user) % GROUPS) as usize;
+        // The user's turn comes first, so that a question that waits for it does not block other users.
+        [
+            of_users[group].acquire().await.ok(),
+            turns.acquire().await.ok(),
+        ]
+    }
+
+    /// Returns the body of the backend's answer. The caller has a turn. A question that is not `repeatable` gets a new
     /// connection: the backend may be closing an idle one, and then nobody knows whether it has read the question.
     async fn post(&self, question: &Question, repeatable: bool) -> Result<Bytes, String> {
-        let group = (self.hasher.hash_one(&question.user) % GROUPS) as usize;
-        let turns = if repeatable { &self.turns } else { &self.calls };
-        // The user's turn comes first, so that a question that waits for it does not block other users.
-        let turns = async { (self.of_users[group].acquire().await, turns.acquire().await) };
-        let turns = timeout(self.timeout * WAIT_TIMEOUTS, turns).await;
-        let _turns = turns.map_err(|_| "too many requests wait for it")?;
         let deadline = Instant::now() + self.timeout;
         let idle = locked(&self.idle).pop_if(|_| repeatable);
         let body = Bytes::copy_from_slice(&question.body);

@@ -31,6 +31,7 @@ pub mod dispatch;
 pub mod error;
 pub mod handler;
 pub mod id;
+mod leases;
 mod lock;
 #[doc(hidden)]
 pub mod log_queue;

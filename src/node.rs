@@ -42,7 +42,7 @@ use crate::tasks::Tasks;
 use crate::trust::Trust;
 use crate::webhook::Webhook;
 use crate::wire::GossipCodec;
-use crate::{disk, rpc, trust, watchdog, ws};
+use crate::{disk, leases, rpc, trust, watchdog, ws};
 
 /// After this time without an answer from a seed, a node forms a cluster of its own.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
@@ -286,7 +286,8 @@ impl Node {
         };
         let (tasks, dispatch) = (&node.tasks, &node.handle.dispatch);
         let _inside = node.control.handle.enter();
-        node.spawn_background(trust.files, webhook, keeper);
+        let backend = prepared.access_backend;
+        node.spawn_background(trust.files, webhook, keeper, backend.clone());
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
         let admin = Admin {
@@ -307,7 +308,7 @@ impl Node {
                 fragments_max: limits.fragments_max,
             },
             tokens: trust.tokens,
-            access_backend: prepared.access_backend,
+            access_backend: backend,
             allowed_origins: prepared.allowed_origins,
             compressor: Compressor::default(),
             foreign_pages: Mutex::default(),
@@ -333,12 +334,13 @@ impl Node {
         Ok(node)
     }
 
-    /// Follows the files, sends the webhooks and writes the journal, on the present runtime.
+    /// Follows the files, ends rights, sends the webhooks and writes the journal, on the present runtime.
     fn spawn_background(
         &self,
         files: trust::Files,
         webhook: Option<Arc<Webhook>>,
         keeper: Option<disk::Keeper>,
+        backend: Option<Arc<AccessBackend>>,
     ) {
         let (tasks, dispatch) = (&self.tasks, &self.handle.dispatch);
         if let Err(error) = trust::check_certificates(&dispatch.config.node) {
@@ -346,6 +348,8 @@ impl Node {
         }
         let following = files.follow(Arc::clone(dispatch), self.reloads.subscribe());
         tasks.spawn_essential("files", following);
+        let enforcing = leases::enforce(Arc::clone(dispatch), backend, tasks.clone());
+        tasks.spawn_essential("leases", enforcing);
         if let Some(webhook) = webhook {
             for lane in 0..LANES {
                 let sending = Arc::clone(&webhook).send(Arc::clone(dispatch), lane);
@@ -568,7 +572,7 @@ async fn bind(
 /// Everything made of settings and files, which must be valid before the node starts.
 struct Prepared {
     webhook: Option<Arc<Webhook>>,
-    access_backend: Option<AccessBackend>,
+    access_backend: Option<Arc<AccessBackend>>,
     allowed_origins: Vec<AllowedOrigin>,
     trust: Trust,
 }
@@ -584,7 +588,7 @@ impl Prepared {
         let trust = Trust::load(config)?;
         Ok(Self {
             webhook: Webhook::new(config, generation, &trust),
-            access_backend: AccessBackend::new(config, &trust),
+            access_backend: AccessBackend::new(config, &trust).map(Arc::new),
             allowed_origins,
             trust,
         })

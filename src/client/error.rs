@@ -119,7 +119,7 @@ pub struct Failure {
     pub code: String,
     /// Description for people.
     pub message: String,
-    /// True if the same request may succeed later. The client does not repeat it by itself.
+    /// True if the same request may succeed later, and a repeat does no harm. The client does not repeat it by itself.
     pub retry: bool,
     /// True if certainly nothing was delivered, on any connection. Always false for the code `unknown`.
     #[serde(skip)]

@@ -30,7 +30,8 @@ pub enum Event {
     Left { room: String, user: String },
     /// Messages of this room may be missing, because the node no longer has them. Later messages are in order.
     RoomGap { room: String },
-    /// A room could not be joined again after a reconnect, or a token or rule no longer allows it (`not_allowed`).
+    /// A room could not be joined again after a reconnect, or it is no longer allowed (`not_allowed`), or the backend has
+    /// not confirmed the right in time (`unreachable`).
     NotRejoined {
         room: String,
         /// The reason. With `retry` the client tries again from its position; without, it has left the room.

@@ -842,6 +842,12 @@ pub enum Reply<'a> {
         code: ErrorCode,
         message: &'a str,
     },
+    /// `receipt` of a `call` that has failed. After `unknown` it has `retry` false: nothing recognises a repeated call.
+    CallFailed {
+        id: &'a str,
+        code: ErrorCode,
+        message: &'a str,
+    },
     /// `receipt` of a `join` that named one room.
     Joined {
         id: &'a str,
@@ -963,6 +969,7 @@ impl Reply<'_> {
             }
             Self::Receipt { id, receipt } => receipt.object(Some(id)),
             Self::Failed { id, code, message } => failed(Some(id), code, message),
+            Self::CallFailed { id, code, message } => call_failed(id, code, message),
             Self::Joined { id, start } => receipt_of(Some(id), "joined").start(Some(start)),
             Self::JoinedAll { id, rooms } => {
                 receipt_of(Some(id), "joined").list("rooms", rooms.iter().map(joined))
@@ -1074,6 +1081,11 @@ fn receipt_of(id: Option<&str>, status: &str) -> Object {
     of_type("receipt").maybe("id", id).text("status", status)
 }
 
+fn call_failed(id: &str, code: ErrorCode, message: &str) -> Object {
+    let retry = code.retry() && code != ErrorCode::Unknown;
+    receipt_of(Some(id), "failed").object("error", |it| it.fault_with(code, message, retry))
+}
+
 fn failed(id: Option<&str>, code: ErrorCode, message: &str) -> Object {
     receipt_of(id, "failed").object("error", |error| error.fault(code, message))
 }
@@ -1113,9 +1125,13 @@ impl Object {
     }
 
     pub(crate) fn fault(self, code: ErrorCode, message: &str) -> Self {
+        self.fault_with(code, message, code.retry())
+    }
+
+    fn fault_with(self, code: ErrorCode, message: &str, retry: bool) -> Self {
         self.text("code", code.as_str())
             .text("message", message)
-            .field("retry", code.retry())
+            .field("retry", retry)
     }
 }
 

@@ -301,8 +301,13 @@ impl Dispatch {
     }
 
     /// Closes the sessions of a user on this node, or only those that had started at `begun_by_ms` (milliseconds
-    /// since the Unix epoch). Returns the number of sessions that were not closing already.
+    /// since the Unix epoch). Returns the number of sessions that were not closing already. The backend is asked anew
+    /// about the user's next requests.
     pub(super) fn close_sessions_of(&self, user: &UserId, begun_by_ms: Option<u64>) -> u64 {
+        // First, so that a session that escapes the close cannot use an old answer.
+        if self.config.node.access.url.is_some() {
+            self.with_answers(|answers, now| answers.forget(now, user));
+        }
         let inbox = StreamKey::from(user);
         let shard = self.shard(&inbox);
         let latest = begun_by_ms.map_or(u64::MAX, |at| at.saturating_add(CLOCKS_DIFFER_MS));

@@ -135,6 +135,8 @@ counters! {
     not_allowed,
     /// Access questions to the backend without a valid answer in time.
     access_unanswered,
+    /// Memberships and presence subscriptions ended because the backend did not confirm the right in time.
+    access_expired,
     /// Messages refused because their session had sent too many in a short time.
     rate_limited,
     /// Sessions closed because they kept sending too many messages.

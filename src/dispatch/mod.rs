@@ -18,6 +18,7 @@ mod peers;
 mod presence;
 mod readers;
 mod rebalance;
+mod rights;
 mod rooms;
 mod session;
 mod tickets;
@@ -49,8 +50,10 @@ pub(crate) use self::webhooks::Webhooks;
 use self::commands::{CommandKey, Inlet};
 use self::early::Early;
 use self::messages::{Sender, Waiter};
+use self::rights::RightsTimers;
 use self::rooms::LocalRooms;
 use self::tickets::Tickets;
+use crate::core::access::Answers;
 use crate::core::directory::Directory;
 use crate::core::link::{Envelope, Lanes};
 use crate::core::map::{Map, Set};
@@ -125,6 +128,9 @@ pub struct Dispatch {
     taken_over: AtomicBool,
     next_session: AtomicU64,
     commands: Mutex<HashMap<CommandKey, Inlet>>,
+    rights_timers: Mutex<RightsTimers>,
+    /// The cached answers of the backend at `--access-url`.
+    answers: Mutex<Answers>,
     counters: Arc<Counters>,
     pub(crate) timings: Timings,
     pub(crate) failed_seeds: Mutex<FailedSeeds>,
@@ -212,6 +218,8 @@ impl Dispatch {
             taken_over: AtomicBool::new(false),
             next_session: AtomicU64::new(first_session),
             commands: Mutex::default(),
+            rights_timers: Mutex::default(),
+            answers: Mutex::default(),
             counters: Arc::default(),
             timings: Timings::default(),
             failed_seeds: Mutex::default(),

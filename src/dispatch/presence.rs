@@ -108,7 +108,9 @@ impl Dispatch {
         for key in keys.iter().filter(|_| may) {
             self.with_shard(key, |shard, ctx, _| {
                 let handle = Arc::clone(session);
-                if !session.is_gone() && shard.watches.add(ctx.now, key, session.id(), handle) {
+                // Another thread may have ended the subscription meanwhile.
+                if session.is_watching(key) && shard.watches.add(ctx.now, key, session.id(), handle)
+                {
                     self.ask_owner(shard, ctx, key);
                 }
             });
@@ -119,7 +121,8 @@ impl Dispatch {
     /// Removes a session's subscription to a key, and that of this node if it was the last one.
     pub(super) fn unwatch(&self, session: &Session, key: &StreamKey) {
         self.with_shard(key, |shard, _, topology| {
-            let last = shard.watches.remove(key, session.id());
+            // The session may have subscribed again meanwhile.
+            let last = !session.is_watching(key) && shard.watches.remove(key, session.id());
             if last && let Some(owner) = topology.owner_elsewhere(key.as_str()) {
                 // If this request is lost, the owner sends changes that this node ignores.
                 let (key, ends) = (key.clone(), true);

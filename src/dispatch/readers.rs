@@ -54,6 +54,7 @@ impl Dispatch {
                 self.guest_came(&session);
             }
         });
+        self.check_token(&session);
         session
     }
 
@@ -63,6 +64,7 @@ impl Dispatch {
             return;
         }
         self.counters.sessions_closed.add();
+        self.cancel_check(session);
         self.leave_all(session);
         let inbox = &session.inbox;
         self.with_shard(inbox, |shard, _, _| {

@@ -12,6 +12,7 @@ use super::messages::{FEED_BYTES, told};
 use super::peers::Origin;
 use super::presence::tell_all;
 use super::{Dispatch, Session, Shard, Topology};
+use crate::core::access::{Basis, Lease, Leased};
 use crate::core::link::{Answer, Outcome, Question, Request};
 use crate::core::partition::{Context, Position, Resume, StreamHistory, share};
 use crate::core::protocol::{Join, JoinRoom, Reply};
@@ -166,7 +167,8 @@ impl Dispatch {
         let (answer, joined) = oneshot::channel();
         let joining = self.enter_all(session, rooms, JoinAnswer::Program(answer));
         let mut joining = joining.map_err(|refusal| refusal.code)?;
-        session.keep_in(room);
+        let lease = Lease::new(Basis::Program, None);
+        self.set_lease(session, &Leased::Room(room.clone()), lease);
         self.join_next(&mut joining);
         Ok(joined)
     }
@@ -297,7 +299,7 @@ impl Dispatch {
     }
 
     /// Removes a session from a room that it has left, or because it has ended.
-    fn remove_member(&self, session: &Session, room: &RoomName, standing: Standing) {
+    pub(super) fn remove_member(&self, session: &Session, room: &RoomName, standing: Standing) {
         self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
             // The session may have joined again meanwhile.
             if !session.is_in(room) {

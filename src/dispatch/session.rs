@@ -5,14 +5,15 @@ use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
+use std::time::Instant;
 
 use bytes::Bytes;
 
 use super::Dispatch;
 use crate::config::{Limits, millis};
-use crate::core::access::{Action, Question, Subject, Verdict};
+use crate::core::access::{Action, Basis, Lease, Leased, Question, Subject, Verdict};
 use crate::core::frame;
-use crate::core::map::Set;
+use crate::core::map::{Map, Set};
 use crate::core::partition::{Position, Resume};
 use crate::core::protocol::{Receipt, Recipient, Reply, Request};
 use crate::core::rooms::PAGE_BYTES;
@@ -52,8 +53,10 @@ pub struct Session {
     pending_bytes: AtomicUsize,
     /// Hashes of the id and the recipient of recent `qos` 1 sends.
     recent: Mutex<VecDeque<(u64, u64)>>,
-    /// The rights to the rooms and subscriptions must be checked again.
+    /// The token has other claims, and the rooms and subscriptions are not yet checked against them.
     recheck: AtomicBool,
+    /// The next check of the token and the leases. Locked before the dispatcher's timers.
+    pub(super) rights_due_at: Mutex<Option<Instant>>,
     /// `None` until first used, to save memory.
     rooms: Mutex<Option<Box<SessionRooms>>>,
     outbox: Outbox,
@@ -64,11 +67,22 @@ pub struct Session {
 #[derive(Debug, Default)]
 struct SessionRooms {
     names: Set<RoomName>,
-    /// Rooms that the program or a token has let the session into. They need no rights.
-    granted: Set<RoomName>,
     watched: Set<StreamKey>,
+    /// The leases of `names` and `watched`, except those that are the default.
+    leases: Map<Leased, Lease>,
     /// Hashes of the ids of recent messages that the session does not want back.
     muted: VecDeque<u64>,
+}
+
+impl SessionRooms {
+    /// Removes a room or a presence subscription with its lease. Returns whether it was there.
+    fn remove(&mut self, leased: &Leased) -> bool {
+        self.leases.swap_remove(leased);
+        match leased {
+            Leased::Room(room) => self.names.swap_remove(room),
+            Leased::Presence(key) => self.watched.swap_remove(key),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -102,6 +116,7 @@ impl Session {
             pending_bytes: AtomicUsize::new(0),
             recent: Mutex::default(),
             recheck: AtomicBool::new(false),
+            rights_due_at: Mutex::default(),
             rooms: Mutex::default(),
             outbox: Outbox::default(),
             outbound_bytes_max,
@@ -140,21 +155,12 @@ impl Session {
             (before, now) => before == now,
         };
         if !is_same {
-            self.check_again();
+            self.recheck.store(true, Ordering::Relaxed);
         }
         Some(())
     }
 
-    /// Marks the rights to the rooms and subscriptions as changed. The session checks them again.
-    pub(crate) fn check_again(&self) {
-        self.recheck.store(true, Ordering::Relaxed);
-        // A session without rooms needs no wake-up. If a join is in progress, the session checks the mark after it.
-        if locked(&self.rooms).is_some() {
-            self.outbox.wake();
-        }
-    }
-
-    /// Returns whether the rights must be checked again, and clears the mark.
+    /// Returns whether a new token has changed the claims, and clears the mark.
     pub fn take_recheck(&self) -> bool {
         self.recheck.load(Ordering::Relaxed) && self.recheck.swap(false, Ordering::Relaxed)
     }
@@ -246,27 +252,48 @@ impl Session {
     /// Removes a room from the session. Returns whether the session was in it.
     pub(super) fn leave(&self, room: &RoomName) -> bool {
         let mut all = locked(&self.rooms);
-        (all.as_mut()).is_some_and(|rooms| {
-            rooms.granted.swap_remove(room);
-            rooms.names.swap_remove(room)
-        })
+        (all.as_mut()).is_some_and(|rooms| rooms.remove(&Leased::Room(room.clone())))
     }
 
-    /// Records that the program or a token has let the session into this room. It needs no right to it then.
-    pub fn keep_in(&self, room: &RoomName) {
-        let mut all = locked(&self.rooms);
-        if let Some(rooms) = (all.as_mut()).filter(|rooms| rooms.names.contains(room)) {
-            rooms.granted.insert(room.clone());
-        }
-    }
-
-    /// Returns the rooms that the client has joined, and its presence subscriptions.
-    pub fn wanted_by_client(&self) -> (Vec<RoomName>, Vec<StreamKey>) {
+    /// Returns the session's rooms and presence subscriptions.
+    pub(crate) fn leased(&self) -> Vec<Leased> {
         let all = locked(&self.rooms);
-        all.as_ref().map_or_else(Default::default, |rooms| {
-            let joined = rooms.names.difference(&rooms.granted).cloned();
-            (joined.collect(), rooms.watched.iter().cloned().collect())
+        all.as_ref().map_or_else(Vec::new, |rooms| {
+            let watched = rooms.watched.iter().cloned().map(Leased::Presence);
+            let joined = rooms.names.iter().cloned().map(Leased::Room);
+            joined.chain(watched).collect()
         })
+    }
+
+    /// Returns the leases that are due, and when the first of the others is.
+    pub(super) fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
+        let all = locked(&self.rooms);
+        let leases = all.iter().flat_map(|rooms| &rooms.leases);
+        let times = leases.filter_map(|(leased, lease)| Some((leased, lease.due_at()?)));
+        let due = times.clone().filter(|(_, at)| *at <= now);
+        let next = times.map(|(_, at)| at).filter(|at| *at > now).min();
+        (due.map(|(leased, _)| leased.clone()).collect(), next)
+    }
+
+    /// Replaces a lease by the result of `change`, or removes the room or subscription if that is a refusal. Returns the
+    /// result, or `None` if the session has no such room or subscription. `change` runs under the lock of the rooms.
+    pub(super) fn update_lease(
+        &self,
+        leased: &Leased,
+        change: impl FnOnce(Lease) -> Result<Lease, Refusal>,
+    ) -> Option<Result<Lease, Refusal>> {
+        let mut all = locked(&self.rooms);
+        let rooms = all.as_mut().filter(|rooms| match leased {
+            Leased::Room(room) => rooms.names.contains(room),
+            Leased::Presence(key) => rooms.watched.contains(key),
+        })?;
+        let changed = change(rooms.leases.get(leased).copied().unwrap_or_default());
+        match changed {
+            Ok(lease) if lease == Lease::default() => _ = rooms.leases.swap_remove(leased),
+            Ok(lease) => _ = rooms.leases.insert(leased.clone(), lease),
+            Err(_) => _ = rooms.remove(leased),
+        }
+        Some(changed)
     }
 
     /// Removes all rooms and presence subscriptions, and returns them.
@@ -284,7 +311,13 @@ impl Session {
     /// Removes a presence subscription. Returns whether there was one.
     pub(super) fn unwatch(&self, key: &StreamKey) -> bool {
         let mut all = locked(&self.rooms);
-        (all.as_mut()).is_some_and(|rooms| rooms.watched.swap_remove(key))
+        (all.as_mut()).is_some_and(|rooms| rooms.remove(&Leased::Presence(key.clone())))
+    }
+
+    /// Returns whether the session has this presence subscription. An ended session has none.
+    pub(super) fn is_watching(&self, key: &StreamKey) -> bool {
+        let all = locked(&self.rooms);
+        (all.as_ref()).is_some_and(|rooms| rooms.watched.contains(key)) && !self.is_gone()
     }
 
     /// Records that the session does not want to receive its own message with this id in this stream.
@@ -436,6 +469,7 @@ impl Dispatch {
     pub(crate) fn objection(
         &self,
         session: &Session,
+        basis: Basis,
         action: Action<'_>,
         work: &mut Work,
     ) -> Option<Objection> {
@@ -443,7 +477,7 @@ impl Dispatch {
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
         work.add(work::of_check(access.patterns(&subject)));
-        let decision = access.decide(&subject, action);
+        let decision = access.decide_on(basis, &subject, action);
         match decision.verdict {
             Verdict::Allowed => None,
             Verdict::Refused => {
@@ -451,41 +485,6 @@ impl Dispatch {
                 Some(Objection::Refused(refusal))
             }
             Verdict::AskBackend => Some(Objection::Ask(Question::new(&subject, &action))),
-        }
-    }
-
-    /// Tells all sessions that the access rules have changed. Each session checks its own rights again.
-    pub(crate) async fn rules_changed(&self) {
-        for shard in &self.shards {
-            let check = |session: &Arc<Session>| session.check_again();
-            locked(shard).directory.sessions().for_each(check);
-            tokio::task::yield_now().await;
-        }
-    }
-
-    /// Ends the membership in a room or a presence subscription whose right has ended, and tells the client why.
-    pub fn withdraw(&self, session: &Arc<Session>, action: Action<'_>, refusal: &Refusal) {
-        let (code, message) = (refusal.code, &*refusal.message);
-        let key = match action {
-            Action::Join(room) => {
-                if self.leave(session, room) {
-                    let (user, joined) = (session.user(), false);
-                    session.tell(&Reply::Member { room, user, joined });
-                    session.tell(&Reply::RoomError {
-                        room,
-                        code,
-                        message,
-                    });
-                }
-                return;
-            }
-            Action::RoomPresence(room) => StreamKey::Room(room.clone()),
-            Action::UserPresence(user) => StreamKey::from(user),
-            Action::SendToRoom { .. } | Action::SendToUser(_) | Action::SendToEveryone => return,
-        };
-        if session.unwatch(&key) {
-            self.unwatch(session, &key);
-            session.tell(&Reply::Error { code, message });
         }
     }
 }

@@ -35,7 +35,7 @@ pub(crate) struct Server {
     /// `None` if the node accepts any user name without a token.
     pub tokens: Option<Arc<Reloaded<Keyring>>>,
     /// Answers the access rules that refer to the backend.
-    pub access_backend: Option<AccessBackend>,
+    pub access_backend: Option<Arc<AccessBackend>>,
     pub allowed_origins: Vec<AllowedOrigin>,
     pub compressor: Compressor,
     pub locates: Mutex<Used>,

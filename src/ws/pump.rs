@@ -4,7 +4,7 @@
 //! frames. So an idle session costs its task, its socket and its entry in the directory.
 //!
 //! While a handler or the backend is asked, queued frames are written, but nothing is read. So a slow answer delays only
-//! the requests of its own session.
+//! the requests of its own session. Rights end on time meanwhile, because [`crate::leases`] ends them.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -24,17 +24,17 @@ use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::Server;
 use super::admitted::Admitted;
-use super::centrifuge::{Step as Command, Times, Translator, is_of_subscription};
-use crate::access_backend::{AccessBackend, OF_USER_MAX};
+use super::centrifuge::{Step as Command, Times, Translator};
+use crate::access_backend::OF_USER_MAX;
 use crate::config::millis;
-use crate::core::access::{Action, Question, Subject};
+use crate::core::access::{Access, Action, Basis, Change, Lease, Leased, Question, Subject};
 use crate::core::frame::{self, Decoder, Deflate, Deflated, Event, Events, FrameLimits, Violation};
 use crate::core::partition::Position;
 use crate::core::protocol::{
-    self, Call, Receipt, Reply, Request, RequestLimits, is_message, not_the_protocol,
+    self, Call, Join, Receipt, Reply, Request, RequestLimits, is_message, not_the_protocol,
 };
 use crate::core::rate::Used;
-use crate::core::trust::{Hidden, Keyring, Principal};
+use crate::core::trust::{Hidden, TokenError};
 use crate::core::work::{self, Work};
 use crate::dispatch::{
     Bundles, FEED_BYTES, Joining, Objection, Session, SessionConfig, Taken, WATCHED_MAX, wanted,
@@ -45,7 +45,6 @@ use crate::handler::{
 };
 use crate::id::{RoomName, Shown, StreamKey};
 use crate::tls::poll_write_parts;
-use crate::trust::Reloaded;
 
 /// While more bytes than this wait to be written to a client, nothing is read from it.
 const BACKPRESSURE_BYTES: usize = 64 * 1024;
@@ -110,7 +109,6 @@ pub(super) fn spawn<S: Stream>(
             work: Work::default(),
             sent: Used::default(),
             refused: 0,
-            asks_again: false,
         };
         tokio::select! {
             biased;
@@ -164,7 +162,7 @@ struct Pump<'a, S> {
     pinged: Option<Instant>,
     /// Time from the server's start to the last read or write. Rate limits use it, so that not each message reads the clock.
     now: Duration,
-    /// The next check of the session's token; `None` if the token does not expire.
+    /// When to see whether the client needs a warning about its token; `None` if it does not.
     token_at: Option<Instant>,
     /// Invalid messages in a row.
     strange: u8,
@@ -180,8 +178,14 @@ struct Pump<'a, S> {
     sent: Used,
     /// Messages over the rate minus accepted ones, at least 0.
     refused: u32,
-    /// The backend did not answer whether the session may keep its rooms. It is asked again with the next ping.
-    asks_again: bool,
+}
+
+/// The result of checking the actions of a request, each with its place in the request.
+#[derive(Default)]
+struct Checked {
+    refusals: Vec<(usize, Refusal)>,
+    /// The leases that the backend has given.
+    leases: Vec<(usize, Lease)>,
 }
 
 enum Step {
@@ -190,7 +194,6 @@ enum Step {
     /// Some bytes were read. Messages may be in `unread` and `bundles`.
     Read,
     Deadline,
-    RightsChanged,
     /// The last frame is written.
     Closed,
 }
@@ -228,7 +231,6 @@ impl<S: Stream> Pump<'_, S> {
                 Step::Opened => self.open().await,
                 Step::Read => self.take_events().await,
                 Step::Deadline => self.on_deadline()?,
-                Step::RightsChanged => Box::pin(self.recheck()).await,
                 Step::Closed => return Ok(()),
             }
             let deadline = self.deadline();
@@ -245,7 +247,7 @@ impl<S: Stream> Pump<'_, S> {
         self.token_at = Some(now);
         let first_join = self.translator.as_mut().and_then(|it| it.first_join.take());
         if let Some(join) = first_join {
-            Box::pin(self.join_granted(join)).await;
+            Box::pin(self.join_granted(join, Lease::new(Basis::ChannelClaim, None))).await;
         }
         // The handler is not told about a session that was refused.
         if self.server.program.is_some() && !self.session.outbox().is_closing() {
@@ -265,10 +267,6 @@ impl<S: Stream> Pump<'_, S> {
         if self.stage == Stage::Waiting && !outbox.is_held() {
             self.stage = Stage::Open;
             return Poll::Ready(Ok(Step::Opened));
-        }
-        // A change of rights wakes this task, like a frame in the outbox.
-        if self.session.take_recheck() {
-            return Poll::Ready(Ok(Step::RightsChanged));
         }
         if closing && self.close_by.is_none() {
             self.close_by = Some(Instant::now() + CLOSE_WRITE_TIMEOUT);
@@ -621,7 +619,7 @@ impl<S: Stream> Pump<'_, S> {
             None => {}
         }
         if self.token_at.is_some_and(|at| now >= at) {
-            self.check_token(now);
+            self.warn_of_expiry(now);
         }
         let timeout = self.server.config.limits.heartbeat_timeout;
         if self.pinged.is_some_and(|at| now >= at + timeout) {
@@ -635,36 +633,24 @@ impl<S: Stream> Pump<'_, S> {
         } else if now >= self.ping_at {
             self.ping_at = now + self.ping_interval();
             self.pinged.get_or_insert(now);
-            if std::mem::take(&mut self.asks_again) {
-                self.session.check_again();
-            }
             self.session.push(frame::ping(b""));
-            self.end_subscriptions();
         }
         Ok(())
     }
 
-    /// Closes the session if its token has expired, or warns the client.
-    fn check_token(&mut self, now: Instant) {
+    /// Warns the client once before its token expires.
+    fn warn_of_expiry(&mut self, now: Instant) {
+        self.token_at = None;
         let Some(expires_at) = self.session.expires_at() else {
-            self.token_at = None;
             return;
         };
         let left = expires_at.saturating_sub(self.server.dispatch.unix_ms());
         let warning = millis(self.server.config.users.expiry_warning);
-        if left == 0 {
-            self.server.dispatch.counters().tokens_expired.add();
-            let (code, close) = (ErrorCode::NotAllowed, CloseCode::Unauthorized);
-            self.session.refuse(code, "the token has expired", close);
-        } else if left <= warning {
+        if left > warning {
+            self.token_at = Some(now + Duration::from_millis(left - warning).min(TOKEN_CHECK_MAX));
+        } else if left > 0 {
             self.session.tell(&Reply::TokenExpiring { in_ms: left });
         }
-        let next = match left.checked_sub(warning) {
-            Some(next @ 1..) => Duration::from_millis(next).min(TOKEN_CHECK_MAX),
-            // The client is told only once.
-            _ => Duration::from_millis(left),
-        };
-        self.token_at = Some(now + next);
     }
 
     // ---- requests ----
@@ -706,8 +692,15 @@ impl<S: Stream> Pump<'_, S> {
                 request,
             } => match (self.grant(&room, &token), request) {
                 (Err(refusal), _) => self.session.fail(&id, refusal),
-                (Ok(_), Some(request)) => self.join_granted(request).await,
+                (Ok(expires_at), Some(request)) => {
+                    let lease = self.subscription_lease(expires_at);
+                    self.join_granted(request, lease).await;
+                }
                 (Ok(expires_at), None) => {
+                    if let Ok(room) = RoomName::new(&room) {
+                        let lease = self.subscription_lease(expires_at);
+                        (self.server.dispatch).set_lease(self.session, &Leased::Room(room), lease);
+                    }
                     let expires_at = expires_at.map_or(String::new(), |at| at.to_string());
                     let id = format!("{id}.{expires_at}");
                     self.session.tell(&Reply::Renewed { id: &id });
@@ -726,13 +719,10 @@ impl<S: Stream> Pump<'_, S> {
         }
         let mut expires_at = None;
         if let Some(tokens) = &self.server.tokens {
-            let verified = self.verify(tokens, token)?;
-            let channel = verified.claims.and_then(|claims| claims.get("channel"));
-            if verified.user != *self.session.user() || channel.is_none_or(|it| it != room) {
-                let message = "the token is for another user or channel";
-                return Err(Refusal::new(ErrorCode::NotAllowed, message));
-            }
-            expires_at = verified.expires_at;
+            let (wanted, now) = (&self.server.config.users, self.server.dispatch.unix_ms());
+            let (keys, subscription) = (tokens.load(), (self.session.user(), room));
+            let verified = keys.verify_subscription(token.reveal(), subscription, wanted, now);
+            expires_at = verified.map_err(|error| not_allowed(&error))?;
         }
         if let Some(translator) = &mut self.translator {
             translator.grant(room, expires_at);
@@ -740,35 +730,50 @@ impl<S: Stream> Pump<'_, S> {
         Ok(expires_at)
     }
 
-    /// Joins a room that a token allows, whatever the rules say.
-    async fn join_granted(&mut self, request: Bytes) {
+    /// Returns the lease of a subscription token with this expiry, in milliseconds since the Unix epoch.
+    fn subscription_lease(&self, expires_at: Option<u64>) -> Lease {
+        let ends_at = expires_at.and_then(|at| self.server.dispatch.instant_of(at));
+        Lease::new(Basis::SubscriptionToken, ends_at)
+    }
+
+    /// Joins the rooms that a token names, without asking the handler. They get `lease`, unless the backend gives one.
+    async fn join_granted(&mut self, request: Bytes, lease: Lease) {
         let (session, dispatch) = (self.session, &self.server.dispatch);
         if session.outbox().is_closing() {
             return;
         }
         let message = Message::Text(request);
-        let Some(Request::Join(join)) = self.read(&message) else {
+        let Some(Request::Join(mut join)) = self.read(&message) else {
             return;
         };
-        let rooms: Vec<RoomName> = join.rooms.iter().map(|it| it.room.clone()).collect();
-        if let Some(joining) = dispatch.begin_join(session, join) {
-            for room in &rooms {
-                session.keep_in(room);
-            }
+        let rules = dispatch.config.access.load_full();
+        let actions: Vec<_> = join.rooms.iter().map(|it| Action::Join(&it.room)).collect();
+        let checked = self.check(lease.basis, &actions).await;
+        let mut leases = vec![lease; join.rooms.len()];
+        for (place, given) in checked.leases {
+            leases[place] = given.on(lease.basis);
+        }
+        for (place, refusal) in checked.refusals {
+            join.rooms[place].refused = Some(refusal);
+        }
+        let leases = leases.into_iter().enumerate().collect();
+        if let Some(joining) = self.begin_join(join, leases) {
+            self.recheck_if_changed(&rules).await;
             self.join(joining).await;
         }
     }
 
-    /// Ends the subscriptions that no token allows any more.
-    fn end_subscriptions(&mut self) {
-        let Some(translator) = &self.translator else {
-            return;
-        };
-        let claims = self.session.claims();
-        for room in translator.ended(self.server.dispatch.unix_ms(), claims.as_deref()) {
-            let refusal = Refusal::new(ErrorCode::NotAllowed, "no token allows it any more");
-            (self.server.dispatch).withdraw(self.session, Action::Join(&room), &refusal);
+    /// Adds the rooms of a `join` to the session. Those that are not refused get the leases for their places.
+    fn begin_join(&self, join: Join<'_>, leases: Vec<(usize, Lease)>) -> Option<Joining> {
+        let leases = (leases.into_iter()).map(|(place, lease)| (&join.rooms[place], lease));
+        let leases = leases.filter(|(it, _)| it.refused.is_none());
+        let leases = leases.map(|(it, lease)| (Leased::Room(it.room.clone()), lease));
+        let leases: Vec<_> = leases.collect();
+        let joining = self.server.dispatch.begin_join(self.session, join)?;
+        for (room, lease) in leases {
+            self.server.dispatch.set_lease(self.session, &room, lease);
         }
+        Some(joining)
     }
 
     /// Handles a message. What may wait is boxed, so that an idle session does not reserve memory for it.
@@ -796,6 +801,11 @@ impl<S: Stream> Pump<'_, S> {
         if let Request::Call(call) = request {
             return Box::pin(self.answer_call(call)).await;
         }
+        let is_lasting = matches!(
+            request,
+            Request::Join(_) | Request::Presence { .. } | Request::RoomPresence { .. }
+        );
+        let rules = is_lasting.then(|| server.dispatch.config.access.load_full());
         // Lists are checked step by step.
         let is_list = wanted(self.session, &request, 1).is_some();
         let action = wanted(self.session, &request, 0);
@@ -806,13 +816,16 @@ impl<S: Stream> Pump<'_, S> {
             self.send_bundles();
             Box::pin(self.judge(request)).await
         };
+        if let Some(rules) = rules {
+            Box::pin(self.recheck_if_changed(&rules)).await;
+        }
         if let Some(joining) = joining {
             Box::pin(self.join(joining)).await;
         }
         // A new token changes the rights for the requests that follow.
         if self.session.take_recheck() {
             self.send_bundles();
-            Box::pin(self.recheck()).await;
+            Box::pin(self.recheck(Change::Token)).await;
         }
     }
 
@@ -890,64 +903,67 @@ impl<S: Stream> Pump<'_, S> {
     }
 
     fn objection(&mut self, action: Action<'_>) -> Option<Objection> {
-        (self.server.dispatch).objection(self.session, action, &mut self.work)
+        (self.server.dispatch).objection(self.session, Basis::Request, action, &mut self.work)
     }
 
-    /// Checks up to [`OF_USER_MAX`] actions at the same time, and asks the backend where it decides. Returns the refused
-    /// actions with their places.
-    async fn refusals(
-        &mut self,
-        actions: &[Action<'_>],
-        is_client_waiting: bool,
-    ) -> Vec<(usize, Refusal)> {
-        let (server, outbox) = (self.server, self.session.outbox());
-        let backend = server.access_backend.as_ref();
-        let deadline = Instant::now() + backend.map_or(Duration::ZERO, AccessBackend::patience);
-        let mut refusals = Vec::new();
+    /// Checks up to [`OF_USER_MAX`] actions at the same time, and asks the backend where it decides.
+    async fn check(&mut self, basis: Basis, actions: &[Action<'_>]) -> Checked {
+        let (session, dispatch) = (self.session, &*self.server.dispatch);
+        let backend = self.server.access_backend.as_ref();
+        let deadline = Instant::now() + backend.map_or(Duration::ZERO, |it| it.patience());
+        let mut checked = Checked::default();
         for (some, first) in actions.chunks(OF_USER_MAX).zip((0..).step_by(OF_USER_MAX)) {
             self.give_way().await;
-            let some = (first..).zip(some);
-            let objections = some.filter_map(|(place, it)| Some((place, self.objection(*it)?)));
+            let objections = (first..).zip(some).filter_map(|(place, action)| {
+                let objection = dispatch.objection(session, basis, *action, &mut self.work)?;
+                Some((place, objection))
+            });
             let objections: Vec<_> = objections.collect();
             if objections.is_empty() {
                 continue;
             }
             // The client is not read meanwhile. So the backend is not asked about the rest of a long list after it
-            // failed to answer, or after the deadline. It serves requests of clients first.
-            let backend = backend.filter(|backend| {
-                let may_ask = if is_client_waiting {
-                    Instant::now() < deadline
-                } else {
-                    !backend.is_busy()
-                };
-                may_ask && !outbox.is_closing() && !refusals.iter().any(is_unanswered)
+            // failed to answer, or after the deadline.
+            let backend = backend.filter(|_| {
+                Instant::now() < deadline
+                    && !session.outbox().is_closing()
+                    && !checked.refusals.iter().any(is_unanswered)
             });
-            let counters = server.dispatch.counters();
             let answers = objections.into_iter().map(|(place, objection)| async move {
-                let refusal = match (objection, backend) {
+                let answer = match (objection, backend) {
                     (Objection::Ask(question), Some(backend)) => {
-                        backend.ask(&question, counters).await.err()?
+                        backend.ask(&question, dispatch).await
                     }
-                    (objection, _) => objection.unasked(),
+                    (objection, _) => Err(objection.unasked()),
                 };
-                Some((place, refusal))
+                (place, answer)
             });
-            let answers = join_all(answers);
-            refusals.extend(self.wait_for(answers).await.into_iter().flatten());
+            for (place, answer) in self.wait_for(join_all(answers)).await {
+                match answer {
+                    Ok(lease) => checked.leases.push((place, lease)),
+                    Err(refusal) => checked.refusals.push((place, refusal)),
+                }
+            }
         }
-        refusals
+        if !checked.refusals.is_empty() {
+            dispatch.counters().not_allowed.add();
+        }
+        checked
     }
 
     /// Handles a request that the access rules object to or the handler judges. Returns the rooms still to be joined.
     async fn judge(&mut self, mut request: Request<'_>) -> Option<Joining> {
         let (server, session) = (self.server, self.session);
-        let refusals = {
+        let Checked { refusals, leases } = {
             let actions = (0..).map_while(|place| wanted(session, &request, place));
             let actions: Vec<_> = actions.collect();
-            self.refusals(&actions, true).await
+            self.check(Basis::Request, &actions).await
         };
+        // The token may have expired, or a backend may have closed the session, while the answer was on its way.
+        if session.outbox().is_closing() {
+            return None;
+        }
         if let Some((_, first)) = refusals.first() {
-            server.dispatch.counters().not_allowed.add();
             let Request::Join(join) = &mut request else {
                 session.fail(request.id().unwrap_or_default(), first.clone());
                 return None;
@@ -958,7 +974,7 @@ impl<S: Stream> Pump<'_, S> {
         }
         let program = server.program.as_ref().zip(self.connection.clone());
         let Some((Program::Requests(handler), connection)) = program else {
-            return self.take_request(request);
+            return self.take_leased(request, leases);
         };
         let session = handler::Session(connection);
         match request {
@@ -987,10 +1003,30 @@ impl<S: Stream> Pump<'_, S> {
                     self.work.step(work::ROOM);
                     self.give_way().await;
                 }
-                server.dispatch.begin_join(self.session, join)
+                self.begin_join(join, leases)
             }
-            request => self.take_request(request),
+            request => self.take_leased(request, leases),
         }
+    }
+
+    /// Carries out a request. The rooms or subscriptions that it begins get the leases for their places.
+    fn take_leased(
+        &mut self,
+        request: Request<'_>,
+        leases: Vec<(usize, Lease)>,
+    ) -> Option<Joining> {
+        let watched: Vec<_> = match request {
+            Request::Join(join) => return self.begin_join(join, leases),
+            Request::Presence { ref users, .. } => users.iter().map(StreamKey::from).collect(),
+            Request::RoomPresence { ref room, .. } => vec![StreamKey::Room(room.clone())],
+            _ => return self.take_request(request),
+        };
+        self.take_request(request);
+        for (place, lease) in leases {
+            let key = Leased::Presence(watched[place].clone());
+            self.server.dispatch.set_lease(self.session, &key, lease);
+        }
+        None
     }
 
     /// Answers a call with the result of the program's handler, or else of the backend.
@@ -1029,7 +1065,8 @@ impl<S: Stream> Pump<'_, S> {
                 return;
             }
         };
-        session.fail(&id, refusal);
+        let (id, code, message) = (&id, refusal.code, &refusal.message);
+        session.tell(&Reply::CallFailed { id, code, message });
     }
 
     /// Carries out a request. Returns the rooms that are still to be joined.
@@ -1102,8 +1139,8 @@ impl<S: Stream> Pump<'_, S> {
             return self.session.fail(id, refusal);
         }
         self.token_at = Some(Instant::now());
+        self.server.dispatch.check_token(self.session);
         self.session.tell(&Reply::Renewed { id });
-        self.end_subscriptions();
     }
 
     fn replace_token(&self, token: &Hidden) -> Result<(), Refusal> {
@@ -1111,39 +1148,28 @@ impl<S: Stream> Pump<'_, S> {
             let message = "this node takes no tokens: it runs with --insecure-users";
             return Err(Refusal::new(ErrorCode::Unsupported, message));
         };
-        let principal = self.verify(tokens, token)?;
-        let refuse = |message| Refusal::new(ErrorCode::NotAllowed, message);
-        if self.translator.is_some() && is_of_subscription(&principal) {
-            return Err(refuse("this is the token of a subscription"));
-        }
-        (self.session.renew(principal)).ok_or_else(|| refuse("the token is another user's"))
-    }
-
-    fn verify(&self, tokens: &Reloaded<Keyring>, token: &Hidden) -> Result<Principal, Refusal> {
         let (wanted, now) = (&self.server.config.users, self.server.dispatch.unix_ms());
         let verified = tokens.load().verify(token.reveal(), wanted, now);
-        verified.map_err(|error| Refusal::new(ErrorCode::NotAllowed, error.to_string()))
+        let principal = verified.map_err(|error| not_allowed(&error))?;
+        let refusal = || Refusal::new(ErrorCode::NotAllowed, "the token is another user's");
+        self.session.renew(principal).ok_or_else(refusal)
     }
 
-    /// Checks the session's rooms and subscriptions again after a new token or new rules, and withdraws those that
-    /// are no longer allowed. If the backend does not answer, the session keeps them until the next check.
-    async fn recheck(&mut self) {
-        let (rooms, watched) = self.session.wanted_by_client();
-        let watched = watched.iter().map(|key| match key {
-            StreamKey::Inbox(user) => Action::UserPresence(user),
-            StreamKey::Room(room) => Action::RoomPresence(room),
-        });
-        let actions: Vec<_> = rooms.iter().map(Action::Join).chain(watched).collect();
-        for refused in self.refusals(&actions, false).await {
-            if is_unanswered(&refused) {
-                self.asks_again = true;
-            } else {
-                self.work.add(work::ROOM);
-                let (place, refusal) = refused;
-                (self.server.dispatch).withdraw(self.session, actions[place], &refusal);
-            }
+    /// Checks the session's rooms and subscriptions again, and withdraws those that are no longer allowed.
+    async fn recheck(&mut self, change: Change) {
+        for leased in self.session.leased() {
+            let cost = self.server.dispatch.review(self.session, &leased, change);
+            self.work.add(cost.max(work::FRAME));
+            self.give_way().await;
         }
-        self.settle_work();
+    }
+
+    /// Checks the session again if the node no longer has the `rules` of a request. The node's check of all sessions
+    /// may have come before the request was carried out.
+    async fn recheck_if_changed(&mut self, rules: &Arc<Access>) {
+        if !Arc::ptr_eq(rules, &self.server.dispatch.config.access.load()) {
+            self.recheck(Change::Rules).await;
+        }
     }
 
     /// Tells the handler that the session has ended, with the error if there was one.
@@ -1188,7 +1214,7 @@ impl<S: Stream> Pump<'_, S> {
         .await;
         // While nothing is read, silence does not mean that the client is gone.
         self.alive();
-        // The timer is not polled while there is input, so a client that always sends more could outlive its token.
+        // The timer is not polled while there is input, so a client that always sends more would get no ping and no warning.
         if self.deadline() <= Instant::now() && !self.session.outbox().is_closing() {
             let _ = self.on_deadline();
         }
@@ -1204,6 +1230,10 @@ impl<S> Drop for Pump<'_, S> {
 
 fn too_many() -> Refusal {
     Refusal::new(ErrorCode::RateLimited, TOO_MANY)
+}
+
+fn not_allowed(error: &TokenError) -> Refusal {
+    Refusal::new(ErrorCode::NotAllowed, error.to_string())
 }
 
 fn is_unanswered((_, refusal): &(usize, Refusal)) -> bool {

@@ -56,10 +56,11 @@ export function closedError({ host, since }, closeCode, reason) {
 export const broken = ({ host }, what) => new RingpostError("broken", `${host} ${what}`, { retry: true });
 
 /**
- * The error of a request whose connection was lost before the reply. The request may have succeeded.
- * @param {RingpostError} cause
+ * The error of a request whose connection was lost before the reply. The request may have succeeded, so a call must
+ * not be repeated.
+ * @param {RingpostError} cause @param {string} kind the type of the request
  */
-export const outcomeUnknown = ({ message }) => refusal({ message: `perhaps delivered: ${message}`, retry: true });
+export const outcomeUnknown = ({ message }, kind) => refusal({ message: `perhaps delivered: ${message}`, retry: kind !== "call" });
 
 /**
  * Returns whether the client reconnects after this close code.

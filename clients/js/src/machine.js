@@ -141,9 +141,10 @@ export function createMachine(settings, host) {
       host.renewToken();
     } else if (type !== "error") host.tell("other", said);
     else if (room === undefined) host.tell(type, refusal(said));
-    else if (said.code === "not_allowed") {
+    else if (said.code === "not_allowed" || said.code === "unreachable") {
       // The node has removed the client from the room.
-      rooms.delete(room);
+      if (said.retry) memberships.fellOut(room, refusal(said));
+      else rooms.delete(room);
       host.tell("not_rejoined", { room, error: refusal(said) });
     } else host.tell("gap", { stream: `room:${room}` });
   }
@@ -153,9 +154,9 @@ export function createMachine(settings, host) {
    * @param {Link} link @param {RingpostError} error
    */
   function lost(link, error) {
-    for (const { id, reject } of onlyOn(link)) {
+    for (const { id, kind, reject } of onlyOn(link)) {
       requests.delete(id);
-      reject(outcomeUnknown(error));
+      reject(outcomeUnknown(error, kind));
     }
   }
 
@@ -179,7 +180,7 @@ export function createMachine(settings, host) {
     why = error ?? why;
     ack();
     connections.shutDown();
-    for (const { written, reject } of unanswered()) reject(written ? outcomeUnknown(why) : why);
+    for (const { written, kind, reject } of unanswered()) reject(written ? outcomeUnknown(why, kind) : why);
     requests.clear();
     host.tell("state", { state: "closed", error });
     host.tell("closed", { error });

@@ -359,6 +359,27 @@ describe("messages", () => {
     assert.deepEqual(script.written()[0].rooms.map(({ room }) => room), ["b"]);
   });
 
+  it("a room whose right was not confirmed in time is joined again from its position", () => {
+    const script = scripted();
+    const link = script.connect();
+    void outcomeOf(script.machine.join("a"));
+    script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "r", offset: 4 });
+    script.done("tell");
+    script.said(link, { type: "error", code: "unreachable", message: "no answer", retry: true, room: "a" });
+    assert.deepEqual(script.done("tell").map(([, name, { error }]) => [name, error.retry]), [["not_rejoined", true]]);
+    script.at(script.machine.deadline());
+    assert.deepEqual(script.written()[0].rooms, [{ room: "a", since: { epoch: "r", offset: 4 } }]);
+  });
+
+  it("a call whose connection is lost must not be repeated", async () => {
+    const script = scripted();
+    const link = script.connect();
+    const call = outcomeOf(script.machine.request({ type: "call", method: "pay", body: 1 }, { repeatable: false }));
+    script.closed(link, 1006);
+    const { code, retry, definite } = (await call).error;
+    assert.deepEqual([code, retry, definite], ["unknown", false, false]);
+  });
+
   it("a room that the client loses is reported and not joined again", () => {
     const script = scripted();
     const link = script.connect();

@@ -445,8 +445,12 @@ impl Machine {
             }
             Said::Error { room, failure } => match room {
                 // The node has removed the client from the room.
-                Some(room) if failure.code == "not_allowed" => {
-                    self.rooms.remove(&room);
+                Some(room) if ["not_allowed", "unreachable"].contains(&&*failure.code) => {
+                    if failure.retry {
+                        self.fell_out(now, &room);
+                    } else {
+                        self.rooms.remove(&room);
+                    }
                     let failure = Failure::new(Some(failure), &text.into());
                     self.events.push_back(Event::NotRejoined { room, failure });
                 }

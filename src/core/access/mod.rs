@@ -3,6 +3,7 @@
 //! The first rule that matches the room or user names the [`Source`] that decides. Without a matching rule the token
 //! decides, so a user without rights in the token can do nothing. Backends and handlers of programs may do everything.
 
+mod lease;
 mod pattern;
 
 use std::cell::OnceCell;
@@ -13,6 +14,8 @@ use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
+
+pub use self::lease::{Basis, Change, Lease, Leased};
 
 use super::map::Map;
 use super::protocol::Object;
@@ -65,6 +68,8 @@ pub struct Decision<'a> {
     rule: Option<&'a str>,
     /// The claim that could allow the action has malformed entries.
     is_claim_malformed: bool,
+    /// The room was joined because of the claims `channels` and `subs`, which do not name it any more.
+    is_unnamed: bool,
 }
 
 /// The right that an action needs in the token, such as `"rooms":{"ticket:42":"r"}`.
@@ -105,7 +110,37 @@ impl Access {
             source,
             rule,
             is_claim_malformed: rights.is_some_and(|rights| rights.is_malformed),
+            is_unnamed: false,
         }
+    }
+
+    /// Decides like [`Self::decide`] about a room that the session may get into without a request.
+    ///
+    /// The claims `channels` and `subs` are a right in the token, so they count where the token decides. A subscription
+    /// token is the backend's decision about one room, so only a rule with `nobody` overrules it.
+    pub fn decide_on<'a>(
+        &'a self,
+        basis: Basis,
+        subject: &Subject<'_>,
+        action: Action<'a>,
+    ) -> Decision<'a> {
+        let mut decision = self.decide(subject, action);
+        let is_allowed = match basis {
+            Basis::Request => false,
+            Basis::ChannelClaim => {
+                let room = action.grant().map_or("", |grant| grant.name);
+                decision.is_unnamed = !subject.claims.is_some_and(|it| it.names_channel(room));
+                decision.source == Source::Token
+            }
+            Basis::SubscriptionToken => decision.source != Source::Nobody,
+            Basis::Program => true,
+        };
+        if decision.is_unnamed {
+            decision.verdict = Verdict::Refused;
+        } else if is_allowed {
+            decision.verdict = Verdict::Allowed;
+        }
+        decision
     }
 
     /// Maximum number of patterns that a check compares.
@@ -158,6 +193,11 @@ impl<'a> Action<'a> {
         })
     }
 
+    /// Returns the refusal for the case that the backend has to decide, and does not answer.
+    pub fn unanswered(&self) -> Refusal {
+        unanswered(self)
+    }
+
     /// The kind of the action in questions to the backend.
     const fn kind(&self) -> &'static str {
         match self {
@@ -207,6 +247,9 @@ impl fmt::Display for Decision<'_> {
             Verdict::AskBackend => "the backend decides whether",
         };
         write!(f, "{verdict} to {action}: ")?;
+        if self.is_unnamed {
+            return f.write_str("the token no longer names it in \"channels\" or \"subs\"");
+        }
         let Some(grant) = action.grant() else {
             return f.write_str("nodes allow it with --clients-may-broadcast");
         };
@@ -414,7 +457,7 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 
 // ---- questions to the backend -------------------------------------------------------------------
 
-/// Maximum number of cached answers, about 100 bytes each. A full cache is emptied.
+/// Maximum number of cached answers and of users whose answers were dropped, about 100 bytes each. A full cache is emptied.
 const ANSWERS_MAX: usize = 100_000;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -469,9 +512,7 @@ impl Question {
     }
 
     pub fn unanswered(&self) -> Refusal {
-        let action = &self.action;
-        let message = format!("cannot check whether you may {action}: the backend does not answer");
-        Refusal::new(ErrorCode::Unreachable, message)
+        unanswered(&self.action)
     }
 
     fn digest(&self) -> [u8; 32] {
@@ -480,25 +521,78 @@ impl Question {
     }
 }
 
-/// The cached answers by the digests of their questions, each with the time until which it holds.
+fn unanswered(action: &dyn fmt::Display) -> Refusal {
+    let message = format!("cannot check whether you may {action}: the backend does not answer");
+    Refusal::new(ErrorCode::Unreachable, message)
+}
+
+/// An answer with the times of its question and its arrival.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Answered {
+    pub answer: Answer,
+    pub asked_at: Instant,
+    pub answered_at: Instant,
+}
+
+impl Answered {
+    fn term(&self) -> Duration {
+        Duration::from_millis(self.answer.for_ms)
+    }
+
+    /// Returns the lease for what the answer allows, or `None` if it refuses.
+    pub fn lease(&self, now: Instant) -> Option<Lease> {
+        (self.answer.allow).then(|| Lease::of_answer(self.answered_at, self.term(), now))
+    }
+
+    /// Returns whether the answer is recent enough to renew a lease.
+    pub fn is_fresh(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.answered_at) < lease::renewal_delay(self.term())
+    }
+}
+
+/// The cache of the backend's answers.
 #[derive(Debug, Default)]
-pub struct Answers(Map<[u8; 32], (bool, Instant)>);
+pub struct Answers {
+    by_digest: Map<[u8; 32], Answered>,
+    /// Answers about these users do not count if their questions were asked by this time. That includes answers that
+    /// are still on their way.
+    forgotten: Map<UserId, Instant>,
+    /// The same for all users, since `forgotten` was full.
+    all_forgotten: Option<Instant>,
+}
 
 impl Answers {
     /// The cached answer to a question, if it has not expired.
-    pub fn get(&self, now: Instant, question: &Question) -> Option<bool> {
-        let (allow, until) = self.0.get(&question.digest())?;
-        (now < *until).then_some(*allow)
+    pub fn get(&self, now: Instant, question: &Question) -> Option<Answered> {
+        let cached = self.by_digest.get(&question.digest())?;
+        let forgotten = self.forgotten.get(&question.user).copied();
+        let is_valid = Some(cached.asked_at) > forgotten.max(self.all_forgotten)
+            && now.saturating_duration_since(cached.answered_at) < cached.term();
+        is_valid.then_some(*cached)
     }
 
-    pub fn keep(&mut self, now: Instant, question: &Question, answer: Answer) {
-        let until = now.checked_add(Duration::from_millis(answer.for_ms));
-        if let Some(until) = until.filter(|until| *until > now) {
-            if self.0.len() >= ANSWERS_MAX {
-                self.0.clear();
+    /// Caches an answer for its `for_ms`. It replaces an earlier answer even if it has no `for_ms`.
+    pub fn keep(&mut self, question: &Question, answered: Answered) {
+        let digest = question.digest();
+        match self.by_digest.get_mut(&digest) {
+            Some(cached) if cached.asked_at <= answered.asked_at => *cached = answered,
+            None if !answered.term().is_zero() => {
+                if self.by_digest.len() >= ANSWERS_MAX {
+                    self.by_digest.clear();
+                }
+                self.by_digest.insert(digest, answered);
             }
-            (self.0).insert(question.digest(), (answer.allow, until));
+            Some(_) | None => {}
         }
+    }
+
+    /// Drops the answers to all questions about a user that were asked until now.
+    pub fn forget(&mut self, now: Instant, user: &UserId) {
+        if self.forgotten.len() >= ANSWERS_MAX {
+            *self = Self::default();
+            self.all_forgotten = Some(now);
+        }
+        self.forgotten.insert(user.clone(), now);
     }
 }
 

@@ -16,6 +16,19 @@ fn answer(text: &str) -> Answer {
     serde_json::from_str(text).unwrap()
 }
 
+/// Returns an answer that has arrived at once.
+fn answered(at: Instant, text: &str) -> Answered {
+    Answered {
+        answer: answer(text),
+        asked_at: at,
+        answered_at: at,
+    }
+}
+
+fn allows(answers: &Answers, now: Instant, question: &Question) -> Option<bool> {
+    answers.get(now, question).map(|it| it.answer.allow)
+}
+
 #[test]
 fn a_question_has_the_action_the_user_the_target_and_the_claims() {
     let (room, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
@@ -60,16 +73,13 @@ fn an_answer_is_cached_for_its_time_and_its_question() {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
     let mut answers = Answers::default();
-    answers.keep(at(5), &asked, answer(r#"{"allow":true}"#));
-    assert_eq!(answers.get(at(5), &asked), None);
-    answers.keep(
-        at(5),
-        &asked,
-        answer(r#"{"allow":false,"for_ms":10,"more":1}"#),
-    );
-    assert_eq!(answers.get(at(14), &asked), Some(false));
-    assert_eq!(answers.get(at(15), &asked), None);
-    assert_eq!(answers.get(at(5), &not_asked), None);
+    answers.keep(&asked, answered(at(5), r#"{"allow":true}"#));
+    assert_eq!(allows(&answers, at(5), &asked), None);
+    let no = r#"{"allow":false,"for_ms":10,"more":1}"#;
+    answers.keep(&asked, answered(at(5), no));
+    assert_eq!(allows(&answers, at(14), &asked), Some(false));
+    assert_eq!(allows(&answers, at(15), &asked), None);
+    assert_eq!(allows(&answers, at(5), &not_asked), None);
     for bad in ["", "{}", r#"{"allow":1}"#, r#"{"allow":true,"for_ms":-1}"#] {
         assert!(serde_json::from_str::<Answer>(bad).is_err(), "{bad}");
     }
@@ -78,15 +88,42 @@ fn an_answer_is_cached_for_its_time_and_its_question() {
 #[test]
 fn the_number_of_cached_answers_is_bounded() {
     let (mut answers, now) = (Answers::default(), Instant::now());
-    let good = answer(r#"{"allow":true,"for_ms":1000}"#);
+    let good = answered(now, r#"{"allow":true,"for_ms":1000}"#);
     for number in 0..ANSWERS_MAX + 10 {
         let question = Question {
             user: UserId::new("alice").unwrap(),
             body: number.to_string().into(),
             action: String::new(),
         };
-        answers.keep(now, &question, good);
-        assert_eq!(answers.get(now, &question), Some(true));
+        answers.keep(&question, good);
+        assert_eq!(allows(&answers, now, &question), Some(true));
     }
-    assert_eq!(answers.0.len(), 10);
+    assert_eq!(answers.by_digest.len(), 10);
+}
+
+#[test]
+fn a_refusal_or_a_disconnect_ends_a_cached_answer() {
+    let asked = question(&Action::Join(&RoomName::new("a").unwrap()));
+    let start = Instant::now();
+    let at = |ms| start + Duration::from_millis(ms);
+    let (mut answers, yes) = (Answers::default(), r#"{"allow":true,"for_ms":1000}"#);
+    answers.keep(&asked, answered(at(0), yes));
+    answers.keep(&asked, answered(at(1), r#"{"allow":false}"#));
+    assert_eq!(allows(&answers, at(2), &asked), None);
+    // This answer is on its way while the user's sessions are closed.
+    let late = Answered {
+        answered_at: at(5),
+        ..answered(at(3), yes)
+    };
+    answers.forget(at(4), &asked.user);
+    answers.keep(&asked, late);
+    assert_eq!(allows(&answers, at(6), &asked), None);
+    for number in 0..ANSWERS_MAX {
+        answers.forget(at(4), &UserId::new(&number.to_string()).unwrap());
+    }
+    assert_eq!(answers.forgotten.len(), 1);
+    answers.keep(&asked, late);
+    assert_eq!(allows(&answers, at(6), &asked), None);
+    answers.keep(&asked, answered(at(7), yes));
+    assert_eq!(allows(&answers, at(8), &asked), Some(true));
 }

@@ -5,6 +5,7 @@
 pub(crate) mod ticket;
 mod token;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -30,6 +31,8 @@ pub struct KeptClaims {
     pub json: Box<str>,
     pub rooms: Rights,
     pub users: Rights,
+    /// The names in Centrifugo's claims `channels` and `subs`, sorted, each once.
+    pub channels: Box<[Box<str>]>,
 }
 
 /// The claim `rooms` or `users`.
@@ -55,7 +58,19 @@ impl KeptClaims {
         let rights = |name| claims.get(name).map(Rights::of).unwrap_or_default();
         let json = serde_json::to_string(claims).expect("claims have a JSON form");
         let (json, rooms, users) = (json.into(), rights("rooms"), rights("users"));
-        Self { json, rooms, users }
+        Self {
+            json,
+            rooms,
+            users,
+            channels: channels(claims),
+        }
+    }
+
+    /// Returns whether the claim `channels` or `subs` has this name.
+    pub fn names_channel(&self, name: &str) -> bool {
+        self.channels
+            .binary_search_by(|it| (**it).cmp(name))
+            .is_ok()
     }
 
     /// Parses the claims again. Claims that are nested too deep for that come from no token, and grant nothing.
@@ -76,6 +91,15 @@ impl KeptClaims {
         };
         lasting(self) == lasting(other)
     }
+}
+
+fn channels(claims: &Claims) -> Box<[Box<str>]> {
+    let channels = claims.get("channels").and_then(Value::as_array);
+    let channels = channels.into_iter().flatten().filter_map(Value::as_str);
+    let subs = claims.get("subs").and_then(Value::as_object);
+    let subs = subs.into_iter().flat_map(|subs| subs.keys());
+    let names: BTreeSet<_> = channels.chain(subs.map(String::as_str)).collect();
+    names.into_iter().map(Box::from).collect()
 }
 
 impl Rights {

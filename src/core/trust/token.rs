@@ -112,6 +112,11 @@ pub enum TokenError {
     Issuer,
     #[error("the token has no valid user id (sub): {0}")]
     User(String),
+    /// The token has the claim `channel`, so it is for one room and must not open or renew a connection.
+    #[error("this is the token of a subscription")]
+    Subscription,
+    #[error("the token is for another user or channel")]
+    Channel,
 }
 
 impl Keyring {
@@ -133,13 +138,40 @@ impl Keyring {
         Ok(())
     }
 
-    /// Verifies a token for these audiences and issuers, and returns its user. `now` is in Unix milliseconds.
+    /// Verifies the token of a connection for these audiences and issuers, and returns its user. `now` is in Unix
+    /// milliseconds.
     pub fn verify(
         &self,
         token: &str,
         wanted: &UserTrust,
         now: u64,
     ) -> Result<Principal, TokenError> {
+        let claims = self.signed_claims(token)?;
+        let principal = judge(&claims, wanted, now)?;
+        if claims.contains_key("channel") {
+            return Err(TokenError::Subscription);
+        }
+        Ok(principal)
+    }
+
+    /// Verifies the token of a user's subscription to a channel. Returns its expiry in Unix milliseconds, if it has one.
+    pub fn verify_subscription(
+        &self,
+        token: &str,
+        (user, channel): (&UserId, &str),
+        wanted: &UserTrust,
+        now: u64,
+    ) -> Result<Option<u64>, TokenError> {
+        let claims = self.signed_claims(token)?;
+        let principal = judge(&claims, wanted, now)?;
+        if principal.user != *user || claims.get("channel").is_none_or(|it| it != channel) {
+            return Err(TokenError::Channel);
+        }
+        Ok(principal.expires_at)
+    }
+
+    /// Checks the signature of a token, and returns its claims.
+    fn signed_claims(&self, token: &str) -> Result<Claims, TokenError> {
         if token.len() > TOKEN_BYTES_MAX {
             return Err(TokenError::Malformed);
         }
@@ -166,7 +198,7 @@ impl Keyring {
         let claims = parse_object(&json).map_err(|_| TokenError::Malformed)?;
         // The JSON was parsed above, so a duplicate claim is the only possible error.
         parse::<Judged>(&json).map_err(|_| TokenError::Repeated)?;
-        judge(&claims, wanted, now)
+        Ok(claims)
     }
 }
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use tokio::time::timeout;
 use tokio_util::io::InspectReader;
 
+use super::Encoding;
 use super::translator::{CONNECTION_EXPIRED, TOKEN_EXPIRED, Translator, channel_of, failed};
-use super::{Encoding, is_of_subscription};
 use crate::core::api::route::position;
 use crate::core::frame::{self, Decoder, Deflate, Event};
 use crate::core::partition::Resume;
@@ -136,9 +136,6 @@ fn accept(
     };
     if opening.user.is_some_and(|user| user != principal.user) {
         return refuse("`user` is not the user of the token");
-    }
-    if is_of_subscription(&principal) {
-        return refuse("this is the token of a subscription");
     }
     let inbox = connect.subs.get(&channel_of(&principal.user));
     let resume = match inbox.filter(|it| it.recover && !it.epoch.is_empty()) {

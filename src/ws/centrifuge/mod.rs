@@ -21,7 +21,6 @@ use serde_json::value::RawValue;
 
 use self::proto::{Command, Reply};
 use crate::core::frame;
-use crate::core::trust::Principal;
 
 pub(super) use self::connect::{Opening, connect};
 pub(super) use self::translator::{Step, Times, Translator};
@@ -43,12 +42,6 @@ pub(super) enum Encoding {
 #[serde(default)]
 struct Invalid {
     id: u32,
-}
-
-/// Returns true for the token of a subscription, which must not open or renew a connection.
-pub(super) fn is_of_subscription(principal: &Principal) -> bool {
-    let claims = principal.claims.as_ref();
-    claims.is_some_and(|claims| claims.get("channel").is_some())
 }
 
 impl Encoding {

@@ -1,7 +1,7 @@
 //! Translates between the commands and replies of a client, and Ringpost's own protocol.
 
 use std::borrow::Cow;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use bytes::Bytes;
 use fastwebsockets::OpCode;
@@ -13,7 +13,7 @@ use super::proto::{self, Command, Push, Reply, StreamPosition, SubscribeRequest,
 use super::{Encoding, Invalid};
 use crate::core::frame;
 use crate::core::protocol::{Object, PAGE_MESSAGES_MAX};
-use crate::core::trust::{Hidden, KeptClaims, Principal, TokenError};
+use crate::core::trust::{Hidden, Principal, TokenError};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{RoomName, UserId};
 
@@ -110,7 +110,7 @@ impl Times {
 pub enum Step {
     /// Handle this request of Ringpost's own protocol.
     Request(Bytes),
-    /// Check the token for a room. If it is valid, handle the request, if there is one, without a check of rights.
+    /// Check the token for a room. If it is valid, handle the request, if there is one, with the right of that token.
     Granted {
         id: String,
         room: String,
@@ -170,8 +170,10 @@ impl Translator {
         known: &HashMap<String, SubscribeRequest>,
     ) -> Self {
         let claims = principal.claims.as_deref();
-        let names: Vec<_> = channels(claims).into_iter().take(rooms_max).collect();
-        let entries = names.iter().map(|name| entry(name, known.get(name)));
+        let names = claims.into_iter().flat_map(|claims| &claims.channels);
+        let names = names.filter(|name| !name.starts_with(INBOX) && RoomName::new(name).is_ok());
+        let names: Vec<&str> = names.take(rooms_max).map(|name| &**name).collect();
+        let entries = names.iter().map(|name| entry(name, known.get(*name)));
         let join = Object::empty().text("type", "join").text("id", "c");
         let first_join = Bytes::from(join.list("rooms", entries).end());
         Self {
@@ -333,24 +335,13 @@ impl Translator {
         request(object.field("limit", limit.min(PAGE_MESSAGES_MAX)))
     }
 
-    /// Records when the token of a subscription expires.
+    /// Records when the token of a subscription expires, to tell the client. The session enforces it.
     pub fn grant(&mut self, name: &str, expires_at: Option<u64>) {
         let joining = self.joining.values_mut();
         let joining = joining.filter_map(|(room, it)| (room == name).then_some(it));
         for room in joining.chain(self.rooms.get_mut(name)) {
             room.expires_at = expires_at;
         }
-    }
-
-    /// Returns the rooms that the client may be in no longer: the token of the subscription has expired, or the token of
-    /// the connection no longer names the room. `now` is in milliseconds since the Unix epoch.
-    pub fn ended(&self, now: u64, claims: Option<&KeptClaims>) -> Vec<RoomName> {
-        let named = channels(claims.filter(|_| self.has_rooms));
-        let ended = self.rooms.iter().filter(|(name, it)| {
-            it.expires_at.is_some_and(|at| at <= now) || it.is_of_token && !named.contains(*name)
-        });
-        let ended = ended.filter_map(|(name, _)| RoomName::new(name).ok());
-        ended.collect()
     }
 
     /// Turns what the node says to a client into replies.
@@ -403,7 +394,8 @@ impl Translator {
                 })]
             }
             "error" if !said.room.is_empty() => {
-                let is_lost = said.code == ErrorCode::Unknown.as_str();
+                // Messages are missing, or the backend has not confirmed the right in time.
+                let is_lost = said.retry;
                 if is_lost && room.is_some_and(|room| room.is_of_token) {
                     return vec![disconnected(RECONNECT, said.message.clone())];
                 }
@@ -582,18 +574,6 @@ impl Translator {
         }
         reply
     }
-}
-
-/// Returns the rooms in the claims `channels` and `subs`. Names that no room can have are left out.
-fn channels(claims: Option<&KeptClaims>) -> BTreeSet<String> {
-    let claims = claims.map(KeptClaims::to_map).unwrap_or_default();
-    let channels = claims.get("channels").and_then(Value::as_array);
-    let channels = channels.into_iter().flatten().filter_map(Value::as_str);
-    let subs = claims.get("subs").and_then(Value::as_object);
-    let subs = subs.into_iter().flat_map(|subs| subs.keys());
-    let names = channels.chain(subs.map(String::as_str));
-    let names = names.filter(|name| !name.starts_with(INBOX) && RoomName::new(name).is_ok());
-    names.map(str::to_owned).collect()
 }
 
 pub(super) fn channel_of(user: &UserId) -> String {

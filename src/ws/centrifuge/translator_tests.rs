@@ -252,8 +252,6 @@ fn a_refused_subscription_leaves_no_state_and_a_second_one_is_refused() {
     let joined = r#"{"type":"receipt","id":"j2","status":"joined","rooms":[{"room":"a","epoch":"e1","offset":7}]}"#;
     assert_eq!(heard(&mut client, joined)[0]["subscribe"]["expires"], true);
     assert!(matches!(told(&mut client, second)[..], [Step::Refuse(..)]));
-    assert_eq!(client.ended(4, None), []);
-    assert_eq!(client.ended(5, None), [RoomName::new("a").unwrap()]);
     let error = r#"{"type":"error","code":"not_allowed","message":"x","retry":false,"room":"a"}"#;
     assert_eq!(
         heard(&mut client, error)[0]["push"]["unsubscribe"]["code"],
@@ -329,4 +327,13 @@ fn two_pending_subscriptions_need_different_ids() {
         matches!(&steps[..], [Step::Granted { .. }, Step::Refuse(id, _)] if id == "e5"),
         "{steps:?}"
     );
+}
+
+#[test]
+fn a_client_subscribes_again_if_the_backend_has_not_confirmed_its_right() {
+    let mut client = welcomed();
+    subscribe(&mut client, "a", "e1");
+    let error = r#"{"type":"error","code":"unreachable","message":"x","retry":true,"room":"a"}"#;
+    let push = &heard(&mut client, error)[0]["push"];
+    assert_eq!(push["unsubscribe"]["code"], 2500);
 }

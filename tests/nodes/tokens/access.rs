@@ -15,7 +15,13 @@ use crate::support::client::Client;
 use crate::support::wait::{PATIENCE, wait_until};
 
 /// Opens a session at a node. Its token has these claims and the user.
-fn session(cluster: &Cluster, node: usize, issuer: &Issuer, user: &str, claims: &Value) -> Client {
+pub(super) fn session(
+    cluster: &Cluster,
+    node: usize,
+    issuer: &Issuer,
+    user: &str,
+    claims: &Value,
+) -> Client {
     let token = token(issuer, user, claims);
     let url = url(&cluster.nodes[node], "redirect=never");
     let mut client = with_header(&url, &token)
@@ -25,7 +31,7 @@ fn session(cluster: &Cluster, node: usize, issuer: &Issuer, user: &str, claims: 
     client
 }
 
-fn token(issuer: &Issuer, user: &str, claims: &Value) -> String {
+pub(super) fn token(issuer: &Issuer, user: &str, claims: &Value) -> String {
     let mut all = json!({"sub": user, "exp": now() + 600});
     let claims = claims.as_object().expect("an object").clone();
     all.as_object_mut().expect("an object").extend(claims);
@@ -33,7 +39,7 @@ fn token(issuer: &Issuer, user: &str, claims: &Value) -> String {
 }
 
 /// Sends a request with a unique id and returns the reply.
-fn ask(client: &mut Client, mut request: Value) -> Value {
+pub(super) fn ask(client: &mut Client, mut request: Value) -> Value {
     static IDS: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
     let id = IDS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     request["id"] = id.to_string().into();
@@ -41,7 +47,7 @@ fn ask(client: &mut Client, mut request: Value) -> Value {
     client.reply_to(&id.to_string(), PATIENCE)
 }
 
-fn join(client: &mut Client, room: &str) -> Value {
+pub(super) fn join(client: &mut Client, room: &str) -> Value {
     ask(client, json!({"type": "join", "room": room}))
 }
 
@@ -50,7 +56,7 @@ fn send(client: &mut Client, to: &Value) -> Value {
 }
 
 #[track_caller]
-fn assert_refused(reply: &Value, words: &str) {
+pub(super) fn assert_refused(reply: &Value, words: &str) {
     assert_eq!(reply["error"]["code"], "not_allowed", "{reply}");
     assert_eq!(reply["error"]["retry"], false, "{reply}");
     let message = reply["error"]["message"].as_str().expect("a sentence");
@@ -177,7 +183,7 @@ fn a_new_token_changes_rights_at_once_and_ends_joins_that_it_does_not_allow() {
 
 /// Checks that the client is told that it has left a room, and why. Only messages may come before.
 #[track_caller]
-fn assert_left(client: &mut Client, user: &str, room: &str, words: &str) {
+pub(super) fn assert_left(client: &mut Client, user: &str, room: &str, words: &str) {
     let mut next = || {
         let next = client.find(PATIENCE, |it| it["type"] != "message");
         next.expect("an event")
@@ -227,11 +233,13 @@ fn rules_have_priority_over_tokens_and_are_reloaded() {
 }
 
 /// The questions that a backend has received.
-type Asked = Arc<Mutex<Vec<Value>>>;
+pub(super) type Asked = Arc<Mutex<Vec<Value>>>;
 
 /// Starts a backend that answers each question with `answer`, or not at all if that is empty. It runs until the test
 /// process ends.
-fn backend(answer: impl Fn(&Value) -> String + Send + Sync + 'static) -> (SocketAddr, Asked) {
+pub(super) fn backend(
+    answer: impl Fn(&Value) -> String + Send + Sync + 'static,
+) -> (SocketAddr, Asked) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("the listener is bound");
     let (asked, answer) = (Asked::default(), Arc::new(answer));
@@ -289,7 +297,7 @@ fn serve(mut stream: &TcpStream, asked: &Asked, answer: &dyn Fn(&Value) -> Strin
 }
 
 /// Starts a node that asks a backend about every join.
-fn asking(keys: &KeyFile, backend: SocketAddr, args: &[&str]) -> Cluster {
+pub(super) fn asking(keys: &KeyFile, backend: SocketAddr, args: &[&str]) -> Cluster {
     let reserved = Cluster::reserve(1).with_rules("[[room]]\nname = \"*\"\njoin = \"backend\"");
     let secret = reserved.directory.join("secret");
     std::fs::write(&secret, "a secret of the backend").expect("the file can be written");
@@ -366,6 +374,7 @@ fn a_backend_answers_the_calls_of_clients() {
     let (address, asked) = backend(|question| match question["method"].as_str() {
         Some("price") => json!({"result": {"of": question["body"]}}).to_string(),
         Some("closed") => r#"{"error":"not today"}"#.to_owned(),
+        Some("odd") => "{}".to_owned(),
         Some("nothing") => r#"{"result":null}"#.to_owned(),
         _ => String::new(),
     });
@@ -388,7 +397,14 @@ fn a_backend_answers_the_calls_of_clients() {
         (&nothing["type"], &nothing["body"]),
         (&json!("result"), &json!(null))
     );
-    assert_eq!(call("silent")["error"]["code"], "unknown");
+    // The backend may have carried out the call.
+    for method in ["silent", "odd"] {
+        let error = &call(method)["error"];
+        assert_eq!(
+            (&error["code"], &error["retry"]),
+            (&json!("unknown"), &json!(false))
+        );
+    }
     let question = asked.lock().expect("no thread has panicked")[0].clone();
     let question = [
         &question["action"],
@@ -406,6 +422,12 @@ fn a_backend_answers_the_calls_of_clients() {
     assert_eq!(
         client.recv_json(PATIENCE)["rpc"]["data"],
         json!({"of": [1]})
+    );
+    client.send_json(&json!({"id": 3, "rpc": {"method": "odd"}}));
+    let error = &client.recv_json(PATIENCE)["error"];
+    assert_eq!(
+        (&error["code"], &error["temporary"]),
+        (&json!(100), &json!(null))
     );
 }
 
@@ -438,7 +460,7 @@ fn a_backend_is_asked_again_after_a_change_of_claims_until_it_answers() {
 }
 
 /// Returns a request to join 16 rooms, which causes 16 questions at the same time.
-fn join_16() -> Value {
+pub(super) fn join_16() -> Value {
     let rooms = (0..16).map(|room| json!({"room": format!("r{room}")}));
     json!({"type": "join", "id": "all", "rooms": rooms.collect::<Vec<_>>()})
 }

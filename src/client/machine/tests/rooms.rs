@@ -327,6 +327,18 @@ fn a_gap_is_reported_before_the_messages_after_it() {
 }
 
 #[test]
+fn a_room_whose_right_was_not_confirmed_in_time_is_rejoined() {
+    let (mut script, first) = in_a_room();
+    let error = r#"{"type":"error","code":"unreachable","message":"x","retry":true,"room":"r"}"#;
+    script.text(first, error);
+    let events = script.events();
+    let is_reported = matches!(&events[..], [Event::NotRejoined { failure, .. }] if failure.retry);
+    assert!(is_reported, "{events:?}");
+    assert!(script.machine.rejoin_at.is_some());
+    assert_eq!(script.machine.rooms["r"].stage, Stage::Out);
+}
+
+#[test]
 fn a_room_that_the_client_loses_is_reported_and_not_rejoined() {
     let (mut script, first) = in_a_room();
     let error = r#"{"type":"error","code":"not_allowed","message":"no","retry":false,"room":"r"}"#;

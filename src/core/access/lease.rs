@@ -1,0 +1,212 @@
+//! Leases: why a session may stay in a room or keep a presence subscription, and until when.
+//!
+//! A request is checked once, but a membership lasts. So each membership has a lease, which ends it when the right
+//! behind it ends. The backend's leases are renewed shortly before their end, and end if the backend does not answer.
+
+use std::time::{Duration, Instant};
+
+use super::Action;
+use crate::id::{RoomName, StreamKey};
+
+/// Minimum time from an answer to the next question, and from a failed question to its repeat.
+const ASK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Time from a failed question to its repeat, if the lease has no end.
+const ASK_INTERVAL_ENDLESS: Duration = Duration::from_secs(25);
+/// The backend is asked again a quarter of `for_ms` before the end, but at most this long before.
+const LEAD_MAX: Duration = Duration::from_secs(10);
+/// Minimum time that the backend gets for a renewal. It extends leases of less than 8 s.
+const ANSWER_TIME_MIN: Duration = Duration::from_secs(2);
+/// Time in which the backend has to confirm a right after a change of the token or the rules.
+const CONFIRM_TIME: Duration = Duration::from_secs(5);
+
+/// Something that a session has for as long as it has the right to it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Leased {
+    /// The session is in this room.
+    Room(RoomName),
+    /// The session hears of changes to the presence of this user or room.
+    Presence(StreamKey),
+}
+
+/// How a session got into a room. It selects the rules that apply; see [`super::Access::decide_on`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Basis {
+    /// The client has asked.
+    #[default]
+    Request,
+    /// The claim `channels` or `subs` of the connection's token names the room.
+    ChannelClaim,
+    /// The client has shown a subscription token for the room.
+    SubscriptionToken,
+    /// The program's handler has added the session.
+    Program,
+}
+
+/// What makes the node check leases again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// The session has a token with other claims, so earlier answers of the backend do not count.
+    Token,
+    /// The node has other access rules.
+    Rules,
+}
+
+/// The terms of one [`Leased`] thing. The default is a request that the rules or the token allow, without an end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Lease {
+    pub basis: Basis,
+    /// When the right ends unless it is renewed.
+    pub ends_at: Option<Instant>,
+    /// When the backend is to be asked again.
+    pub ask_at: Option<Instant>,
+    /// The backend has allowed it, and the claims are still those of that question.
+    is_confirmed: bool,
+    /// A question to the backend is under way. A lease has at most one.
+    pub is_asking: bool,
+}
+
+impl Leased {
+    /// Returns the action whose right the session needs.
+    pub fn action(&self) -> Action<'_> {
+        match self {
+            Self::Room(room) => Action::Join(room),
+            Self::Presence(StreamKey::Room(room)) => Action::RoomPresence(room),
+            Self::Presence(StreamKey::Inbox(user)) => Action::UserPresence(user),
+        }
+    }
+}
+
+impl Lease {
+    /// Returns a lease that does not depend on the backend.
+    pub fn new(basis: Basis, ends_at: Option<Instant>) -> Self {
+        Self {
+            basis,
+            ends_at,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the lease for a "yes" that the backend gave at `answered_at` for the time `term`, its `for_ms`. An answer
+    /// without a term gives a lease without an end.
+    pub fn of_answer(answered_at: Instant, term: Duration, now: Instant) -> Self {
+        let until = answered_at.checked_add(term).filter(|_| !term.is_zero());
+        let ask_at = until.map(|_| answered_at + renewal_delay(term));
+        let earliest_end = ask_at.and_then(|at| at.max(now).checked_add(ANSWER_TIME_MIN));
+        Self {
+            ends_at: until.max(earliest_end),
+            ask_at,
+            is_confirmed: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns this lease on another basis.
+    #[must_use]
+    pub fn on(self, basis: Basis) -> Self {
+        Self { basis, ..self }
+    }
+
+    /// Returns the lease after a change, if the rules allow it without the backend.
+    #[must_use]
+    pub fn allowed(self) -> Self {
+        let is_of_token = self.basis == Basis::SubscriptionToken;
+        Self {
+            is_asking: self.is_asking,
+            ..Self::new(self.basis, self.ends_at.filter(|_| is_of_token))
+        }
+    }
+
+    /// Returns the lease after a change, if the backend decides. The backend is asked at once. Unless its last answer
+    /// still applies, the lease ends within [`CONFIRM_TIME`]. Further changes never extend that time.
+    #[must_use]
+    pub fn in_doubt(self, change: Change, now: Instant) -> Self {
+        let is_confirmed = self.is_confirmed && change == Change::Rules;
+        let deadline = (!is_confirmed).then(|| now + CONFIRM_TIME);
+        Self {
+            ends_at: self.ends_at.into_iter().chain(deadline).min(),
+            ask_at: Some(now),
+            is_confirmed,
+            ..self
+        }
+    }
+
+    /// Returns the lease after a question without an answer. Its end stays.
+    #[must_use]
+    pub fn unanswered(self, now: Instant) -> Self {
+        let pause = (self.ends_at).map_or(ASK_INTERVAL_ENDLESS, |_| ASK_INTERVAL_MIN);
+        Self {
+            ask_at: Some(now + pause),
+            is_asking: false,
+            ..self
+        }
+    }
+
+    /// Returns when the lease ends or the backend is to be asked, whichever is first.
+    pub fn due_at(&self) -> Option<Instant> {
+        let ask_at = self.ask_at.filter(|_| !self.is_asking);
+        self.ends_at.into_iter().chain(ask_at).min()
+    }
+}
+
+/// Returns the time from an answer with this term to the next question.
+pub(super) fn renewal_delay(term: Duration) -> Duration {
+    let lead = (term / 4).min(LEAD_MAX);
+    term.saturating_sub(lead).max(ASK_INTERVAL_MIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    #[test]
+    fn the_backend_is_asked_before_the_end_and_has_two_seconds_at_least() {
+        let now = Instant::now();
+        for (term, asks, ends) in [
+            (60_000, 50_000, 60_000),
+            (8_000, 6_000, 8_000),
+            (4_000, 3_000, 5_000),
+            (1, 1_000, 3_000),
+        ] {
+            let lease = Lease::of_answer(now, ms(term), now);
+            assert_eq!(lease.ask_at, Some(now + ms(asks)), "{term}");
+            assert_eq!(lease.ends_at, Some(now + ms(ends)), "{term}");
+        }
+        assert_eq!(Lease::of_answer(now, ms(0), now).due_at(), None);
+        // The greatest `for_ms` does not overflow.
+        Lease::of_answer(now, ms(u64::MAX), now);
+    }
+
+    #[test]
+    fn a_cached_answer_gives_only_the_rest_of_its_time() {
+        let start = Instant::now();
+        let ends = |later| Lease::of_answer(start, ms(60_000), start + ms(later)).ends_at;
+        assert_eq!(ends(30_000), Some(start + ms(60_000)));
+        assert_eq!(ends(59_000), Some(start + ms(61_000)));
+    }
+
+    #[test]
+    fn neither_new_tokens_nor_missing_answers_extend_a_lease() {
+        let start = Instant::now();
+        let endless = Lease::of_answer(start, ms(0), start);
+        assert_eq!(endless.in_doubt(Change::Rules, start).ends_at, None);
+        let mut lease = endless.in_doubt(Change::Token, start);
+        for later in (1..4).map(|seconds| start + ms(1000 * seconds)) {
+            lease = lease.unanswered(later).in_doubt(Change::Token, later);
+            lease = lease.in_doubt(Change::Rules, later);
+            assert_eq!(lease.ends_at, Some(start + CONFIRM_TIME));
+        }
+        let by_rules = Lease::default().in_doubt(Change::Rules, start);
+        assert_eq!(by_rules.ends_at, Some(start + CONFIRM_TIME));
+        assert_eq!(by_rules.allowed(), Lease::default());
+    }
+
+    #[test]
+    fn the_end_of_a_subscription_token_survives_a_change() {
+        let lease = Lease::new(Basis::SubscriptionToken, Some(Instant::now()));
+        assert_eq!(lease.allowed(), lease);
+    }
+}

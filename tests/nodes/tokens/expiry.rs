@@ -1,0 +1,260 @@
+//! Rights end on time, whatever the client and the backend do.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::{Value, json};
+
+use super::access::{
+    ask, asking, assert_left, assert_refused, backend, join, join_16, session, token,
+};
+use super::issuer::{Issuer, KeyFile, now};
+use super::{bearer, cluster, url, with_header};
+use crate::support::client::Client;
+use crate::support::wait::{PATIENCE, wait_until};
+use crate::support::{Cluster, http};
+
+/// With this, a session waits for a silent backend until the test is over.
+const NO_TIMEOUT: [&str; 4] = ["--access-timeout", "1m", "--jwt-leeway", "0s"];
+
+/// Connects in Centrifugo's protocol. Returns the client and the channels that it is subscribed to.
+fn centrifuge(cluster: &Cluster, token: &str) -> (Client, Vec<String>) {
+    let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
+    let mut client = Client::connect(&url).expect("the handshake succeeds");
+    let connected = command(&mut client, &json!({"id": 1, "connect": {"token": token}}));
+    let subs = connected["connect"]["subs"].as_object().expect("channels");
+    (client, subs.keys().cloned().collect())
+}
+
+fn command(client: &mut Client, command: &Value) -> Value {
+    client.send_json(command);
+    let reply = client.find(PATIENCE, |it| it["id"] == command["id"]);
+    reply.expect("a reply")
+}
+
+fn subscribe(issuer: &Issuer, channel: &str, exp: i64) -> Value {
+    let token = token(issuer, "alice", &json!({"channel": channel, "exp": exp}));
+    json!({"id": 5, "subscribe": {"channel": channel, "token": token}})
+}
+
+/// Waits for the end of a subscription, and returns its channel and the code.
+fn unsubscribed(client: &mut Client) -> (Value, Value) {
+    let push = client.find(PATIENCE, |it| it["push"]["unsubscribe"].is_object());
+    let push = &push.expect("a subscription ends")["push"];
+    (push["channel"].clone(), push["unsubscribe"]["code"].clone())
+}
+
+fn members(cluster: &Cluster, room: &str) -> Value {
+    let room = cluster.nodes[0].get_admin(&format!("/v1/rooms/{room}"));
+    room.json()["count"].clone()
+}
+
+/// Makes a session wait for a call that the backend never answers.
+fn keep_busy(client: &mut Client) {
+    client.send_json(&json!({"type": "call", "id": "busy", "method": "silent", "body": 1}));
+}
+
+#[test]
+fn a_subscription_token_opens_no_session_and_renews_none() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = cluster(1, &keys, &[]);
+    let node = &cluster.nodes[0];
+    let of_channel = token(&issuer, "alice", &json!({"channel": "news"}));
+    let refused = with_header(&url(node, ""), &of_channel).connect().err();
+    assert_eq!(refused.map(|it| it.status), Some(401));
+    let header = bearer(&of_channel);
+    let located = http::get_with(node.listen, "/locate", &[("Authorization", &header)]);
+    assert_eq!(located.expect("an answer").status, 401);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    let renewed = ask(&mut alice, json!({"type": "auth", "token": of_channel}));
+    assert_refused(&renewed, "the token of a subscription");
+}
+
+#[test]
+fn a_subscription_ends_with_its_token_although_an_unsubscribe_was_refused() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = cluster(1, &keys, &["--message-rate", "1", "--message-burst", "10"]);
+    let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
+    let subscribed = command(&mut alice, &subscribe(&issuer, "paid", now() + 4));
+    assert!(subscribed["subscribe"].is_object(), "{subscribed}");
+    let leave = json!({"id": 6, "unsubscribe": {"channel": "paid"}});
+    alice.send_text(&format!("{}{leave}", "{\"id\":2}\n".repeat(15)));
+    let refused = alice.find(PATIENCE, |it| it["id"] == 6).expect("a reply");
+    assert_eq!(refused["error"]["code"], 111);
+    let is_out = || members(&cluster, "paid") == 0;
+    wait_until(PATIENCE, "the subscription ends", is_out);
+}
+
+#[test]
+fn a_refreshed_subscription_outlives_its_first_token_while_others_end_in_a_busy_session() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
+    let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
+    let exp = now() + 3;
+    command(&mut alice, &subscribe(&issuer, "refreshed", exp));
+    let longer = &subscribe(&issuer, "refreshed", exp + 600)["subscribe"];
+    command(&mut alice, &json!({"id": 6, "sub_refresh": longer}));
+    command(&mut alice, &subscribe(&issuer, "expiring", exp + 1));
+    alice.send_json(&json!({"id": 7, "rpc": {"method": "silent"}}));
+    assert_eq!(unsubscribed(&mut alice), (json!("expiring"), json!(2501)));
+    assert_eq!(members(&cluster, "refreshed"), 1);
+}
+
+#[test]
+fn a_session_ends_with_its_token_while_one_answer_of_the_backend_is_missing() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    let short = issuer.token("alice", 3);
+    let renewed = ask(&mut alice, json!({"type": "auth", "token": short}));
+    assert_eq!(renewed["status"], "accepted");
+    keep_busy(&mut alice);
+    assert_eq!(alice.read_to_close(PATIENCE).1, Some(4501));
+}
+
+#[test]
+fn rules_decide_about_the_claim_channels_and_nobody_stops_subscription_tokens() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, _) = backend(|question| match question["action"].as_str() {
+        Some("call") => String::new(),
+        _ => json!({"allow": question["room"] == "ask-yes"}).to_string(),
+    });
+    let cluster = asking(&keys, address, &NO_TIMEOUT);
+    let rule = |name, join| format!("[[room]]\nname = \"{name}\"\njoin = \"{join}\"\n");
+    cluster.write_rules(&(rule("shut*", "nobody") + &rule("ask*", "backend")));
+    let reloads = || cluster.nodes[0].metric("ringpost_key_reloads_total");
+    wait_until(PATIENCE, "the rules are in use", || reloads() > 0);
+    let claims =
+        json!({"channels": ["a", "b", "ask-no", "ask-yes", "shut"], "subs": {"shut2": {}}});
+    let (mut alice, channels) = centrifuge(&cluster, &token(&issuer, "alice", &claims));
+    assert_eq!(channels, ["#alice", "a", "ask-yes", "b"]);
+    let refused = command(&mut alice, &subscribe(&issuer, "shut", now() + 600));
+    assert_eq!(refused["error"]["code"], 103, "{refused}");
+    command(&mut alice, &subscribe(&issuer, "paid", now() + 600));
+    let fewer = token(&issuer, "alice", &json!({"channels": ["a", "ask-yes"]}));
+    command(&mut alice, &json!({"id": 6, "refresh": {"token": fewer}}));
+    assert_eq!(unsubscribed(&mut alice), (json!("b"), json!(2000)));
+    // New rules count while the session waits.
+    alice.send_json(&json!({"id": 7, "rpc": {"method": "silent"}}));
+    cluster.write_rules(&rule("*", "nobody"));
+    let ended = [(); 3].map(|()| unsubscribed(&mut alice).0);
+    for channel in ["a", "ask-yes", "paid"] {
+        assert!(ended.contains(&json!(channel)), "{ended:?}");
+    }
+}
+
+/// Starts a node whose backend allows Alice everything for `for_ms` while the flag is set, and then answers `later`.
+/// Calls and other users get no answer.
+fn allowing(
+    keys: &KeyFile,
+    for_ms: u64,
+    later: &'static str,
+) -> (Cluster, Arc<AtomicBool>, super::access::Asked) {
+    let allows = Arc::new(AtomicBool::new(true));
+    let flag = Arc::clone(&allows);
+    let (address, asked) = backend(move |question| {
+        if question["user"] != "alice" || question["action"] == "call" {
+            String::new()
+        } else if flag.load(Ordering::SeqCst) {
+            json!({"allow": true, "for_ms": for_ms}).to_string()
+        } else {
+            later.to_owned()
+        }
+    });
+    (asking(keys, address, &NO_TIMEOUT), allows, asked)
+}
+
+#[test]
+fn a_right_is_renewed_until_the_backend_refuses_it_while_clients_take_all_its_turns() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (cluster, allows, asked) = allowing(&keys, 1000, r#"{"allow":false}"#);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    assert_eq!(join(&mut alice, "a")["status"], "joined");
+    let watch = json!({"type": "presence", "room": "b", "subscribe": true});
+    assert_eq!(ask(&mut alice, watch)["count"], 0);
+    keep_busy(&mut alice);
+    let _others = ["u1", "u2", "u3", "u4", "u5"].map(|user| {
+        let mut other = session(&cluster, 0, &issuer, user, &json!({}));
+        other.send_json(&join_16());
+        other
+    });
+    wait_until(PATIENCE, "the right is renewed three times", || {
+        let asked = asked.lock().expect("no thread has panicked");
+        asked.iter().filter(|it| it["room"] == "a").count() > 3
+    });
+    assert_eq!(members(&cluster, "a"), 1);
+    allows.store(false, Ordering::SeqCst);
+    let errors = [(); 2].map(|()| {
+        alice
+            .find(PATIENCE, |it| it["type"] == "error")
+            .expect("an error")
+    });
+    assert!(
+        errors.iter().all(|it| it["code"] == "not_allowed"),
+        "{errors:?}"
+    );
+    assert_eq!(errors.iter().filter(|it| it["room"] == "a").count(), 1);
+    wait_until(PATIENCE, "the room is empty", || {
+        members(&cluster, "a") == 0
+    });
+}
+
+#[test]
+fn a_right_ends_if_the_backend_does_not_confirm_it() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (cluster, allows, _) = allowing(&keys, 1000, "");
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    assert_eq!(join(&mut alice, "a")["status"], "joined");
+    allows.store(false, Ordering::SeqCst);
+    assert_eq!(alice.expect("left")["room"], "a");
+    let error = alice.expect("error");
+    assert_eq!(
+        (&error["code"], &error["retry"]),
+        (&json!("unreachable"), &json!(true))
+    );
+    assert_eq!(cluster.nodes[0].metric("ringpost_access_expired_total"), 1);
+}
+
+#[test]
+fn a_new_token_gets_no_right_from_an_answer_about_the_old_one() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (cluster, allows, _) = allowing(&keys, 600_000, r#"{"allow":false}"#);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "red"}));
+    assert_eq!(join(&mut alice, "a")["status"], "joined");
+    allows.store(false, Ordering::SeqCst);
+    let blue = token(&issuer, "alice", &json!({"team": "blue"}));
+    ask(&mut alice, json!({"type": "auth", "token": blue}));
+    keep_busy(&mut alice);
+    assert_left(&mut alice, "alice", "a", "the backend refuses it");
+}
+
+#[test]
+fn closing_the_sessions_of_a_user_makes_every_node_forget_the_answers() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (mut cluster, allows, _) = allowing(&keys, 600_000, r#"{"allow":false}"#);
+    let second = cluster.add();
+    cluster.nodes[second].start();
+    cluster.wait_settled(PATIENCE);
+    // The same claims each time, because they are part of the question.
+    let claims = json!({"exp": now() + 600});
+    let joins = |node| join(&mut session(&cluster, node, &issuer, "alice", &claims), "a");
+    for node in 0..2 {
+        assert_eq!(joins(node)["status"], "joined");
+    }
+    allows.store(false, Ordering::SeqCst);
+    let close = ("DELETE", "/v1/users/alice/sessions");
+    let closed = http::call(cluster.nodes[0].admin, close, &[], b"");
+    assert_eq!(closed.expect("an answer").status, 200);
+    for node in 0..2 {
+        assert_refused(&joins(node), "the backend refuses it");
+    }
+}
