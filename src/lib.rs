@@ -39,6 +39,7 @@ mod node;
 mod rpc;
 mod seldom;
 mod signed;
+mod strangers;
 mod supervisor;
 mod tasks;
 mod tls;

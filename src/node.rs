@@ -314,6 +314,7 @@ impl Node {
             foreign_pages: Mutex::default(),
             locates: Mutex::default(),
             admission: Admission::new(&config).into(),
+            strangers: ws::unfinished_budget(limits.message_bytes_max),
             refusals: Mutex::default(),
             proxy_headers: Mutex::default(),
             said_nameless: Once::new(),

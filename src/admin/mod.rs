@@ -2,6 +2,7 @@
 
 mod api;
 mod grpc;
+mod keyless;
 mod metrics;
 mod page;
 
@@ -25,6 +26,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_io_timeout::TimeoutStream;
 
+use self::keyless::Keyless;
 use crate::accept::accept_all;
 use crate::core::api::route::{CLIENT_PATHS, check_query, messages_of, page_of, route};
 use crate::core::api::{Fault, bad, reply, room_name, user_id};
@@ -35,6 +37,7 @@ use crate::core::protocol::Object;
 use crate::dispatch::Dispatch;
 use crate::error::ErrorCode;
 use crate::id::StreamKey::{self, Inbox, Room};
+use crate::strangers::Strangers;
 use crate::tasks::Tasks;
 use crate::tls::Socket;
 use crate::trust::{ApiKeys, Reloaded, ServerTls, speaks_plain_http};
@@ -51,7 +54,8 @@ const ALONE: &str = "ready, but alone: --seeds names other nodes, and none of th
 /// Maximum time for each step of a connection: the TLS handshake, the head of a request, some progress while writing,
 /// and the answer to a ping. HTTP/2 connections that are silent for this time get a ping.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of connections; further ones are closed at once. Backends keep a few each.
+/// Maximum number of connections. A further one replaces the oldest that has shown no key, or is closed at once. Backends
+/// keep a few each.
 const CONNECTIONS_MAX: usize = 1024;
 
 pub(crate) struct Admin {
@@ -74,18 +78,35 @@ impl Admin {
             admin: Arc::clone(&self),
             grpc: grpc::services(&self),
             is_loopback: address.is_ok_and(|at| at.ip().to_canonical().is_loopback()),
+            keyless: None,
         };
+        let strangers = Strangers::new(usize::MAX, usize::MAX);
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
-            let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
+            let place = Arc::clone(&places).try_acquire_owned().ok();
+            if place.is_none() {
                 counters.admin_connections_over_limit.add();
                 tracing::debug!(%remote, "there are too many connections to the admin address");
-                return;
-            };
-            let connection = connection.clone();
-            self.tasks.spawn(async move {
+                if !strangers.evict_oldest() {
+                    return;
+                }
+            }
+            let (mut connection, places) = (connection.clone(), Arc::clone(&places));
+            connection.keyless =
+                (self.api_keys.as_ref()).map(|_| Arc::new(Keyless::new(&strangers)));
+            let evicted = connection.keyless.as_ref().map(|it| it.evicted().clone());
+            let serving = async move {
+                // An evicted connection frees its place in a moment.
+                let _place = match place {
+                    None => places.acquire_owned().await.ok(),
+                    place => place,
+                };
                 connection.accept(stream, remote).await;
-                drop(place);
-            });
+            };
+            (self.tasks).spawn(
+                evicted
+                    .unwrap_or_default()
+                    .run_until_cancelled_owned(serving),
+            );
         })
         .await;
     }
@@ -97,6 +118,8 @@ struct Connection {
     grpc: grpc::Services,
     /// The address is a loopback address, which any web site can make a browser call.
     is_loopback: bool,
+    /// `None` if the node has no API keys.
+    keyless: Option<Arc<Keyless>>,
 }
 
 impl Connection {
@@ -125,12 +148,19 @@ impl Connection {
     async fn serve(self, stream: Socket) {
         let asked = AtomicBool::new(false);
         let lacks_tls = self.admin.tls.is_some() && matches!(stream, Socket::Left(_));
-        let service = service_fn(|request| {
+        let service = service_fn(|request: Request<Incoming>| {
             asked.store(true, Ordering::Relaxed);
             let connection = self.clone();
             async move {
-                let answer = connection.answer(request, lacks_tls).await;
-                Ok::<_, Infallible>(answer.unwrap_or_else(|fault| refusal(&fault)))
+                let (version, has_key) = (request.version(), connection.has_key(&request));
+                let response = async {
+                    let answer = connection.answer(request, lacks_tls, has_key).await;
+                    answer.unwrap_or_else(|fault| refusal(&fault))
+                };
+                Ok::<_, Infallible>(match &connection.keyless {
+                    Some(keyless) => keyless.count(version, response).await,
+                    None => response.await,
+                })
             }
         });
         let mut builder = auto::Builder::new(self.admin.tasks.clone());
@@ -164,8 +194,18 @@ impl Connection {
         }
     }
 
+    /// Returns whether a request has a valid key, or the node needs none. With a key, the connection is no stranger's.
+    fn has_key<B>(&self, request: &Request<B>) -> bool {
+        let key = single(request.headers(), AUTHORIZATION).unwrap_or_default();
+        let has_key = (self.admin.api_keys.as_ref()).is_none_or(|keys| keys.load().admit(key));
+        if let Some(keyless) = self.keyless.as_ref().filter(|_| has_key) {
+            keyless.admit();
+        }
+        has_key
+    }
+
     /// Answers a request. `lacks_tls`: it came over plain HTTP although the node has a certificate.
-    async fn answer(&self, request: Request<Incoming>, lacks_tls: bool) -> Answer {
+    async fn answer(&self, request: Request<Incoming>, lacks_tls: bool, has_key: bool) -> Answer {
         let admin = &self.admin;
         if lacks_tls && !is_open(&request) {
             return Err(bad("this port speaks TLS: use https://"));
@@ -178,9 +218,7 @@ impl Connection {
             return Ok(page);
         }
         let is_grpc = grpc::is_grpc(&request);
-        let keys = admin.api_keys.as_ref();
-        let key = single(request.headers(), AUTHORIZATION).unwrap_or_default();
-        if !is_open(&request) && keys.is_some_and(|keys| !keys.load().admit(key)) {
+        if !is_open(&request) && !has_key {
             admin.dispatch.counters().api_unauthorized.add();
             if is_grpc {
                 return Ok(grpc::unauthorized());

@@ -127,6 +127,11 @@ impl Admission {
         is_in(&self.exempt, from) || rate.take(&mut self.address(from, now).handshakes, now)
     }
 
+    /// Returns the address whose limits apply to a client, or `None` if the client is exempt from them.
+    pub fn limited(&self, from: IpAddr) -> Option<IpAddr> {
+        (!is_in(&self.exempt, from)).then(|| customer(from))
+    }
+
     fn address(&mut self, from: IpAddr, now: Duration) -> &mut Address {
         if self.addresses.len() >= self.sweep_at {
             self.addresses.retain(|_, address| {

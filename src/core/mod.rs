@@ -25,6 +25,7 @@ pub mod ring;
 pub(crate) mod rooms;
 pub(crate) mod roster;
 pub(crate) mod seeds;
+pub(crate) mod strangers;
 pub(crate) mod trace;
 pub mod trust;
 pub mod view;

@@ -127,6 +127,8 @@ counters! {
     handshakes_over_rate,
     /// Lookups refused because the node had too many in a short time.
     locates_over_rate,
+    /// Large, unfinished requests of clients that were not authenticated yet, dropped to make space for newer ones.
+    unfinished_evicted,
     /// Client connections that failed in the TLS handshake.
     tls_errors,
     /// PROXY headers refused because they were malformed, too slow or not from a trusted proxy.

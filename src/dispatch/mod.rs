@@ -34,7 +34,7 @@ use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, Semaphore};
 
 pub use self::bundle::Bundles;
-pub(crate) use self::commands::Commands;
+pub(crate) use self::commands::{Commands, SessionSigner};
 pub use self::config::{Clock, DispatchConfig, SystemClock};
 pub(crate) use self::counters::{BOUNDS, Counters, Durations, Histogram, Timings};
 pub use self::messages::FEED_BYTES;
@@ -47,7 +47,7 @@ pub use self::session::{Outbox, Session, SessionConfig, Taken};
 pub use self::topology::Topology;
 pub(crate) use self::webhooks::Webhooks;
 
-use self::commands::{CommandKey, Inlet};
+use self::commands::{CommandKey, Forwarded, Inlet};
 use self::early::Early;
 use self::messages::{Sender, Waiter};
 use self::rights::RightsTimers;
@@ -128,6 +128,9 @@ pub struct Dispatch {
     taken_over: AtomicBool,
     next_session: AtomicU64,
     commands: Mutex<HashMap<CommandKey, Inlet>>,
+    /// Signs the names of sessions without a WebSocket. Other nodes get it with their links.
+    pub(crate) session_signer: SessionSigner,
+    forwarded: Mutex<Forwarded>,
     rights_timers: Mutex<RightsTimers>,
     /// The cached answers of the backend at `--access-url`.
     answers: Mutex<Answers>,
@@ -218,6 +221,8 @@ impl Dispatch {
             taken_over: AtomicBool::new(false),
             next_session: AtomicU64::new(first_session),
             commands: Mutex::default(),
+            session_signer: SessionSigner(rand::random()),
+            forwarded: Mutex::default(),
             rights_timers: Mutex::default(),
             answers: Mutex::default(),
             counters: Arc::default(),

@@ -96,6 +96,8 @@ pub struct PeerLink {
     pub gone: CancellationToken,
     /// Key of tickets for the peer, once the peer has sent it.
     pub ticket_key: OnceLock<TicketKey>,
+    /// Verifies the names of the peer's sessions, once the peer has sent it.
+    pub(crate) session_signer: OnceLock<super::SessionSigner>,
 }
 
 impl PeerLink {
@@ -109,6 +111,7 @@ impl PeerLink {
             broken: AtomicBool::new(false),
             gone: CancellationToken::new(),
             ticket_key: OnceLock::new(),
+            session_signer: OnceLock::new(),
         }
     }
 
@@ -472,7 +475,13 @@ impl Dispatch {
     }
 
     /// Queues a request to another node, also while there is no connection. The origin gets the outcome.
-    fn request(&self, node: &NodeId, request: Request, origin: Origin, deadline: Instant) {
+    pub(super) fn request(
+        &self,
+        node: &NodeId,
+        request: Request,
+        origin: Origin,
+        deadline: Instant,
+    ) {
         let refused = match self.topology.load().link(node) {
             None => Some(origin),
             Some(link) => link.push(request, Some(origin), deadline).err().flatten(),

@@ -19,7 +19,7 @@ use super::{Gate, REASON_CHARS_MAX};
 use crate::core::backoff::Backoff;
 use crate::core::link::{Answer, Outcome, Reply};
 use crate::core::trust::TicketKey;
-use crate::dispatch::{PeerLink, ReplyQueue, Topology};
+use crate::dispatch::{PeerLink, ReplyQueue, SessionSigner, Topology};
 use crate::id::{NodeId, Shown};
 use crate::lock::locked;
 use crate::seldom::Seldom;
@@ -31,6 +31,8 @@ use crate::wire::{Replies, Requests};
 const METHOD: &str = "/ringpost.peer.v1.Links/Link";
 const CALLER: &str = "caller-bin";
 const TICKET_KEY: &str = "ticket-key-bin";
+/// Metadata of the answer: the key that verifies the names of the called node's sessions.
+const SESSION_KEY: &str = "session-key-bin";
 /// Maximum time for the connection and the answer that opens the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// No requests of a peer are read while so many replies wait for it, about 5 MB. The peer always reads its replies.
@@ -97,10 +99,13 @@ impl Carrier {
         let socket = socket.map_err(|error| Status::unavailable(error.to_string()))?;
         let caller = metadata(CALLER, Some(&self.gate.caller().encode_to_vec()));
         let (call, answer) = Duplex::call(socket, uri, caller).await?;
-        let key = answer.get_bin(TICKET_KEY);
-        if let Some(key) = key.and_then(|key| key.to_bytes().ok()?[..].try_into().ok()) {
-            // The key never changes during the life of a link.
+        let key = |name: &str| answer.get_bin(name)?.to_bytes().ok()?[..].try_into().ok();
+        // The keys never change during the life of a link.
+        if let Some(key) = key(TICKET_KEY) {
             let _ = self.link.ticket_key.set(TicketKey(key));
+        }
+        if let Some(key) = key(SESSION_KEY) {
+            let _ = self.link.session_signer.set(SessionSigner(key));
         }
         Ok(call)
     }
@@ -181,10 +186,10 @@ pub(super) async fn answer(gate: Arc<Gate>, socket: PeerStream) {
         let caller = caller.and_then(|it| Caller::decode(it.to_bytes().ok()?).ok());
         let peer = gate.check(Some(&info), caller.as_ref(), None)?;
         let key = dispatch.ticket_key();
-        Ok((
-            metadata(TICKET_KEY, key.as_ref().map(|key| &key.0[..])),
-            peer,
-        ))
+        let mut keys = metadata(TICKET_KEY, key.as_ref().map(|key| &key.0[..]));
+        let signer = BinaryMetadataValue::from_bytes(&dispatch.session_signer.0);
+        keys.insert_bin(SESSION_KEY, signer);
+        Ok((keys, peer))
     };
     // The caller logs why it has no link.
     let Ok(Ok((call, peer))) = timeout(OPEN_TIMEOUT, Duplex::answer(socket, admit)).await else {

@@ -23,6 +23,7 @@ use super::admitted::Admitted;
 use super::centrifuge::streams::{self, Answered, Body};
 use super::centrifuge::{self, Encoding, Opening};
 use super::pump::{self, Stream};
+use super::unfinished::REFUSED_FRAMES;
 use crate::config::{Compression, Redirect, address};
 use crate::core::frame::{self, Decoder, Deflate};
 use crate::core::handshake::{
@@ -97,8 +98,8 @@ pub(super) async fn serve<S: Stream>(client: Box<Admitted>, stream: S, deadline:
     match next {
         Next::Goodbye(frames) => {
             let mut decoder = Decoder::of_client(deflate.is_some());
-            let limits = &client.server.frames;
-            pump::say_goodbye(&mut stream, &frames, &mut decoder, limits).await;
+            drop(already_read);
+            pump::say_goodbye(&mut stream, &frames, &mut decoder, &REFUSED_FRAMES).await;
         }
         Next::Session(config) => pump::spawn(client, config, stream, already_read, None, deflate),
         Next::Centrifuge(opening) => {
@@ -310,7 +311,6 @@ impl Admitted {
             "GET" if path != "/connection/sse" => {
                 Err(Rejection::new(405, "only POST is allowed here"))
             }
-            // A refusal ends the connection, so the limit for new connections is enough.
             "POST" if path == "/emulation" => {
                 let posted = streams::post(self, head, body).await;
                 posted.map(|()| response(204, &[], ""))

@@ -4,6 +4,7 @@ mod admitted;
 pub(crate) mod centrifuge;
 mod http;
 mod pump;
+mod unfinished;
 
 use std::sync::{Arc, Mutex, Once};
 use std::time::Instant;
@@ -11,6 +12,7 @@ use std::time::Instant;
 use tokio::net::TcpListener;
 
 use self::admitted::Admitted;
+pub(crate) use self::unfinished::budget as unfinished_budget;
 use crate::accept::accept_all;
 use crate::access_backend::AccessBackend;
 use crate::config::Config;
@@ -22,6 +24,7 @@ use crate::core::trust::Keyring;
 use crate::dispatch::Dispatch;
 use crate::handler::{Handle, Program};
 use crate::seldom::Seldom;
+use crate::strangers::Strangers;
 use crate::tasks::Tasks;
 use crate::trust::{Reloaded, ServerTls};
 
@@ -41,6 +44,8 @@ pub(crate) struct Server {
     pub locates: Mutex<Used>,
     /// Counts connections and handshakes for each address.
     pub admission: Mutex<Admission>,
+    /// Memory for unfinished requests of clients that are not authenticated yet.
+    pub strangers: Strangers,
     /// Limits how often refused origins are logged.
     pub foreign_pages: Mutex<Seldom>,
     /// Limits how often clients refused for a limit are logged.

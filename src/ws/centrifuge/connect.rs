@@ -13,9 +13,11 @@ use crate::core::frame::{self, Decoder, Deflate, Event};
 use crate::core::partition::Resume;
 use crate::core::trust::{Principal, TokenError};
 use crate::dispatch::SessionConfig;
+use crate::error::CloseCode;
 use crate::id::UserId;
 use crate::ws::admitted::Admitted;
 use crate::ws::pump::{self, Stream};
+use crate::ws::unfinished::{EVICTED, REFUSED_FRAMES, Unfinished};
 
 // Codes of Close frames. Clients do not reconnect after them.
 const INVALID_TOKEN: u16 = 3500;
@@ -66,8 +68,14 @@ pub async fn connect<S: Stream>(
         }
         Err(last) => {
             client.server.dispatch.counters().handshakes_refused.add();
-            let limits = &client.server.frames;
-            pump::say_goodbye(&mut socket, &last, &mut decoder, limits).await;
+            // The goodbye may take seconds, and keeps nothing of the first message.
+            drop(received);
+            if decoder.is_idle() {
+                pump::say_goodbye(&mut socket, &last, &mut decoder, &REFUSED_FRAMES).await;
+            } else {
+                drop(decoder);
+                pump::end(&mut socket, &last).await;
+            }
         }
     }
 }
@@ -81,6 +89,7 @@ async fn first_message<S: Stream>(
 ) -> Option<Result<Bytes, Refused>> {
     let limits = &client.server.frames;
     let mut events = decoder.decode(limits, &mut received.clone());
+    let mut unfinished = Unfinished::new(client);
     // Pings before the message count, too.
     while received.len() <= 2 * limits.message_bytes_max {
         for event in events {
@@ -95,8 +104,16 @@ async fn first_message<S: Stream>(
                 Err(it) => return Some(Err(refused(it.code.number(), it.reason))),
             }
         }
+        // The decoder has a second copy.
+        let held = 2 * received.capacity();
         let mut kept = InspectReader::new(&mut *socket, |read| received.extend_from_slice(read));
-        events = pump::read(&mut kept, decoder, limits).await.ok()?;
+        match unfinished
+            .wait(held, pump::read(&mut kept, decoder, limits))
+            .await
+        {
+            Some(read) => events = read.ok()?,
+            None => return Some(Err(refused(CloseCode::TryLater.number(), EVICTED))),
+        }
     }
     Some(Err(refused(BAD_REQUEST, "no connect command")))
 }

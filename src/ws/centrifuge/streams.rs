@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Either, Full, LengthLimitError, Limited, StreamBody};
+use http_body_util::{BodyExt as _, Either, Full, StreamBody};
 use hyper::Response;
-use hyper::body::{Frame, Incoming};
+use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{CACHE_CONTROL, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::http::request::Parts;
 use prost::Message as _;
@@ -33,6 +33,7 @@ use crate::error::CloseCode;
 use crate::id::NodeId;
 use crate::ws::admitted::Admitted;
 use crate::ws::pump;
+use crate::ws::unfinished::{EVICTED, FREE_BYTES, Unfinished};
 
 /// The body of a response: complete, or sent in pieces.
 pub type Body = Either<Full<Bytes>, UnsyncBoxBody<Bytes, Infallible>>;
@@ -83,7 +84,7 @@ pub async fn open(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incomi
     let opening = Opening {
         encoding,
         user,
-        session: format!("{:032x}", u128::from_be_bytes(commands.key)),
+        session: commands.name(),
     };
     let (here, there) = duplex(PIPE_BYTES);
     let (replies, body) = mpsc::channel(1);
@@ -114,36 +115,53 @@ fn is_binary(head: &Parts) -> bool {
 }
 
 /// Reads a request that is not much larger than a message may be. JSON text in JSON text takes up to twice the space.
-async fn read(client: &Admitted, body: Incoming) -> Result<Bytes, Rejection> {
-    let limits = &client.server.config.limits;
+async fn read(client: &Admitted, mut body: Incoming) -> Result<Bytes, Rejection> {
     let bytes_max = 2 * client.server.frames.message_bytes_max;
-    let body = Limited::new(body, bytes_max).collect();
-    let body = timeout(limits.handshake_timeout, body).await;
-    let body = body.map_err(|_| Rejection::new(408, "the request did not arrive in time"))?;
-    let body = body.map_err(|error| match error.downcast_ref::<LengthLimitError>() {
-        Some(_) => Rejection::new(413, format!("more than {bytes_max} bytes")),
-        None => Rejection::new(400, "the request has broken off"),
-    })?;
-    Ok(body.to_bytes())
+    let reading = async {
+        let (mut read, mut unfinished) = (Vec::new(), Unfinished::new(client));
+        while !body.is_end_stream() {
+            let next = unfinished.wait(read.capacity(), body.frame()).await;
+            let Some(frame) = next.ok_or_else(|| Rejection::new(429, EVICTED))? else {
+                break;
+            };
+            let frame = frame.map_err(|_| Rejection::new(400, "the request has broken off"))?;
+            let data = frame.into_data().unwrap_or_default();
+            if read.len() + data.len() > bytes_max {
+                return Err(Rejection::new(413, format!("more than {bytes_max} bytes")));
+            }
+            read.extend_from_slice(&data);
+        }
+        Ok(read.into())
+    };
+    let read = timeout(client.server.config.limits.handshake_timeout, reading).await;
+    read.map_err(|_| Rejection::new(408, "the request did not arrive in time"))?
 }
 
-/// Passes a client's command on to its session.
+/// Passes a client's command on to its session. A request counts as a handshake of its address if it is large, or if it
+/// names no session. So strangers have a limit, and the usual commands of sessions have none but the session's.
 pub async fn post(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), Rejection> {
-    let posted = read(client, body).await?;
+    let is_large = (body.size_hint().upper()).is_none_or(|bytes| bytes > FREE_BYTES as u64);
+    if is_large {
+        client.count_handshake()?;
+    }
+    let passed = pass_on(client, head, body).await;
+    if !is_large && passed.as_ref().is_err_and(|it| it.status < 500) {
+        client.count_handshake()?;
+    }
+    passed
+}
+
+async fn pass_on(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), Rejection> {
+    let request = parse(is_binary(head), &read(client, body).await?);
     let bad = || Rejection::new(400, "this is no request with session, node and data");
-    let request = if is_binary(head) {
-        EmulationRequest::decode(&posted[..]).map_err(|_| bad())?
-    } else {
-        let mut request: EmulationRequest = serde_json::from_slice(&posted).map_err(|_| bad())?;
-        // Client libraries send the command as a string.
-        let text = serde_json::from_slice(&request.data).map(String::into_bytes);
-        request.data = text.map_or(request.data, Bytes::from);
-        request
-    };
-    let node = NodeId::new(&request.node).map_err(|_| bad())?;
-    let key = u128::from_str_radix(&request.session, 16).map_err(|_| bad())?;
-    let (dispatch, key) = (&client.server.dispatch, key.to_be_bytes());
-    let (status, message) = match dispatch.pass_command(&node, key, request.data).await {
+    let EmulationRequest {
+        node,
+        session,
+        data,
+    } = request.ok_or_else(bad)?;
+    let node = NodeId::new(&node).map_err(|_| bad())?;
+    let passed = client.server.dispatch.pass_command(&node, &session, data);
+    let (status, message) = match passed.await {
         Outcome::Done => return Ok(()),
         // The client connects again.
         Outcome::Offline => (404, "there is no such session"),
@@ -151,6 +169,17 @@ pub async fn post(client: &Admitted, head: &Parts, body: Incoming) -> Result<(),
         _ => (503, "the node of the session did not answer"),
     };
     Err(Rejection::new(status, message))
+}
+
+fn parse(is_binary: bool, posted: &[u8]) -> Option<EmulationRequest> {
+    if is_binary {
+        return EmulationRequest::decode(posted).ok();
+    }
+    let mut request: EmulationRequest = serde_json::from_slice(posted).ok()?;
+    // Client libraries send the command as a string.
+    let text = serde_json::from_slice(&request.data).map(String::into_bytes);
+    request.data = text.map_or(request.data, Bytes::from);
+    Some(request)
 }
 
 /// Speaks with a session for a client, until one of them has gone. Each reply stands between `before` and `after`.

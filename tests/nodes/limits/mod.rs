@@ -11,6 +11,7 @@ mod messages;
 mod proxied;
 mod rates;
 mod slow;
+mod strangers;
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
