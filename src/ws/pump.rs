@@ -748,7 +748,9 @@ impl<S: Stream> Pump<'_, S> {
         };
         let rules = dispatch.config.access.load_full();
         let actions: Vec<_> = join.rooms.iter().map(|it| Action::Join(&it.room)).collect();
-        let checked = self.check(lease.basis, &actions).await;
+        let Some(checked) = self.check(lease.basis, &actions).await else {
+            return;
+        };
         let mut leases = vec![lease; join.rooms.len()];
         for (place, given) in checked.leases {
             leases[place] = given.on(lease.basis);
@@ -906,8 +908,9 @@ impl<S: Stream> Pump<'_, S> {
         (self.server.dispatch).objection(self.session, Basis::Request, action, &mut self.work)
     }
 
-    /// Checks up to [`OF_USER_MAX`] actions at the same time, and asks the backend where it decides.
-    async fn check(&mut self, basis: Basis, actions: &[Action<'_>]) -> Checked {
+    /// Checks up to [`OF_USER_MAX`] actions at the same time, and asks the backend where it decides. Returns `None` if the
+    /// session loses its rights meanwhile.
+    async fn check(&mut self, basis: Basis, actions: &[Action<'_>]) -> Option<Checked> {
         let (session, dispatch) = (self.session, &*self.server.dispatch);
         let backend = self.server.access_backend.as_ref();
         let deadline = Instant::now() + backend.map_or(Duration::ZERO, |it| it.patience());
@@ -938,7 +941,7 @@ impl<S: Stream> Pump<'_, S> {
                 };
                 (place, answer)
             });
-            for (place, answer) in self.wait_for(join_all(answers)).await {
+            for (place, answer) in self.wait_for_backend(join_all(answers)).await? {
                 match answer {
                     Ok(lease) => checked.leases.push((place, lease)),
                     Err(refusal) => checked.refusals.push((place, refusal)),
@@ -948,7 +951,7 @@ impl<S: Stream> Pump<'_, S> {
         if !checked.refusals.is_empty() {
             dispatch.counters().not_allowed.add();
         }
-        checked
+        Some(checked)
     }
 
     /// Handles a request that the access rules object to or the handler judges. Returns the rooms still to be joined.
@@ -957,12 +960,8 @@ impl<S: Stream> Pump<'_, S> {
         let Checked { refusals, leases } = {
             let actions = (0..).map_while(|place| wanted(session, &request, place));
             let actions: Vec<_> = actions.collect();
-            self.check(Basis::Request, &actions).await
+            self.check(Basis::Request, &actions).await?
         };
-        // The token may have expired, or a backend may have closed the session, while the answer was on its way.
-        if session.outbox().is_closing() {
-            return None;
-        }
         if let Some((_, first)) = refusals.first() {
             let Request::Join(join) = &mut request else {
                 session.fail(request.id().unwrap_or_default(), first.clone());
@@ -1049,7 +1048,10 @@ impl<S: Stream> Pump<'_, S> {
                 Question::call(&subject, &method, body)
             };
             let answer = backend.call(&question, server.dispatch.counters());
-            result = Some(self.wait_for(Box::pin(answer)).await);
+            result = self.wait_for_backend(Box::pin(answer)).await;
+            if result.is_none() {
+                return;
+            }
         }
         let bytes_max = server.config.limits.message_bytes_max;
         let refusal = match result {
@@ -1201,6 +1203,23 @@ impl<S: Stream> Pump<'_, S> {
             self.session.outbox().finish(CloseCode::Internal, reason);
         }
         answer.ok()
+    }
+
+    /// Like [`Self::wait_for`], but returns `None` as soon as the token has expired or a backend has closed the session.
+    async fn wait_for_backend<T>(
+        &mut self,
+        mut answer: impl Future<Output = T> + Unpin,
+    ) -> Option<T> {
+        let outbox = self.session.outbox();
+        let ends = [CloseCode::Unauthorized, CloseCode::Disconnected].map(CloseCode::number);
+        let answer = poll_fn(|cx| {
+            let (is_closing, ..) = outbox.poll_state(cx);
+            if is_closing && outbox.close_code().is_some_and(|code| ends.contains(&code)) {
+                return Poll::Ready(None);
+            }
+            answer.poll_unpin(cx).map(Some)
+        });
+        self.wait_for(answer).await
     }
 
     /// Waits for an answer while queued frames are written.
