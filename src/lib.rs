@@ -42,6 +42,7 @@ mod signed;
 mod strangers;
 mod supervisor;
 mod tasks;
+mod thread_activity;
 mod tls;
 mod trust;
 mod watchdog;

@@ -39,6 +39,7 @@ use crate::id::{Generation, NodeId};
 use crate::rpc::{Command, Driver, Gate};
 use crate::supervisor::Supervisor;
 use crate::tasks::Tasks;
+use crate::thread_activity::ThreadActivity;
 use crate::trust::Trust;
 use crate::webhook::Webhook;
 use crate::wire::GossipCodec;
@@ -115,6 +116,7 @@ pub struct Ready {
 struct Threads {
     handle: runtime::Handle,
     end: CancellationToken,
+    activity: Arc<ThreadActivity>,
     owner: Option<JoinHandle<()>>,
 }
 
@@ -136,16 +138,26 @@ impl Threads {
             _ => runtime::Builder::new_multi_thread(),
         };
         builder.worker_threads(count).thread_name(name);
+        let activity = Arc::<ThreadActivity>::default();
+        let [starts, stops, of_owner] = [(); 3].map(|()| Arc::clone(&activity));
+        builder.on_thread_start(move || starts.register());
+        builder.on_thread_stop(move || stops.unregister());
         let runtime = builder.enable_all().build()?;
         let (handle, end) = (runtime.handle().clone(), halt.child_token());
         let ended = end.clone();
         let owner = thread::Builder::new().name(name.to_owned());
         let owner = Some(owner.spawn(move || {
+            of_owner.register();
             runtime.block_on(ended.cancelled());
             // Tasks end at their next await.
             runtime.shutdown_timeout(Duration::from_secs(1));
         })?);
-        Ok(Self { handle, end, owner })
+        Ok(Self {
+            handle,
+            end,
+            activity,
+            owner,
+        })
     }
 }
 
@@ -371,7 +383,8 @@ impl Node {
         let _inside = self.gossip.handle.enter();
         self.tasks.spawn_essential("gossip", driver.run());
         let dispatch = Arc::clone(&self.handle.dispatch);
-        watchdog::spawn(&self.network.handle, dispatch, &self.tasks);
+        let activity = Arc::clone(&self.network.activity);
+        watchdog::spawn(&self.network.handle, activity, dispatch, &self.tasks);
     }
 
     /// Publishes new views, runs the links to new members, and drives the ticks.

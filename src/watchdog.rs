@@ -14,14 +14,23 @@ use tokio::runtime::Handle;
 
 use crate::dispatch::Dispatch;
 use crate::tasks::Tasks;
+use crate::thread_activity::ThreadActivity;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Number of samples in a row without progress, 5 s, after which the node is stalled. A task runs for milliseconds.
+/// Number of samples in a row, 5 s, after which a blocked thread is a stall.
 const STALLED_AFTER: u32 = 10;
+/// The same, 30 s, for a thread that runs or waits for a processor, and shows no progress. It may be in an endless loop,
+/// but on an overloaded machine a round of tasks takes seconds, too.
+const LOOPING_AFTER: u32 = 60;
 
 /// Starts to watch the runtime `network`, from the present runtime.
-pub(crate) fn spawn(network: &Handle, dispatch: Arc<Dispatch>, tasks: &Tasks) {
+pub(crate) fn spawn(
+    network: &Handle,
+    activity: Arc<ThreadActivity>,
+    dispatch: Arc<Dispatch>,
+    tasks: &Tasks,
+) {
     let beats = Arc::new(AtomicU64::new(0));
     let (metrics, seen) = (network.metrics(), Arc::clone(&beats));
     let sample = move || Sample {
@@ -37,7 +46,7 @@ pub(crate) fn spawn(network: &Handle, dispatch: Arc<Dispatch>, tasks: &Tasks) {
         let mut detector = Detector::new(sample());
         loop {
             tokio::time::sleep(INTERVAL).await;
-            let is_stalled = detector.observe(sample());
+            let is_stalled = detector.observe(sample(), || activity.count_active());
             let node = dispatch.me();
             match (dispatch.set_stalled(is_stalled), is_stalled) {
                 (false, true) => {
@@ -78,10 +87,13 @@ struct Worker {
 #[derive(Debug)]
 struct Detector {
     last: Sample,
-    /// Number of samples in a row in which the runtime as a whole made no progress.
+    /// Number of samples in a row in which the runtime as a whole showed no progress.
     silent: u32,
     /// The same for each thread that is awake. One of several threads may hang while it runs a link.
     stuck: Vec<u32>,
+    /// Number of samples in a row in which the threads without progress did not even try to run.
+    blocked: u32,
+    is_stalled: bool,
 }
 
 impl Detector {
@@ -89,12 +101,15 @@ impl Detector {
         Self {
             silent: 0,
             stuck: vec![0; first.workers.len()],
+            blocked: 0,
+            is_stalled: false,
             last: first,
         }
     }
 
-    /// Takes the next sample. Returns whether the runtime is stalled.
-    fn observe(&mut self, now: Sample) -> bool {
+    /// Takes the next sample, and returns whether the runtime is stalled. Calls `count_active`, which is
+    /// [`ThreadActivity::count_active`], only if progress is missing.
+    fn observe(&mut self, now: Sample, count_active: impl FnOnce() -> Option<usize>) -> bool {
         let count = |samples: u32, is_still| {
             if is_still {
                 samples.saturating_add(1)
@@ -102,11 +117,12 @@ impl Detector {
                 0
             }
         };
-        let mut busy = Duration::ZERO;
+        let (mut busy, mut moving) = (Duration::ZERO, 0);
         let workers = self.last.workers.iter().zip(&now.workers);
         for (stuck, (before, now)) in self.stuck.iter_mut().zip(workers) {
             *stuck = count(*stuck, before == now && now.parks.is_multiple_of(2));
             busy += now.busy.saturating_sub(before.busy);
+            moving += usize::from(before != now);
         }
         // On an overloaded runtime the heartbeat may wait behind thousands of tasks, but these tasks run.
         self.silent = count(
@@ -114,7 +130,18 @@ impl Detector {
             now.beats == self.last.beats && busy < INTERVAL / 2,
         );
         self.last = now;
-        (self.stuck.iter().chain([&self.silent])).any(|samples| *samples >= STALLED_AFTER)
+        let still = self.stuck.iter().copied().fold(self.silent, u32::max);
+        let is_blocked = still > 0 && count_active().is_some_and(|active| active <= moving);
+        self.blocked = count(self.blocked, is_blocked);
+        // Only progress ends a stall.
+        let is_certain = self.is_stalled || self.blocked >= STALLED_AFTER;
+        self.is_stalled = still
+            >= if is_certain {
+                STALLED_AFTER
+            } else {
+                LOOPING_AFTER
+            };
+        self.is_stalled
     }
 }
 
@@ -122,8 +149,9 @@ impl Detector {
 mod tests {
     use super::*;
 
-    /// Returns the number of the sample that shows a stall, if two threads advance by `step` each time.
-    fn stalled_at(step: impl Fn(&mut Sample)) -> Option<u32> {
+    /// Returns the number of the sample that shows a stall, if two threads advance by `step` each time, and the operating
+    /// system sees `active` of them run.
+    fn stalled_at(active: Option<usize>, step: impl Fn(&mut Sample)) -> Option<u32> {
         let asleep = Worker {
             busy: Duration::ZERO,
             parks: 1,
@@ -135,26 +163,39 @@ mod tests {
         let mut detector = Detector::new(sample.clone());
         (1..100).find(|_| {
             step(&mut sample);
-            detector.observe(sample.clone())
+            detector.observe(sample.clone(), || active)
         })
+    }
+
+    /// The first thread runs the heartbeat. The second wakes up once, and stays in a task.
+    fn one_hangs(sample: &mut Sample) {
+        sample.beats += 1;
+        sample.workers[0].parks += 2;
+        sample.workers[1].parks = 2;
     }
 
     #[test]
     fn idle_and_overloaded_threads_are_not_stalled() {
-        assert_eq!(stalled_at(|it| it.beats += 1), None);
+        assert_eq!(stalled_at(Some(0), |it| it.beats += 1), None);
         let overloaded = |it: &mut Sample| {
             it.workers[0].parks = 2;
             it.workers[0].busy += INTERVAL;
         };
-        assert_eq!(stalled_at(overloaded), None);
+        assert_eq!(stalled_at(Some(1), overloaded), None);
     }
 
     #[test]
-    fn a_thread_that_hangs_in_a_task_or_on_the_sockets_is_a_stall() {
-        let one_hangs = |it: &mut Sample| (it.beats, it.workers[1].parks) = (it.beats + 1, 2);
-        assert_eq!(stalled_at(one_hangs), Some(STALLED_AFTER + 1));
+    fn a_thread_that_is_blocked_in_a_task_or_on_the_sockets_is_a_stall() {
+        assert_eq!(stalled_at(Some(1), one_hangs), Some(STALLED_AFTER + 1));
         // Other runtimes still wake a thread from time to time.
         let no_timers = |it: &mut Sample| it.workers[0].parks += 2;
-        assert_eq!(stalled_at(no_timers), Some(STALLED_AFTER));
+        assert_eq!(stalled_at(Some(1), no_timers), Some(STALLED_AFTER));
+    }
+
+    #[test]
+    fn a_thread_that_may_only_be_slow_gets_more_time() {
+        for active in [Some(2), None] {
+            assert_eq!(stalled_at(active, one_hangs), Some(LOOPING_AFTER + 1));
+        }
     }
 }

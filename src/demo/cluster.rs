@@ -152,7 +152,7 @@ async fn run(node: Node, state: watch::Sender<State>) {
     tokio::select! {
         () = drained => {}
         _ = kills.wait_for(|state| *state == State::Killed) => {}
-        ended = node.wait() => tracing::error!(?ended, "a node has ended by itself"),
+        Err(error) = node.wait() => tracing::error!(%error, "a node has ended by itself"),
     }
     // Outside of async code the drop waits until the sockets are closed.
     thread::spawn(move || {

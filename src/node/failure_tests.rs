@@ -132,3 +132,16 @@ async fn a_node_is_unhealthy_and_down_for_as_long_as_a_network_thread_stands_sti
         assert_eq!(node.handle.dispatch.counters().network_stalls.get(), 1);
     }
 }
+
+#[tokio::test]
+async fn a_network_thread_that_works_for_seconds_is_not_stalled() {
+    let node = start("n1", 1, None).await;
+    let working = node.network.handle.spawn(async {
+        let end = Instant::now() + Duration::from_secs(7);
+        while Instant::now() < end {
+            thread::yield_now();
+        }
+    });
+    working.await.unwrap();
+    assert_eq!(node.handle.dispatch.counters().network_stalls.get(), 0);
+}
