@@ -9,6 +9,7 @@ pub mod access;
 pub(crate) mod admission;
 pub mod api;
 pub(crate) mod backoff;
+pub(crate) mod body;
 pub(crate) mod directory;
 pub(crate) mod drain;
 pub mod frame;

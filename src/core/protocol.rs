@@ -15,6 +15,8 @@ use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+pub use super::body::BODY_DEPTH_MAX;
+use super::body::within_limits;
 use super::frame;
 use super::partition::{self, OFFSET_END, Position, Resume, StreamHistory, is_epoch};
 use super::rooms::{Joined as Start, PAGE_BYTES};
@@ -25,9 +27,6 @@ use crate::id::{NodeId, RoomName, SessionId, Shown, StreamKey, UserId};
 
 /// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
-
-/// Maximum nesting of arrays and objects in a body. `serde_json` reads 127 levels with the message around the body.
-pub const BODY_DEPTH_MAX: usize = 126;
 
 /// Maximum number of messages in a page.
 pub const PAGE_MESSAGES_MAX: u32 = 1000;
@@ -370,7 +369,7 @@ fn send<'a>(fields: &Fields<'a>) -> Result<Send<'a>, Fault> {
 
 /// Reads all fields of a `send` except `to`.
 fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<Send<'a>, Fault> {
-    let body = within_depth(fields.required("body")?).map_err(bad)?;
+    let body = within_limits(fields.required("body")?).map_err(bad)?;
     let qos = match fields.get("qos")? {
         None => Qos::default_for(&to),
         Some("0") => Qos::AtMostOnce,
@@ -425,7 +424,7 @@ impl Shape<'_> {
             id = json.string().filter(|id| is_request_id(id))?;
         }
         let body = json.skip(rest).then(|| json.value())??;
-        (json.0 == "}").then_some((id, within_depth(body).ok()?))
+        (json.0 == "}").then_some((id, within_limits(body).ok()?))
     }
 }
 
@@ -471,7 +470,7 @@ pub fn usual_send(text: &str) -> Option<Send<'_>> {
     Some(Send {
         id: id.unwrap_or_default().into(),
         to: Recipient::Stream(to?),
-        body: within_depth(body?).ok()?,
+        body: within_limits(body?).ok()?,
         qos,
         notify: false,
         echo: true,
@@ -487,7 +486,7 @@ fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Fault> {
     Ok(Request::Call(Call {
         id: id(fields)?,
         method,
-        body: within_depth(fields.get("body")?.unwrap_or("null")).map_err(bad)?,
+        body: within_limits(fields.get("body")?.unwrap_or("null")).map_err(bad)?,
     }))
 }
 
@@ -1350,36 +1349,10 @@ impl<'de> Visitor<'de> for &mut Fields<'de> {
     }
 }
 
-/// Checks that a body is one JSON value, at most [`BODY_DEPTH_MAX`] deep. An error is an explanation for humans.
+/// Checks that a body is one JSON value that common libraries can parse. An error is an explanation for humans.
 pub fn check_body(body: &str) -> Result<&str, String> {
     let value: &RawValue = serde_json::from_str(body).map_err(|_| "the body is not JSON")?;
-    within_depth(value.get())
-}
-
-fn within_depth(body: &str) -> Result<&str, String> {
-    // Each level has two brackets, so a short body need not be searched.
-    if body.len() > 2 * BODY_DEPTH_MAX && depth(body) > BODY_DEPTH_MAX {
-        let message = format!("the body is nested deeper than {BODY_DEPTH_MAX} levels");
-        return Err(message);
-    }
-    Ok(body)
-}
-
-fn depth(json: &str) -> usize {
-    let (mut level, mut deepest, mut in_string) = (0_usize, 0, false);
-    let mut bytes = json.bytes();
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'"' => in_string = !in_string,
-            // The byte behind a backslash does not end the string.
-            b'\\' => drop(bytes.next()),
-            b'[' | b'{' if !in_string => level += 1,
-            b']' | b'}' if !in_string => level -= 1,
-            _ => {}
-        }
-        deepest = deepest.max(level);
-    }
-    deepest
+    within_limits(value.get())
 }
 
 #[cfg(test)]

@@ -1000,9 +1000,19 @@ fn a_send_of_a_known_shape_is_recognised() {
 }
 
 #[test]
-fn brackets_and_quotes_inside_strings_do_not_count_as_nesting() {
-    assert_eq!(depth(r#""[[[""#), 0);
-    assert_eq!(depth(r#"["\"[","\\",["\\\"["]]"#), 2);
-    assert_eq!(depth("1"), 0);
-    assert_eq!(depth(r#"{"{":[]}"#), 2);
+fn a_number_of_more_than_1000_digits_is_refused_by_every_parser() {
+    let send =
+        |body: &str| format!(r#"{{"type":"send","id":"a","to":{{"user":"b"}},"body":{body}}}"#);
+    let first = send("1");
+    let shape = usual_send(&first).unwrap().shape;
+    for (digits, is_valid) in [(1000, true), (1001, false)] {
+        let body = "1".repeat(digits);
+        let call = format!(r#"{{"type":"call","id":"a","method":"m","body":{body}}}"#);
+        let of_backend = format!(r#"{{"id":"a","from":"a","to":{{"user":"b"}},"body":{body}}}"#);
+        assert_eq!(read(&send(&body)).is_ok(), is_valid);
+        assert_eq!(shape.read(&send(&body)).is_some(), is_valid);
+        assert_eq!(read(&call).is_ok(), is_valid);
+        assert_eq!(parse_of_backend(&of_backend).message.is_ok(), is_valid);
+        assert_eq!(check_body(&body).is_ok(), is_valid);
+    }
 }

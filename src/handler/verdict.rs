@@ -15,7 +15,7 @@ use crate::error::{CloseCode, ErrorCode};
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Body(Box<str>);
 
-/// Error for a body that cannot be written as JSON, or is nested too deep.
+/// Error for a body that cannot be written as JSON, or that common JSON libraries refuse.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct InvalidBody(String);
@@ -24,7 +24,7 @@ impl Body {
     /// Serializes a value.
     ///
     /// # Errors
-    /// [`InvalidBody`] if the value cannot be serialized or is nested more than 126 deep.
+    /// [`InvalidBody`] if the value cannot be serialized, or for the reasons of [`Self::from_json_text`].
     pub fn json(value: &(impl Serialize + ?Sized)) -> Result<Self, InvalidBody> {
         let text = serde_json::to_string(value).map_err(|error| InvalidBody(error.to_string()))?;
         Self::from_json_text(&text)
@@ -33,7 +33,8 @@ impl Body {
     /// Checks a JSON text.
     ///
     /// # Errors
-    /// [`InvalidBody`] if the text is not JSON or is nested more than 126 deep.
+    /// [`InvalidBody`] if the text is not JSON, is nested more than 126 deep, has a number of more than 1,000 digits,
+    /// or a field name of more than 50,000 bytes.
     pub fn from_json_text(text: &str) -> Result<Self, InvalidBody> {
         let text = check_body(text).map_err(InvalidBody)?;
         Ok(Self(text.trim_ascii().into()))
