@@ -29,6 +29,7 @@ pub(crate) mod seeds;
 pub(crate) mod strangers;
 pub(crate) mod trace;
 pub mod trust;
+pub(crate) mod user_work;
 pub mod view;
 pub(crate) mod watch;
 pub(crate) mod webhook;

@@ -47,6 +47,12 @@ impl Rate {
         used.0 = full_at.min(within.saturating_add(nanoseconds(PAUSE_MAX)));
         Duration::from_nanos(used.0.saturating_sub(within))
     }
+
+    /// Takes back events that were charged.
+    pub fn refund(&self, used: &mut Used, events: u32) {
+        let cost = self.interval_ns.saturating_mul(u64::from(events));
+        used.0 = used.0.saturating_sub(cost);
+    }
 }
 
 impl Used {

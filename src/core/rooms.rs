@@ -5,7 +5,7 @@
 //!
 //! A member is first *joining*, until the node is subscribed and the owner knows the user. If the client wants older
 //! messages, it then *catches up* page by page. In the end it is *live*. A member gets no message of the room before
-//! the answer to its `join`.
+//! the answer to its `join`. A member that reads too slowly catches up again, from the room's history.
 //!
 //! The owner and the replicas of a room are its *holders*: they know its users ([`super::roster`]). This node reports
 //! each user who comes or goes to them. A holder gets a full report when it becomes or stops being a holder, on each new
@@ -30,7 +30,7 @@ use crate::id::{NodeId, RoomName, SessionId, UserId};
 /// Maximum size of one page of missed messages, in bytes.
 pub const PAGE_BYTES: usize = 64 * 1024;
 /// Pages for one session that may be under way. Its queue has space for all of them.
-const PAGES_MAX: usize = 8;
+pub const PAGES_MAX: usize = 8;
 /// Pages for one session while its `join` is not answered. Most of them are empty, and a client may return to 1,000 rooms.
 const JOINING_PAGES_MAX: usize = 64;
 /// The work of one turn, about 0.1 ms. Then the lock is released.
@@ -335,6 +335,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
         behind.map(|member| &member.handle)
     }
 
+    /// Returns the number of members that are not live.
+    pub fn behind_count(&self) -> usize {
+        self.waiting.len()
+    }
+
     // ---- from `join` to live --------------------------------------------------------------------
 
     /// Advances all members that are not live, or only `one`, and returns the necessary fetches.
@@ -449,10 +454,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// The position before the first of these kept messages in the queue.
     fn before_first(&self, which: impl Fn(&Posted<R>) -> bool) -> Option<Position> {
-        let mut wanted = self.queue.iter().filter(|posted| which(posted));
-        let mut at = wanted.find_map(|posted| posted.at)?;
-        at.offset = at.offset.saturating_sub(1);
-        Some(at)
+        position_before(self.queue.iter().filter(|posted| which(posted)))
     }
 
     /// The last position that a member has, if it still needs kept messages.
@@ -490,9 +492,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Gives queued messages to members until this amount of `work` is done, where a message is 1. `sent` takes the
     /// receipts. Returns whether the queue still has messages, which it never has without members.
+    ///
+    /// A member that `is_lagging` gets no kept messages, and has to catch up. The caller then calls [`Rooms::settled`].
     pub fn fan_out(
         &mut self,
         work: usize,
+        is_lagging: impl Fn(&H) -> bool,
         mut give: impl FnMut(&H, &mut Posted<R>),
         mut sent: impl FnMut(R),
     ) -> bool {
@@ -507,12 +512,26 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 continue;
             };
             self.fan_out.left = index;
-            let Some((_, member)) = self.members.get_index_mut(index) else {
+            let Some((id, member)) = self.members.get_index_mut(index) else {
                 continue;
             };
             let Stage::Live { after, next } = &mut member.stage else {
                 continue;
             };
+            if self.fan_out.kept > 0 && is_lagging(&member.handle) {
+                let wanted = self.queue.iter().filter(|it| it.is_for(*after, *next));
+                if let Some(at) = position_before(wanted) {
+                    // It gets nothing from the queue from now on, and cannot fetch messages that are not kept.
+                    let unkept = self.queue.iter_mut().filter(|it| it.at.is_none());
+                    for posted in unkept.filter(|it| it.is_for(*after, *next)) {
+                        give(&member.handle, posted);
+                        done += 1;
+                    }
+                    member.stage = Stage::CatchingUp { at };
+                    self.waiting.insert(*id);
+                    continue;
+                }
+            }
             for posted in self.queue.iter_mut().take(self.fan_out.batch) {
                 if posted.is_for(*after, *next) {
                     give(&member.handle, posted);
@@ -552,6 +571,15 @@ impl<H: Clone, J, R> Room<H, J, R> {
             self.queue = VecDeque::new();
         }
     }
+}
+
+/// The position before the first kept one of these messages.
+fn position_before<'a, R: 'a>(
+    mut messages: impl Iterator<Item = &'a Posted<R>>,
+) -> Option<Position> {
+    let mut at = messages.find_map(|posted| posted.at)?;
+    at.offset = at.offset.saturating_sub(1);
+    Some(at)
 }
 
 impl<R> Posted<R> {

@@ -118,7 +118,7 @@ fn fetched(
 fn wanting(rooms: &mut TestRooms, offset: u64) -> String {
     room(rooms).post(Content::Kept(message(), None), Some(at(offset)), None);
     let mut got = Vec::new();
-    assert!(!room(rooms).fan_out(1000, |handle, _| got.push(*handle), drop));
+    assert!(!room(rooms).fan_out(1000, |_| false, |handle, _| got.push(*handle), drop));
     got.sort_unstable();
     got.into_iter().collect()
 }
@@ -427,7 +427,12 @@ fn a_member_that_has_queued_messages_already_fetches_after_a_change_of_epoch() {
     }
     rooms.node_moved(&lobby(), at(10));
     let mut got = Vec::new();
-    room(&mut rooms).fan_out(1000, |handle, posted| got.push((*handle, posted.at)), drop);
+    room(&mut rooms).fan_out(
+        1000,
+        |_| false,
+        |handle, posted| got.push((*handle, posted.at)),
+        drop,
+    );
     assert_eq!(got, [8, 9, 10].map(|offset| ('2', Some(at(offset)))));
     assert_eq!(fetch(&mut rooms, at(10)).from, Resume::After(at(9)));
 }
@@ -444,7 +449,12 @@ fn a_partly_distributed_message_is_not_repeated_after_a_change_of_epoch() {
     }
     let mut got = Vec::new();
     // The first turn serves only the last member.
-    assert!(room(&mut rooms).fan_out(2, |handle, posted| got.push((*handle, posted.at)), drop));
+    assert!(room(&mut rooms).fan_out(
+        2,
+        |_| false,
+        |handle, posted| got.push((*handle, posted.at)),
+        drop
+    ));
     assert_eq!(got, [('1', Some(at(10)))]);
     rooms.node_moved(&lobby(), at(10));
     assert_eq!(advance(&mut rooms, at(10)), []);
@@ -459,7 +469,12 @@ fn without_members_the_queue_is_emptied_at_once() {
     let room = rooms.by_name.get_mut(&lobby()).unwrap();
     (0..200).for_each(|number| room.post(Content::Kept(message(), None), None, Some(number)));
     let mut receipts = Vec::new();
-    assert!(!room.fan_out(1, |_, _| panic!("no members"), |it| receipts.push(it)));
+    assert!(!room.fan_out(
+        1,
+        |_| false,
+        |_, _| panic!("no members"),
+        |it| receipts.push(it)
+    ));
     assert!(receipts.into_iter().eq(0..200));
 }
 
@@ -483,7 +498,7 @@ fn the_work_of_one_turn_does_not_grow_with_the_number_of_members() {
             given += 1;
             got[usize::try_from(*handle).unwrap()].push(posted.at.unwrap().offset);
         };
-        let unfinished = room.fan_out(FAN_OUT_WORK, give, drop);
+        let unfinished = room.fan_out(FAN_OUT_WORK, |_| false, give, drop);
         assert!(given < 2 * FAN_OUT_WORK, "{given} messages in one turn");
         if !unfinished {
             break;
@@ -523,7 +538,7 @@ proptest! {
                 assert_eq!(posted.at, Some(at(*last + 1)), "member {member}");
                 *last += 1;
             };
-            room.fan_out(1, give, drop)
+            room.fan_out(1, |_| false, give, drop)
         };
         for event in events {
             match event {

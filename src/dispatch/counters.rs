@@ -99,14 +99,20 @@ counters! {
     suspicions,
     /// Requests refused because they named too many users or rooms.
     requests_too_large,
-    /// Joins refused because the session, or all sessions of its user on this node, were in too many rooms.
+    /// Joins and presence subscriptions refused because the session, or all sessions of its user on this node, had too many.
     rooms_over_limit,
     /// Times that reading from a session paused because too many of its messages or pages lacked an answer.
     sends_paused,
-    /// Times that reading from a session paused because it had caused too much work.
+    /// Times that reading from a session paused because it or its user had caused too much work.
     reads_put_off,
     /// Sessions closed because their client read too slowly.
     slow_readers,
+    /// Messages with qos 0 dropped because the client read too slowly, once for each session.
+    slow_reader_messages_dropped,
+    /// Presence events and notices of delivery dropped because the client read too slowly, once for each session.
+    slow_reader_events_dropped,
+    /// Times that a member fell so far behind that it had to read on from the history of its room.
+    slow_reader_catch_ups,
     /// Sessions closed because nothing was received from their client in time.
     heartbeats_missed,
     /// Sessions closed because they broke the WebSocket protocol.

@@ -43,7 +43,7 @@ fn visit(dispatch: &Dispatch, number: usize) {
     let watched: Vec<_> = (rooms.iter().cloned().map(StreamKey::Room))
         .chain([StreamKey::from(&friend)])
         .collect();
-    assert!(dispatch.watch(&visitor, &watched, true));
+    dispatch.watch(&visitor, &watched, true).unwrap();
     let reader = session(dispatch, &friend);
     for to in [StreamKey::from(&friend), StreamKey::Room(rooms[0].clone())] {
         dispatch.send(

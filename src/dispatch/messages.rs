@@ -16,6 +16,7 @@ use bytes::Bytes;
 use super::backend::{Pending, RemovalPart};
 use super::peers::{Origin, ReplyTo};
 use super::rooms::{self, LocalRoom, LocalRooms};
+use super::session::Queued;
 use super::webhooks::Watched;
 use super::{Bundles, Dispatch, Histogram, Locked, PeerLink, Session, Shard, Topology};
 use crate::core::directory::{DELIVERY_BYTES, Progress};
@@ -27,6 +28,7 @@ use crate::core::protocol::{self, Qos, Receipt, Recipient, Reply, Send, check_pr
 use crate::core::ring::PartitionId;
 use crate::core::rooms::{Content, Posted};
 use crate::core::trace::TraceContext;
+use crate::core::work;
 use crate::error::ErrorCode;
 use crate::id::{NodeId, SessionId, Shown, StreamKey, UserId};
 use crate::lock::locked;
@@ -461,13 +463,18 @@ impl Dispatch {
         if let Some(session) = session {
             let new = new.map(|(message, at)| protocol::Message::of(key, message, Some(at)));
             let mut frames = Vec::with_capacity(new.clone().map(|it| it.frame_bytes()).sum());
-            let (mut count, mut bytes) = (0, 0);
+            let (mut count, mut bytes, mut replayed) = (0, 0, 0);
             for message in new {
                 message.append_frame(&mut frames);
+                replayed += usize::from(message.ts < reader.since_ms);
                 (count, bytes) = (count + 1, bytes + message.body.len());
             }
             frames.shrink_to_fit();
-            let taken = count > 0 && session.pass_on(&frames.into());
+            if replayed > 0 {
+                // The user has asked for these by connecting. New messages count for their senders.
+                self.charge_user(&session, work::of_stored(replayed, bytes));
+            }
+            let taken = count > 0 && session.push_paced(&frames.into());
             (self.counters).handed(u64::from(taken), count, bytes);
         } else {
             members_moved(&mut shard.rooms, key, Resume::After(at), delivery.position);
@@ -568,9 +575,10 @@ pub(super) struct GuestCopies {
 
 impl GuestCopies {
     /// Creates the state for `count` copies of a message from `origin`.
-    pub fn new(count: usize, origin: Origin, sent: Instant) -> Self {
+    /// `here` is the outcome for the sessions of this node.
+    pub fn new(count: usize, here: Outcome, origin: Origin, sent: Instant) -> Self {
         Self {
-            state: Mutex::new((count, Outcome::Offline, Some(origin))),
+            state: Mutex::new((count, here, Some(origin))),
             sent,
         }
     }
@@ -583,7 +591,7 @@ impl GuestCopies {
         *so_far = match (outcome, *so_far) {
             (Outcome::Done, _) | (_, Outcome::Done) => Outcome::Done,
             (Outcome::Unknown, _) | (_, Outcome::Unknown) => Outcome::Unknown,
-            (Outcome::Unreachable, _) => Outcome::Unreachable,
+            (Outcome::Unreachable | Outcome::Busy, _) => Outcome::Unreachable,
             (_, so_far) => so_far,
         };
         let is_certain = *so_far == Outcome::Done || *left == 0;
@@ -673,13 +681,18 @@ impl Dispatch {
             self.log_trace(Some(&traced.context), &traced.id);
         }
         let (to, to_guests) = (&envelope.to, envelope.to_guests);
-        let (mut handed, mut nodes) = (0, Vec::new());
+        let (mut handed, mut nodes, messages) = (0, Vec::new(), envelope.messages());
+        let mut here = Outcome::Offline;
         {
             let shard = &mut *locked(self.mutex_of(partition));
             for reader in shard.directory.readers(to) {
                 // The members of a room may get the message later, so the room takes the origin and answers it then.
                 if let Some(session) = &reader.session {
-                    handed += u64::from(session.pass_on(&envelope.frames));
+                    match session.offer(&envelope.frames, messages, &self.counters) {
+                        Queued::Yes => handed += 1,
+                        Queued::Dropped => here = Outcome::Busy,
+                        Queued::Closed => {}
+                    }
                 } else if !self.post_unkept(&mut shard.rooms, envelope, &mut origin) {
                     // The room was full. Do not forward the message, because the sender may repeat it.
                     return;
@@ -689,14 +702,13 @@ impl Dispatch {
                 nodes = shard.directory.guest_nodes(to);
             }
         }
-        let messages = envelope.messages();
         self.counters.handed(handed, messages, envelope.body_bytes);
         // A message to a room counts as sent even if the room is empty.
         let sent = handed > 0 || to.is_room();
         let outcome = if sent || !nodes.is_empty() {
             Outcome::Done
         } else if to_guests || self.owners.is_ready(partition) {
-            Outcome::Offline
+            here
         } else {
             // Other nodes may have sessions that they have not registered here yet.
             Outcome::Unreachable
@@ -708,7 +720,7 @@ impl Dispatch {
         }
         let copies = origin.map(|origin| {
             let sent = self.clock.now();
-            Arc::new(GuestCopies::new(nodes.len(), origin, sent))
+            Arc::new(GuestCopies::new(nodes.len(), here, origin, sent))
         });
         for node in &nodes {
             let mut copy = envelope.clone();
@@ -770,7 +782,9 @@ impl Dispatch {
         for shard in &self.shards {
             let shard = locked(shard);
             let sessions = shard.directory.sessions();
-            let taken = sessions.filter(|session| session.pass_on(frame)).count();
+            let offer =
+                |session: &&Arc<Session>| session.offer(frame, 1, &self.counters) == Queued::Yes;
+            let taken = sessions.filter(offer).count();
             self.counters.handed(taken as u64, 1, body_bytes);
         }
     }
@@ -820,16 +834,22 @@ impl Dispatch {
             return false;
         }
         self.post(rooms, &envelope.to, |room| {
+            let messages = envelope.messages();
             // Members that still catch up get nothing from the queue.
             for session in room.behind(rooms::Ticket::let_in) {
-                let taken =
-                    envelope.except != Some(session.id()) && session.pass_on(&envelope.frames);
-                (self.counters).handed(taken.into(), envelope.messages(), envelope.body_bytes);
+                let taken = self.offer_to_member(session, envelope, messages);
+                (self.counters).handed(taken.into(), messages, envelope.body_bytes);
             }
-            let content = Content::Unkept(envelope.clone(), envelope.messages());
+            let content = Content::Unkept(envelope.clone(), messages);
             room.post(content, None, origin.take().map(Box::new));
         });
         true
+    }
+
+    /// Gives the `messages` of an envelope to a member, unless it has sent them or reads too slowly. Returns whether it did.
+    fn offer_to_member(&self, session: &Session, envelope: &Envelope, messages: u64) -> bool {
+        envelope.except != Some(session.id())
+            && session.offer(&envelope.frames, messages, &self.counters) == Queued::Yes
     }
 
     pub(super) fn fan_out(&self, rooms: &mut LocalRooms, key: &StreamKey) {
@@ -841,12 +861,14 @@ impl Dispatch {
             let (is_taken, messages, body_bytes) = match &mut posted.content {
                 Content::Kept(message, encoded) => (
                     !session.is_muted(key, message.from(), message.id())
-                        && session.tell_as(encoded, told(key, message, posted.at)),
+                        && session.push_paced(
+                            encoded.get_or_insert_with(|| told(key, message, posted.at).frame()),
+                        ),
                     1,
                     message.body_len(),
                 ),
                 Content::Unkept(it, messages) => (
-                    it.except != Some(session.id()) && session.pass_on(&it.frames),
+                    self.offer_to_member(session, it, *messages),
                     *messages,
                     it.body_bytes,
                 ),
@@ -858,7 +880,12 @@ impl Dispatch {
         };
         // Settling these origins takes no other shard's lock.
         let sent = |origin: Box<Origin>| self.settle(Some(*origin), Outcome::Done, None);
-        let unfinished = room.fan_out(self.config.fan_out_work, give, sent);
+        let behind = room.behind_count();
+        let unfinished = room.fan_out(self.config.fan_out_work, |it| it.is_lagging(), give, sent);
+        if let (lagging @ 1.., StreamKey::Room(name)) = (room.behind_count() - behind, key) {
+            self.counters.slow_reader_catch_ups.add_many(lagging as u64);
+            rooms.settled(name);
+        }
         self.counters.messages_out.add_many(taken);
         self.counters.delivered_bytes.add_many(bytes);
         if unfinished {

@@ -6,6 +6,7 @@
 
 mod agreement;
 mod backend;
+mod backlog;
 mod bundle;
 mod commands;
 mod config;
@@ -23,6 +24,7 @@ mod rooms;
 mod session;
 mod tickets;
 mod topology;
+mod user_work;
 mod webhooks;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -39,7 +41,6 @@ pub use self::config::{Clock, DispatchConfig, SystemClock};
 pub(crate) use self::counters::{BOUNDS, Counters, Durations, Histogram, Timings};
 pub use self::messages::FEED_BYTES;
 pub use self::peers::{PeerLink, ReplyQueue};
-pub use self::presence::WATCHED_MAX;
 pub use self::rebalance::TICK;
 pub use self::rooms::Joining;
 pub(crate) use self::session::{Objection, wanted};
@@ -61,10 +62,11 @@ use crate::core::missed::Missed;
 use crate::core::partition::{
     Budget, Evictor, Journal, Offset, Owners, Partition, PartitionSet, Process,
 };
-use crate::core::rate::Used;
+use crate::core::rate::{Rate, Used};
 use crate::core::ring::{Digest, PartitionId};
 use crate::core::roster::Rosters;
 use crate::core::seeds::FailedSeeds;
+use crate::core::user_work::UserBudgets;
 use crate::core::view::View;
 use crate::core::watch::Watches;
 use crate::id::{Generation, NodeId, StreamKey};
@@ -93,6 +95,7 @@ struct Shard {
     copying: Option<(Process, PartitionId, Offset, Instant)>,
     /// Notices for users of other shards, which are sent once the lock is released.
     notices: Vec<Envelope>,
+    user_budgets: UserBudgets,
 }
 
 type Locked = Mutex<Shard>;
@@ -152,6 +155,10 @@ pub struct Dispatch {
     early: Mutex<Early>,
     /// Limits how often the log names a user who has filled the share of a node.
     over_share: Mutex<Seldom>,
+    /// Limits how often the log says that members of a room have missed messages.
+    gap_warnings: Mutex<Seldom>,
+    /// Work that each user may cause.
+    user_work_rate: Rate,
     /// Rooms with unfinished fan-out, each once.
     unfinished: Mutex<VecDeque<StreamKey>>,
     fan_out_wakes: Notify,
@@ -195,10 +202,16 @@ impl Dispatch {
                 awaited: Map::default(),
                 copying: None,
                 notices: Vec::new(),
+                user_budgets: UserBudgets::default(),
             })
         };
         let now = clock.now();
+        let (limits, rooms) = (&config.node.limits, config.node.room.per_session_max);
+        let user_work_rate =
+            crate::core::user_work::rate(limits.message_rate, limits.message_burst, rooms);
         Self {
+            user_work_rate,
+            gap_warnings: Mutex::default(),
             moves: Mutex::default(),
             config,
             started: now,
@@ -338,5 +351,7 @@ mod counting_tests;
 mod left_tests;
 #[cfg(test)]
 mod pair_tests;
+#[cfg(test)]
+mod slow_reader_tests;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use super::peers::Origin;
+use super::rooms::{Ticket, other_subscriptions};
 use super::{Dispatch, Session, Shard};
 use crate::config::RoomConfig;
 use crate::core::api::route::ROOM_USERS_MAX;
@@ -12,11 +13,13 @@ use crate::core::link::{Answer, Outcome, Question, Request};
 use crate::core::partition::Context;
 use crate::core::protocol::Reply;
 use crate::core::roster::Change;
+use crate::core::work;
+use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::lock::locked;
 
 /// Maximum number of presence subscriptions of one session. A guess at the size of a few requests.
-pub const WATCHED_MAX: usize = 1024;
+const WATCHED_MAX: usize = 1024;
 
 /// A client's presence request, shared by the questions to all owners. The last one drops it and so answers the client.
 #[derive(Debug)]
@@ -82,30 +85,39 @@ impl Dispatch {
             max: ROOM_USERS_MAX,
         };
         let (session, id) = (Arc::clone(session), Box::<str>::from(id));
-        session.await_page();
-        let origin = Origin::then(move |_, _, answer| {
-            session.end_page();
+        let estimate = work::of_roster(ROOM_USERS_MAX as usize);
+        self.begin_page(&session, estimate);
+        let origin = Origin::then(move |dispatch, _, answer| {
+            let mut cost = 0;
             if let Answer::Roster(page) = &answer {
                 let (id, room) = (&id, &room);
-                session.tell(&Reply::RoomPresence { id, room, page });
+                let frame = Reply::RoomPresence { id, room, page }.frame();
+                cost = work::of_roster(page.users.len()) + work::of_message(frame.len());
+                session.push_paced(&frame);
             } else {
                 session.unanswered(&id, "the room's node did not answer");
             }
+            dispatch.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
     }
 
-    /// Subscribes a client to changes of presence, or unsubscribes it. Returns `false`, without any change, if the
-    /// session would have more than [`WATCHED_MAX`] subscriptions.
-    pub fn watch(&self, session: &Arc<Session>, keys: &[StreamKey], wanted: bool) -> bool {
+    /// Subscribes a client to changes of presence, or unsubscribes it. Refuses, without any change, if the session or
+    /// its user would have too many subscriptions.
+    pub fn watch(
+        &self,
+        session: &Arc<Session>,
+        keys: &[StreamKey],
+        wanted: bool,
+    ) -> Result<(), Refusal> {
         if !wanted {
             for key in keys.iter().filter(|key| session.unwatch(key)) {
                 self.unwatch(session, key);
             }
-            return true;
+            return Ok(());
         }
-        let may = session.watch(keys, WATCHED_MAX);
-        for key in keys.iter().filter(|_| may) {
+        (self.add_watched(session, keys)).inspect_err(|_| self.counters.rooms_over_limit.add())?;
+        for key in keys {
             self.with_shard(key, |shard, ctx, _| {
                 let handle = Arc::clone(session);
                 // Another thread may have ended the subscription meanwhile.
@@ -115,7 +127,32 @@ impl Dispatch {
                 }
             });
         }
-        may
+        Ok(())
+    }
+
+    /// Adds all keys to the session, or none. They count in the user's share together with the rooms.
+    fn add_watched(&self, session: &Session, keys: &[StreamKey]) -> Result<(), Refusal> {
+        // This lock prevents other sessions of the user from subscribing meanwhile.
+        let shard = self.shard(&session.inbox);
+        let others = other_subscriptions(&shard, session);
+        let rooms = others.rooms + session.subscriptions().rooms;
+        // The limit for a user is never below that for one session.
+        let of_user = self
+            .subscriptions_max()
+            .saturating_sub(rooms)
+            .max(WATCHED_MAX);
+        let left = of_user.saturating_sub(others.watched);
+        if session.watch(keys, WATCHED_MAX.min(left)) {
+            return Ok(());
+        }
+        let message = if left < WATCHED_MAX {
+            format!(
+                "at most {of_user} presence subscriptions in all sessions of one user at a node"
+            )
+        } else {
+            format!("at most {WATCHED_MAX} presence subscriptions")
+        };
+        Err(Refusal::new(ErrorCode::NotAllowed, message))
     }
 
     /// Removes a session's subscription to a key, and that of this node if it was the last one.
@@ -135,7 +172,7 @@ impl Dispatch {
         let Some(owner) = ctx.owner_elsewhere(ctx.partition(key)) else {
             shard.watches.asking(key, self.me.clone());
             let count = ctx.may_serve(key).then(|| present(shard, key));
-            return tell_answer(shard, ctx, key, count);
+            return self.tell_answer(shard, ctx, key, count);
         };
         shard.watches.asking(key, owner.id.clone());
         let asked = key.clone();
@@ -145,7 +182,7 @@ impl Dispatch {
                 _ => None,
             };
             dispatch.with_shard(&asked, |shard, ctx, _| {
-                tell_answer(shard, ctx, &asked, count);
+                dispatch.tell_answer(shard, ctx, &asked, count);
             });
         });
         let request = Request::Watch {
@@ -153,7 +190,7 @@ impl Dispatch {
             ends: false,
         };
         if self.push_to(&owner.id, request, Some(origin)).is_err() {
-            tell_answer(shard, ctx, key, None);
+            self.tell_answer(shard, ctx, key, None);
         }
     }
 
@@ -221,17 +258,18 @@ impl Dispatch {
     ) {
         let changed = shard.watches.heard(ctx.now, key, count);
         let (StreamKey::Room(room), Some((user, joined))) = (key, who) else {
-            return tell_count(key, count, &changed);
+            return self.tell_count(key, count, &changed);
         };
         let (joined, who) = (*joined, Some((user, *joined)));
         let change = Reply::RoomChanged { room, count, who };
-        tell_all(shard.watches.watchers(key), change);
+        self.tell_all(shard.watches.watchers(key), change);
         if let Some(known) = shard.rooms.by_name.get(room)
             && announces(ctx, key, count)
         {
-            let others = known.live().filter(|(_, member)| *member != user);
-            let others = others.map(|(session, _)| session);
-            tell_all(others, Reply::Member { room, user, joined });
+            let live = known.live().map(|(session, _)| session);
+            let members = live.chain(known.behind(Ticket::let_in));
+            let others = members.filter(|session| session.user() != user);
+            self.tell_all(others, Reply::Member { room, user, joined });
             self.counters.announcements.add();
         }
     }
@@ -266,25 +304,37 @@ fn present(shard: &Shard, key: &StreamKey) -> u64 {
     }
 }
 
-/// Handles an owner's answer; `count` is `None` if the question has failed.
-fn tell_answer(shard: &mut Shard, ctx: &Context<'_>, key: &StreamKey, count: Option<u64>) {
-    let changed = shard.watches.answered(ctx.now, key, count);
-    tell_count(key, count.unwrap_or_default(), &changed);
-}
+impl Dispatch {
+    /// Handles an owner's answer; `count` is `None` if the question has failed.
+    fn tell_answer(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        count: Option<u64>,
+    ) {
+        let changed = shard.watches.answered(ctx.now, key, count);
+        self.tell_count(key, count.unwrap_or_default(), &changed);
+    }
 
-fn tell_count(key: &StreamKey, count: u64, sessions: &[Arc<Session>]) {
-    let (online, who) = (count > 0, None);
-    let change = match key {
-        StreamKey::Inbox(user) => Reply::UserChanged { user, online },
-        StreamKey::Room(room) => Reply::RoomChanged { room, count, who },
-    };
-    tell_all(sessions, change);
-}
+    fn tell_count(&self, key: &StreamKey, count: u64, sessions: &[Arc<Session>]) {
+        let (online, who) = (count > 0, None);
+        let change = match key {
+            StreamKey::Inbox(user) => Reply::UserChanged { user, online },
+            StreamKey::Room(room) => Reply::RoomChanged { room, count, who },
+        };
+        self.tell_all(sessions, change);
+    }
 
-/// Queues a reply for several sessions, and encodes it only once.
-pub(super) fn tell_all<'a>(sessions: impl IntoIterator<Item = &'a Arc<Session>>, reply: Reply<'_>) {
-    let mut encoded = None;
-    for session in sessions {
-        session.tell_as(&mut encoded, reply);
+    /// Queues an event for several sessions, and encodes it only once. Those that read too slowly miss it.
+    fn tell_all<'a>(&self, sessions: impl IntoIterator<Item = &'a Arc<Session>>, event: Reply<'_>) {
+        let mut encoded = None;
+        for session in sessions {
+            session.offer(
+                encoded.get_or_insert_with(|| event.frame()),
+                0,
+                &self.counters,
+            );
+        }
     }
 }

@@ -13,7 +13,9 @@ use crate::config::AtSessionLimit;
 use crate::core::directory::{Progress, Subscriber};
 use crate::core::link::{Answer, Outcome, Question, Registration, Request};
 use crate::core::partition::{Context, Resume};
-use crate::core::protocol::{Page, Reply};
+use crate::core::protocol::{PAGE_MESSAGES_MAX, Page, Reply};
+use crate::core::rooms::PAGE_BYTES;
+use crate::core::work;
 use crate::error::{CloseCode, ErrorCode};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey};
 
@@ -43,7 +45,9 @@ impl Dispatch {
         let resume = (!config.is_raw).then_some(config.resume);
         let outbound_bytes_max = self.config.node.limits.outbound_bytes_max;
         let id = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
-        let session = Arc::new(Session::new(id, config, outbound_bytes_max));
+        let user = &config.principal.user;
+        let budget = (self.shard(&user.into()).user_budgets).open(user);
+        let session = Arc::new(Session::new(id, config, outbound_bytes_max, budget));
         self.counters.sessions_opened.add();
         let inbox = &session.inbox;
         self.with_shard(inbox, |shard, ctx, _| {
@@ -69,6 +73,7 @@ impl Dispatch {
         let inbox = &session.inbox;
         self.with_shard(inbox, |shard, _, _| {
             self.close_reader(shard, inbox, session.id());
+            shard.user_budgets.close(session.user());
         });
         self.tell_disconnected(session);
     }
@@ -342,15 +347,27 @@ impl Dispatch {
         let owner = self.topology.load().owner(key.as_str());
         let question = Question::page(key.clone(), page);
         let (session, id) = (Arc::clone(session), Box::<str>::from(id));
-        session.await_page();
-        let origin = Origin::then(move |_, _, answer| {
-            session.end_page();
+        // After a position the owner sends a whole page, whatever the limit is.
+        let messages = if page.is_latest {
+            page.limit
+        } else {
+            PAGE_MESSAGES_MAX
+        };
+        let estimate = work::of_stored(messages as usize, PAGE_BYTES);
+        self.begin_page(&session, estimate);
+        let origin = Origin::then(move |dispatch, _, answer| {
+            let mut cost = 0;
             if let Answer::History(history) = &answer {
                 let (id, key, page) = (&id, &key, &page.of(history));
-                session.tell(&Reply::History { id, key, page });
+                let frame = Reply::History { id, key, page }.frame();
+                // The frame repeats the room's name for each message, and may be much larger than the messages.
+                cost = work::of_history(history)
+                    .max(work::of_stored(page.messages.len(), frame.len()));
+                session.push_paced(&frame);
             } else {
                 session.unanswered(&id, "the node that owns the messages did not answer");
             }
+            dispatch.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
     }

@@ -87,6 +87,7 @@ impl Dispatch {
             }
             self.tick_rooms(shard, ctx);
             self.tick_watches(shard, ctx);
+            shard.user_budgets.expire(ctx.now);
         });
     }
 

@@ -3,29 +3,35 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use std::vec;
 
 use tokio::sync::oneshot;
 
 use super::messages::{FEED_BYTES, told};
 use super::peers::Origin;
-use super::presence::tell_all;
+use super::session::Subscriptions;
 use super::{Dispatch, Session, Shard, Topology};
 use crate::core::access::{Basis, Lease, Leased};
 use crate::core::link::{Answer, Outcome, Question, Request};
 use crate::core::partition::{Context, Position, Resume, StreamHistory, share};
 use crate::core::protocol::{Join, JoinRoom, Reply};
-use crate::core::rooms::{self, Fetch, PAGE_BYTES, Report, Room, Rooms};
+use crate::core::rooms::{self, Fetch, PAGE_BYTES, PAGES_MAX, Report, Room, Rooms};
 use crate::core::roster::Standing;
+use crate::core::work;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, Shown, StreamKey, UserId};
 use crate::lock::locked;
 
 /// Id of the reader that all members of a room share. Session ids are smaller.
 pub(super) const MEMBERS: SessionId = SessionId(u64::MAX);
-/// Memory for a room with one member on all nodes together, in bytes. Measured with three nodes.
+/// Memory for a room with one member on all nodes together, in bytes. Measured with three nodes. A presence
+/// subscription counts as much.
 const ROOM_BYTES: usize = 4096;
+/// The work that is charged for a fetch until its page has arrived. Most pages are nearly empty.
+const FETCH_WORK: u32 = 4 * work::PAGE;
+/// A user's debt of work up to which a `join` still fetches its first pages, because it has a deadline.
+const JOINING_DEBT_MAX: Duration = Duration::from_secs(1);
 
 pub(super) type LocalRooms = Rooms<Arc<Session>, Ticket, Box<Origin>>;
 pub(super) type LocalRoom = Room<Arc<Session>, Ticket, Box<Origin>>;
@@ -208,17 +214,16 @@ impl Dispatch {
 
     fn enter(&self, session: &Session, rooms: &[RoomName]) -> Result<(), Refusal> {
         let of_session = self.config.node.room.per_session_max;
-        let streams = &self.config.streams;
-        let of_user = share(streams.node_bytes_max, streams.shares.user_of_node) / ROOM_BYTES;
-        // The limit for a user is never below that for one session.
-        let of_user = of_user.max(of_session);
         // This lock prevents other sessions of the user from joining rooms meanwhile.
         let shard = self.shard(&session.inbox);
-        let sessions = shard.directory.readers(&session.inbox).iter();
-        let others = (sessions.filter(|reader| reader.id != session.id()))
-            .filter_map(|reader| reader.session.as_ref())
-            .map(|other| other.room_count());
-        let left = of_user.saturating_sub(others.sum());
+        let others = other_subscriptions(&shard, session);
+        let watched = others.watched + session.subscriptions().watched;
+        // The limit for a user is never below that for one session.
+        let of_user = self
+            .subscriptions_max()
+            .saturating_sub(watched)
+            .max(of_session);
+        let left = of_user.saturating_sub(others.rooms);
         if session.enter(rooms, of_session.min(left)) {
             return Ok(());
         }
@@ -228,6 +233,12 @@ impl Dispatch {
             format!("at most {of_session} rooms in one session")
         };
         Err(Refusal::new(ErrorCode::NotAllowed, message))
+    }
+
+    /// Returns the user's share: the number of rooms and presence subscriptions of all its sessions on this node.
+    pub(super) fn subscriptions_max(&self) -> usize {
+        let streams = &self.config.streams;
+        share(streams.node_bytes_max, streams.shares.user_of_node) / ROOM_BYTES
     }
 
     /// Joins the next room, and returns whether there was one. If the caller stops early, the client gets no answer.
@@ -424,7 +435,11 @@ impl Dispatch {
             progress = false;
             let has_room = |session: &Arc<Session>, pages_max| {
                 let pages = session.pending().1 / PAGE_BYTES;
-                pages < pages_max && session.outbox().bytes() < FEED_BYTES
+                let is_joining = pages_max > PAGES_MAX;
+                let debt_max = JOINING_DEBT_MAX * u32::from(is_joining);
+                pages < pages_max
+                    && session.outbox().bytes() < FEED_BYTES
+                    && self.charge_user(session, 0) <= debt_max
             };
             let Some(known) = shard.rooms.by_name.get_mut(room) else {
                 return;
@@ -439,27 +454,37 @@ impl Dispatch {
     /// Fetches messages that a member has missed. Returns whether they have arrived already.
     fn fetch(&self, shard: &mut Shard, ctx: &Context<'_>, room: &RoomName, fetch: Fetch) -> bool {
         let key = StreamKey::Room(room.clone());
+        let known = shard.rooms.by_name.get(room);
+        let Some(session) = known.and_then(|it| it.member(fetch.session)).cloned() else {
+            return false;
+        };
         let Some(owner) = ctx.owner_elsewhere(ctx.partition(&key)) else {
-            let page = shard.streams.history(ctx, &key, fetch.from, PAGE_BYTES);
-            return self.take_page(shard, room, &fetch, page.ok());
+            let page = shard
+                .streams
+                .history(ctx, &key, fetch.from, PAGE_BYTES)
+                .ok();
+            self.charge_user(&session, page.as_ref().map_or(0, work::of_history));
+            return self.take_page(shard, room, &fetch, page);
         };
         let question = Question::History {
             key: key.clone(),
             at: fetch.from.position(),
             latest: 0,
         };
-        let known = shard.rooms.by_name.get(room);
-        let Some(session) = known.and_then(|it| it.member(fetch.session)).cloned() else {
-            return false;
-        };
-        session.await_page();
+        self.begin_page(&session, FETCH_WORK);
         let (name, waiting) = (room.clone(), Arc::clone(&session));
         let origin = Origin::then(move |dispatch, _, answer| {
-            waiting.end_page();
             let page = match answer {
                 Answer::History(history) => Some(*history),
                 _ => None,
             };
+            dispatch.end_page(
+                &waiting,
+                FETCH_WORK,
+                page.as_ref().map_or(0, work::of_history),
+            );
+            // Many pages may be under way. Those that find the outbox full are fetched again.
+            let page = page.filter(|_| !waiting.is_lagging());
             dispatch.with_shard(&key, |shard, ctx, _| {
                 // A failed fetch is repeated on the next tick.
                 if dispatch.take_page(shard, &name, &fetch, page) {
@@ -468,7 +493,7 @@ impl Dispatch {
             });
         });
         if (self.push_to(&owner.id, Request::Ask(question), Some(origin))).is_err() {
-            session.end_page();
+            self.end_page(&session, FETCH_WORK, 0);
             self.take_page(shard, room, &fetch, None);
         }
         false
@@ -496,7 +521,8 @@ impl Dispatch {
         let epoch = page.upto.epoch;
         for (offset, message) in page.messages {
             if !session.is_muted(&key, message.from(), message.id()) {
-                let taken = session.tell(&told(&key, &message, Some(Position { epoch, offset })));
+                let reply = told(&key, &message, Some(Position { epoch, offset }));
+                let taken = session.push_paced(&reply.frame());
                 (self.counters).handed(u64::from(taken), 1, message.body_len());
             }
         }
@@ -516,10 +542,15 @@ impl Dispatch {
             code: ErrorCode::Unknown,
             message: &format!("messages of the room {room} may be missing"),
         };
-        tell_all(members, error);
+        let frame = error.frame();
+        for session in members {
+            session.pass_on(&frame);
+        }
         self.counters.room_gaps.add();
-        tracing::warn!(node = %self.me, room = %Shown::new(room.as_str()),
-            "members of a room may have missed messages");
+        if let Some(count) = locked(&self.gap_warnings).due() {
+            tracing::warn!(node = %self.me, room = %Shown::new(room.as_str()), count,
+                "members of a room may have missed messages");
+        }
     }
 
     /// Retries what has failed, gives up late joins, and announces users who have not come back in time.
@@ -568,6 +599,19 @@ impl Dispatch {
         }
         reports
     }
+}
+
+/// Counts the rooms and presence subscriptions of the user's other sessions. `shard` is that of the user.
+pub(super) fn other_subscriptions(shard: &Shard, session: &Session) -> Subscriptions {
+    let readers = shard.directory.readers(&session.inbox).iter();
+    let others = readers.filter(|reader| reader.id != session.id());
+    let mut sum = Subscriptions::default();
+    for other in others.filter_map(|reader| reader.session.as_ref()) {
+        let Subscriptions { rooms, watched } = other.subscriptions();
+        sum.rooms += rooms;
+        sum.watched += watched;
+    }
+    sum
 }
 
 /// Handles the outcome of a report. The owner has to confirm that it is the owner; a replica only needs the report.

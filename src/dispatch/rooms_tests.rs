@@ -142,6 +142,28 @@ fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
     assert_eq!(enter(&third, 1), Ok(()));
 }
 
+#[test]
+fn presence_subscriptions_and_rooms_count_in_one_share_of_the_user() {
+    let (mut dispatch, _) = doubtful();
+    dispatch.config.node.room.per_session_max = 2;
+    dispatch.config.streams.node_bytes_max = 1502 * ROOM_BYTES;
+    let user = user_of(&dispatch);
+    let [first, second] = [(); 2].map(|()| session(&dispatch, &user));
+    let rooms: Vec<_> = (0..1000)
+        .map(|n| RoomName::new(&format!("r{n}")).unwrap())
+        .collect();
+    let keys: Vec<_> = rooms.iter().cloned().map(StreamKey::Room).collect();
+    assert_eq!(dispatch.enter(&first, &rooms[..2]), Ok(()));
+    assert_eq!(dispatch.watch(&first, &keys, true), Ok(()));
+    let message = "at most 1500 presence subscriptions in all sessions of one user at a node";
+    let refused = Err(Refusal::new(ErrorCode::NotAllowed, message));
+    assert_eq!(dispatch.watch(&second, &keys[..501], true), refused);
+    assert_eq!(dispatch.watch(&second, &keys[..500], true), Ok(()));
+    assert!(dispatch.enter(&second, &rooms[..1]).is_err());
+    dispatch.close(&first);
+    assert_eq!(dispatch.watch(&second, &keys, true), Ok(()));
+}
+
 /// Checks whether the session has left the room when it learns the outcome of its `join`.
 struct Hears {
     session: Arc<Session>,

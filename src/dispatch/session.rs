@@ -9,7 +9,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::Dispatch;
+use super::backlog::{Backlog, FrameKind};
+use super::{Counters, Dispatch, FEED_BYTES};
 use crate::config::{Limits, millis};
 use crate::core::access::{Action, Basis, Lease, Leased, Question, Subject, Verdict};
 use crate::core::frame;
@@ -18,6 +19,7 @@ use crate::core::partition::{Position, Resume};
 use crate::core::protocol::{Receipt, Recipient, Reply, Request};
 use crate::core::rooms::PAGE_BYTES;
 use crate::core::trust::{KeptClaims, Principal};
+use crate::core::user_work::UserBudget;
 use crate::core::work::{self, Work};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
@@ -31,6 +33,8 @@ const MUTED_MAX: usize = 1024;
 const BATCH_FRAMES: usize = 64;
 /// A write ends after so many bytes. It may be compressed before, about 1 ms for this size.
 const BATCH_BYTES: usize = 64 * 1024;
+/// Up to so many waiting bytes all frames count as replies. So a client that keeps up needs no [`Backlog`].
+const UNSORTED_BYTES_MAX: usize = 16 * 1024;
 
 /// A client connection after its handshake.
 #[derive(Debug)]
@@ -61,6 +65,7 @@ pub struct Session {
     rooms: Mutex<Option<Box<SessionRooms>>>,
     outbox: Outbox,
     outbound_bytes_max: usize,
+    pub(super) budget: UserBudget,
 }
 
 /// Rooms, presence subscriptions and muted messages of a session.
@@ -85,6 +90,13 @@ impl SessionRooms {
     }
 }
 
+/// Numbers of joined rooms and of presence subscriptions.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Subscriptions {
+    pub rooms: usize,
+    pub watched: usize,
+}
+
 #[derive(Debug)]
 pub struct SessionConfig {
     /// The authenticated user with the token's expiry and claims.
@@ -100,7 +112,12 @@ pub struct SessionConfig {
 }
 
 impl Session {
-    pub(super) fn new(id: SessionId, config: SessionConfig, outbound_bytes_max: usize) -> Self {
+    pub(super) fn new(
+        id: SessionId,
+        config: SessionConfig,
+        outbound_bytes_max: usize,
+        budget: UserBudget,
+    ) -> Self {
         Self {
             id,
             inbox: StreamKey::from(&config.principal.user),
@@ -120,6 +137,7 @@ impl Session {
             rooms: Mutex::default(),
             outbox: Outbox::default(),
             outbound_bytes_max,
+            budget,
         }
     }
 
@@ -237,9 +255,13 @@ impl Session {
         extend(&mut all.get_or_insert_default().names, rooms, max)
     }
 
-    pub(super) fn room_count(&self) -> usize {
+    pub(super) fn subscriptions(&self) -> Subscriptions {
         let all = locked(&self.rooms);
-        all.as_ref().map_or(0, |rooms| rooms.names.len())
+        all.as_ref()
+            .map_or_else(Subscriptions::default, |all| Subscriptions {
+                rooms: all.names.len(),
+                watched: all.watched.len(),
+            })
     }
 
     /// Returns whether the session has joined or is joining a room. An ended session is in no room.
@@ -365,7 +387,38 @@ impl Session {
         self.outbox.push(frame, self.outbound_bytes_max)
     }
 
-    /// Queues the frames of messages, unless the session is raw. Returns whether the outbox took them.
+    /// Queues frames of this kind, unless the session is raw.
+    fn queue(&self, frames: &Bytes, kind: FrameKind) -> Queued {
+        if self.is_raw() {
+            return Queued::Closed;
+        }
+        (self.outbox).queue(frames.clone(), kind, self.outbound_bytes_max)
+    }
+
+    /// Queues stored messages or a page. The caller has waited for space. Returns whether the outbox took them.
+    pub(super) fn push_paced(&self, frames: &Bytes) -> bool {
+        self.queue(frames, FrameKind::Paced) == Queued::Yes
+    }
+
+    /// Queues messages with `qos` 0, or drops and counts them. `messages` is their number, or 0 for an event.
+    pub(super) fn offer(&self, frames: &Bytes, messages: u64, counters: &Counters) -> Queued {
+        let (kind, dropped) = match messages {
+            0 => (FrameKind::Event, &counters.slow_reader_events_dropped),
+            _ => (FrameKind::Transient, &counters.slow_reader_messages_dropped),
+        };
+        let queued = self.queue(frames, kind);
+        if queued == Queued::Dropped {
+            dropped.add_many(messages.max(1));
+        }
+        queued
+    }
+
+    /// Returns whether so much waits for the client that it must get no more stored messages of rooms.
+    pub(super) fn is_lagging(&self) -> bool {
+        self.outbox.is_full(self.outbound_bytes_max)
+    }
+
+    /// Queues the frames of replies, unless the session is raw. Returns whether the outbox took them.
     pub(super) fn pass_on(&self, frames: &Bytes) -> bool {
         !self.is_raw() && self.push(frames.clone())
     }
@@ -393,11 +446,6 @@ impl Session {
         self.fail(id, Refusal::new(ErrorCode::Unreachable, message));
     }
 
-    /// Queues a reply that several sessions get, and encodes it only once.
-    pub(super) fn tell_as(&self, encoded: &mut Option<Bytes>, reply: Reply<'_>) -> bool {
-        !self.is_raw() && self.push(encoded.get_or_insert_with(|| reply.frame()).clone())
-    }
-
     pub fn refuse(&self, code: ErrorCode, message: &str, close: CloseCode) {
         let error = (!self.is_raw()).then(|| Reply::Error { code, message }.frame());
         self.outbox.close(error, close.number(), message);
@@ -407,7 +455,7 @@ impl Session {
 /// Adds values to a set. Adds none and returns `false` if the set would have more than `max`.
 fn extend<T: Hash + Eq + Clone>(set: &mut Set<T>, values: &[T], max: usize) -> bool {
     let new = values.iter().filter(|value| !set.contains(*value));
-    let may = set.len() + new.count() <= max;
+    let may = new.count() <= max.saturating_sub(set.len());
     if may {
         set.extend(values.iter().cloned());
     }
@@ -489,8 +537,9 @@ impl Dispatch {
     }
 }
 
-/// The queue of frames to one session, bounded in bytes. If it overflows, the client reads too slowly: the queue is
-/// dropped and the session is closed with 4413. The frames are held back until [`Self::open`].
+/// The queue of frames to one session, bounded in bytes for each kind of frame. What others send never closes a
+/// session here: it is dropped, or waits at its source. If the replies overflow, the queue is dropped and the session is
+/// closed with 4413. The frames are held back until [`Self::open`].
 #[derive(Debug, Default)]
 pub struct Outbox {
     inner: Mutex<Inner>,
@@ -501,6 +550,8 @@ struct Inner {
     frames: VecDeque<Bytes>,
     /// Bytes of the frames that are queued or being written.
     bytes: usize,
+    /// The kinds of these bytes. `None` if they all count as replies.
+    backlog: Option<Box<Backlog>>,
     /// The session is accepted or refused. Nothing is written before, so that the `welcome` frame is the first.
     open: bool,
     /// A Close frame is queued. No frame may follow it.
@@ -519,6 +570,16 @@ pub enum Taken {
     Last,
 }
 
+/// What has become of frames for a session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Queued {
+    Yes,
+    /// The client reads too slowly. The session stays open.
+    Dropped,
+    /// The session is closing, or takes no such frames.
+    Closed,
+}
+
 impl Outbox {
     fn lock(&self) -> MutexGuard<'_, Inner> {
         locked(&self.inner)
@@ -531,21 +592,63 @@ impl Outbox {
 
     /// Queues a frame, or closes the session if the queue would exceed `bytes_max`. Returns whether it is queued.
     pub fn push(&self, frame: Bytes, bytes_max: usize) -> bool {
+        self.queue(frame, FrameKind::Reply, bytes_max) == Queued::Yes
+    }
+
+    /// Queues a frame. [`FrameKind`] says what happens if more than `bytes_max` of its kind would wait.
+    fn queue(&self, frame: Bytes, kind: FrameKind, bytes_max: usize) -> Queued {
         let mut inner = self.lock();
         if inner.closing {
-            return false;
+            return Queued::Closed;
         }
-        let fits = inner.bytes == 0 || inner.bytes + frame.len() <= bytes_max;
-        if fits {
-            inner.push(frame);
+        let bytes_max = match kind {
+            FrameKind::Paced => usize::MAX,
+            // Stored messages are held back now. They get a larger part of the connection if less waits before them.
+            FrameKind::Transient if inner.bytes_of(FrameKind::Paced) > FEED_BYTES / 2 => {
+                bytes_max / 8
+            }
+            FrameKind::Event => bytes_max / 2,
+            FrameKind::Reply | FrameKind::Transient | FrameKind::EventGap => bytes_max,
+        };
+        let waiting = inner.bytes_of(kind);
+        let queued = if waiting == 0 || waiting + frame.len() <= bytes_max {
+            inner.push_as(frame, kind);
+            Queued::Yes
+        } else if kind == FrameKind::Reply {
+            inner.close_as_too_slow();
+            Queued::Closed
         } else {
-            inner.frames.clear();
-            inner.open = true;
-            inner.close_code = Some(CloseCode::TooSlow.number());
-            inner.end(Some(CloseCode::TooSlow.number()), "reads too slowly");
-        }
+            inner.backlog().is_overrun = true;
+            if kind != FrameKind::Event || inner.bytes_of(FrameKind::EventGap) > 0 {
+                return Queued::Dropped;
+            }
+            let message = "events were dropped, because the client reads too slowly: ask for `presence` again";
+            let code = ErrorCode::Unknown;
+            inner.push_as(Reply::Error { code, message }.frame(), FrameKind::EventGap);
+            Queued::Dropped
+        };
         inner.wake();
-        fits
+        queued
+    }
+
+    /// Returns whether [`Self::bytes`] has reached `bytes_max`. The caller holds frames back then.
+    fn is_full(&self, bytes_max: usize) -> bool {
+        let mut inner = self.lock();
+        let is_full = inner.reliable_bytes() >= bytes_max;
+        if is_full {
+            inner.backlog().is_overrun = true;
+        }
+        is_full
+    }
+
+    /// Closes the session with 4413 if frames were dropped or held back since the queue was last empty. For a client that
+    /// has stopped reading.
+    pub fn close_if_overrun(&self) {
+        let mut inner = self.lock();
+        if !inner.closing && inner.backlog.as_ref().is_some_and(|it| it.is_overrun) {
+            inner.close_as_too_slow();
+            inner.wake();
+        }
     }
 
     /// Releases the frames that were held back, after `first`. Returns `false`, without any change, if the session was
@@ -558,6 +661,9 @@ impl Outbox {
         inner.open = true;
         if let Some(first) = first {
             inner.bytes += first.len();
+            if let Some(backlog) = &mut inner.backlog {
+                backlog.push_front(FrameKind::Reply, first.len());
+            }
             inner.frames.push_front(first);
         }
         inner.wake();
@@ -594,9 +700,10 @@ impl Outbox {
         }
     }
 
-    /// Returns the bytes that are queued or being written.
+    /// Returns the bytes of replies and stored messages that are queued or being written. Frames that may be dropped do
+    /// not count, so they hold up neither the client's requests nor its stored messages.
     pub fn bytes(&self) -> usize {
-        self.lock().bytes
+        self.lock().reliable_bytes()
     }
 
     /// Returns whether frames are held back, because the session was neither accepted nor refused.
@@ -613,7 +720,7 @@ impl Outbox {
         self.lock().close_code
     }
 
-    /// Returns [`Self::is_closing`], the number of queued buffers, and [`Self::bytes`]. A new buffer wakes the caller.
+    /// Returns [`Self::is_closing`], the number of queued buffers, and all waiting bytes. A new buffer wakes the caller.
     pub fn poll_state(&self, cx: &Context<'_>) -> (bool, usize, usize) {
         let mut inner = self.lock();
         inner.remember(cx.waker());
@@ -647,11 +754,16 @@ impl Outbox {
         Poll::Ready((std::mem::take(&mut inner.frames), taken))
     }
 
-    /// Records that `bytes` bytes were written. Returns the bytes that are left.
+    /// Records that `bytes` bytes were written. Returns [`Self::bytes`].
     pub fn written(&self, bytes: usize) -> usize {
         let mut inner = self.lock();
         inner.bytes = inner.bytes.saturating_sub(bytes);
-        inner.bytes
+        if inner.bytes == 0 {
+            inner.backlog = None;
+        } else if let Some(backlog) = &mut inner.backlog {
+            backlog.written(bytes);
+        }
+        inner.reliable_bytes()
     }
 }
 
@@ -664,8 +776,43 @@ impl Inner {
     }
 
     fn push(&mut self, frame: Bytes) {
+        self.push_as(frame, FrameKind::Reply);
+    }
+
+    fn push_as(&mut self, frame: Bytes, kind: FrameKind) {
+        let is_much = self.bytes + frame.len() > UNSORTED_BYTES_MAX;
+        if self.backlog.is_some() || is_much && kind != FrameKind::Reply {
+            self.backlog().push_back(kind, frame.len());
+        }
         self.bytes += frame.len();
         self.frames.push_back(frame);
+    }
+
+    fn backlog(&mut self) -> &mut Backlog {
+        self.backlog.get_or_insert_with(|| {
+            let mut backlog = Box::<Backlog>::default();
+            backlog.push_back(FrameKind::Reply, self.bytes);
+            backlog
+        })
+    }
+
+    fn bytes_of(&self, kind: FrameKind) -> usize {
+        match &self.backlog {
+            Some(backlog) => backlog.bytes(kind),
+            None if kind == FrameKind::Reply => self.bytes,
+            None => 0,
+        }
+    }
+
+    fn reliable_bytes(&self) -> usize {
+        self.bytes_of(FrameKind::Reply) + self.bytes_of(FrameKind::Paced)
+    }
+
+    fn close_as_too_slow(&mut self) {
+        self.frames.clear();
+        self.open = true;
+        self.close_code = Some(CloseCode::TooSlow.number());
+        self.end(Some(CloseCode::TooSlow.number()), "reads too slowly");
     }
 
     /// Drops the frames that were held back for the `welcome` frame, which will not come.
@@ -674,6 +821,7 @@ impl Inner {
             self.open = true;
             self.frames.clear();
             self.bytes = 0;
+            self.backlog = None;
         }
     }
 

@@ -281,7 +281,9 @@ fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
     let inbox = StreamKey::from(&user);
     let watcher = session(&dispatch, &UserId::new("watcher").unwrap());
     watcher.outbox().open(None);
-    dispatch.watch(&watcher, std::slice::from_ref(&inbox), true);
+    dispatch
+        .watch(&watcher, std::slice::from_ref(&inbox), true)
+        .unwrap();
     registered(&dispatch, &user, 1 << 40, false, None);
     let changes = |time| {
         later(&dispatch, &clock, Duration::from_millis(time));

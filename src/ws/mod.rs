@@ -9,7 +9,7 @@ mod unfinished;
 use std::sync::{Arc, Mutex, Once};
 use std::time::Instant;
 
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use self::admitted::Admitted;
 pub(crate) use self::unfinished::budget as unfinished_budget;
@@ -70,6 +70,7 @@ impl Server {
         let counters = self.dispatch.counters();
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
             counters.connections.add();
+            limit_unsent_bytes(&stream);
             if let Some(client) = Admitted::new(&self, remote) {
                 self.tasks.spawn(client.serve(stream));
             }
@@ -77,3 +78,16 @@ impl Server {
         .await;
     }
 }
+
+/// Limits the bytes that the kernel holds for a client and has not sent yet. Linux would hold megabytes, and report no
+/// progress until a third of them is gone. A slow client would look dead, and its pings would wait behind all of them.
+#[cfg(target_os = "linux")]
+fn limit_unsent_bytes(stream: &TcpStream) {
+    const UNSENT_BYTES_MAX: u32 = 512 * 1024;
+    if let Err(error) = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+fn limit_unsent_bytes(_: &TcpStream) {}

@@ -37,7 +37,7 @@ use crate::core::rate::Used;
 use crate::core::trust::{Hidden, TokenError};
 use crate::core::work::{self, Work};
 use crate::dispatch::{
-    Bundles, FEED_BYTES, Joining, Objection, Session, SessionConfig, Taken, WATCHED_MAX, wanted,
+    Bundles, FEED_BYTES, Joining, Objection, Session, SessionConfig, Taken, wanted,
 };
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::handler::{
@@ -46,7 +46,7 @@ use crate::handler::{
 use crate::id::{RoomName, Shown, StreamKey};
 use crate::tls::poll_write_parts;
 
-/// While more bytes than this wait to be written to a client, nothing is read from it.
+/// While more bytes of replies and stored messages wait to be written to a client, nothing is read from it.
 const BACKPRESSURE_BYTES: usize = 64 * 1024;
 /// A session with this many bytes of sends without a receipt, or 16 requests for pages without an answer, is not read. An
 /// estimate: more than a client needs for full throughput.
@@ -80,6 +80,9 @@ pub(super) fn spawn<S: Stream>(
     let stop = tasks.stop.clone();
     let session = client.server.dispatch.open(config);
     tasks.spawn_unstopped(async move {
+        if let Some(pause) = first_pause(&client.server, &session) {
+            Box::pin(tokio::time::sleep(pause)).await;
+        }
         let now = Instant::now();
         let mut pump = Pump {
             client: &client,
@@ -97,6 +100,7 @@ pub(super) fn spawn<S: Stream>(
             rewritten: 0,
             put_off: 0,
             close_by: None,
+            stalled_at: None,
             ping_at: now + client.server.config.limits.handshake_timeout,
             pinged: None,
             now: client.server.started.elapsed(),
@@ -118,6 +122,19 @@ pub(super) fn spawn<S: Stream>(
             () = pump.run() => {}
         }
     });
+}
+
+/// Charges a new session to its user. Returns how long the session must wait for its `welcome`, if the user has caused too
+/// much work. Otherwise each reconnect would bring a replay of the inbox and a request for free.
+fn first_pause(server: &Server, session: &Session) -> Option<Duration> {
+    let dispatch = &server.dispatch;
+    let pause = dispatch.charge_user(session, work::SESSION);
+    if pause < work::PAUSE_MIN {
+        return None;
+    }
+    dispatch.counters().reads_put_off.add();
+    let token_left = (session.expires_at()).map(|at| at.saturating_sub(dispatch.unix_ms()));
+    Some(pause.min(token_left.map_or(pause, Duration::from_millis)))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -156,6 +173,8 @@ struct Pump<'a, S> {
     put_off: u8,
     /// Deadline for writing a queued Close frame.
     close_by: Option<Instant>,
+    /// Set while the socket takes no bytes: the time from which the client counts as not reading at all.
+    stalled_at: Option<Instant>,
     /// The next ping; before the session is open, the deadline for that.
     ping_at: Instant,
     /// When the ping was sent that no byte has answered.
@@ -208,6 +227,7 @@ impl<S: Stream> Pump<'_, S> {
                 end(socket, b"").await;
             }
         }
+        (self.server.dispatch).charge_user(self.session, self.work.take_owed_by_user());
         let outbox = self.session.outbox();
         let code = outbox.close_code();
         tracing::debug!(node = %self.server.dispatch.me(), remote = %self.client.address(), ?code,
@@ -260,7 +280,7 @@ impl<S: Stream> Pump<'_, S> {
     fn poll_step(
         &mut self,
         cx: &mut Context<'_>,
-        timer: Pin<&mut Sleep>,
+        mut timer: Pin<&mut Sleep>,
     ) -> Poll<io::Result<Step>> {
         let outbox = self.session.outbox();
         let (closing, buffers, queued) = outbox.poll_state(cx);
@@ -293,6 +313,9 @@ impl<S: Stream> Pump<'_, S> {
         }
         if self.may_read(queued) && self.poll_read(cx)?.is_ready() {
             return Poll::Ready(Ok(Step::Read));
+        }
+        if self.stalled_at.is_some() && self.deadline() < timer.deadline() {
+            timer.as_mut().reset(self.deadline());
         }
         timer.poll(cx).map(|()| Ok(Step::Deadline))
     }
@@ -333,7 +356,13 @@ impl<S: Stream> Pump<'_, S> {
                 *slice = IoSlice::new(frame);
             }
             let count = self.writing.len().min(WRITE_FRAMES);
-            let written = ready!(poll_write_parts(&mut self.socket, cx, &slices[..count]))?;
+            let Poll::Ready(written) = poll_write_parts(&mut self.socket, cx, &slices[..count])?
+            else {
+                let timeout = self.server.config.limits.heartbeat_timeout;
+                self.stalled_at
+                    .get_or_insert_with(|| Instant::now() + timeout);
+                return Poll::Pending;
+            };
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
@@ -355,11 +384,15 @@ impl<S: Stream> Pump<'_, S> {
             // The client has asked for it, and pays for its compression.
             let is_answer = !self.session.is_raw() && !is_message(&frame);
             if let Some(translator) = &mut self.translator {
+                // The same holds for the translation of a page.
+                let start = (is_answer && frame.len() > BUSY_BYTES).then(Instant::now);
                 let times = Times {
                     now: self.server.dispatch.unix_ms(),
                     expires_at: self.session.expires_at(),
                 };
                 translator.replies(frame, times, &mut self.writing);
+                self.work
+                    .owe_as_user(start.map_or(0, |start| work::of_time(start.elapsed())));
             } else {
                 self.writing.push_back(frame);
             }
@@ -405,8 +438,9 @@ impl<S: Stream> Pump<'_, S> {
         if queued <= FEED_BYTES / 2 && self.session.take_hungry() {
             self.server.dispatch.feed_session(self.session);
         }
-        if queued > BACKPRESSURE_BYTES {
-            // Reading is paused, but the write shows that the client is alive.
+        let has_read = written > 0 && self.stalled_at.take().is_some();
+        if has_read || queued > BACKPRESSURE_BYTES {
+            // The ping waits behind other frames, or reading is paused. But the write shows that the client is alive.
             self.alive();
         }
     }
@@ -439,6 +473,7 @@ impl<S: Stream> Pump<'_, S> {
 
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if !self.unread.is_empty() {
+            self.now = self.server.started.elapsed();
             return Poll::Ready(Ok(()));
         }
         if !self.already_read.is_empty() {
@@ -458,6 +493,7 @@ impl<S: Stream> Pump<'_, S> {
     /// *Invariant:* `bundles` is empty here. So the rights are checked at least once for each recipient and read.
     fn decode(&mut self, read: &mut [u8]) {
         self.alive();
+        self.work.owe_as_user(work::READ);
         let may_send = self.translator.is_none() && self.server.program.is_none();
         let (mut decoder, limits) = (std::mem::take(&mut self.decoder), self.server.frames);
         let half = read.len() / 2;
@@ -473,7 +509,7 @@ impl<S: Stream> Pump<'_, S> {
     /// than half of the read. Few others can follow then, so it does not wait in `bundles`.
     fn send_at_once(&mut self, text: &str, is_alone: bool) -> bool {
         if let Some((place, message)) = self.bundles.similar(text) {
-            self.work.step(work::of_similar(text.len()));
+            self.count_message(work::of_similar(text.len()));
             if self.admit(Some(message.0)) {
                 let dispatch = &self.server.dispatch;
                 dispatch.add_to_bundle(self.session, place, message, &mut self.bundles);
@@ -494,7 +530,7 @@ impl<S: Stream> Pump<'_, S> {
         if action.is_some_and(|it| self.objection(it).is_some()) {
             return false;
         }
-        self.work.step(work::of_message(text.len()));
+        self.count_message(work::of_message(text.len()));
         self.strange = 0;
         if !self.admit(request.id()) {
             return true;
@@ -508,10 +544,18 @@ impl<S: Stream> Pump<'_, S> {
         true
     }
 
-    /// Returns whether the next message has to wait: answers are missing, or the client has to read first. One read may
-    /// have a thousand requests for pages.
+    /// Counts the work of a message towards the turn and the user's limit. The message rate limits it for the session.
+    fn count_message(&mut self, cost: u32) {
+        self.work.step(cost);
+        self.work.owe_as_user(cost);
+    }
+
+    /// Returns whether the next message has to wait: for the limit of work, for answers, or until the client has read. One
+    /// read may have a thousand requests for pages.
     fn has_to_wait(&self) -> bool {
-        self.lacks_answers() || self.session.outbox().bytes() > BACKPRESSURE_BYTES
+        self.read_at.is_some()
+            || self.lacks_answers()
+            || self.session.outbox().bytes() > BACKPRESSURE_BYTES
     }
 
     async fn take_events(&mut self) {
@@ -544,6 +588,9 @@ impl<S: Stream> Pump<'_, S> {
                     outbox.finish(violation.code, violation.reason);
                     break;
                 }
+            }
+            if self.work.is_due() {
+                self.settle_work();
             }
         }
         if self.unread.is_empty() {
@@ -582,10 +629,17 @@ impl<S: Stream> Pump<'_, S> {
         (self.server.dispatch).send_bundles(self.session, &mut self.bundles);
     }
 
-    /// Postpones the next read if the session has caused more work than it may.
+    /// Postpones the next read if the session or its user has caused more work than it may.
     fn settle_work(&mut self) {
-        if let Some(pause) = self.work.pause(&self.server.work_rate, self.now) {
-            self.server.dispatch.counters().reads_put_off.add();
+        let dispatch = &self.server.dispatch;
+        let of_user = dispatch.charge_user(self.session, self.work.take_owed_by_user());
+        let of_user = Some(of_user).filter(|pause| *pause >= work::PAUSE_MIN);
+        if let Some(pause) = self
+            .work
+            .pause(&self.server.work_rate, self.now)
+            .max(of_user)
+        {
+            (dispatch.counters().reads_put_off).add_many(u64::from(self.read_at.is_none()));
             self.read_at = Some(Instant::now() + pause);
         }
     }
@@ -598,7 +652,7 @@ impl<S: Stream> Pump<'_, S> {
     /// Returns when to call [`Self::on_deadline`] next.
     fn deadline(&self) -> Instant {
         let answer_by = (self.pinged).map(|at| at + self.server.config.limits.heartbeat_timeout);
-        let others = [answer_by, self.token_at, self.read_at];
+        let others = [answer_by, self.token_at, self.read_at, self.stalled_at];
         let others = others.into_iter().flatten();
         (self.close_by).unwrap_or_else(|| others.fold(self.ping_at, Instant::min))
     }
@@ -622,6 +676,10 @@ impl<S: Stream> Pump<'_, S> {
             self.warn_of_expiry(now);
         }
         let timeout = self.server.config.limits.heartbeat_timeout;
+        if self.stalled_at.is_some_and(|at| now >= at) {
+            self.stalled_at = Some(now + timeout);
+            self.session.outbox().close_if_overrun();
+        }
         if self.pinged.is_some_and(|at| now >= at + timeout) {
             counters.heartbeats_missed.add();
             let reason = "no answer to a ping within the heartbeat timeout";
@@ -660,13 +718,29 @@ impl<S: Stream> Pump<'_, S> {
             return self.take_message(message).await;
         }
         let (Message::Text(mut rest) | Message::Binary(mut rest)) = message;
-        while let Some(command) = self.translator.as_mut().and_then(|it| it.next(&mut rest)) {
+        while let Some(command) = self.next_command(&mut rest) {
             Box::pin(self.take_command(command)).await;
             self.give_way().await;
+            if self.work.is_due() {
+                self.settle_work();
+            }
             if self.has_to_wait() && !rest.is_empty() {
                 return self.unread.push_front(Ok(Event::Binary(rest)));
             }
         }
+    }
+
+    /// Takes the next command from a message, and charges for the bytes that its request does not have.
+    fn next_command(&mut self, rest: &mut Bytes) -> Option<Command> {
+        let before = rest.len();
+        let command = self.translator.as_mut()?.next(rest);
+        let unused = match &command {
+            Some(Command::Request(request)) => (before - rest.len()).saturating_sub(request.len()),
+            Some(_) => before - rest.len(),
+            None => before,
+        };
+        self.work.add(work::of_fields(unused));
+        command
     }
 
     async fn take_command(&mut self, command: Command) {
@@ -787,6 +861,7 @@ impl<S: Stream> Pump<'_, S> {
         }
         let server = self.server;
         if let Some(Program::Frames(handler)) = &server.program {
+            self.work.owe_as_user(work::of_message(payload.len()));
             if let Some(connection) = self.connection.clone().filter(|_| self.may_pass()) {
                 let session = RawSession(connection);
                 Box::pin(self.call(handler.on_message(&session, message))).await;
@@ -846,7 +921,20 @@ impl<S: Stream> Pump<'_, S> {
         };
         let is_strange = matches!(&parsed, Err(refusal) if refusal.is_strange);
         let id = (parsed.as_ref()).map_or_else(|it| it.id.as_deref(), Request::id);
-        let passes = parsed.as_ref().is_ok_and(Request::is_free) || self.admit(id);
+        let is_free = parsed.as_ref().is_ok_and(Request::is_free);
+        let passes = is_free || self.admit(id);
+        let (Message::Text(payload) | Message::Binary(payload)) = message;
+        let body_bytes = match &parsed {
+            Ok(Request::Send(protocol::Send { body, .. }) | Request::Call(Call { body, .. })) => {
+                body.len()
+            }
+            _ => 0,
+        };
+        self.work
+            .add(work::of_fields(payload.len().saturating_sub(body_bytes)));
+        if !is_free {
+            self.work.owe_as_user(work::of_message(body_bytes));
+        }
         let request = match parsed {
             Ok(request) if passes => {
                 self.work.owe(work::of_request(&request));
@@ -1126,12 +1214,10 @@ impl<S: Stream> Pump<'_, S> {
     /// Subscribes to changes of presence, or unsubscribes, if the request says so. Returns false if that was refused.
     fn watch(&self, id: &str, keys: &[StreamKey], subscribe: Option<bool>) -> bool {
         let watch = |wanted| self.server.dispatch.watch(self.session, keys, wanted);
-        let may = subscribe.is_none_or(watch);
-        if !may {
-            let message = format!("at most {WATCHED_MAX} presence subscriptions");
-            (self.session).fail(id, Refusal::new(ErrorCode::NotAllowed, message));
-        }
-        may
+        let watched = subscribe.map_or(Ok(()), watch);
+        watched
+            .map_err(|refusal| self.session.fail(id, refusal))
+            .is_ok()
     }
 
     /// Replaces the session's token. If the new token is invalid, the session keeps the old one.

@@ -195,7 +195,7 @@ impl Node {
                 subscribe,
             } => {
                 let keys: Vec<_> = users.iter().map(StreamKey::from).collect();
-                self.dispatch.watch(session, &keys, subscribe == Some(true));
+                let _ = self.dispatch.watch(session, &keys, subscribe == Some(true));
                 self.dispatch.presence(session, &id, users);
             }
             Asked::RoomPresence {
@@ -205,7 +205,8 @@ impl Node {
                 subscribe,
             } => {
                 let key = StreamKey::Room(room.clone());
-                self.dispatch
+                let _ = self
+                    .dispatch
                     .watch(session, &[key], subscribe == Some(true));
                 self.dispatch.room_presence(session, &id, room, after);
             }

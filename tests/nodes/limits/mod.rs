@@ -7,6 +7,7 @@
 mod connections;
 mod fairness;
 mod files;
+mod greedy;
 mod messages;
 mod proxied;
 mod rates;

@@ -74,7 +74,7 @@ fn a_guest_whose_owner_is_killed_stays_connected_and_gets_messages_again() {
 
 #[test]
 fn a_client_that_does_not_read_is_closed_with_4413_and_needs_little_memory() {
-    let cluster = Cluster::of(2, &[]);
+    let cluster = Cluster::of(2, &["--heartbeat-timeout", "2s"]);
     let bob = cluster.user_of(1, "bob");
     let (mut bobs, _) = Client::welcomed(&cluster.nodes[1].url(&bob));
     let carol = cluster.user_of(1, "carol");
@@ -83,14 +83,16 @@ fn a_client_that_does_not_read_is_closed_with_4413_and_needs_little_memory() {
     let resident = cluster.nodes[1].resident_kib();
     let body = format!("\"{}\"", "x".repeat(48 * 1024));
     let mut sent = 0;
-    // The kernel buffers several megabytes before the node notices that the client does not read.
+    // The kernel buffers many messages before the node notices that the client does not read.
     while alices.deliver(&bob, &format!("m{sent}"), &body) == "sent" {
         sent += 1;
         assert!(
             sent < 1_000,
-            "still connected after {sent} messages of 48 KiB"
+            "none of {sent} messages of 48 KiB was dropped"
         );
     }
+    let is_closed = || alices.deliver(&bob, "late", &body) == "offline";
+    wait_until(PATIENCE, "bob is closed", is_closed);
     let grown = cluster.nodes[1].resident_kib().saturating_sub(resident);
     println!("closed after {sent} messages of 48 KiB, {grown} KiB more resident");
     assert!(grown < 24 * 1024, "{grown} KiB");

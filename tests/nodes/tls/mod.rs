@@ -236,7 +236,7 @@ fn the_handshake_timeout_includes_the_tls_handshake() {
 #[test]
 fn a_client_that_does_not_read_is_disconnected_over_tls_as_well() {
     // A client that does not read answers no pings.
-    let served = Served::start(&["--heartbeat-interval", "10m"]);
+    let served = Served::start(&["--heartbeat-interval", "10m", "--heartbeat-timeout", "2s"]);
     let node = served.node();
     let mut bobs = served.connect();
     bobs.upgrade("/ws?user=bob");
@@ -244,16 +244,17 @@ fn a_client_that_does_not_read_is_disconnected_over_tls_as_well() {
     alices.upgrade("/ws?user=alice");
     let resident = node.resident_kib();
     let body = "x".repeat(48 * 1024);
-    let mut sent = 0;
-    loop {
-        alices.send(&json!({"type": "send", "id": format!("m{sent}"), "qos": 0,
-            "to": {"user": "bob"}, "body": body}));
-        if alices.expect("receipt")["status"] != "sent" {
-            break;
-        }
-        sent += 1;
-        assert!(sent < 1_000, "bob is not disconnected");
-    }
+    let mut failure = || {
+        alices.send(
+            &json!({"type": "send", "id": "m", "qos": 0, "to": {"user": "bob"}, "body": body}),
+        );
+        alices.expect("receipt")["error"]["code"].take()
+    };
+    assert!(
+        (0..1_000).any(|_| !failure().is_null()),
+        "no message is dropped"
+    );
+    wait_until(PATIENCE, "bob is disconnected", || failure() == "offline");
     let grown = node.resident_kib().saturating_sub(resident);
     assert!(grown < 24 * 1024, "{grown} KiB");
     assert_eq!(bobs.read_to_close(), Some(4413));
