@@ -60,6 +60,11 @@ simulation runs="1000":
 chaos rounds="8":
     RINGPOST_CHAOS_ROUNDS={{rounds}} .ci/run tools chaos
 
+# Keeps three nodes under a steady load of stored messages, and checks that none is refused and that memory levels off.
+soak minutes="30":
+    cargo build --release
+    benches/soak --minutes {{minutes}}
+
 # Runs every benchmark once.
 bench:
     .ci/run bench
