@@ -66,6 +66,9 @@ fn streams_and_sessions(text: &mut Exposition, dispatch: &Dispatch) {
     let help =
         "The part of ringpost_inbox_bytes that cannot be evicted: unread messages, remembered ids.";
     text.gauge("promised_bytes", help, dispatch.memory().promised);
+    let help = "Tries to store a message that had to wait until history was evicted.";
+    let waits = dispatch.eviction_waits();
+    text.single("counter", "ringpost_eviction_waits_total", help, waits);
     let help = "Streams of this node that lack copies or are being taken over.";
     let lacking = dispatch.under_replicated();
     text.gauge("streams_under_replicated", help, lacking);

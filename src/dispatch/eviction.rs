@@ -14,6 +14,11 @@ impl Dispatch {
         self.budget.usage()
     }
 
+    /// Returns how often a message had to wait until history was evicted.
+    pub(crate) fn eviction_waits(&self) -> u64 {
+        self.budget.waits()
+    }
+
     /// Asks for the eviction of the oldest history, if the node or a user is short of memory.
     pub(super) fn evict_history(&self) {
         let now = millis(self.since_start());

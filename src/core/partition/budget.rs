@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Add;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use super::limits::{Author, ByAuthor, share, shrink};
@@ -21,6 +21,8 @@ const LOCKS: usize = 16;
 /// Eviction begins when less than this fraction of a limit is free, and frees twice as much. A larger step wastes more
 /// memory. A smaller one costs more time, because each step reads all history once.
 const STEPS: usize = 16;
+/// History of less than this fraction of a limit is hardly worth reading all history for.
+pub(super) const WORTHWHILE: usize = 64;
 
 /// Memory with a limit of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -65,6 +67,12 @@ impl Usage {
     const fn is_short(self, limit: usize) -> bool {
         self.history > 0 && self.total() > limit - limit / STEPS
     }
+
+    /// Like [`Self::is_short`], for a share. A little history beyond a share harms nobody, but a user who could cause a
+    /// survey with each message would.
+    const fn is_short_share(self, limit: usize) -> bool {
+        self.is_short(limit) && self.history >= limit / WORTHWHILE
+    }
 }
 
 impl Add for Usage {
@@ -104,6 +112,7 @@ pub struct Budget {
     promised: AtomicUsize,
     history: AtomicUsize,
     users: [Mutex<Users>; LOCKS],
+    waits: AtomicU64,
 }
 
 impl Default for Budget {
@@ -122,6 +131,7 @@ impl Budget {
             promised: AtomicUsize::new(0),
             history: AtomicUsize::new(0),
             users: Default::default(),
+            waits: AtomicU64::new(0),
         }
     }
 
@@ -131,6 +141,11 @@ impl Budget {
             promised: self.promised.load(Ordering::Relaxed),
             history: self.history.load(Ordering::Relaxed),
         }
+    }
+
+    /// Returns how often a message had to wait until history was evicted.
+    pub fn waits(&self) -> u64 {
+        self.waits.load(Ordering::Relaxed)
     }
 
     pub(super) fn usage_of(&self, author: Author) -> Usage {
@@ -161,6 +176,7 @@ impl Budget {
         let user_waits = user.total() / 2 > self.user_bytes_max;
         let node_waits = node.total() + bytes > self.bytes_max && node.is_short(self.bytes_max);
         if user_waits || node_waits {
+            self.waits.fetch_add(1, Ordering::Relaxed);
             return Err(Outcome::Busy);
         }
         Ok(())
@@ -212,10 +228,10 @@ impl Budget {
         }
         let users = &mut *self.users_with(author);
         let usage = users.usage.entry(author).or_default();
-        let was_short = usage.is_short(self.user_bytes_max);
+        let was_short = usage.is_short_share(self.user_bytes_max);
         usage.promised = (usage.promised + after.promised).saturating_sub(before.promised);
         usage.history = (usage.history + after.history).saturating_sub(before.history);
-        match (was_short, usage.is_short(self.user_bytes_max)) {
+        match (was_short, usage.is_short_share(self.user_bytes_max)) {
             (false, true) => _ = users.short.insert(author),
             (true, false) => _ = users.short.remove(&author),
             _ => {}

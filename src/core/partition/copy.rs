@@ -307,8 +307,9 @@ impl Stream {
     /// those of all backends, so neither can crowd out the other. Each user has a share.
     ///
     /// Returns the offsets of the unread messages that have to go first, which are none unless the limits say
-    /// [`WhenFull::DropOldest`]. A user who has filled a share pushes out only messages of that share.
-    pub(super) fn takes(
+    /// [`WhenFull::DropOldest`]. Then the user's own messages go until the new one fits into the share, and those of
+    /// anybody until it fits into the stream.
+    pub(super) fn admit(
         &self,
         message: &Message,
         is_room: bool,
@@ -561,7 +562,9 @@ impl Operation {
             Self::Append {
                 stream, message, ..
             } => stream.as_str().len() + message.size(),
-            Self::Evict { offsets, .. } => size_of_val(offsets.as_slice()),
+            Self::Evict { stream, offsets } => {
+                stream.as_str().len() + size_of_val(offsets.as_slice())
+            }
             Self::Merged { missing, ids, .. } => 8 * missing.len() + size_of_val(ids.as_slice()),
             _ => 0,
         };

@@ -44,7 +44,7 @@ fn append_to(stream: &mut Stream, from: &str) -> Offset {
 fn fill(stream: &mut Stream, from: &str) -> (usize, Outcome) {
     let mut count = 0;
     loop {
-        if let Err(full) = stream.takes(&message_from(from), false, &LIMITS, SHARES) {
+        if let Err(full) = stream.admit(&message_from(from), false, &LIMITS, SHARES) {
             return (count, full);
         }
         append_to(stream, from);
@@ -64,14 +64,14 @@ fn each_user_has_a_share_of_an_inbox_and_backends_may_fill_it() {
     }
     assert_eq!(fill(&mut stream, "dave"), (10, Outcome::InboxFull));
     assert_eq!(fill(&mut stream, "backend"), (100, Outcome::InboxFull));
-    let of_room = stream.takes(&message_from("dave"), true, &LIMITS, SHARES);
+    let of_room = stream.admit(&message_from("dave"), true, &LIMITS, SHARES);
     assert_eq!(of_room, Err(Outcome::Busy));
 }
 
 #[test]
 fn messages_that_are_read_at_once_are_bounded_by_their_remembered_ids() {
     let mut stream = Stream::new(None, 0);
-    let takes = |stream: &Stream| stream.takes(&message_from("backend"), false, &LIMITS, SHARES);
+    let takes = |stream: &Stream| stream.admit(&message_from("backend"), false, &LIMITS, SHARES);
     for _ in 0..LIMITS.ids_max {
         assert_eq!(takes(&stream), Ok(Vec::new()));
         let offset = append_to(&mut stream, "backend");
@@ -93,7 +93,7 @@ fn a_new_message_displaces_the_oldest_of_its_own_share_or_else_of_its_kind() {
         when_full: WhenFull::DropOldest,
         ..LIMITS
     };
-    let displaced = |from| stream.takes(&message_from(from), false, &limits, SHARES);
+    let displaced = |from| stream.admit(&message_from(from), false, &limits, SHARES);
     assert_eq!(displaced("backend"), Ok(vec![1]));
     assert_eq!(displaced("dave"), Ok(vec![101]), "below the share");
     assert_eq!(displaced("bob"), Ok(vec![131]), "at the share");

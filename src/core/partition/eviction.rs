@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BinaryHeap};
 
-use super::budget::{Account, Shortage};
+use super::budget::{Account, Shortage, WORTHWHILE};
 use super::copy::{Copy, Entry, Operation, Stream};
 use super::history::{Offset, Position};
 use super::limits::{ENTRY_BYTES, FLOOR_BYTES, Millis, STREAM_BYTES};
@@ -22,9 +22,7 @@ use crate::id::{StreamKey, UserId};
 /// Time after which history that was chosen and is still stored no longer counts as about to go. Its owner cannot be
 /// reached, or it is in a room and not delivered yet. Younger history goes in its place.
 const OVERDUE_MS: Millis = 1000;
-/// A survey that finds less than this fraction of the account's limit is not worth repeating at once.
-const WORTHWHILE: usize = 64;
-/// Time until the next survey after one that was not worthwhile. It bounds the work that a full account can cause.
+/// Time until the next survey after one that was not [`WORTHWHILE`]. It bounds the work that a full account can cause.
 const PAUSE_MS: Millis = 1000;
 
 /// Asks the owner of a partition to remove history.
@@ -187,7 +185,10 @@ pub struct Evictor(BTreeMap<Account, Progress>);
 impl Evictor {
     /// Returns the surveys that are due for the present shortages. Give each all copies, and then to [`Self::finish`].
     pub fn begin(&mut self, now: Millis, shortages: &[Shortage]) -> Vec<Survey> {
-        (self.0).retain(|account, _| shortages.iter().any(|it| it.account == *account));
+        // A pause outlasts its shortage, which may be back with the next message.
+        self.0.retain(|account, progress| {
+            now < progress.next_ms || shortages.iter().any(|it| it.account == *account)
+        });
         let survey = |shortage: &Shortage| {
             let progress = self.0.entry(shortage.account).or_default();
             if let Some(late) = progress.awaited.take_if(|it| it.due_ms <= now) {

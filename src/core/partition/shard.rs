@@ -1067,7 +1067,7 @@ fn check<T>(
     copy.budget.takes(message.charge())?;
     let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
     if let Some(there) = copy.stream(stream) {
-        displaced = there.takes(message, stream.is_room(), &ctx.limits(stream), shares)?;
+        displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
     }
     let committed = machine.served().map(|(_, committed)| committed);
     if displaced.last().copied() > committed {

@@ -198,7 +198,7 @@ fn younger_history_goes_if_the_oldest_cannot() {
 #[test]
 fn an_account_with_little_history_is_seldom_surveyed() {
     let mut node = Node::new(100);
-    for number in 0..148 {
+    for number in 0..147 {
         node.append(0, &inbox(0), of_backend("shop", number));
     }
     let mut surveys = 0;
@@ -208,9 +208,22 @@ fn an_account_with_little_history_is_seldom_surveyed() {
         small.mark_of_backend();
         node.deliver(1, &inbox(1), small);
         node.now += PAUSE_MS / 10;
-        surveys += node.tick();
+        surveys += node.tick() + node.tick();
     }
     assert_eq!(surveys, 2);
+}
+
+#[test]
+fn a_user_with_a_full_share_cannot_cause_a_survey_with_each_message() {
+    let mut node = Node::new(50);
+    for number in 0..56 {
+        node.append(0, &inbox(0), message("eve", number));
+    }
+    let eve = UserId::new("eve").unwrap();
+    node.deliver(1, &inbox(1), Message::new(&eve, "100", "1", 0, false));
+    assert_eq!(node.tick(), 0);
+    node.deliver(1, &inbox(1), message("eve", 101));
+    assert_eq!(node.tick(), 1);
 }
 
 #[test]
