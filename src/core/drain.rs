@@ -6,7 +6,7 @@ use std::time::Duration;
 const GRACE: Duration = Duration::from_secs(5);
 /// Time that the last clients have to read and answer their Close frame.
 const CLOSE_TIME: Duration = Duration::from_secs(2);
-/// Time that a drain waits for members that were down before it began. A supervisor restarts a process within it.
+/// Time that a drain waits for members that will probably stay down. A supervisor restarts a process within it.
 const COMEBACK: Duration = Duration::from_secs(4);
 
 /// Another member, as a draining node sees it.
@@ -19,11 +19,24 @@ pub struct Peer {
     pub is_draining: bool,
 }
 
-/// Returns whether another node can take over, now or probably soon. The drain began `elapsed` ago.
-pub fn has_successor(peers: &[Peer], elapsed: Duration) -> bool {
+impl Peer {
+    /// Returns whether the member can take over now.
+    pub const fn can_take_over(&self) -> bool {
+        self.is_live && !self.is_draining
+    }
+}
+
+/// Returns whether another node can take over, now or probably soon. `waited` is the time since one could, or since the
+/// drain began.
+pub fn has_successor(peers: &[Peer], waited: Duration) -> bool {
     // If the other live nodes stop, too, the operator stops the cluster, and starts none that is down.
     let all_stop = (peers.iter()).any(|peer| peer.is_draining && (peer.is_live || peer.was_live));
-    let may_return = |peer: &Peer| !all_stop && (peer.was_live || elapsed < COMEBACK);
+    let may_return = |peer: &Peer| match (peer.was_live, all_stop) {
+        (true, false) => true,
+        (false, true) => false,
+        // A member that went down during the drain may be the one that stays, and only seem dead.
+        _ => waited < COMEBACK,
+    };
     (peers.iter()).any(|peer| !peer.is_draining && (peer.is_live || may_return(peer)))
 }
 
@@ -89,9 +102,9 @@ mod tests {
             (&[just_died, long_gone], true, true),
             (&[long_dead, long_gone], true, false),
             (&[long_dead, draining], false, false),
-            (&[just_died, just_left], false, false),
+            (&[just_died, just_left], true, false),
         ] {
-            let waits = [Duration::ZERO, COMEBACK].map(|elapsed| has_successor(peers, elapsed));
+            let waits = [Duration::ZERO, COMEBACK].map(|waited| has_successor(peers, waited));
             assert_eq!(waits, [at_first, later], "{peers:?}");
         }
     }

@@ -144,8 +144,7 @@ pub struct Dispatch {
     guests: Mutex<VecDeque<(Instant, Weak<Session>)>>,
     moves: Mutex<Used>,
     draining: AtomicBool,
-    /// When the drain began, and the other members that were live then.
-    drain_start: OnceLock<(Instant, Vec<NodeId>)>,
+    drain: OnceLock<rebalance::Drain>,
     /// The network threads stand still.
     stalled: AtomicBool,
     /// Free bytes for messages from backends.
@@ -243,7 +242,7 @@ impl Dispatch {
             failed_seeds: Mutex::default(),
             guests: Mutex::default(),
             draining: AtomicBool::new(false),
-            drain_start: OnceLock::new(),
+            drain: OnceLock::new(),
             stalled: AtomicBool::new(false),
             backend_room: Arc::new(Semaphore::new(backend::ROOM_BYTES)),
             missed: Mutex::default(),

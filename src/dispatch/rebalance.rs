@@ -1,7 +1,7 @@
 //! The periodic tick, and the redirection of sessions to the right node, at a limited rate.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::messages::Sender;
@@ -27,6 +27,14 @@ const GUEST_TIME: Duration = Duration::from_secs(2);
 /// Time after which the log says what a drain waits for, and the time between further lines.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(2);
 const EXPLAIN_EVERY: Duration = Duration::from_secs(10);
+
+/// What a draining node remembers of the other members.
+#[derive(Debug)]
+pub(super) struct Drain {
+    live_at_start: Vec<NodeId>,
+    /// Last time at which one of them could take over, or the start of the drain.
+    had_successor: Mutex<Instant>,
+}
 
 impl Dispatch {
     /// Applies timeouts, retries what has failed, and tells the next few sessions to move.
@@ -170,10 +178,13 @@ impl Dispatch {
 
     /// Prepares for leaving the ring. From now on only [`Self::drain`] tells sessions to move.
     pub fn start_draining(&self) {
-        self.drain_start.get_or_init(|| {
+        self.drain.get_or_init(|| {
             let topology = self.topology.load();
             let live = topology.links().map(|link| link.node().clone());
-            (self.clock.now(), live.collect())
+            Drain {
+                live_at_start: live.collect(),
+                had_successor: Mutex::new(self.clock.now()),
+            }
         });
         self.draining.store(true, Ordering::Relaxed);
         locked(&self.guests).clear();
@@ -249,17 +260,22 @@ impl Dispatch {
 
     /// Returns whether another node can take this one's clients and messages, now or probably soon.
     fn has_successor(&self) -> bool {
-        let Some((start, live_at_start)) = self.drain_start.get() else {
+        let Some(drain) = self.drain.get() else {
             return self.others_stay();
         };
         let topology = self.topology.load();
         let others = topology.view.members.iter().filter(|it| it.id != self.me);
         let peer = |member: &Member| Peer {
             is_live: member.state != MemberState::Down,
-            was_live: live_at_start.contains(&member.id),
+            was_live: drain.live_at_start.contains(&member.id),
             is_draining: member.draining,
         };
-        has_successor(&others.map(peer).collect::<Vec<_>>(), self.since(*start))
+        let peers: Vec<Peer> = others.map(peer).collect();
+        let mut had_successor = locked(&drain.had_successor);
+        if peers.iter().any(Peer::can_take_over) {
+            *had_successor = self.clock.now();
+        }
+        has_successor(&peers, self.since(*had_successor))
     }
 
     /// Returns whether a drain has handed over everything, or nobody is left to take it.
