@@ -38,6 +38,9 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// An event is given up after this many strikes: refusals of it alone, while the receiver takes other events. A receiver
 /// that fails on half of all requests at random loses one event in 500.
 const STRIKES_MAX: u32 = 8;
+/// Accepted events that end a sender's probation. With fewer, a sender could put a good event between two bad ones, and have
+/// each bad one hold up its user for all strikes. The probation also ends when the sender has no events in the lane.
+const PROBATION_EVENTS: usize = 100;
 /// Pause of an event after a strike. All strikes together outlast a short deploy of some of the receiver's instances.
 const STRIKE_PAUSE: Duration = Duration::from_secs(1);
 /// Time and number of refusals alone after which an event may be overtaken by a probe.
@@ -241,9 +244,9 @@ struct SenderState {
     failed_events: usize,
     /// Failed requests with events of this sender. 0: the sender is not suspect.
     suspicion: u32,
-    /// An event was given up, and none was accepted since. One strike is then enough for the next, so that a series of
-    /// bad events does not hold up their user for long.
-    has_lost_event: bool,
+    /// Events that have to be accepted before the sender is trusted again, after one was given up. Until then one strike
+    /// is enough for the next, so that a series of bad events does not hold up their user for long.
+    probation: usize,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -606,7 +609,7 @@ impl Lane {
         for place in places {
             if let Some(sender) = self.senders.get_mut(&self.events[*place].sender) {
                 sender.suspicion = sender.suspicion.min(1);
-                sender.has_lost_event = false;
+                sender.probation = sender.probation.saturating_sub(1);
             }
         }
         if request.is_retry {
@@ -682,8 +685,10 @@ impl Lane {
         self.suspect_pause.cut(RETRY_FIRST);
         failures.strikes += 1;
         failures.retry_at = now + STRIKE_PAUSE;
-        sender.has_lost_event |= failures.strikes >= STRIKES_MAX;
-        sender.has_lost_event
+        if failures.strikes >= STRIKES_MAX || sender.probation > 0 {
+            sender.probation = PROBATION_EVENTS;
+        }
+        sender.probation > 0
     }
 
     /// Starts the pauses after a failed request.
@@ -711,7 +716,7 @@ impl Lane {
             sender.failed_events -= usize::from(queued.failures.is_some());
             if sender.bytes == 0 {
                 self.senders.swap_remove(&queued.sender);
-            } else if sender.failed_events == 0 && !sender.has_lost_event {
+            } else if sender.failed_events == 0 && sender.probation == 0 {
                 sender.suspicion = 0;
             }
         }

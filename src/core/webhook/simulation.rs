@@ -245,3 +245,18 @@ fn an_event_is_not_given_up_for_a_short_failure_or_for_a_busy_receiver() {
         }
     }
 }
+
+#[test]
+fn good_events_between_bad_ones_do_not_buy_their_sender_more_strikes() {
+    for mut node in Node::each() {
+        for body in [BAD, GOOD].repeat(30) {
+            node.push("mallory", "bob", body);
+        }
+        node.push("shop", "bob", GOOD);
+        for _ in 0..90 {
+            node.push("shop", "carol", GOOD);
+            node.run(1, TAKEN, REFUSED);
+        }
+        assert_eq!((node.taken_in_order(), node.dropped), (121, 30));
+    }
+}
