@@ -51,7 +51,7 @@ fn acknowledged_messages_give_way_and_unread_ones_stay() {
     let cluster = Cluster::of(3, &SMALL);
     let waiting = [0, 1, 2].map(|index| cluster.user_of(index, "away"));
     for user in &waiting {
-        send_all(&cluster.nodes[0], &[large(&json!({"user":user}), user)]);
+        send_all(&cluster.nodes[0], [large(&json!({"user":user}), user)]);
     }
     let users: Vec<String> = (0..30).map(|number| format!("reader{number}")).collect();
     let open = |user: &String| session_at(&cluster, 0, user, "");
@@ -59,10 +59,7 @@ fn acknowledged_messages_give_way_and_unread_ones_stay() {
     // Each node gets three times its budget, and no inbox reaches its own limits.
     for turn in 0..32 {
         let message = |user: &String| large(&json!({"user":user}), &format!("{turn}-{user}"));
-        send_all(
-            &cluster.nodes[1],
-            &Vec::from_iter(users.iter().map(message)),
-        );
+        send_all(&cluster.nodes[1], users.iter().map(message));
         for reader in &mut readers {
             let message = reader.expect("message");
             reader.ack(&message);
@@ -77,7 +74,7 @@ fn acknowledged_messages_give_way_and_unread_ones_stay() {
         let ids = stored(reader, "inbox");
         assert!((2..32).contains(&ids.len()), "{ids:?}");
         let newest = (32 - ids.len()..32).map(|turn| format!("{turn}-{user}"));
-        assert_eq!(ids, Vec::from_iter(newest));
+        assert_eq!(ids, newest.collect::<Vec<_>>());
     }
     let start = Position::of(&welcomes[0]).query();
     let (_, welcome) = session_at(&cluster, 0, &users[0], &start);
@@ -95,10 +92,7 @@ fn a_node_that_is_full_of_copies_makes_their_owner_evict() {
     let rooms = cluster.users_of(0, "room", 20);
     for turn in 0..20 {
         let message = |room: &String| large(&json!({"room":room}), &format!("{turn}-{room}"));
-        send_all(
-            &cluster.nodes[0],
-            &Vec::from_iter(rooms.iter().map(message)),
-        );
+        send_all(&cluster.nodes[0], rooms.iter().map(message));
     }
     wait_within_budget(&cluster.nodes[1]);
     let (mut alice, _) = session_at(&cluster, 1, "alice", "");
@@ -113,7 +107,7 @@ fn quiet_rooms_give_way_after_their_owner_has_died() {
     let fill = |node: &Node, rooms: &[String]| {
         for room in rooms {
             let message = |number| large(&json!({"room":room}), &format!("{room}-{number}"));
-            send_all(node, &Vec::from_iter((0..10).map(message)));
+            send_all(node, (0..10).map(message));
         }
     };
     let (old, new) = (
@@ -178,7 +172,7 @@ fn a_rule_lets_a_full_inbox_drop_its_oldest_messages() {
     let (mut reader, welcome) = session_at(&cluster, 1, &sensor, &start);
     assert_eq!(welcome["recovered"], false);
     reader.expect_messages(&["first"]);
-    reader.expect_messages(&Vec::from_iter(ids[80..].iter().map(String::as_str)));
+    reader.expect_messages(&ids[80..].iter().map(String::as_str).collect::<Vec<_>>());
     let outcomes = (0..21).map(|number| outcome(&eve.keep("other", &format!("o{number}"), "1")));
     assert_eq!(outcomes.last().as_deref(), Some("inbox_full"));
 }

@@ -14,9 +14,9 @@ use crate::support::{Client, Cluster, Node, http};
 use serde_json::Value;
 
 /// Sends messages as a backend. All must be accepted.
-fn send_all(node: &Node, messages: &[Value]) {
+fn send_all(node: &Node, messages: impl IntoIterator<Item = Value>) {
     let headers = [("Content-Type", "application/json")];
-    let body = Value::from(messages).to_string();
+    let body = messages.into_iter().collect::<Value>().to_string();
     let answer = http::call(node.admin, ("POST", "/v1/send"), &headers, body.as_bytes());
     let answer = answer.expect("the node answers").json();
     for receipt in answer.as_array().expect("the answer is an array") {

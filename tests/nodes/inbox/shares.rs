@@ -1,6 +1,6 @@
 //! Memory for kept messages: how it is counted, and the share that one sender may fill.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{send_all, session_at};
 use crate::support::client::outcome;
@@ -68,8 +68,7 @@ fn one_sender_can_fill_half_of_an_inbox_and_backends_can_send_to_a_full_one() {
     assert_eq!(outcome(&alice.keep(&bob, "over", "1")), "inbox_full");
     let of_backend =
         |number: usize| json!({"from":"eve","to":{"user":bob},"id":format!("o{number}"),"body":1});
-    let of_backend: Vec<Value> = (0..40).map(of_backend).collect();
-    send_all(&cluster.nodes[0], &of_backend);
+    send_all(&cluster.nodes[0], (0..40).map(of_backend));
     // Acked messages no longer count towards eve's share.
     let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -105,8 +104,7 @@ fn a_node_counts_all_the_memory_that_inboxes_and_rooms_use() {
                 let to = format!("{kind}-{number:06}");
                 json!({"from":"sender-8","to":{kind:to},"id":format!("{number:036}"),"body":"x".repeat(28)})
             };
-            let messages: Vec<Value> = (start..start + 500).map(message).collect();
-            send_all(node, &messages);
+            send_all(node, (start..start + 500).map(message));
         }
     };
     for kind in ["user", "room"] {

@@ -125,7 +125,7 @@ fn the_oldest_history_of_all_partitions_goes_first_and_unread_messages_stay() {
     }
     let stored = node.stored();
     assert_eq!(stored[0], 0, "the unread message");
-    assert_eq!(stored[1..], Vec::from_iter(stored[1]..=400));
+    assert_eq!(stored[1..], (stored[1]..=400).collect::<Vec<_>>());
     let taken = node.budget.usage().total();
     assert!((BUDGET * 5 / 6..BUDGET).contains(&taken), "{taken}");
 }
@@ -144,7 +144,7 @@ fn a_full_share_evicts_only_the_history_of_that_user() {
     }
     let stored = node.stored();
     assert_eq!(stored[..3], [0, 1, 2]);
-    assert_eq!(stored[3..], Vec::from_iter(stored[3]..200));
+    assert_eq!(stored[3..], (stored[3]..200).collect::<Vec<_>>());
     assert!(node.budget.usage_of(Author::user("eve")).total() <= BUDGET / 4);
     let floor = node.copies[0].floor(&inbox(0));
     assert!(floor > 100, "readers learn of the gap: {floor}");
