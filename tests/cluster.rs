@@ -324,8 +324,7 @@ fn a_node_is_not_ready_while_its_clock_is_days_behind() {
         },
     );
     for index in [0, 2] {
-        let log = cluster.nodes[index].log_text();
-        assert!(log.contains("the clock of n3 is more than"), "{log}");
+        cluster.nodes[index].log_with("the clock of n3 is more than");
     }
     cluster.nodes[2].signal(Signal::Kill);
     cluster.nodes[2].runner.clear();

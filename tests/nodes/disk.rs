@@ -99,7 +99,7 @@ fn entries_before_a_damaged_one_are_restored() {
     }
     fs::write(database(&directory), bytes).expect("a writable file");
     node.start();
-    assert!(node.log_text().contains("the data directory is damaged"));
+    node.log_with("the data directory is damaged");
     let (mut bob, _) = Client::welcomed(&node.url("bob"));
     bob.expect_messages(&["before"]);
     bob.assert_quiet_and_alive();

@@ -134,10 +134,6 @@ fn the_last_node_says_why_it_waits_and_ends_within_seconds_in_spite_of_sighup() 
     node.log_with("draining");
     node.signal(Signal::Hangup);
     assert!(node.wait_exit(2 * PATIENCE).success());
-    let log = node.log_text();
-    assert!(
-        log.contains("the drain waits: no other node can take"),
-        "{log}"
-    );
+    let log = node.log_with("the drain waits: no other node can take");
     assert!(log.contains("stopped node=n1"), "{log}");
 }

@@ -18,7 +18,7 @@ fn a_node_without_file_descriptors_keeps_its_links_and_recovers() {
     let [node, other] = &cluster.nodes[..] else {
         panic!("the cluster has two nodes");
     };
-    assert!(node.log_text().contains("this process may open 64 files"));
+    node.log_with("this process may open 64 files");
     let url = |user: &str| format!("{}&hop=1", node.url(user));
     let (mut client, _) = Client::welcomed(&url("first"));
     let is_seen = || {

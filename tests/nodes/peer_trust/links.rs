@@ -68,6 +68,7 @@ fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
             answered += batch.expect("a batch").items.len();
         }
     });
-    let warnings = node.log_text().matches("an invalid request").count();
+    let log = node.log_with("an invalid request");
+    let warnings = log.matches("an invalid request").count();
     assert!((1..100).contains(&warnings), "{warnings} warnings");
 }

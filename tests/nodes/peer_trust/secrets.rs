@@ -61,9 +61,7 @@ fn a_node_with_another_secret_stays_alone() {
     });
     assert_apart(&cluster, 2);
     for index in [0, 2] {
-        let log = cluster.nodes[index].log_text();
-        let reason = "the cluster secrets of the two nodes differ";
-        assert!(log.contains(reason), "{log}");
+        let log = cluster.nodes[index].log_with("the cluster secrets of the two nodes differ");
         assert!(!log.contains(&secret("ours")), "{log}");
     }
 }
@@ -76,10 +74,8 @@ fn a_node_without_a_secret_is_refused_and_stays_alone() {
         cluster.nodes[0].metric("ringpost_peer_tls_errors_total") > 0
     });
     assert_apart(&cluster, 2);
-    let log = cluster.nodes[0].log_text();
-    assert!(log.contains("it has no cluster secret"), "{log}");
-    let log = cluster.nodes[2].log_text();
-    assert!(log.contains("it has a cluster secret"), "{log}");
+    cluster.nodes[0].log_with("it has no cluster secret");
+    let log = cluster.nodes[2].log_with("it has a cluster secret");
     assert!(!log.contains("n1\""), "{log}");
 }
 
@@ -93,8 +89,7 @@ fn a_node_with_a_secret_and_one_without_refuse_each_other() {
             && cluster.nodes[1].metric("ringpost_peers_refused_total") > 0
     });
     assert_apart(&cluster, 1);
-    let log = cluster.nodes[1].log_text();
-    assert!(log.contains("it speaks TLS"), "{log}");
+    cluster.nodes[1].log_with("it speaks TLS");
 }
 
 #[test]

@@ -219,7 +219,7 @@ fn behind_one_url_every_node_serves_every_user_and_a_drain_closes_sessions() {
             "the ticket is used up"
         );
     }
-    let log = cluster.nodes[0].log_text();
+    let log = cluster.nodes[0].log_with("same --advertise-url");
     let said = log
         .lines()
         .filter(|line| line.contains("same --advertise-url"));

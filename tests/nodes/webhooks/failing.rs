@@ -64,11 +64,7 @@ fn a_dead_receiver_delays_no_messages_and_later_gets_all_events_in_order() {
         1,
         "only alice's event is queued"
     );
-    let log = cluster.nodes[1].log_text();
-    assert!(
-        log.contains("the webhook receiver did not accept a request"),
-        "{log}"
-    );
+    cluster.nodes[1].log_with("the webhook receiver did not accept a request");
 
     let receiver = Receiver::start(address, |_| 200);
     let events = receiver.wait_for(&bob, 70);
@@ -269,8 +265,7 @@ fn a_full_queue_drops_new_events_and_messages_are_still_delivered() {
     }
     // The queue fits one message of the maximum size, which is three of these.
     assert_eq!(counts(&cluster.nodes[1])[2..], [17, 3]);
-    let log = cluster.nodes[1].log_text();
-    assert!(log.contains("webhook events are dropped"), "{log}");
+    cluster.nodes[1].log_with("webhook events are dropped");
     let receiver = Receiver::start(address, |_| 200);
     let events = receiver.wait_for(&bob, 3);
     assert_eq!(message_ids(&events), ["m0", "m1", "m2"]);
@@ -319,6 +314,5 @@ fn a_drain_sends_the_last_events_and_does_not_wait_long_for_a_dead_receiver() {
     let _ = carols.read_to_close(DELIVERY);
     let status = cluster.nodes[0].wait_exit(Duration::from_secs(13));
     assert!(status.success(), "{status}");
-    let log = cluster.nodes[0].log_text();
-    assert!(log.contains("accepted 2 events; they are lost"), "{log}");
+    cluster.nodes[0].log_with("accepted 2 events; they are lost");
 }
