@@ -1438,7 +1438,7 @@ pub(super) async fn end(socket: &mut impl Stream, last: &[u8]) {
 }
 
 /// Inflates a message, for a few milliseconds at most.
-pub(super) fn inflate(message: &Deflated, limits: &FrameLimits) -> Result<Event, Violation> {
+fn inflate(message: &Deflated, limits: &FrameLimits) -> Result<Event, Violation> {
     let start = Instant::now();
     let is_late = || start.elapsed() > INFLATE_TIMEOUT;
     message.inflate(limits.message_bytes_max, is_late)

@@ -94,7 +94,8 @@ async fn first_message<S: Stream>(
     while received.len() <= 2 * limits.message_bytes_max {
         for event in events {
             let event = match event {
-                Ok(Event::Deflated(message)) => pump::inflate(&message, limits),
+                // A stranger gets no extra time for a message of very many blocks, which no usual library makes.
+                Ok(Event::Deflated(message)) => message.inflate(limits.message_bytes_max, || true),
                 event => event,
             };
             match event {

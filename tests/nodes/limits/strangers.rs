@@ -104,6 +104,26 @@ fn the_oldest_unfinished_requests_give_way_to_newer_ones() {
     assert!(honest.recv_json(PATIENCE)["connect"].is_object());
 }
 
+#[test]
+fn a_first_message_of_very_many_compressed_blocks_is_refused() {
+    let cluster = Cluster::of(1, &["--compression", "auto"]);
+    let address = cluster.nodes[0].listen.to_string();
+    let answer = |empty_blocks| {
+        let (path, offer) = (
+            "/connection/websocket?user=a",
+            ("Sec-WebSocket-Extensions", "permessage-deflate"),
+        );
+        let mut socket = RawWs::connect_with(&address, path, &[offer]).unwrap();
+        // Stored blocks (RFC 1951, 3.2.4): empty ones, and one with the 21 bytes of the command.
+        let mut payload = b"\0\0\0\xff\xff".repeat(empty_blocks);
+        payload.extend(b"\0\x15\0\xea\xff{\"id\":1,\"connect\":{}}\0");
+        socket.send(&ClientFrame::text(payload).rsv(0b100)).unwrap();
+        let frame = socket.read_frame().unwrap().unwrap();
+        frame.close_code().filter(|_| frame.opcode == 8)
+    };
+    assert_eq!((answer(1), answer(100)), (None, Some(1002)));
+}
+
 const KEY: &str = "0123456789abcdef0123456789abcdef";
 
 fn with_api_key() -> Cluster {

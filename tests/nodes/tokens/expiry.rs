@@ -1,5 +1,7 @@
 //! Rights end on time, whatever the client and the backend do.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -114,6 +116,23 @@ fn a_session_ends_with_its_token_while_one_answer_of_the_backend_is_missing() {
     assert_eq!(renewed["status"], "accepted");
     keep_busy(&mut alice);
     assert_eq!(alice.read_to_close(PATIENCE).1, Some(4501));
+}
+
+#[test]
+fn a_session_without_a_websocket_ends_with_its_token_while_it_waits_for_the_backend() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
+    let connect = json!({"id": 1, "connect": {"token": issuer.token("alice", 3)}});
+    let body = format!("{connect}{}", json!({"id": 2, "rpc": {"method": "silent"}}));
+    let head = "POST /connection/http_stream HTTP/1.1\r\nHost: a\r\nContent-Length";
+    let mut stream = TcpStream::connect(cluster.nodes[0].listen).expect("the node listens");
+    stream
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a valid timeout");
+    write!(stream, "{head}: {}\r\n\r\n{body}", body.len()).expect("the node reads");
+    let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.contains(r#""disconnect":{"code":3005"#)));
 }
 
 #[test]
