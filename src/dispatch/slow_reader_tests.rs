@@ -212,3 +212,22 @@ fn a_user_who_has_caused_too_much_work_catches_up_later() {
     later(&node.dispatch, &node.clock, Duration::from_secs(6));
     assert_eq!(node.catch_up().len(), 4);
 }
+
+#[test]
+fn pages_are_charged_to_the_user_by_their_size_across_reconnects() {
+    let node = Node::new();
+    node.send(10, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    let user = UserId::new("busy").unwrap();
+    let debt_after_pages_of = |room: RoomName| {
+        let mut debt = Duration::ZERO;
+        for _ in 0..300 {
+            let busy = session(&node.dispatch, &user);
+            (node.dispatch).history(&busy, "h", Some(room.clone()), Page::default());
+            debt = node.dispatch.charge_user(&busy, 0);
+            node.dispatch.close(&busy);
+        }
+        debt
+    };
+    assert!(debt_after_pages_of(RoomName::new("empty").unwrap()).is_zero());
+    assert!(!debt_after_pages_of(lobby()).is_zero());
+}
