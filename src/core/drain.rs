@@ -21,7 +21,7 @@ pub struct Peer {
 
 impl Peer {
     /// Returns whether the member can take over now.
-    pub const fn can_take_over(&self) -> bool {
+    pub const fn can_take_over(self) -> bool {
         self.is_live && !self.is_draining
     }
 }

@@ -272,7 +272,7 @@ impl Dispatch {
         };
         let peers: Vec<Peer> = others.map(peer).collect();
         let mut had_successor = locked(&drain.had_successor);
-        if peers.iter().any(Peer::can_take_over) {
+        if peers.iter().any(|peer| peer.can_take_over()) {
             *had_successor = self.clock.now();
         }
         has_successor(&peers, self.since(*had_successor))
