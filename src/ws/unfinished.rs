@@ -9,7 +9,7 @@ use crate::lock::locked;
 use crate::strangers::{Reservation, Strangers};
 
 /// Bytes that each connection may hold outside the budget. Usual tokens and commands are smaller.
-pub(super) const FREE_BYTES: usize = 4096;
+const FREE_BYTES: usize = 4096;
 /// The reason for a client that is evicted.
 pub(super) const EVICTED: &str = "too many large requests are unfinished: try again";
 /// Limits for the frames of a client that was refused. The node only looks for its Close frame.

@@ -33,7 +33,7 @@ use crate::error::CloseCode;
 use crate::id::NodeId;
 use crate::ws::admitted::Admitted;
 use crate::ws::pump;
-use crate::ws::unfinished::{EVICTED, FREE_BYTES, Unfinished};
+use crate::ws::unfinished::{EVICTED, Unfinished};
 
 /// The body of a response: complete, or sent in pieces.
 pub type Body = Either<Full<Bytes>, UnsyncBoxBody<Bytes, Infallible>>;
@@ -137,15 +137,12 @@ async fn read(client: &Admitted, mut body: Incoming) -> Result<Bytes, Rejection>
     read.map_err(|_| Rejection::new(408, "the request did not arrive in time"))?
 }
 
-/// Passes a client's command on to its session. A request counts as a handshake of its address if it is large, or if it
-/// names no session. So strangers have a limit, and the usual commands of sessions have none but the session's.
+/// Passes a client's command on to its session. A request counts as a handshake of its address only if it turns out to
+/// name no session, so the commands of a session have no limit but the session's. [`Unfinished`] bounds what a request
+/// holds until then.
 pub async fn post(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), Rejection> {
-    let is_large = (body.size_hint().upper()).is_none_or(|bytes| bytes > FREE_BYTES as u64);
-    if is_large {
-        client.count_handshake()?;
-    }
     let passed = pass_on(client, head, body).await;
-    if !is_large && passed.as_ref().is_err_and(|it| it.status < 500) {
+    if passed.as_ref().is_err_and(|it| it.status < 500) {
         client.count_handshake()?;
     }
     passed

@@ -69,6 +69,16 @@ fn requests_without_a_session_count_as_handshakes_and_commands_of_a_session_do_n
     assert_eq!(status(&made_up), 404);
     assert!((0..100).any(|_| status(&made_up) == 429));
     assert_eq!(status(&command), 204);
+    let large = format!("{command}{}", " ".repeat(5000));
+    let chunked = format!(
+        "POST /emulation HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{command}\r\n0\r\n\r\n",
+        command.to_string().len()
+    );
+    for request in [post("/emulation", &large), chunked] {
+        for _ in 0..6 {
+            assert_eq!(ask_from(ELSEWHERE, node, &request).unwrap().1.status, 204);
+        }
+    }
 }
 
 #[test]
