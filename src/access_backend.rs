@@ -33,8 +33,30 @@ const GROUPS: u64 = 1024;
 /// Maximum wait of a question before it is sent, in multiples of `--access-timeout`.
 const WAIT_TIMEOUTS: u32 = 4;
 
-/// The permission for one request to the backend: of the user's group, and of the node.
-pub(crate) type Turn<'a> = [Option<SemaphorePermit<'a>>; 2];
+/// The permission for one request to the backend, until it is dropped.
+pub(crate) struct Turn<'a> {
+    _of_user: SemaphorePermit<'a>,
+    _of_node: SemaphorePermit<'a>,
+}
+
+/// Why there is no valid answer of the backend. A question may be repeated; a call only after [`Self::Overloaded`].
+#[derive(Debug, thiserror::Error)]
+enum BackendError {
+    /// The request was not sent.
+    #[error("too many requests wait for it")]
+    Overloaded,
+    /// The connection has failed or timed out.
+    #[error("{0}")]
+    Transport(String),
+    #[error("its answer is too long, or did not end in time")]
+    Incomplete,
+    #[error("it answered {0}")]
+    Status(StatusCode),
+    #[error("its answer is not valid: {0}")]
+    InvalidAnswer(serde_json::Error),
+    #[error("its answer to a call has no \"result\" and no \"error\"")]
+    InvalidResult,
+}
 
 pub(crate) struct AccessBackend {
     receiver: Receiver,
@@ -43,7 +65,7 @@ pub(crate) struct AccessBackend {
     /// The turns of clients' calls. They may take long, and must not hold up questions.
     calls: Semaphore,
     of_users: Vec<Semaphore>,
-    /// The turns of renewals, in all and for each group of users. No request of a client can hold them up.
+    /// The turns of renewals that are due by their `for_ms`, in all and for each group of users. No request of a client can hold them up.
     renewals: Semaphore,
     renewals_of_users: Vec<Semaphore>,
     hasher: RandomState,
@@ -88,30 +110,41 @@ impl AccessBackend {
     }
 
     /// Waits for a turn to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
-    pub async fn renewal_turn(&self, user: &UserId) -> Turn<'_> {
-        (self.turn(user, &self.renewals_of_users, &self.renewals)).await
+    ///
+    /// A new token or new rules put any number of leases in doubt at once. Those take the turns of clients' questions.
+    pub async fn renewal_turn(&self, user: &UserId, lease: &Lease) -> Turn<'_> {
+        if lease.is_confirmed {
+            (self.turn(user, &self.renewals_of_users, &self.renewals)).await
+        } else {
+            self.turn(user, &self.of_users, &self.turns).await
+        }
     }
 
-    /// Like [`Self::ask`], but takes a cached answer only if that is not due for a renewal itself.
+    /// Returns the result of a renewal from the cache, unless that answer is due for a renewal itself.
+    pub fn fresh(
+        &self,
+        question: &Question,
+        dispatch: &Dispatch,
+    ) -> Option<Result<Lease, Refusal>> {
+        let fresh =
+            dispatch.with_answers(|all, now| all.get(now, question).filter(|it| it.is_fresh(now)));
+        fresh.map(|cached| self.lease(question, Ok(cached), dispatch))
+    }
+
+    /// Like [`Self::ask`], but always asks the backend.
     pub async fn renew(
         &self,
         question: &Question,
         _turn: Turn<'_>,
         dispatch: &Dispatch,
     ) -> Result<Lease, Refusal> {
-        let fresh =
-            dispatch.with_answers(|all, now| all.get(now, question).filter(|it| it.is_fresh(now)));
-        let answered = match fresh {
-            Some(cached) => Ok(cached),
-            None => self.answer(question, dispatch).await,
-        };
-        self.lease(question, answered, dispatch)
+        self.lease(question, self.answer(question, dispatch).await, dispatch)
     }
 
     fn lease(
         &self,
         question: &Question,
-        answered: Result<Answered, String>,
+        answered: Result<Answered, BackendError>,
         dispatch: &Dispatch,
     ) -> Result<Lease, Refusal> {
         let answered = answered.map_err(|reason| {
@@ -126,7 +159,7 @@ impl AccessBackend {
     pub async fn call(&self, question: &Question, counters: &Counters) -> Result<Body, Refusal> {
         let turn = self.client_turn(&question.user, &self.calls).await;
         let _turn = turn.map_err(|reason| {
-            self.complain(reason, counters);
+            self.complain(&reason, counters);
             let message = "too many calls wait for the backend; this one was not sent";
             Refusal::new(ErrorCode::Unreachable, message)
         })?;
@@ -141,7 +174,7 @@ impl AccessBackend {
                 (Ok(None), Some(result)) => Body::from_json_text(result.get()).ok().map(Ok),
                 _ => None,
             };
-            Ok(called.ok_or("its answer to a call has no \"result\" and no \"error\"")?)
+            called.ok_or(BackendError::InvalidResult)
         });
         called.unwrap_or_else(|reason| {
             self.complain(&reason, counters);
@@ -150,7 +183,7 @@ impl AccessBackend {
         })
     }
 
-    fn complain(&self, reason: &str, counters: &Counters) {
+    fn complain(&self, reason: &BackendError, counters: &Counters) {
         counters.access_unanswered.add();
         if let Some(times) = locked(&self.complaints).due() {
             tracing::warn!(%reason, times, "the backend at --access-url gives no answer");
@@ -158,12 +191,16 @@ impl AccessBackend {
     }
 
     /// Asks the backend, and caches its answer. The caller has a turn.
-    async fn answer(&self, question: &Question, dispatch: &Dispatch) -> Result<Answered, String> {
+    async fn answer(
+        &self,
+        question: &Question,
+        dispatch: &Dispatch,
+    ) -> Result<Answered, BackendError> {
         let asked_at = Instant::now().into();
         let body = self.post(question, true).await?;
         let answer: Result<Answer, _> = serde_json::from_slice(&body);
         let answered = Answered {
-            answer: answer.map_err(|error| format!("its answer is not valid: {error}"))?,
+            answer: answer.map_err(BackendError::InvalidAnswer)?,
             asked_at,
             answered_at: Instant::now().into(),
         };
@@ -176,10 +213,10 @@ impl AccessBackend {
         &'a self,
         user: &UserId,
         turns: &'a Semaphore,
-    ) -> Result<Turn<'a>, &'static str> {
+    ) -> Result<Turn<'a>, BackendError> {
         let turn = self.turn(user, &self.of_users, turns);
         let turn = timeout(self.timeout * WAIT_TIMEOUTS, turn).await;
-        turn.map_err(|_| "too many requests wait for it")
+        turn.map_err(|_| BackendError::Overloaded)
     }
 
     async fn turn<'a>(
@@ -190,15 +227,18 @@ impl AccessBackend {
     ) -> Turn<'a> {
         let group = (self.hasher.hash_one(user) % GROUPS) as usize;
         // The user's turn comes first, so that a question that waits for it does not block other users.
-        [
-            of_users[group].acquire().await.ok(),
-            turns.acquire().await.ok(),
-        ]
+        let acquire = |turns: &'a Semaphore| async move {
+            (turns.acquire().await).expect("the semaphores are never closed")
+        };
+        Turn {
+            _of_user: acquire(&of_users[group]).await,
+            _of_node: acquire(turns).await,
+        }
     }
 
     /// Returns the body of the backend's answer. The caller has a turn. A question that is not `repeatable` gets a new
     /// connection: the backend may be closing an idle one, and then nobody knows whether it has read the question.
-    async fn post(&self, question: &Question, repeatable: bool) -> Result<Bytes, String> {
+    async fn post(&self, question: &Question, repeatable: bool) -> Result<Bytes, BackendError> {
         let deadline = Instant::now() + self.timeout;
         let idle = locked(&self.idle).pop_if(|_| repeatable);
         let body = Bytes::copy_from_slice(&question.body);
@@ -207,15 +247,15 @@ impl AccessBackend {
             // The backend may have closed the idle connection.
             posted = self.receiver.post(body, None, deadline).await;
         }
-        let (answer, connection) = posted?;
+        let (answer, connection) = posted.map_err(BackendError::Transport)?;
         let status = answer.status();
         let body = read(answer.into_body(), deadline).await;
-        let body = body.ok_or("its answer is too long, or did not end in time")?;
+        let body = body.ok_or(BackendError::Incomplete)?;
         if repeatable {
             locked(&self.idle).push(connection);
         }
         if status != StatusCode::OK {
-            return Err(format!("it answered {status}"));
+            return Err(BackendError::Status(status));
         }
         Ok(body)
     }

@@ -924,6 +924,12 @@ pub enum Reply<'a> {
         code: ErrorCode,
         message: &'a str,
     },
+    /// `error` about a presence subscription that has ended.
+    PresenceError {
+        key: &'a StreamKey,
+        code: ErrorCode,
+        message: &'a str,
+    },
     Pong {
         id: Option<&'a str>,
     },
@@ -1023,6 +1029,7 @@ impl Reply<'_> {
             } => of_type("error")
                 .fault(code, message)
                 .text("room", room.as_str()),
+            Self::PresenceError { key, code, message } => presence_error(key, code, message),
             Self::Result { id, body } => of_type("result").text("id", id).raw("body", body),
             Self::Pong { id } => of_type("pong").maybe("id", id),
         };
@@ -1078,6 +1085,15 @@ fn of_type(kind: &str) -> Object {
 
 fn receipt_of(id: Option<&str>, status: &str) -> Object {
     of_type("receipt").maybe("id", id).text("status", status)
+}
+
+/// The key has a field of its own, because `room` in an `error` means a room that the session has joined.
+fn presence_error(key: &StreamKey, code: ErrorCode, message: &str) -> Object {
+    let error = of_type("error").fault(code, message);
+    error.object("presence", |it| match key {
+        StreamKey::Inbox(user) => it.text("user", user.as_str()),
+        StreamKey::Room(room) => it.text("room", room.as_str()),
+    })
 }
 
 fn call_failed(id: &str, code: ErrorCode, message: &str) -> Object {

@@ -42,6 +42,7 @@ pub(crate) use self::counters::{BOUNDS, Counters, Durations, Histogram, Timings}
 pub use self::messages::FEED_BYTES;
 pub use self::peers::{PeerLink, ReplyQueue};
 pub use self::rebalance::TICK;
+pub(crate) use self::rights::TOKEN_CHECK_MAX;
 pub use self::rooms::Joining;
 pub(crate) use self::session::{Objection, wanted};
 pub use self::session::{Outbox, Session, SessionConfig, Taken};

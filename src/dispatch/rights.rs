@@ -16,7 +16,7 @@ use crate::id::SessionId;
 use crate::lock::locked;
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.
-const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
+pub(crate) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
 
 /// The sessions whose rights end or need a renewal, by the time of their next check. A session has at most one entry.
 pub(super) type RightsTimers = BTreeMap<(Instant, SessionId), Weak<Session>>;
@@ -95,7 +95,7 @@ impl Dispatch {
 
     /// Ends the rights of a session whose time is over, and plans its next check. Returns the leases to ask the backend
     /// about, the most urgent first. The caller passes each to [`Self::begin_renewal`].
-    pub(crate) fn check_rights(&self, session: &Arc<Session>) -> Vec<Leased> {
+    pub(crate) fn check_rights(&self, session: &Arc<Session>) -> Vec<(Leased, Lease)> {
         self.check_token(session);
         let now = self.clock.now();
         let (due, next) = session.leases_due(now);
@@ -110,13 +110,13 @@ impl Dispatch {
                 }
                 if lease.due_at().is_some_and(|at| at <= now) {
                     lease.is_asking = true;
-                    to_ask.push((lease.ends_at, leased.clone()));
+                    to_ask.push((leased.clone(), lease));
                 }
                 Ok(lease)
             });
         }
-        to_ask.sort_by_key(|(ends_at, _)| (ends_at.is_none(), *ends_at));
-        to_ask.into_iter().map(|(_, leased)| leased).collect()
+        to_ask.sort_by_key(|(_, lease)| lease.ends_at);
+        to_ask
     }
 
     /// Returns what the client is told when the time of a lease is over.
@@ -165,16 +165,10 @@ impl Dispatch {
         });
     }
 
-    /// Replaces the lease of something that the session has just got or asked for again. What the program has given
-    /// stays without an end.
+    /// Replaces the lease of something that the session has just got or asked for again.
     pub(crate) fn set_lease(&self, session: &Arc<Session>, leased: &Leased, new: Lease) {
-        self.update_lease(session, leased, |old| {
-            Ok(if old.basis == Basis::Program {
-                old
-            } else {
-                new
-            })
-        });
+        let now = self.clock.now();
+        self.update_lease(session, leased, |old| Ok(new.replacing(old, now)));
     }
 
     /// Checks a lease against the present token and rules. Returns the cost of the check; see [`work`].
@@ -246,7 +240,7 @@ impl Dispatch {
             }
             Leased::Presence(key) => {
                 self.unwatch(session, key);
-                session.tell(&Reply::Error { code, message });
+                session.tell(&Reply::PresenceError { key, code, message });
             }
         }
     }

@@ -37,7 +37,7 @@ use crate::core::rate::Used;
 use crate::core::trust::{Hidden, TokenError};
 use crate::core::work::{self, Work};
 use crate::dispatch::{
-    Bundles, FEED_BYTES, Joining, Objection, Session, SessionConfig, Taken, wanted,
+    Bundles, FEED_BYTES, Joining, Objection, Session, SessionConfig, TOKEN_CHECK_MAX, Taken, wanted,
 };
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::handler::{
@@ -53,8 +53,6 @@ const BACKPRESSURE_BYTES: usize = 64 * 1024;
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
 /// Time for a Close frame to be written behind frames that the client does not read.
 const CLOSE_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time between two checks of a token, because the machine's clock may be changed.
-const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of buffers in one write.
 const WRITE_FRAMES: usize = 64;
 /// With several buffers or so many bytes in the queue, a write waits for more, up to half of [`BACKPRESSURE_BYTES`].
@@ -393,6 +391,10 @@ impl<S: Stream> Pump<'_, S> {
                 translator.replies(frame, times, &mut self.writing);
                 self.work
                     .owe_as_user(start.map_or(0, |start| work::of_time(start.elapsed())));
+                if translator.has_failed() && !self.session.outbox().is_closing() {
+                    let reason = "a channel of the token cannot be joined now";
+                    self.session.outbox().finish(CloseCode::TryLater, reason);
+                }
             } else {
                 self.writing.push_back(frame);
             }

@@ -10,8 +10,6 @@ use crate::id::{RoomName, StreamKey};
 
 /// Minimum time from an answer to the next question, and from a failed question to its repeat.
 const ASK_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Time from a failed question to its repeat, if the lease has no end.
-const ASK_INTERVAL_ENDLESS: Duration = Duration::from_secs(25);
 /// The backend is asked again a quarter of `for_ms` before the end, but at most this long before.
 const LEAD_MAX: Duration = Duration::from_secs(10);
 /// Minimum time that the backend gets for a renewal. It extends leases of less than 8 s.
@@ -60,8 +58,8 @@ pub struct Lease {
     /// When the backend is to be asked again.
     pub ask_at: Option<Instant>,
     /// The backend has allowed it, and the claims are still those of that question.
-    is_confirmed: bool,
-    /// A question to the backend is under way. A lease has at most one.
+    pub is_confirmed: bool,
+    /// A question to the backend waits for its turn or its answer. No second one is started meanwhile.
     pub is_asking: bool,
 }
 
@@ -90,13 +88,34 @@ impl Lease {
     /// without a term gives a lease without an end.
     pub fn of_answer(answered_at: Instant, term: Duration, now: Instant) -> Self {
         let until = answered_at.checked_add(term).filter(|_| !term.is_zero());
-        let ask_at = until.map(|_| answered_at + renewal_delay(term));
-        let earliest_end = ask_at.and_then(|at| at.max(now).checked_add(ANSWER_TIME_MIN));
-        Self {
-            ends_at: until.max(earliest_end),
-            ask_at,
+        let lease = Self {
+            ends_at: until,
+            ask_at: until.map(|_| answered_at + renewal_delay(term)),
             is_confirmed: true,
             ..Self::default()
+        };
+        lease.starting(now)
+    }
+
+    /// Returns this lease in place of `old`, from `now` on. What the program has given stays without an end.
+    #[must_use]
+    pub fn replacing(self, old: Self, now: Instant) -> Self {
+        if old.basis == Basis::Program {
+            return old;
+        }
+        Self {
+            is_asking: old.is_asking,
+            ..self.starting(now)
+        }
+    }
+
+    /// Leaves the backend [`ANSWER_TIME_MIN`] for a renewal, even if the answer is old when the lease starts: it may come
+    /// from the cache, or have waited for the rest of a list.
+    fn starting(self, now: Instant) -> Self {
+        let earliest_end = (self.ask_at).and_then(|at| at.max(now).checked_add(ANSWER_TIME_MIN));
+        Self {
+            ends_at: self.ends_at.max(earliest_end),
+            ..self
         }
     }
 
@@ -116,16 +135,17 @@ impl Lease {
         }
     }
 
-    /// Returns the lease after a change, if the backend decides. The backend is asked at once. Unless its last answer
-    /// still applies, the lease ends within [`CONFIRM_TIME`]. Further changes never extend that time.
+    /// Returns the lease after a change, if the backend decides. New rules do not affect an answer that it has given.
+    /// Otherwise it is asked at once, and the lease ends within [`CONFIRM_TIME`]. Further changes never extend that time.
     #[must_use]
     pub fn in_doubt(self, change: Change, now: Instant) -> Self {
-        let is_confirmed = self.is_confirmed && change == Change::Rules;
-        let deadline = (!is_confirmed).then(|| now + CONFIRM_TIME);
+        if self.is_confirmed && change == Change::Rules {
+            return self;
+        }
         Self {
-            ends_at: self.ends_at.into_iter().chain(deadline).min(),
+            ends_at: self.ends_at.into_iter().chain([now + CONFIRM_TIME]).min(),
             ask_at: Some(now),
-            is_confirmed,
+            is_confirmed: false,
             ..self
         }
     }
@@ -133,9 +153,8 @@ impl Lease {
     /// Returns the lease after a question without an answer. Its end stays.
     #[must_use]
     pub fn unanswered(self, now: Instant) -> Self {
-        let pause = (self.ends_at).map_or(ASK_INTERVAL_ENDLESS, |_| ASK_INTERVAL_MIN);
         Self {
-            ask_at: Some(now + pause),
+            ask_at: Some(now + ASK_INTERVAL_MIN),
             is_asking: false,
             ..self
         }
@@ -189,10 +208,42 @@ mod tests {
     }
 
     #[test]
+    fn a_lease_that_starts_late_leaves_time_for_a_renewal() {
+        let start = Instant::now();
+        let (old, late) = (Lease::default(), start + ms(9000));
+        let ends = |lease: Lease| lease.replacing(old, late).ends_at;
+        let of_term = |term| Lease::of_answer(start, ms(term), start);
+        assert_eq!(ends(of_term(1000)), Some(late + ANSWER_TIME_MIN));
+        assert_eq!(ends(of_term(60_000)), Some(start + ms(60_000)));
+        assert_eq!(ends(of_term(0)), None);
+        let of_token = Lease::new(Basis::SubscriptionToken, Some(start));
+        assert_eq!(ends(of_token), Some(start));
+    }
+
+    #[test]
+    fn a_lease_that_is_replaced_during_a_question_starts_no_second_one() {
+        let now = Instant::now();
+        let new = Lease::of_answer(now, ms(1000), now);
+        let old = Lease {
+            is_asking: true,
+            ..new
+        };
+        assert_eq!(new.replacing(old, now).due_at(), new.ends_at);
+    }
+
+    #[test]
+    fn new_rules_cause_no_question_about_what_the_backend_has_allowed() {
+        let now = Instant::now();
+        for term in [0, 60_000] {
+            let lease = Lease::of_answer(now, ms(term), now);
+            assert_eq!(lease.in_doubt(Change::Rules, now), lease);
+        }
+    }
+
+    #[test]
     fn neither_new_tokens_nor_missing_answers_extend_a_lease() {
         let start = Instant::now();
         let endless = Lease::of_answer(start, ms(0), start);
-        assert_eq!(endless.in_doubt(Change::Rules, start).ends_at, None);
         let mut lease = endless.in_doubt(Change::Token, start);
         for later in (1..4).map(|seconds| start + ms(1000 * seconds)) {
             lease = lease.unanswered(later).in_doubt(Change::Token, later);

@@ -67,13 +67,23 @@ pub struct Translator {
     /// Begins the ids of published messages. A message must have an id that its sender never uses again.
     message_ids: u64,
     published: u64,
-    is_welcomed: bool,
+    phase: Phase,
     /// The token names rooms. They are joined before the answer to `connect`.
     has_rooms: bool,
     /// The request to join them, until the session takes it.
     pub first_join: Option<Bytes>,
     /// The answer to `connect`, and what follows it, until those rooms are joined.
     pub held: Option<Vec<Reply>>,
+}
+
+/// How far the `connect` command has come.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Connecting,
+    Welcomed,
+    /// A room of the token could not be joined. The client gets no more replies.
+    Failed,
 }
 
 #[derive(Debug, Default)]
@@ -344,9 +354,15 @@ impl Translator {
         }
     }
 
+    /// Returns whether `connect` has failed after the welcome. Then the session has to end.
+    pub fn has_failed(&self) -> bool {
+        self.phase == Phase::Failed
+    }
+
     /// Turns what the node says to a client into replies.
     pub fn replies(&mut self, frame: Bytes, times: Times, out: &mut impl Extend<Bytes>) {
         let replies = match frame::parts(&frame) {
+            (Some(OpCode::Text | OpCode::Ping), _) if self.has_failed() => return,
             (Some(OpCode::Text), text) => match serde_json::from_slice(text) {
                 Ok(said) => self.say(&said, times),
                 Err(_) => Vec::new(),
@@ -354,7 +370,7 @@ impl Translator {
             (Some(OpCode::Ping), _) => vec![self.ping()],
             (Some(OpCode::Close), payload) => {
                 let expired = CloseCode::Unauthorized.number().to_be_bytes();
-                let is_expired = self.is_welcomed && payload.starts_with(&expired);
+                let is_expired = self.phase == Phase::Welcomed && payload.starts_with(&expired);
                 let close = frame::close(Some(CONNECTION_EXPIRED), "connection expired");
                 return out.extend([if is_expired { close } else { frame }]);
             }
@@ -406,14 +422,14 @@ impl Translator {
                 };
                 self.unsubscribe(&said.room, code, &said.message)
             }
-            "error" if !self.is_welcomed => vec![error_of(self.connect, said)],
+            "error" if self.phase == Phase::Connecting => vec![error_of(self.connect, said)],
             _ => Vec::new(),
         }
     }
 
     /// Answers the `connect` command. If the token names rooms, the answer waits until they are joined.
     fn welcome(&mut self, said: &Said<'_>, times: Times) -> Reply {
-        self.is_welcomed = true;
+        self.phase = Phase::Welcomed;
         self.held = self.has_rooms.then(Vec::new);
         let mut subs = HashMap::new();
         if !said.epoch.is_empty() {
@@ -440,9 +456,16 @@ impl Translator {
         }
     }
 
-    /// Adds the rooms that the token names to the answer to `connect`. A room that could not be joined is left out.
+    /// Adds the rooms that the token names to the answer to `connect`. A room that is refused for good is left out.
+    /// After a temporary error `connect` fails, because only a new connection asks for these rooms again.
     fn joined_first(&mut self, said: &Said<'_>) -> Vec<Reply> {
         let mut replies = self.held.take().unwrap_or_default();
+        let outcomes = said.rooms.iter().chain([said]);
+        let mut errors = outcomes.filter_map(|it| it.error.as_deref());
+        if let Some(error) = errors.find(|error| error.retry) {
+            self.phase = Phase::Failed;
+            return vec![error_of(self.connect, error)];
+        }
         let Some(connect) = replies.first_mut().and_then(|it| it.connect.as_mut()) else {
             return replies;
         };

@@ -113,7 +113,7 @@ fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
     assert!(heard(&mut client, WELCOME).is_empty());
     assert!(heard(&mut client, &message("inbox", "e1", 5)).is_empty() && client.held.is_some());
     let joined = r#"{"type":"receipt","id":"c","status":"joined","rooms":[{"room":"news","epoch":"e1","offset":7},
-        {"room":"lost","error":{"code":"unreachable","message":"x","retry":true}}]}"#;
+        {"room":"shut","error":{"code":"not_allowed","message":"x","retry":false}}]}"#;
     let replies = heard(&mut client, joined);
     let subs = replies[0]["connect"]["subs"].as_object().unwrap();
     assert_eq!(subs.keys().collect::<Vec<_>>(), ["#alice", "news"]);
@@ -128,6 +128,21 @@ fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
             (&json!("e2"), &json!(8))
         );
         assert_eq!(replies[2]["push"]["pub"]["data"], json!({"n": 1.0}));
+    }
+}
+
+#[test]
+fn connect_fails_temporarily_if_a_server_channel_does() {
+    let error = json!({"code": "unreachable", "message": "x", "retry": true});
+    let of_room = json!({"type": "receipt", "id": "c", "rooms": [{"room": "a", "error": error}]});
+    let of_list = json!({"type": "receipt", "id": "c", "error": error});
+    for receipt in [of_room, of_list] {
+        let mut client = client(&json!({"channels": ["a"]}));
+        heard(&mut client, WELCOME);
+        let failed = json!({"id": 1, "error": {"code": 100, "message": "x", "temporary": true}});
+        assert_eq!(heard(&mut client, &receipt.to_string()), [failed]);
+        assert!(heard(&mut client, &message("inbox", "e1", 5)).is_empty());
+        assert!(frames(&mut client, frame::ping(b"")).is_empty());
     }
 }
 

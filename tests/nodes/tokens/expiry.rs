@@ -4,6 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -56,6 +57,21 @@ fn keep_busy(client: &mut Client) {
     client.send_json(&json!({"type": "call", "id": "busy", "method": "silent", "body": 1}));
 }
 
+/// Runs `prepare` with an `exp` in the near future, and returns its result at that time. If the machine is too slow to
+/// finish before `exp`, it runs again with a later one, so `prepare` must not rely on a valid token.
+fn at_expiry<T>(mut prepare: impl FnMut(i64) -> T) -> T {
+    let in_time = [3, 9, 27].into_iter().find_map(|seconds| {
+        let exp = now() + seconds;
+        let prepared = prepare(exp);
+        (now() < exp).then_some((prepared, exp))
+    });
+    let (prepared, exp) = in_time.expect("the node answers within a token's life");
+    wait_until(Duration::from_secs(60), "the token expires", || {
+        now() >= exp
+    });
+    prepared
+}
+
 #[test]
 fn a_subscription_token_opens_no_session_and_renews_none() {
     let issuer = Issuer::new("k");
@@ -78,12 +94,15 @@ fn a_subscription_ends_with_its_token_although_an_unsubscribe_was_refused() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = cluster(1, &keys, &["--message-rate", "1", "--message-burst", "10"]);
-    let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
-    let subscribed = command(&mut alice, &subscribe(&issuer, "paid", now() + 4));
+    let (_alice, subscribed, refused) = at_expiry(|exp| {
+        let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
+        let subscribed = command(&mut alice, &subscribe(&issuer, "paid", exp));
+        let leave = json!({"id": 6, "unsubscribe": {"channel": "paid"}});
+        alice.send_text(&format!("{}{leave}", "{\"id\":2}\n".repeat(15)));
+        let refused = alice.find(PATIENCE, |it| it["id"] == 6).expect("a reply");
+        (alice, subscribed, refused)
+    });
     assert!(subscribed["subscribe"].is_object(), "{subscribed}");
-    let leave = json!({"id": 6, "unsubscribe": {"channel": "paid"}});
-    alice.send_text(&format!("{}{leave}", "{\"id\":2}\n".repeat(15)));
-    let refused = alice.find(PATIENCE, |it| it["id"] == 6).expect("a reply");
     assert_eq!(refused["error"]["code"], 111);
     let is_out = || members(&cluster, "paid") == 0;
     wait_until(PATIENCE, "the subscription ends", is_out);
@@ -94,13 +113,15 @@ fn a_refreshed_subscription_outlives_its_first_token_while_others_end_in_a_busy_
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
-    let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
-    let exp = now() + 3;
-    command(&mut alice, &subscribe(&issuer, "refreshed", exp));
-    let longer = &subscribe(&issuer, "refreshed", exp + 600)["subscribe"];
-    command(&mut alice, &json!({"id": 6, "sub_refresh": longer}));
-    command(&mut alice, &subscribe(&issuer, "expiring", exp + 1));
-    alice.send_json(&json!({"id": 7, "rpc": {"method": "silent"}}));
+    let mut alice = at_expiry(|exp| {
+        let (mut alice, _) = centrifuge(&cluster, &issuer.token("alice", 600));
+        command(&mut alice, &subscribe(&issuer, "refreshed", exp));
+        let longer = &subscribe(&issuer, "refreshed", exp + 600)["subscribe"];
+        command(&mut alice, &json!({"id": 6, "sub_refresh": longer}));
+        command(&mut alice, &subscribe(&issuer, "expiring", exp + 1));
+        alice.send_json(&json!({"id": 7, "rpc": {"method": "silent"}}));
+        alice
+    });
     assert_eq!(unsubscribed(&mut alice), (json!("expiring"), json!(2501)));
     assert_eq!(members(&cluster, "refreshed"), 1);
 }
@@ -110,11 +131,15 @@ fn a_session_ends_with_its_token_while_one_answer_of_the_backend_is_missing() {
     let issuer = Issuer::new("k");
     let keys = KeyFile::of(&[&issuer]);
     let cluster = asking(&keys, backend(|_| String::new()).0, &NO_TIMEOUT);
-    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
-    let short = issuer.token("alice", 3);
-    let renewed = ask(&mut alice, json!({"type": "auth", "token": short}));
-    assert_eq!(renewed["status"], "accepted");
-    keep_busy(&mut alice);
+    let (mut alice, renewed) = at_expiry(|exp| {
+        let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+        let short = token(&issuer, "alice", &json!({"exp": exp}));
+        alice.send_json(&json!({"type": "auth", "id": "short", "token": short}));
+        keep_busy(&mut alice);
+        let renewed = alice.find(PATIENCE, |it| it["id"] == "short");
+        (alice, renewed)
+    });
+    assert_eq!(renewed.expect("a reply")["status"], "accepted");
     assert_eq!(alice.read_to_close(PATIENCE).1, Some(4501));
 }
 
@@ -219,9 +244,88 @@ fn a_right_is_renewed_until_the_backend_refuses_it_while_clients_take_all_its_tu
         "{errors:?}"
     );
     assert_eq!(errors.iter().filter(|it| it["room"] == "a").count(), 1);
+    let watched = errors.iter().find(|it| it["room"].is_null());
+    assert_eq!(watched.expect("one")["presence"], json!({"room": "b"}));
     wait_until(PATIENCE, "the room is empty", || {
         members(&cluster, "a") == 0
     });
+}
+
+#[test]
+fn new_tokens_of_other_users_hold_up_neither_renewals_nor_cached_answers() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, asked) = backend(|question| match question["claims"]["team"].as_str() {
+        Some("silent") => String::new(),
+        Some("refused") => r#"{"allow":false,"for_ms":600000}"#.to_owned(),
+        Some("renewed") => r#"{"allow":true,"for_ms":1000}"#.to_owned(),
+        _ => r#"{"allow":true}"#.to_owned(),
+    });
+    let cluster = asking(&keys, address, &NO_TIMEOUT);
+    let count = |team: &str| {
+        let asked = asked.lock().expect("no thread has panicked");
+        asked
+            .iter()
+            .filter(|it| it["claims"]["team"] == team)
+            .count()
+    };
+    let auth = |client: &mut Client, user, claims: &Value| {
+        let token = token(&issuer, user, claims);
+        ask(client, json!({"type": "auth", "token": token}));
+    };
+    let refused = json!({"team": "refused", "exp": now() + 600});
+    let mut bob = session(&cluster, 0, &issuer, "bob", &refused);
+    assert_refused(&join(&mut bob, "b"), "the backend refuses it");
+    auth(&mut bob, "bob", &json!({}));
+    assert_eq!(join(&mut bob, "b")["status"], "joined");
+    let mut others = ["u1", "u2", "u3", "u4", "u5", "u6"].map(|user| {
+        let mut other = session(&cluster, 0, &issuer, user, &json!({}));
+        ask(&mut other, join_16());
+        (user, other)
+    });
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({"team": "renewed"}));
+    assert_eq!(join(&mut alice, "a")["status"], "joined");
+    for (user, other) in &mut others {
+        auth(other, user, &json!({"team": "silent"}));
+    }
+    wait_until(PATIENCE, "64 turns are taken", || count("silent") == 64);
+    let before = count("renewed");
+    auth(&mut bob, "bob", &refused);
+    assert_left(&mut bob, "bob", "b", "the backend refuses it");
+    wait_until(PATIENCE, "a right is renewed", || count("renewed") > before);
+}
+
+#[test]
+fn a_right_is_renewed_although_its_list_took_longer_than_its_time() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let (address, asked) = backend(|question| {
+        if question["room"] == "slow" {
+            std::thread::sleep(Duration::from_millis(3200));
+        }
+        r#"{"allow":true,"for_ms":1}"#.to_owned()
+    });
+    let cluster = asking(&keys, address, &NO_TIMEOUT);
+    let mut alice = session(&cluster, 0, &issuer, "alice", &json!({}));
+    let rooms = json!([{"room": "a"}, {"room": "slow"}]);
+    ask(&mut alice, json!({"type": "join", "rooms": rooms}));
+    wait_until(PATIENCE, "the backend is asked again", || {
+        let asked = asked.lock().expect("no thread has panicked");
+        asked.iter().filter(|it| it["room"] == "a").count() > 1
+    });
+}
+
+#[test]
+fn connect_fails_temporarily_while_the_backend_cannot_decide_about_the_claim_channels() {
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = asking(&keys, backend(|_| "?".to_owned()).0, &NO_TIMEOUT);
+    let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
+    let mut alice = Client::connect(&url).expect("the handshake succeeds");
+    let token = token(&issuer, "alice", &json!({"channels": ["a"]}));
+    let failed = command(&mut alice, &json!({"id": 1, "connect": {"token": token}}));
+    assert_eq!(failed["error"]["temporary"], true, "{failed}");
+    assert_eq!(alice.read_to_close(PATIENCE).1, Some(1013));
 }
 
 #[test]
