@@ -140,11 +140,13 @@ export function createMachine(settings, host) {
       host.tell(type, { inMs: said.in_ms });
       host.renewToken();
     } else if (type !== "error") host.tell("other", said);
-    else if (room === undefined) host.tell(type, refusal(said));
-    else if (said.code === "not_allowed" || said.code === "unreachable") {
+    else if (room === undefined) {
+      // The node has ended a subscription.
+      if (said.presence) memberships.ended(watches, keyOf(said.presence), said.retry);
+      host.tell(type, refusal(said));
+    } else if (said.code === "not_allowed" || said.code === "unreachable") {
       // The node has removed the client from the room.
-      if (said.retry) memberships.fellOut(room, refusal(said));
-      else rooms.delete(room);
+      memberships.ended(rooms, room, said.retry);
       host.tell("not_rejoined", { room, error: refusal(said) });
     } else host.tell("gap", { stream: `room:${room}` });
   }

@@ -43,9 +43,19 @@ export function createMemberships(host) {
     retryAt = Math.min(retryAt, host.now() + retry.next(host.random()));
   }
 
+  /**
+   * Handles the end of a room or subscription on the current connection: requests it again later, or forgets it.
+   * @param {Rooms | Watches} of @param {string} key @param {boolean} again
+   */
+  function ended(of, key, again) {
+    of.asking(key);
+    if (of.refused(key, again) && again) retryLater();
+  }
+
   return {
     rooms,
     watches,
+    ended,
     retryLater,
     retryAt: () => retryAt,
     /** Returns whether a list request is pending. */
@@ -124,10 +134,7 @@ export function createMemberships(host) {
      * @param {string} room @param {RingpostError} error
      */
     fellOut(room, error) {
-      if (!error.retry || !rooms.has(room)) return;
-      rooms.asking(room);
-      rooms.refused(room, true);
-      retryLater();
+      if (error.retry) ended(rooms, room, true);
     },
 
     /**
@@ -140,7 +147,7 @@ export function createMemberships(host) {
       /** @param {string} key @param {boolean | number} is @param {object} change */
       const learn = (key, is, change) => {
         if (watched?.includes(key)) watches.add(key, is);
-        else if (watches.learn(key, is) && list) host.tell("presence_change", change);
+        else if (watches.learn(key, is, list && "in") && list) host.tell("presence_change", change);
       };
       for (const user in online) learn(keyOf({ user }), online[user], { user, online: online[user] });
       if (room !== undefined) learn(keyOf({ room }), count, { room, count, joined: [], left: [] });

@@ -17,10 +17,11 @@ export class Watches extends Standing {
   /**
    * Records a user's or room's presence. Returns whether it is new for a subscribed program.
    * @param {string} key @param {boolean | number} known
+   * @param {"in"} [stage] only for the reply to a subscription; other news leave an ended one to be requested again
    */
-  learn(key, known) {
+  learn(key, known, stage) {
     const watch = this.get(key);
-    if (watch) this.add(key, known);
+    if (watch) this.set(key, { stage: stage ?? watch.stage, known });
     return !!watch && watch.known !== known;
   }
 }

@@ -156,6 +156,25 @@ describe("lists of subscriptions after a reconnect", () => {
     script.said(link, { type: "presence", id, online });
   }
 
+  it("are requested again if the node ends one temporarily, and forgotten if it ends one for good", () => {
+    const { script, link } = watching();
+    answer(script, link, script.written()[0]);
+    const end = (user, code, retry) => script.said(link, { type: "error", code, message: "no", retry, presence: { user } });
+    end("u1", "unreachable", true);
+    end("u2", "not_allowed", false);
+    assert.deepEqual(script.done("tell").map(([, name, { retry }]) => [name, retry]), [["error", true], ["error", false]]);
+    // A plain question is no subscription.
+    void script.machine.presence({ users: ["u1"] });
+    answer(script, link, script.written()[0]);
+    const [{ id, users, subscribe }] = script.at(script.machine.deadline()).written();
+    assert.deepEqual([users, subscribe], [["u1"], true]);
+    script.said(link, { type: "presence", id, online: { u1: true } });
+    assert.deepEqual(script.done("tell").map(([, ...event]) => event), [["presence_change", { user: "u1", online: true }]]);
+    script.closed(link, 1006);
+    reconnect(script);
+    assert.deepEqual(script.written().map(({ users }) => users.length), [99]);
+  });
+
   it("are halved until the node accepts them", () => {
     const { script, users, link } = watching();
     const taken = [];
