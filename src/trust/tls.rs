@@ -44,7 +44,12 @@ impl ServerTls {
                     rustls::Error::InvalidCertificate(_) => {
                         cert.refuse(format!("its first certificate: {error}"))
                     }
-                    _ => key.refuse(format!("it does not belong to the certificate ({error})")),
+                    rustls::Error::InconsistentKeys(_) => {
+                        key.refuse(format!("it does not belong to the certificate ({error})"))
+                    }
+                    _ => key.refuse(format!(
+                        "it must be RSA with at least 2,048 bits, P-256, P-384 or Ed25519 ({error})"
+                    )),
                 })?;
             config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
             // Clients keep the session state, encrypted in tickets.
