@@ -334,7 +334,8 @@ impl Verdict {
         let wait = seconds.map(|seconds| Duration::from_secs(seconds).min(RETRY_MAX));
         match (status, wait) {
             (200..300, _) => Self::Taken,
-            (408 | 429 | 502 | 503, _) | (500.., Some(_)) => Self::Again(wait.unwrap_or_default()),
+            // Not 502: a proxy answers so when an event has crashed the worker behind it.
+            (408 | 429 | 503, _) | (500.., Some(_)) => Self::Again(wait.unwrap_or_default()),
             // Redirects are not followed.
             _ => Self::Refused,
         }

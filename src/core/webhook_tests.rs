@@ -99,7 +99,8 @@ fn a_receiver_can_set_the_wait_within_bounds() {
     for status in [301, 307, 400, 401, 404, 410, 413] {
         assert_eq!(Verdict::of(status, Some("1")), Verdict::Refused, "{status}");
     }
-    for status in [408, 429, 502, 503] {
+    assert_eq!(Verdict::of(502, None), Verdict::Refused);
+    for status in [408, 429, 503] {
         assert_eq!(Verdict::of(status, None), AGAIN, "{status}");
     }
     assert_eq!(Verdict::of(500, None), Verdict::Refused);
