@@ -48,7 +48,15 @@ impl Rate {
         Duration::from_nanos(used.0.saturating_sub(within))
     }
 
-    /// Takes back events that were charged.
+    /// Charges an estimate. Returns the events that may be refunded: those that [`Self::charge`] has not dropped.
+    pub fn reserve(&self, used: &mut Used, events: u32, now: Duration) -> u32 {
+        let before = used.0.max(nanoseconds(now));
+        self.charge(used, events, now);
+        let added = used.0.saturating_sub(before).checked_div(self.interval_ns);
+        added.map_or(0, |added| u32::try_from(added).unwrap_or(events))
+    }
+
+    /// Takes back events that [`Self::reserve`] has returned.
     pub fn refund(&self, used: &mut Used, events: u32) {
         let cost = self.interval_ns.saturating_mul(u64::from(events));
         used.0 = used.0.saturating_sub(cost);
@@ -86,6 +94,18 @@ mod tests {
         assert!(!one.is_full(Duration::from_millis(4_499)));
         assert!(one.is_full(Duration::from_millis(4_500)));
         assert_eq!(passed(&mut one, 60_000), 30);
+    }
+
+    #[test]
+    fn a_refund_takes_back_only_what_the_estimate_has_added() {
+        let (rate, now) = (Rate::new(10, 10), Duration::from_secs(100));
+        for events in [20, 55, 1000] {
+            let mut used = Used::default();
+            let debt = rate.charge(&mut used, events, now);
+            let reserved = rate.reserve(&mut used, 20, now);
+            rate.refund(&mut used, reserved);
+            assert_eq!(rate.charge(&mut used, 0, now), debt);
+        }
     }
 
     proptest! {

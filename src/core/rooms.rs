@@ -32,7 +32,7 @@ pub const PAGE_BYTES: usize = 64 * 1024;
 /// Pages for one session that may be under way. Its queue has space for all of them.
 pub const PAGES_MAX: usize = 8;
 /// Pages for one session while its `join` is not answered. Most of them are empty, and a client may return to 1,000 rooms.
-const JOINING_PAGES_MAX: usize = 64;
+pub const JOINING_PAGES_MAX: usize = 64;
 /// The work of one turn, about 0.1 ms. Then the lock is released.
 pub const FAN_OUT_WORK: usize = 1024;
 /// Maximum number of messages in a batch, which is the number of frames that a session writes at once.
@@ -91,6 +91,8 @@ struct Member<H, J> {
     join: Option<J>,
     /// Number of the fetch in flight, or 0.
     fetch: u64,
+    /// The position of the node when the client asked for earlier messages, until the member is live.
+    replay_until: Option<Position>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -144,6 +146,18 @@ pub struct Fetch {
     pub from: Resume,
     /// The position of this node in the stream at the start of the fetch.
     pub live: Position,
+    pub purpose: Purpose,
+}
+
+/// Why a member needs a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The first page after the client's position, which decides the outcome of its `join`.
+    Join,
+    /// More of the messages that were sent before the `join`.
+    Replay,
+    /// Messages that were sent after the `join`, while the member was not live.
+    Lag,
 }
 
 /// A full report for a node about the users of this node in a room.
@@ -200,6 +214,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             stage: Stage::Joining { since },
             join: Some(join(None)),
             fetch: 0,
+            replay_until: None,
         };
         if room.members.insert(id, member).is_none() {
             room.seats.entry(user.clone()).or_default().sessions += 1;
@@ -335,6 +350,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
         behind.map(|member| &member.handle)
     }
 
+    /// Returns the members that are not live.
+    pub fn waiting(&self) -> impl Iterator<Item = SessionId> {
+        self.waiting.iter().copied()
+    }
+
     /// Returns the number of members that are not live.
     pub fn behind_count(&self) -> usize {
         self.waiting.len()
@@ -344,13 +364,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Advances all members that are not live, or only `one`, and returns the necessary fetches.
     ///
-    /// `live` is the position of this node in the stream. `has_room` returns whether a session waits for fewer
-    /// pages than this number, and its client reads fast enough.
+    /// `live` is the position of this node in the stream. `has_room` returns whether a session may fetch a page now.
     /// `let_in` gives a `join` its outcome for this room, and returns whether the `join` is answered.
     pub fn advance(
         &mut self,
         (live, one): (Position, Option<SessionId>),
-        has_room: impl Fn(&H, usize) -> bool,
+        has_room: impl Fn(&H, Purpose) -> bool,
         let_in: impl Fn(&J, Option<Joined>) -> bool,
     ) -> Vec<Fetch> {
         let waiting = self.waiting.iter().copied();
@@ -363,16 +382,17 @@ impl<H: Clone, J, R> Room<H, J, R> {
         &mut self,
         id: SessionId,
         live: Position,
-        has_room: impl Fn(&H, usize) -> bool,
+        has_room: impl Fn(&H, Purpose) -> bool,
         let_in: impl Fn(&J, Option<Joined>) -> bool,
     ) -> Option<Fetch> {
         let member = self.members.get_mut(&id)?;
         if member.fetch > 0 || self.seats.get(&member.user)?.standing != Standing::There {
             return None;
         }
-        let from = match member.stage {
+        let (from, purpose) = match member.stage {
             Stage::Joining { since: Some(since) } => {
-                has_room(&member.handle, JOINING_PAGES_MAX).then_some(since)?
+                member.replay_until = Some(live);
+                (since, Purpose::Join)
             }
             Stage::Joining { since: None } => {
                 if member.is_answered(Some((live, None)), let_in) {
@@ -386,13 +406,21 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 return None;
             }
             Stage::CatchingUp { at } => {
-                if !member.is_answered(None, let_in) || !has_room(&member.handle, PAGES_MAX) {
+                if !member.is_answered(None, let_in) {
                     return None;
                 }
-                Resume::After(at)
+                let is_ahead = |it: Position| it.epoch != at.epoch || it.offset > at.offset;
+                if member.replay_until.is_some_and(is_ahead) {
+                    (Resume::After(at), Purpose::Replay)
+                } else {
+                    (Resume::After(at), Purpose::Lag)
+                }
             }
             Stage::Live { .. } => return None,
         };
+        if !has_room(&member.handle, purpose) {
+            return None;
+        }
         self.fetches += 1;
         member.fetch = self.fetches;
         Some(Fetch {
@@ -400,6 +428,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             number: member.fetch,
             from,
             live,
+            purpose,
         })
     }
 
@@ -438,6 +467,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         };
         member.stage = if live.is_some_and(reaches) {
             self.waiting.swap_remove(&fetch.session);
+            member.replay_until = None;
             let (after, next) = (Some(upto), self.fan_out.next);
             Stage::Live { after, next }
         } else {

@@ -35,6 +35,11 @@ impl UserBudget {
         rate.charge(&mut locked(&self.0), cost, now)
     }
 
+    /// Charges an estimate. Returns the part to refund, as [`Rate::reserve`] does.
+    pub fn reserve(&self, rate: &Rate, cost: u32, now: Duration) -> u32 {
+        rate.reserve(&mut locked(&self.0), cost, now)
+    }
+
     /// Takes back an estimate that was charged before.
     pub fn refund(&self, rate: &Rate, cost: u32) {
         rate.refund(&mut locked(&self.0), cost);

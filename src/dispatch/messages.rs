@@ -522,6 +522,7 @@ impl Dispatch {
 
     /// Continues to feed a session after its client has read more.
     pub fn feed_session(&self, session: &Session) {
+        self.feed_rooms(session);
         let inbox = &session.inbox;
         self.with_shard(inbox, |shard, ctx, _| self.feed_readers(shard, ctx, inbox));
     }
@@ -556,7 +557,7 @@ impl Dispatch {
 /// Returns whether a session takes no more stored messages, because its client has to read first.
 fn is_full(session: &Session) -> bool {
     let outbox = session.outbox();
-    if outbox.bytes() <= FEED_BYTES / 2 {
+    if outbox.bytes() <= FEED_BYTES / 2 || session.is_inbox_next.swap(false, Ordering::Relaxed) {
         return false;
     }
     session.hungry.store(true, Ordering::Relaxed);
@@ -688,7 +689,7 @@ impl Dispatch {
             for reader in shard.directory.readers(to) {
                 // The members of a room may get the message later, so the room takes the origin and answers it then.
                 if let Some(session) = &reader.session {
-                    match session.offer(&envelope.frames, messages, &self.counters) {
+                    match session.offer_enveloped(&envelope.frames, messages, &self.counters) {
                         Queued::Yes => handed += 1,
                         Queued::Dropped => here = Outcome::Busy,
                         Queued::Closed => {}
@@ -757,7 +758,8 @@ impl Dispatch {
     /// Queues a message of the program for one session, without storing it. Returns whether the session took it.
     pub(crate) fn say(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
         let message = self.unkept(from, Some(&session.inbox), id, body);
-        let taken = session.tell(&Reply::Message(message));
+        let frame = Reply::Message(message).frame();
+        let taken = session.offer(&frame, 1, &self.counters) == Queued::Yes;
         self.counters.handed(u64::from(taken), 1, body.len());
         taken
     }
@@ -849,7 +851,7 @@ impl Dispatch {
     /// Gives the `messages` of an envelope to a member, unless it has sent them or reads too slowly. Returns whether it did.
     fn offer_to_member(&self, session: &Session, envelope: &Envelope, messages: u64) -> bool {
         envelope.except != Some(session.id())
-            && session.offer(&envelope.frames, messages, &self.counters) == Queued::Yes
+            && session.offer_enveloped(&envelope.frames, messages, &self.counters) == Queued::Yes
     }
 
     pub(super) fn fan_out(&self, rooms: &mut LocalRooms, key: &StreamKey) {

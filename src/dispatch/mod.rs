@@ -8,6 +8,7 @@ mod agreement;
 mod backend;
 mod backlog;
 mod bundle;
+mod catch_up;
 mod commands;
 mod config;
 mod counters;
@@ -159,6 +160,7 @@ pub struct Dispatch {
     gap_warnings: Mutex<Seldom>,
     /// Work that each user may cause.
     user_work_rate: Rate,
+    catch_ups: Mutex<catch_up::CatchUps>,
     /// Rooms with unfinished fan-out, each once.
     unfinished: Mutex<VecDeque<StreamKey>>,
     fan_out_wakes: Notify,
@@ -211,6 +213,7 @@ impl Dispatch {
             crate::core::user_work::rate(limits.message_rate, limits.message_burst, rooms);
         Self {
             user_work_rate,
+            catch_ups: Mutex::default(),
             gap_warnings: Mutex::default(),
             moves: Mutex::default(),
             config,

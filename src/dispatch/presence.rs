@@ -86,7 +86,7 @@ impl Dispatch {
         };
         let (session, id) = (Arc::clone(session), Box::<str>::from(id));
         let estimate = work::of_roster(ROOM_USERS_MAX as usize);
-        self.begin_page(&session, estimate);
+        let estimate = self.begin_page(&session, estimate);
         let origin = Origin::then(move |dispatch, _, answer| {
             let mut cost = 0;
             if let Answer::Roster(page) = &answer {
@@ -330,11 +330,7 @@ impl Dispatch {
     fn tell_all<'a>(&self, sessions: impl IntoIterator<Item = &'a Arc<Session>>, event: Reply<'_>) {
         let mut encoded = None;
         for session in sessions {
-            session.offer(
-                encoded.get_or_insert_with(|| event.frame()),
-                0,
-                &self.counters,
-            );
+            session.offer_event(encoded.get_or_insert_with(|| event.frame()), &self.counters);
         }
     }
 }

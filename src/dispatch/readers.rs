@@ -354,7 +354,7 @@ impl Dispatch {
             PAGE_MESSAGES_MAX
         };
         let estimate = work::of_stored(messages as usize, PAGE_BYTES);
-        self.begin_page(&session, estimate);
+        let estimate = self.begin_page(&session, estimate);
         let origin = Origin::then(move |dispatch, _, answer| {
             let mut cost = 0;
             if let Answer::History(history) = &answer {

@@ -47,6 +47,7 @@ impl Dispatch {
             }
         }
         self.update_shards(self.has_just_met());
+        self.tick_catch_ups();
         self.route_early();
         self.evict_history();
         // The count takes longer than the rest while many partitions move.

@@ -1,14 +1,15 @@
 //! Members of rooms on this node: joining, leaving and catching up, and the reports about them to the room's holders.
 //! All of this runs under the lock of the room's shard.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use std::vec;
 
 use tokio::sync::oneshot;
 
-use super::messages::{FEED_BYTES, told};
+use super::messages::told;
 use super::peers::Origin;
 use super::session::Subscriptions;
 use super::{Dispatch, Session, Shard, Topology};
@@ -16,7 +17,7 @@ use crate::core::access::{Basis, Lease, Leased};
 use crate::core::link::{Answer, Outcome, Question, Request};
 use crate::core::partition::{Context, Position, Resume, StreamHistory, share};
 use crate::core::protocol::{Join, JoinRoom, Reply};
-use crate::core::rooms::{self, Fetch, PAGE_BYTES, PAGES_MAX, Report, Room, Rooms};
+use crate::core::rooms::{self, Fetch, PAGE_BYTES, Report, Room, Rooms};
 use crate::core::roster::Standing;
 use crate::core::work;
 use crate::error::{ErrorCode, Refusal};
@@ -28,10 +29,6 @@ pub(super) const MEMBERS: SessionId = SessionId(u64::MAX);
 /// Memory for a room with one member on all nodes together, in bytes. Measured with three nodes. A presence
 /// subscription counts as much.
 const ROOM_BYTES: usize = 4096;
-/// The work that is charged for a fetch until its page has arrived. Most pages are nearly empty.
-const FETCH_WORK: u32 = 4 * work::PAGE;
-/// A user's debt of work up to which a `join` still fetches its first pages, because it has a deadline.
-const JOINING_DEBT_MAX: Duration = Duration::from_secs(1);
 
 pub(super) type LocalRooms = Rooms<Arc<Session>, Ticket, Box<Origin>>;
 pub(super) type LocalRoom = Room<Arc<Session>, Ticket, Box<Origin>>;
@@ -420,35 +417,40 @@ impl Dispatch {
         }
     }
 
-    /// Lets members in and fetches missed messages, as far as possible: for all members, or only for `one`.
+    /// Lets members in and fetches missed messages, as far as possible: for all members, or only for `one`. Returns
+    /// whether a member has to wait for a page.
     pub(super) fn settle_room(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
         room: &RoomName,
         one: Option<SessionId>,
-    ) {
+    ) -> bool {
         let key = StreamKey::Room(room.clone());
-        let mut progress = true;
+        let (mut progress, waits) = (true, Cell::new(false));
         // Members can join only after this node has subscribed to the room.
         while let (true, Some(live)) = (progress, shard.directory.live_position(&key)) {
             progress = false;
-            let has_room = |session: &Arc<Session>, pages_max| {
-                let pages = session.pending().1 / PAGE_BYTES;
-                let is_joining = pages_max > PAGES_MAX;
-                let debt_max = JOINING_DEBT_MAX * u32::from(is_joining);
-                pages < pages_max
-                    && session.outbox().bytes() < FEED_BYTES
-                    && self.charge_user(session, 0) <= debt_max
+            let Some(known) = shard.rooms.by_name.get(room) else {
+                return false;
             };
-            let Some(known) = shard.rooms.by_name.get_mut(room) else {
-                return;
+            let has_room = |session: &Arc<Session>, purpose| {
+                let may = self.may_fetch(session, room, purpose);
+                waits.set(waits.get() || !may);
+                may
             };
-            for fetch in known.advance((live, one), has_room, Ticket::let_in) {
-                progress |= self.fetch(shard, ctx, room, fetch);
+            // One member after the other, so that each page is charged before the next one is allowed.
+            for id in one.map_or_else(|| known.waiting().collect(), |id| vec![id]) {
+                let known = shard.rooms.by_name.get_mut(room);
+                let fetches =
+                    known.map(|it| it.advance((live, Some(id)), has_room, Ticket::let_in));
+                for fetch in fetches.into_iter().flatten() {
+                    progress |= self.fetch(shard, ctx, room, fetch);
+                }
             }
         }
         shard.rooms.settled(room);
+        waits.get()
     }
 
     /// Fetches messages that a member has missed. Returns whether they have arrived already.
@@ -463,38 +465,41 @@ impl Dispatch {
                 .streams
                 .history(ctx, &key, fetch.from, PAGE_BYTES)
                 .ok();
-            self.charge_user(&session, page.as_ref().map_or(0, work::of_history));
-            return self.take_page(shard, room, &fetch, page);
+            return self.take_page(shard, room, (&session, &fetch), page);
         };
         let question = Question::History {
             key: key.clone(),
             at: fetch.from.position(),
             latest: 0,
         };
-        self.begin_page(&session, FETCH_WORK);
+        let estimate = self.begin_fetch(&session, &fetch);
         let (name, waiting) = (room.clone(), Arc::clone(&session));
         let origin = Origin::then(move |dispatch, _, answer| {
-            let page = match answer {
+            let mut page = match answer {
                 Answer::History(history) => Some(*history),
                 _ => None,
             };
-            dispatch.end_page(
-                &waiting,
-                FETCH_WORK,
-                page.as_ref().map_or(0, work::of_history),
-            );
+            dispatch.end_fetch(&waiting, &fetch, estimate);
             // Many pages may be under way. Those that find the outbox full are fetched again.
-            let page = page.filter(|_| !waiting.is_lagging());
+            if let Some(unused) = page.take_if(|_| waiting.is_lagging()) {
+                dispatch.charge_page(&waiting, &fetch, work::of_history(&unused), false);
+            }
+            let has_page = page.is_some();
             dispatch.with_shard(&key, |shard, ctx, _| {
                 // A failed fetch is repeated on the next tick.
-                if dispatch.take_page(shard, &name, &fetch, page) {
+                if dispatch.take_page(shard, &name, (&waiting, &fetch), page) {
                     dispatch.settle_room(shard, ctx, &name, Some(fetch.session));
                 }
             });
+            if has_page {
+                // The estimate is free again: for this session's other rooms, and for other sessions.
+                dispatch.feed_rooms(&waiting);
+                dispatch.feed_waiting_sessions(2);
+            }
         });
         if (self.push_to(&owner.id, Request::Ask(question), Some(origin))).is_err() {
-            self.end_page(&session, FETCH_WORK, 0);
-            self.take_page(shard, room, &fetch, None);
+            self.end_fetch(&session, &fetch, estimate);
+            self.take_page(shard, room, (&session, &fetch), None);
         }
         false
     }
@@ -504,7 +509,7 @@ impl Dispatch {
         &self,
         shard: &mut Shard,
         room: &RoomName,
-        fetch: &Fetch,
+        (waiting, fetch): (&Session, &Fetch),
         page: Option<StreamHistory>,
     ) -> bool {
         let key = StreamKey::Room(room.clone());
@@ -512,6 +517,8 @@ impl Dispatch {
         let live = shard.directory.live_position(&key);
         let known = shard.rooms.by_name.get_mut(room);
         let taken = known.and_then(|it| it.fetched(fetch, page.as_ref(), live, Ticket::let_in));
+        let cost = page.as_ref().map_or(0, work::of_history);
+        self.charge_page(waiting, fetch, cost, taken.is_some());
         let (Some((session, gap)), Some(page)) = (taken, page) else {
             return is_there;
         };

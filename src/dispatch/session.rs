@@ -10,6 +10,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::backlog::{Backlog, FrameKind};
+use super::catch_up::RoomTurns;
 use super::{Counters, Dispatch, FEED_BYTES};
 use crate::config::{Limits, millis};
 use crate::core::access::{Action, Basis, Lease, Leased, Question, Subject, Verdict};
@@ -49,8 +50,10 @@ pub struct Session {
     pub(super) gone: AtomicBool,
     /// The webhooks have got a `connected` event.
     pub(super) told: AtomicBool,
-    /// The stream waits until the client has read more.
+    /// The inbox or a room waits until the client has read more.
     pub(super) hungry: AtomicBool,
+    /// A room has fetched a page, so the inbox may add one delivery to a full outbox. Otherwise rooms could starve it.
+    pub(super) is_inbox_next: AtomicBool,
     /// Number of `qos` 1 sends and requested pages without an answer.
     pending: AtomicUsize,
     /// Bytes of their bodies.
@@ -77,6 +80,8 @@ struct SessionRooms {
     leases: Map<Leased, Lease>,
     /// Hashes of the ids of recent messages that the session does not want back.
     muted: VecDeque<u64>,
+    /// `None` until a room has to catch up, to save memory.
+    turns: Option<Box<RoomTurns>>,
 }
 
 impl SessionRooms {
@@ -84,7 +89,12 @@ impl SessionRooms {
     fn remove(&mut self, leased: &Leased) -> bool {
         self.leases.swap_remove(leased);
         match leased {
-            Leased::Room(room) => self.names.swap_remove(room),
+            Leased::Room(room) => {
+                if let Some(turns) = &mut self.turns {
+                    turns.remove(room);
+                }
+                self.names.swap_remove(room)
+            }
             Leased::Presence(key) => self.watched.swap_remove(key),
         }
     }
@@ -129,6 +139,7 @@ impl Session {
             gone: AtomicBool::new(false),
             told: AtomicBool::new(false),
             hungry: AtomicBool::new(false),
+            is_inbox_next: AtomicBool::new(false),
             pending: AtomicUsize::new(0),
             pending_bytes: AtomicUsize::new(0),
             recent: Mutex::default(),
@@ -196,7 +207,7 @@ impl Session {
         self.gone.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the stream waits until the client has read more, and clears the mark.
+    /// Returns whether the inbox or a room waits until the client has read more, and clears the mark.
     pub fn take_hungry(&self) -> bool {
         self.hungry.load(Ordering::Relaxed) && self.hungry.swap(false, Ordering::Relaxed)
     }
@@ -269,6 +280,22 @@ impl Session {
         let all = locked(&self.rooms);
         // Check `is_gone` last: a join can still add a name after the end.
         (all.as_ref()).is_some_and(|rooms| rooms.names.contains(room)) && !self.is_gone()
+    }
+
+    /// Changes the rooms that wait for a page, if the session is in `room`. `change` runs under the lock of the rooms.
+    pub(super) fn with_turns<T>(
+        &self,
+        room: &RoomName,
+        change: impl FnOnce(&mut RoomTurns) -> T,
+    ) -> Option<T> {
+        let mut all = locked(&self.rooms);
+        let rooms = all.as_mut().filter(|rooms| rooms.names.contains(room))?;
+        Some(change(rooms.turns.get_or_insert_default()))
+    }
+
+    /// Reads the rooms that wait for a page, if any ever has.
+    pub(super) fn read_turns<T>(&self, read: impl FnOnce(&RoomTurns) -> Option<T>) -> Option<T> {
+        read(locked(&self.rooms).as_ref()?.turns.as_ref()?)
     }
 
     /// Removes a room from the session. Returns whether the session was in it.
@@ -400,17 +427,35 @@ impl Session {
         self.queue(frames, FrameKind::Paced) == Queued::Yes
     }
 
-    /// Queues messages with `qos` 0, or drops and counts them. `messages` is their number, or 0 for an event.
+    /// Queues messages with `qos` 0, or drops and counts them. `messages` is their number.
     pub(super) fn offer(&self, frames: &Bytes, messages: u64, counters: &Counters) -> Queued {
-        let (kind, dropped) = match messages {
-            0 => (FrameKind::Event, &counters.slow_reader_events_dropped),
-            _ => (FrameKind::Transient, &counters.slow_reader_messages_dropped),
-        };
-        let queued = self.queue(frames, kind);
+        let queued = self.queue(frames, FrameKind::Transient);
         if queued == Queued::Dropped {
-            dropped.add_many(messages.max(1));
+            counters.slow_reader_messages_dropped.add_many(messages);
         }
         queued
+    }
+
+    /// Queues an event, or drops and counts it.
+    pub(super) fn offer_event(&self, frame: &Bytes, counters: &Counters) -> Queued {
+        let queued = self.queue(frame, FrameKind::Event);
+        if queued == Queued::Dropped {
+            counters.slow_reader_events_dropped.add();
+        }
+        queued
+    }
+
+    /// Queues what an envelope has: `messages` messages with `qos` 0, or an event if it has no message.
+    pub(super) fn offer_enveloped(
+        &self,
+        frames: &Bytes,
+        messages: u64,
+        counters: &Counters,
+    ) -> Queued {
+        match messages {
+            0 => self.offer_event(frames, counters),
+            _ => self.offer(frames, messages, counters),
+        }
     }
 
     /// Returns whether so much waits for the client that it must get no more stored messages of rooms.

@@ -62,11 +62,14 @@ impl Node {
     }
 
     fn join(&self, session: &Arc<Session>, since: Option<Resume>) {
-        let rooms = vec![JoinRoom::new(lobby(), since)];
+        self.join_all(session, &[lobby()], since);
+    }
+
+    fn join_all(&self, session: &Arc<Session>, rooms: &[RoomName], since: Option<Resume>) {
         let join = Join {
             id: "j".into(),
-            rooms,
-            single: true,
+            rooms: (rooms.iter().map(|it| JoinRoom::new(it.clone(), since))).collect(),
+            single: rooms.len() == 1,
         };
         let mut joining = self.dispatch.begin_join(session, join).unwrap();
         while self.dispatch.join_next(&mut joining) {}
@@ -230,4 +233,119 @@ fn pages_are_charged_to_the_user_by_their_size_across_reconnects() {
     };
     assert!(debt_after_pages_of(RoomName::new("empty").unwrap()).is_zero());
     assert!(!debt_after_pages_of(lobby()).is_zero());
+}
+
+fn messages(replies: &[Value]) -> usize {
+    replies.iter().filter(|it| it["type"] == "message").count()
+}
+
+/// Reads like a connection, which feeds the session when its outbox has drained. No time passes.
+fn drain(node: &Node) -> Vec<Value> {
+    let mut all = read(&node.reader);
+    while node.reader.take_hungry() {
+        node.dispatch.feed_session(&node.reader);
+        all.extend(read(&node.reader));
+    }
+    all
+}
+
+#[test]
+fn a_member_that_lags_catches_up_whatever_work_its_user_has_caused() {
+    let node = Node::new();
+    node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.dispatch.charge_user(&node.reader, u32::MAX);
+    assert_eq!(messages(&node.catch_up()), 60);
+}
+
+#[test]
+fn a_replay_goes_on_while_its_user_is_always_in_debt() {
+    let node = Node::new();
+    node.send(20, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.catch_up();
+    node.join(&node.reader, Some(Resume::Unknown));
+    let mut got = 0;
+    for _ in 0..80 {
+        node.dispatch.charge_user(&node.reader, u32::MAX);
+        later(&node.dispatch, &node.clock, Duration::from_millis(250));
+        got += messages(&read(&node.reader));
+    }
+    assert_eq!(got, 20);
+}
+
+#[test]
+fn first_pages_that_are_fetched_again_do_not_hold_up_a_join_of_many_rooms() {
+    let node = Node::new();
+    let rooms: Vec<_> = (0..100)
+        .map(|n| RoomName::new(&format!("r{n}")).unwrap())
+        .collect();
+    for room in &rooms {
+        node.send(7, &Recipient::from(room), Qos::AtLeastOnce);
+    }
+    let user = UserId::new("tabs").unwrap();
+    for _ in 0..5 {
+        let tab = session(&node.dispatch, &user);
+        read(&tab);
+        node.join_all(&tab, &rooms, Some(Resume::Unknown));
+        assert!(read(&tab).iter().any(|it| it["id"] == "j"));
+        node.dispatch.close(&tab);
+    }
+}
+
+#[test]
+fn the_rooms_and_the_inbox_of_a_session_take_turns_when_its_outbox_drains() {
+    let node = Node::new();
+    let quiet = RoomName::new("quiet").unwrap();
+    node.join_all(&node.reader, std::slice::from_ref(&quiet), None);
+    node.send(90, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    node.send(1, &Recipient::from(&quiet), Qos::AtLeastOnce);
+    node.sender.free("0");
+    node.send(1, &node.reader.user().into(), Qos::AtLeastOnce);
+    later(&node.dispatch, &node.clock, Duration::from_millis(50));
+    let got = drain(&node);
+    assert_eq!(messages(&got), 92);
+    assert_eq!(got[..45].iter().filter(|it| it["id"] == "0").count(), 3);
+    assert!(!node.dispatch.room_reports()[&lobby()].restless);
+}
+
+#[test]
+fn members_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
+    let node = Node::new();
+    let member = |n| session(&node.dispatch, &UserId::new(&format!("m{n}")).unwrap());
+    let members: Vec<_> = (0..150).map(member).collect();
+    for member in &members {
+        node.join(member, None);
+    }
+    node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
+    let take = |member: &Arc<Session>| {
+        let bytes = member.outbox().bytes();
+        let cx = Context::from_waker(Waker::noop());
+        while let Poll::Ready((batch, _)) = member.outbox().poll_take(&cx) {
+            member
+                .outbox()
+                .written(batch.iter().map(bytes::Bytes::len).sum());
+        }
+        bytes > 0
+    };
+    assert!(members.iter().all(take));
+    let mut pages = vec![0; members.len()];
+    for _ in 0..4 {
+        node.dispatch.tick();
+        let before: usize = pages.iter().sum();
+        for (member, pages) in members.iter().zip(&mut pages) {
+            *pages += usize::from(take(member));
+        }
+        // The first tick also has the unused budget of the one before.
+        assert!(pages.iter().sum::<usize>() - before <= if before == 0 { 128 } else { 64 });
+    }
+    assert!(pages.iter().all(|pages| *pages > 0), "{pages:?}");
+}
+
+#[test]
+fn messages_of_a_handler_are_dropped_for_a_slow_reader() {
+    let node = Node::new();
+    let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
+    let say = |_: &usize| (node.dispatch).say(&node.reader, node.sender.user(), "m", &body);
+    let taken = (0..50).filter(say).count();
+    assert!(taken < 50 && !node.reader.outbox().is_closing());
+    assert_eq!(read(&node.reader).len(), taken);
 }

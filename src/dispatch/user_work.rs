@@ -11,13 +11,14 @@ impl Dispatch {
     }
 
     /// Counts a requested page until [`Self::end_page`]. Its size is not known yet, so the user is charged an estimate.
-    /// Otherwise a user could request hundreds of pages before the first one counts.
-    pub(super) fn begin_page(&self, session: &Session, estimate: u32) {
+    /// Otherwise a user could request hundreds of pages before the first one counts. Returns the part that was charged.
+    #[must_use]
+    pub(super) fn begin_page(&self, session: &Session, estimate: u32) -> u32 {
         session.await_page();
-        self.charge_user(session, estimate);
+        (session.budget).reserve(&self.user_work_rate, estimate, self.since_start())
     }
 
-    /// Replaces the estimate for a page with its cost.
+    /// Replaces the estimate that [`Self::begin_page`] has returned with the cost of the page.
     pub(super) fn end_page(&self, session: &Session, estimate: u32, cost: u32) {
         session.budget.refund(&self.user_work_rate, estimate);
         self.charge_user(session, cost);

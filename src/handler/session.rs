@@ -126,7 +126,7 @@ impl Session {
     /// Queues a message for this session only: a `message` of the stream `inbox` that is not kept (qos 0). The sender
     /// need not be a user who ever connects. [`Handle::send`] reaches all sessions of the user.
     ///
-    /// Returns false if the session is closing, for example because its client does not read (4413).
+    /// Returns false if the session is closing, or if the message is dropped because the client reads too slowly.
     pub fn send(&self, from: &UserId, body: impl Into<Body>) -> bool {
         let (dispatch, body) = (&self.handle().dispatch, body.into());
         dispatch.say(&self.0.0.session, from, &new_id(), body.as_str())

@@ -81,9 +81,10 @@ impl Server {
 
 /// Limits the bytes that the kernel holds for a client and has not sent yet. Linux would hold megabytes, and report no
 /// progress until a third of them is gone. A slow client would look dead, and its pings would wait behind all of them.
+/// With this limit the steps of progress are those of the client's receive window, 48 to 128 KiB on Linux.
 #[cfg(target_os = "linux")]
 fn limit_unsent_bytes(stream: &TcpStream) {
-    const UNSENT_BYTES_MAX: u32 = 512 * 1024;
+    const UNSENT_BYTES_MAX: u32 = 32 * 1024;
     if let Err(error) = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX) {
         tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
     }

@@ -423,8 +423,18 @@ impl Translator {
                 self.unsubscribe(&said.room, code, &said.message)
             }
             "error" if self.phase == Phase::Connecting => vec![error_of(self.connect, said)],
+            "error" if said.code == ErrorCode::Unknown.as_str() => self.events_dropped(said),
             _ => Vec::new(),
         }
+    }
+
+    /// Makes the client subscribe again to the rooms whose joins and leaves it may have missed. The protocol has no
+    /// other way to report a gap.
+    fn events_dropped(&mut self, said: &Said<'_>) -> Vec<Reply> {
+        let rooms = self.rooms.iter().filter(|(_, room)| room.tells_members);
+        let names: Vec<_> = rooms.map(|(name, _)| name.clone()).collect();
+        let end = |name: &String| self.unsubscribe(name, INSUFFICIENT_STATE, &said.message);
+        names.iter().flat_map(end).collect()
     }
 
     /// Answers the `connect` command. If the token names rooms, the answer waits until they are joined.

@@ -352,3 +352,16 @@ fn a_client_subscribes_again_if_the_backend_has_not_confirmed_its_right() {
     let push = &heard(&mut client, error)[0]["push"];
     assert_eq!(push["unsubscribe"]["code"], 2500);
 }
+
+#[test]
+fn after_dropped_events_a_client_subscribes_again_to_the_rooms_whose_members_it_follows() {
+    let mut client = welcomed();
+    subscribe(&mut client, "a", "e1");
+    subscribe(&mut client, "b", "e1");
+    client.rooms.get_mut("b").unwrap().tells_members = true;
+    let error = r#"{"type":"error","code":"unknown","message":"x","retry":true}"#;
+    let replies = heard(&mut client, error);
+    assert_eq!(replies.len(), 1);
+    assert_eq!(replies[0]["push"]["channel"], "b");
+    assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
+}

@@ -168,6 +168,8 @@ fn a_client_that_does_not_read_is_closed_as_too_slow() {
     // The messages exceed the socket buffers of the system.
     let taken = (0..10_000).take_while(|_| session.send(&user("host"), &*body));
     assert!(taken.count() < 10_000);
+    // Messages are dropped first. The session ends after the heartbeat timeout.
+    crate::support::wait_until(3 * PATIENCE, "the session is closed", || !session.is_open());
     calls.expect(&["TooSlow alice", "close alice"]);
     assert_eq!(ring.metric(0, "slow_readers"), 1);
     assert!(!session.send(&user("host"), "more"));

@@ -78,6 +78,7 @@ fn large_pings_count_as_work() {
         "{:?}",
         start.elapsed()
     );
+    assert!(cluster.nodes[0].metric("ringpost_reads_put_off_total") > 0);
 }
 
 #[test]
