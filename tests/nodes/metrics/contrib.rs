@@ -145,6 +145,12 @@ fn every_counter_of_the_nodes_own_errors_has_an_alert() {
     const OF_CLIENTS: [&str; 3] = ["protocol_errors", "tls_errors", "admin_tls_errors"];
     // `ringpost_key_files_unusable` and `ringpost_suspicions_total` show the same, for as long as it matters.
     const COVERED: [&str; 2] = ["key_reload_errors", "gossip_dropped"];
+    // No errors: a rule asks for the first, and any client on a slow network causes the others.
+    const INTENDED: [&str; 3] = [
+        "unread_dropped",
+        "slow_reader_messages_dropped",
+        "slow_reader_events_dropped",
+    ];
     let cluster = Cluster::of(1, &[]);
     let alerted = metrics_in(&read(ALERTS));
     for name in metrics_in(&cluster.nodes[0].get_admin("/metrics").text()) {
@@ -154,7 +160,9 @@ fn every_counter_of_the_nodes_own_errors_has_an_alert() {
         let is_error = ["_errors", "_panics", "_stalls", "_dropped"]
             .iter()
             .any(|it| short.ends_with(it));
-        let is_excused = OF_CLIENTS.contains(&short) || COVERED.contains(&short);
+        let is_excused = [&OF_CLIENTS[..], &COVERED, &INTENDED]
+            .concat()
+            .contains(&short);
         assert!(!is_error || is_excused || alerted.contains(&name), "{name}");
     }
 }
