@@ -11,8 +11,8 @@ COPY . .
 # The caches are the builder's, not the image's: only what is copied out stays.
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    cargo build --release --locked --bin ringpost \
- && install -D -m 0755 target/release/ringpost /out/ringpost \
+    cargo build --profile dist --locked --bin ringpost \
+ && install -D -m 0755 target/dist/ringpost /out/ringpost \
  && strip --strip-debug /out/ringpost \
  && install -d /out/data
 

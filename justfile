@@ -69,10 +69,9 @@ soak minutes="30":
 bench:
     .ci/run bench
 
-# Profiles a release build, and writes the order of its functions to link/hot.ld. Needs perf.
-hot-functions:
-    cargo build --release
-    link/update target/release/ringpost
+# Builds the program that we ship, target/dist/ringpost.
+dist:
+    cargo build --profile dist --locked
 
 # Starts three nodes in one process, with web pages.
 demo:

@@ -171,7 +171,7 @@ fn the_image_and_the_package_have_all_files_that_the_build_needs() {
             assert!(there, "{path} is not among {copied:?}");
         }
     }
-    let needed = ["src", "proto", "build.rs", "link/hot.ld", "README.md"].map(PathBuf::from);
+    let needed = ["src", "proto", "build.rs", "README.md"].map(PathBuf::from);
     let documents = included(&[DOCUMENTS]);
     for path in needed.into_iter().chain(included(&COMPILED)) {
         // The image build does not test documents.
