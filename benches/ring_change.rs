@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use ringpost::config::Config;
 use ringpost::core::partition::Resume;
-use ringpost::core::protocol::{Qos, Recipient, Send, Shape};
+use ringpost::core::protocol::{Qos, Recipient, Send};
 use ringpost::core::ring::{Partitions, Seed};
 use ringpost::core::trust::Principal;
 use ringpost::core::view::{Member, MemberState, View};
@@ -106,7 +106,6 @@ fn main() {
                 qos: Qos::AtLeastOnce,
                 notify: false,
                 echo: true,
-                shape: Shape::default(),
             };
             dispatch.send(&session, &send);
             session

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::*;
-use crate::core::protocol::{Qos, Receipt, Recipient, Send as Message, Shape};
+use crate::core::protocol::{Qos, Receipt, Recipient, Send as Message};
 use crate::dispatch::tests::view;
 use crate::dispatch::{DispatchConfig, SystemClock};
 use crate::error::ErrorCode;
@@ -57,7 +57,6 @@ fn send(node: &Dispatch, id: &str) -> oneshot::Receiver<Receipt> {
         qos: Qos::AtLeastOnce,
         notify: false,
         echo: true,
-        shape: Shape::default(),
     };
     node.send_of_backend(&user, &message, None)
 }

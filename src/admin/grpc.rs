@@ -286,7 +286,6 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
             qos,
             notify: message.notify,
             echo: true,
-            shape: protocol::Shape::default(),
         },
     })
 }

@@ -7,10 +7,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::io::Write as _;
-use std::ops::Range;
 
 use bytes::Bytes;
-use memchr::memchr2;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -94,7 +92,6 @@ pub struct Send<'a> {
     pub notify: bool,
     /// Deliver the message to the sender, too, if the sender is in the room.
     pub echo: bool,
-    pub shape: Shape<'a>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -240,9 +237,6 @@ pub struct RequestLimits {
 
 /// Parses a text message of a client. Unknown fields are ignored.
 pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, Refusal> {
-    if let Some(send) = usual_send(text) {
-        return Ok(Request::Send(send));
-    }
     let fields = fields_of(text)?;
     let kind = (fields.get("type")).map_err(|fault| refuse(&fields, fault))?;
     let kind = kind.and_then(text_of);
@@ -390,91 +384,6 @@ fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<Send<'a>, Fault> {
         qos,
         notify,
         echo,
-        shape: Shape::default(),
-    })
-}
-
-/// The text of a `send` up to its body, which is the last field. Requests that differ there only in the id have the same
-/// recipient and options. Empty for requests of an unusual form.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Shape<'a> {
-    text: Cow<'a, str>,
-    /// The place of the id with its quotes, or 0..0 without an id.
-    id: Range<usize>,
-}
-
-impl Shape<'_> {
-    pub fn into_owned(self) -> Shape<'static> {
-        Shape {
-            text: Cow::Owned(self.text.into_owned()),
-            id: self.id,
-        }
-    }
-
-    /// Returns the id, which may be empty, and the body of a `send` of this shape.
-    pub fn read<'a>(&self, text: &'a str) -> Option<(&'a str, &'a str)> {
-        let before = self.text.get(..self.id.start)?;
-        let rest = self
-            .text
-            .get(self.id.end..)
-            .filter(|rest| !rest.is_empty())?;
-        let mut json = Compact(text.strip_prefix(before)?);
-        let mut id = "";
-        if !self.id.is_empty() {
-            id = json.string().filter(|id| is_request_id(id))?;
-        }
-        let body = json.skip(rest).then(|| json.value())??;
-        (json.0 == "}").then_some((id, within_limits(body).ok()?))
-    }
-}
-
-/// Parses a `send` without rare fields, and without spaces and escapes outside of the body. This is most of what clients
-/// send, and takes an eighth of the time of the general parser. Returns `None` for all others, also for invalid ones.
-pub fn usual_send(text: &str) -> Option<Send<'_>> {
-    let (mut id, mut to, mut qos, mut body) = (None, None, None, None);
-    let (mut json, mut count, mut is_send) = (Compact(text), 0, false);
-    let at = |rest: &str| text.len() - rest.len();
-    let mut shape = Shape::default();
-    while json.skip(if count == 0 { "{" } else { "," }) {
-        count += 1;
-        if json.skip(r#""type":"send""#) {
-            is_send = true;
-        } else if json.skip(r#""to":{"user":"#) {
-            to = Some(StreamKey::Inbox(UserId::new(json.string()?).ok()?));
-            json.skip("}").then_some(())?;
-        } else if json.skip(r#""to":{"room":"#) {
-            to = Some(StreamKey::Room(RoomName::new(json.string()?).ok()?));
-            json.skip("}").then_some(())?;
-        } else if json.skip(r#""qos":0"#) {
-            qos = Some(Qos::AtMostOnce);
-        } else if json.skip(r#""qos":1"#) {
-            qos = Some(Qos::AtLeastOnce);
-        } else if json.skip(r#""id":"#) {
-            shape.id.start = at(json.0);
-            id = Some(json.string()?);
-            shape.id.end = at(json.0);
-        } else {
-            json.skip(r#""body":"#).then_some(())?;
-            let before = &text[..at(json.0)];
-            body = Some(json.value()?);
-            if json.0 == "}" {
-                shape.text = before.into();
-            }
-        }
-    }
-    // No field may be repeated.
-    let is_whole = count == 3 + u32::from(id.is_some()) + u32::from(qos.is_some()) && json.0 == "}";
-    let qos = qos.unwrap_or(Qos::AtLeastOnce);
-    let is_named = id.map_or(qos == Qos::AtMostOnce, is_request_id);
-    (is_send && is_whole && is_named).then_some(())?;
-    Some(Send {
-        id: id.unwrap_or_default().into(),
-        to: Recipient::Stream(to?),
-        body: within_limits(body?).ok()?,
-        qos,
-        notify: false,
-        echo: true,
-        shape,
     })
 }
 
@@ -666,25 +575,19 @@ impl<'a> Message<'a> {
         MESSAGE_BYTES + self.id.len() + self.from.len() + 2 * to.len() + self.body.len()
     }
 
-    /// Appends the frame for the recipient. Returns it as a template for similar messages.
-    pub fn append_frame(&self, frames: &mut Vec<u8>) -> Template {
-        let mut parts = <[Range<usize>; 3]>::default();
-        frame::append_text(frames, |json| parts = self.append_object(json));
-        // The size of the header was not known before, so the object may have moved.
-        let (before, now) = (parts[2].end, frames.len());
-        Template(parts.map(|part| part.start + now - before..part.end + now - before))
+    /// Appends the frame for the recipient.
+    pub fn append_frame(&self, frames: &mut Vec<u8>) {
+        frame::append_text(frames, |json| self.append_object(json));
     }
 
-    /// Appends the object for the recipient. Returns the byte ranges of a [`Template`].
-    /// [`Object`] would take twice as long.
-    fn append_object(&self, json: &mut Vec<u8>) -> [Range<usize>; 3] {
+    /// Appends the object for the recipient. [`Object`] would take twice as long.
+    fn append_object(&self, json: &mut Vec<u8>) {
         let to = self.to.map_or("everyone", StreamKey::as_str);
         let (stream, before, after) = match self.to {
             Some(StreamKey::Inbox(_)) => ("inbox".into(), r#"{"user":"#, "}"),
             Some(StreamKey::Room(_)) => (Cow::from(format!("room:{to}")), r#"{"room":"#, "}"),
             None => (to.into(), "", ""),
         };
-        let start = json.len();
         json.extend_from_slice(br#"{"type":"message","stream":"#);
         quote(json, &stream);
         if let Some(Position { epoch, offset }) = self.position {
@@ -692,9 +595,7 @@ impl<'a> Message<'a> {
             written.expect("memory takes all");
         }
         json.extend_from_slice(br#","id":"#);
-        let before_id = start..json.len();
         quote(json, self.id);
-        let start = json.len();
         json.extend_from_slice(br#","from":"#);
         quote(json, self.from);
         json.extend_from_slice(br#","to":"#);
@@ -702,31 +603,10 @@ impl<'a> Message<'a> {
         quote(json, to);
         json.extend_from_slice(after.as_bytes());
         json.extend_from_slice(br#","body":"#);
-        let before_body = start..json.len();
         json.extend_from_slice(self.body.as_bytes());
-        let start = json.len();
         json.extend_from_slice(br#","ts":"#);
         json.extend_from_slice(itoa::Buffer::new().format(self.ts).as_bytes());
         json.push(b'}');
-        [before_id, before_body, start..json.len()]
-    }
-}
-
-/// Three byte ranges in a buffer of frames: the text of a message before its id, between the id and the body, and after it.
-#[derive(Debug)]
-pub struct Template([Range<usize>; 3]);
-
-impl Template {
-    /// Appends the frame of a message with another id and body to the same buffer.
-    pub fn append_frame(&self, id: &str, body: &str, frames: &mut Vec<u8>) {
-        let [before_id, before_body, after] = self.0.clone();
-        frame::append_text(frames, |json| {
-            json.extend_from_within(before_id);
-            quote(json, id);
-            json.extend_from_within(before_body);
-            json.extend_from_slice(body.as_bytes());
-            json.extend_from_within(after);
-        });
     }
 }
 
@@ -1260,38 +1140,6 @@ fn text_of(raw: &str) -> Option<Cow<'_, str>> {
     }
     let text = serde_json::from_str::<Text<'_>>(raw).ok();
     text.map(|text| text.0)
-}
-
-/// The rest of a JSON text.
-struct Compact<'a>(&'a str);
-
-impl<'a> Compact<'a> {
-    /// Skips `part` if the text begins with it. Returns whether it did.
-    fn skip(&mut self, part: &str) -> bool {
-        let rest = self.0.strip_prefix(part);
-        self.0 = rest.unwrap_or(self.0);
-        rest.is_some()
-    }
-
-    /// Reads a string without escapes.
-    fn string(&mut self) -> Option<&'a str> {
-        let text = self.0.strip_prefix('"')?;
-        let (text, rest) = text.split_at(memchr2(b'"', b'\\', text.as_bytes())?);
-        self.0 = rest.strip_prefix('"')?;
-        let least = text.bytes().fold(u8::MAX, u8::min);
-        (least >= 0x20).then_some(text)
-    }
-
-    /// Reads any value.
-    fn value(&mut self) -> Option<&'a str> {
-        let text = self.0;
-        if self.string().is_none() {
-            let mut values = serde_json::Deserializer::from_str(text).into_iter::<&RawValue>();
-            values.next()?.ok()?;
-            self.0 = &text[values.byte_offset()..];
-        }
-        Some(text[..text.len() - self.0.len()].trim_ascii_start())
-    }
 }
 
 /// The fields of a JSON object, in their order. `null` is a value like any other.

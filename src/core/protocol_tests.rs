@@ -434,23 +434,6 @@ proptest! {
     }
 
     #[test]
-    fn both_parsers_read_a_send_in_the_same_way(
-        fields in prop::collection::vec(prop::sample::select(vec![
-            r#""type":"send""#, r#""type":"send""#, r#""type":"join""#, r#""id":"m1""#, r#""id":"""#,
-            r#""id":"\u0031""#, r#""id":1"#, r#""to":{"user":"bob"}"#, r#""to":{"room":"bob"}"#,
-            r#""to":{"user":""}"#, r#""to":{"user":"bob","x":1}"#, r#""to":"everyone""#, r#""qos":0"#,
-            r#""qos":1"#, r#""qos":10"#, r#""qos":0.0"#, r#""body":"a text""#, r#""body":"\"""#,
-            "\"body\":\"\n\"", r#""body":  {"a":[1,-2.5e3,null]} "#, r#""body":nul"#, r#""body":01"#,
-            r#""body":"x"y"#, r#""echo":false"#, r#""notify":true"#, r#""x":1"#, "", " ", "}",
-        ]), 3..7)
-    ) {
-        let text = format!("{{{}}}", fields.join(","));
-        // The fast parser takes no text that begins with a space.
-        let spaced = format!(" {text}");
-        prop_assert_eq!(read(&text), read(&spaced));
-    }
-
-    #[test]
     fn an_ack_contains_exactly_the_given_position(
         round in 1_u32.., generation in any::<u64>(), offset in 0..OFFSET_END,
     ) {
@@ -674,30 +657,6 @@ fn receipts_that_are_sent_together_are_the_same_frames() {
             receipts(ids.iter().map(|id| &**id), receipt),
             alone.concat()
         );
-    }
-}
-
-#[test]
-fn a_frame_made_from_a_template_equals_one_made_alone() {
-    let to = StreamKey::from(&user("b\"ob"));
-    // Each size of a header comes first, and follows the others.
-    let bodies = [1, 200, 70_000].map(|size| "1".repeat(size));
-    let message = |id, body| Message {
-        position: None,
-        id,
-        from: "a",
-        to: Some(&to),
-        body,
-        ts: 7,
-    };
-    for first in &bodies {
-        let mut frames = b"before".to_vec();
-        let template = message("m", first).append_frame(&mut frames);
-        for body in &bodies {
-            let start = frames.len();
-            template.append_frame("n\n", body, &mut frames);
-            assert!(frames[start..] == Reply::Message(message("n\n", body)).frame());
-        }
     }
 }
 
@@ -940,77 +899,15 @@ proptest! {
     }
 }
 
-/// Returns requests of few forms, most of them valid, so that two of them are often alike.
-fn similar_sends() -> impl Strategy<Value = String> {
-    let fields = (
-        prop::sample::select(vec![r#""type":"send""#, r#""type":"ping""#]),
-        prop::sample::select(vec![r#""to":{"user":"a"}"#, r#""to":{"room":"a"}"#]),
-        prop::sample::select(vec![r#""qos":0"#, r#""qos":1"#, r#""notify":true"#]),
-        prop::sample::select(vec![r#""id":"1""#, r#""id":"22""#, r#""id":"\u0031""#, ""]),
-        prop::sample::select(vec![
-            r#""body":"x""#,
-            r#""body": [2] "#,
-            r#""body":{"body":1}"#,
-        ]),
-    );
-    let orders = [[0, 3, 1, 2, 4], [0, 1, 2, 3, 4], [0, 1, 2, 4, 3]];
-    (fields, prop::sample::select(orders.to_vec())).prop_map(
-        |((kind, to, qos, id, body), order)| {
-            let fields = order.map(|place| [kind, to, qos, id, body][place]);
-            let fields: Vec<_> = fields.into_iter().filter(|it| !it.is_empty()).collect();
-            format!("{{{}}}", fields.join(","))
-        },
-    )
-}
-
-proptest! {
-    #[test]
-    fn sends_of_one_shape_differ_only_in_the_id_and_the_body(
-        first in similar_sends(), next in similar_sends(),
-    ) {
-        if let Some(first) = usual_send(&first)
-            && let Some((id, body)) = first.shape.read(&next)
-        {
-            let Ok(Request::Send(parsed)) = read(&next) else {
-                return Err(TestCaseError::fail(next));
-            };
-            let shape = parsed.shape.clone();
-            prop_assert_eq!(&parsed, &Send { id: id.into(), body, shape, ..first });
-        }
-    }
-}
-
-#[test]
-fn a_send_of_a_known_shape_is_recognised() {
-    for (id, next_id, shown) in [("", "", ""), (r#""id":"1","#, r#""id":"23","#, "23")] {
-        let with = |id: &str, body: &str| {
-            format!(r#"{{"type":"send",{id}"to":{{"user":"a"}},"qos":0,"body":{body}}}"#)
-        };
-        let (first, next) = (with(id, "1"), with(next_id, r#"{"b":"2"}"#));
-        let shape = usual_send(&first).unwrap().shape;
-        assert_eq!(shape.read(&next), Some((shown, r#"{"b":"2"}"#)));
-        for invalid in [r#"1,"notify":true"#, "x", ""] {
-            assert_eq!(shape.read(&with(next_id, invalid)), None);
-        }
-        let long_id = format!(r#""id":"{}","#, "i".repeat(65));
-        assert_eq!(shape.read(&with(&long_id, "1")), None);
-        let to_another = next.replace(r#""a""#, r#""b""#);
-        assert_eq!(shape.read(&to_another), None);
-    }
-}
-
 #[test]
 fn a_number_of_more_than_1000_digits_is_refused_by_every_parser() {
     let send =
         |body: &str| format!(r#"{{"type":"send","id":"a","to":{{"user":"b"}},"body":{body}}}"#);
-    let first = send("1");
-    let shape = usual_send(&first).unwrap().shape;
     for (digits, is_valid) in [(1000, true), (1001, false)] {
         let body = "1".repeat(digits);
         let call = format!(r#"{{"type":"call","id":"a","method":"m","body":{body}}}"#);
         let of_backend = format!(r#"{{"id":"a","from":"a","to":{{"user":"b"}},"body":{body}}}"#);
         assert_eq!(read(&send(&body)).is_ok(), is_valid);
-        assert_eq!(shape.read(&send(&body)).is_some(), is_valid);
         assert_eq!(read(&call).is_ok(), is_valid);
         assert_eq!(parse_of_backend(&of_backend).message.is_ok(), is_valid);
         assert_eq!(check_body(&body).is_ok(), is_valid);

@@ -58,11 +58,6 @@ pub fn of_message(bytes: usize) -> u32 {
     times(bytes / 1024, KIB).saturating_add(MESSAGE)
 }
 
-/// The cost of a message that differs from an earlier one only in the id and the body. It takes as long as a ping.
-pub fn of_similar(bytes: usize) -> u32 {
-    times(bytes / 1024, KIB).saturating_add(PING)
-}
-
 /// The cost of parsing so many bytes of a request that are not its body. A `ping` may be as large as a message.
 pub fn of_fields(bytes: usize) -> u32 {
     times(bytes / 128, FIELDS)
@@ -157,13 +152,9 @@ impl Work {
         self.owe(cost);
     }
 
-    pub fn is_turn_over(&self) -> bool {
-        self.turn >= TURN
-    }
-
     /// Returns whether the turn of this session is over. If so, its next turn begins.
     pub fn ends_turn(&mut self) -> bool {
-        let ends = self.is_turn_over();
+        let ends = self.turn >= TURN;
         if ends {
             self.turn = 0;
         }

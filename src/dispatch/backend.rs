@@ -430,7 +430,6 @@ mod tests {
     use super::super::tests::{session, starting_with};
     use super::super::{Clock, SystemClock};
     use super::*;
-    use crate::core::protocol::Shape;
 
     /// A clock that advances by a millisecond with each call.
     #[derive(Debug)]
@@ -463,7 +462,6 @@ mod tests {
                 qos: Qos::AtLeastOnce,
                 notify: false,
                 echo: true,
-                shape: Shape::default(),
             };
             dispatch.send(&sender, &send);
         }

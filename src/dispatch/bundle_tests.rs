@@ -3,7 +3,7 @@ use super::tests::{doubtful, session, user_of, written};
 use super::*;
 use crate::core::frame;
 use crate::core::link::{Answer, Outcome, Reply as Said, Request};
-use crate::core::protocol::{Qos, Recipient, Send, usual_send};
+use crate::core::protocol::{Qos, Recipient, Send};
 use crate::id::UserId;
 
 /// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
@@ -74,19 +74,16 @@ fn messages_sent_in_one_go_travel_together_in_order() {
 }
 
 #[test]
-fn a_message_of_a_known_shape_joins_the_earlier_ones() {
+fn messages_without_an_id_get_different_ones() {
     let (dispatch, link, theirs, sender) = linked();
     let mut bundles = Bundles::default();
-    let text = |to: &UserId, body| {
-        format!(r#"{{"type":"send","to":{{"user":"{to}"}},"qos":0,"body":{body}}}"#)
-    };
-    let first = text(&theirs, 1);
-    assert_eq!(bundles.similar(&first), None);
-    dispatch.send_soon(&sender, &usual_send(&first).unwrap(), &mut bundles);
-    assert_eq!(bundles.similar(&text(sender.user(), 2)), None);
-    let next = text(&theirs, 2);
-    let (place, message) = bundles.similar(&next).expect("the shape is known");
-    dispatch.add_to_bundle(&sender, place, message, &mut bundles);
+    for body in ["1", "2"] {
+        let send = Send {
+            body,
+            ..message("", Recipient::from(&theirs), Qos::AtMostOnce)
+        };
+        dispatch.send_soon(&sender, &send, &mut bundles);
+    }
     dispatch.send_bundles(&sender, &mut bundles);
     let batch = link.take_batch(10, 1 << 20);
     let [(0, Request::Envelope(envelope))] = &batch[..] else {

@@ -9,7 +9,7 @@ use super::tests::{Hand, doubtful, doubtful_with, later, session, user_of, view}
 use super::*;
 use crate::core::frame;
 use crate::core::link::{Answer, Outcome, Reply as Said, Request};
-use crate::core::protocol::{Qos, Recipient, Send, Shape};
+use crate::core::protocol::{Qos, Recipient, Send};
 use crate::core::view::Member;
 use crate::core::view::MemberState::{Alive, Down, Suspect};
 use crate::id::UserId;
@@ -30,7 +30,6 @@ pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> Send<'_> {
         qos,
         notify: false,
         echo: true,
-        shape: Shape::default(),
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::tests::{later, session, starting_with};
 use super::*;
 use crate::core::link::Outcome;
-use crate::core::protocol::{Join, JoinRoom, Qos, Recipient, Send, Shape};
+use crate::core::protocol::{Join, JoinRoom, Qos, Recipient, Send};
 use crate::id::{RoomName, UserId};
 use crate::lock::locked;
 
@@ -55,7 +55,6 @@ fn visit(dispatch: &Dispatch, number: usize) {
                 qos: Qos::AtLeastOnce,
                 notify: false,
                 echo: true,
-                shape: Shape::default(),
             },
         );
     }

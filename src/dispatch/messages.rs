@@ -61,10 +61,6 @@ pub enum Waiter {
 impl Dispatch {
     /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
     pub fn send(&self, session: &Arc<Session>, send: &Send<'_>) {
-        if let (Recipient::Stream(to), Qos::AtMostOnce) = (&send.to, send.qos) {
-            // Saves two allocations: the list of bundles, and the copy of the shape.
-            return self.route_bundle(session, self.bundle(session, to, send));
-        }
         let mut bundles = Bundles::default();
         self.send_soon(session, send, &mut bundles);
         self.send_bundles(session, &mut bundles);
@@ -1000,7 +996,7 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
 mod tests {
     use super::super::tests::{later, session, starting_with};
     use super::*;
-    use crate::core::protocol::{Join, JoinRoom, Shape};
+    use crate::core::protocol::{Join, JoinRoom};
     use crate::id::RoomName;
 
     const MEMBERS: u64 = 500;
@@ -1036,7 +1032,6 @@ mod tests {
                 qos,
                 notify: false,
                 echo: true,
-                shape: Shape::default(),
             };
             dispatch.send(&members[0], &send);
             let mut last = before;

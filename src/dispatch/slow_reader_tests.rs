@@ -8,7 +8,7 @@ use super::tests::{Hand, later, session, starting_with};
 use super::*;
 use crate::core::frame;
 use crate::core::partition::Resume;
-use crate::core::protocol::{Join, JoinRoom, Page, Qos, Recipient, Send, Shape};
+use crate::core::protocol::{Join, JoinRoom, Page, Qos, Recipient, Send};
 use crate::id::{RoomName, UserId};
 
 const OUTBOX_BYTES: usize = 128 * 1024;
@@ -86,7 +86,6 @@ impl Node {
                 qos,
                 notify: false,
                 echo: true,
-                shape: Shape::default(),
             };
             self.dispatch.send(&self.sender, &send);
             while self.dispatch.fan_out_next() {}

@@ -10,7 +10,7 @@ use crate::core::link::{Answer, Outcome, Question, Registration, Reply as Said, 
 use crate::core::partition::{
     Number, PartitionConfig, Position, Resume, StreamHistory, StreamLimits,
 };
-use crate::core::protocol::{Join, JoinRoom, Qos, Recipient, Send, Shape};
+use crate::core::protocol::{Join, JoinRoom, Qos, Recipient, Send};
 use crate::core::ring::{Partitions, Seed};
 use crate::core::trust::Principal;
 use crate::core::view::{Member, MemberState};
@@ -249,7 +249,6 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
             qos: Qos::AtMostOnce,
             notify: false,
             echo: true,
-            shape: Shape::default(),
         };
         dispatch.send(&sender, &send);
     };

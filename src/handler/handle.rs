@@ -11,7 +11,7 @@ use super::Body;
 use crate::core::api::route::ROOM_USERS_MAX;
 use crate::core::link::{Removal, UserSession};
 use crate::core::protocol::{
-    Messages, Page, Qos, Receipt, Recipient, Send as Request, Shape, check_promise, is_request_id,
+    Messages, Page, Qos, Receipt, Recipient, Send as Request, check_promise, is_request_id,
 };
 use crate::core::roster::RosterPage;
 use crate::dispatch::Dispatch;
@@ -112,7 +112,6 @@ impl Handle {
             qos,
             notify: options.notify,
             echo: true,
-            shape: Shape::default(),
         };
         Ok(self.dispatch.send_of_backend(from, &send, None))
     }

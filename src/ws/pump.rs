@@ -157,7 +157,7 @@ struct Pump<'a, S> {
     socket: S,
     already_read: Bytes,
     decoder: Decoder,
-    /// Messages that were read, and wait: they are unusual, or the session may not cause more work yet.
+    /// Messages that were read, and wait: the session may not cause more work yet.
     unread: VecDeque<Result<Event, Violation>>,
     stage: Stage,
     /// Frames taken from the outbox and not yet written completely.
@@ -208,7 +208,7 @@ struct Checked {
 enum Step {
     /// The session was accepted or refused.
     Opened,
-    /// Some bytes were read. Messages may be in `unread` and `bundles`.
+    /// Some bytes were read. Messages may be in `unread`.
     Read,
     Deadline,
     /// The last frame is written.
@@ -490,66 +490,13 @@ impl<S: Stream> Pump<'_, S> {
         })
     }
 
-    /// Decodes what was read. Usual messages are sent from the read buffer, and all others wait in `unread`.
-    ///
-    /// *Invariant:* `bundles` is empty here. So the rights are checked at least once for each recipient and read.
+    /// Decodes what was read into `unread`.
     fn decode(&mut self, read: &mut [u8]) {
         self.alive();
         self.work.owe_as_user(work::READ);
-        let may_send = self.translator.is_none() && self.server.program.is_none();
-        let (mut decoder, limits) = (std::mem::take(&mut self.decoder), self.server.frames);
-        let half = read.len() / 2;
-        let take = |text: &str| may_send && self.send_at_once(text, text.len() > half);
-        let events = decoder.decode_with(&limits, read, take);
-        let frames = std::mem::take(&mut decoder.frames);
+        self.unread = self.decoder.decode(&self.server.frames, read).into();
+        let frames = std::mem::take(&mut self.decoder.frames);
         self.work.add(work::FRAME * frames);
-        self.decoder = decoder;
-        self.unread = events.into();
-    }
-
-    /// Sends a usual message. Returns false if it has to wait in `unread`. `is_alone` is true if the message takes more
-    /// than half of the read. Few others can follow then, so it does not wait in `bundles`.
-    fn send_at_once(&mut self, text: &str, is_alone: bool) -> bool {
-        if let Some((place, message)) = self.bundles.similar(text) {
-            self.count_message(work::of_similar(text.len()));
-            if self.admit(Some(message.0)) {
-                let dispatch = &self.server.dispatch;
-                dispatch.add_to_bundle(self.session, place, message, &mut self.bundles);
-            } else {
-                // Makes the next text take the checks below.
-                self.send_bundles();
-            }
-            return true;
-        }
-        let is_closing = self.session.outbox().is_closing();
-        if is_closing || self.has_to_wait() || self.work.is_turn_over() {
-            return false;
-        }
-        let Some(request) = protocol::usual_send(text).map(Request::Send) else {
-            return false;
-        };
-        let action = wanted(self.session, &request, 0);
-        if action.is_some_and(|it| self.objection(it).is_some()) {
-            return false;
-        }
-        self.count_message(work::of_message(text.len()));
-        self.strange = 0;
-        if !self.admit(request.id()) {
-            return true;
-        }
-        if let (Request::Send(send), true) = (&request, is_alone) {
-            self.send_bundles();
-            self.server.dispatch.send(self.session, send);
-        } else {
-            self.take_request(request);
-        }
-        true
-    }
-
-    /// Counts the work of a message towards the turn and the user's limit. The message rate limits it for the session.
-    fn count_message(&mut self, cost: u32) {
-        self.work.step(cost);
-        self.work.owe_as_user(cost);
     }
 
     /// Returns whether the next message has to wait: for the limit of work, for answers, or until the client has read. One

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use ringpost::core::frame;
 use ringpost::core::partition::{Copy, Resume};
-use ringpost::core::protocol::{Qos, Recipient, Send, Shape};
+use ringpost::core::protocol::{Qos, Recipient, Send};
 use ringpost::core::trust::Principal;
 use ringpost::dispatch::{Bundles, Dispatch, FEED_BYTES, SessionConfig, Taken};
 use ringpost::id::{StreamKey, UserId};
@@ -92,7 +92,6 @@ impl World {
                 qos: Qos::AtLeastOnce,
                 notify: message.notify,
                 echo: message.echo,
-                shape: Shape::default(),
             };
             if let Some(session) = &self.connections[id].session
                 && !session.outbox().is_closing()

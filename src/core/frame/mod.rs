@@ -157,19 +157,8 @@ impl Decoder {
     /// Decodes `input`, and unmasks payloads in place. An [`Event::Close`] or a [`Violation`] is the last event, and ends
     /// the use of the decoder. Violations are found at the first wrong header and the first byte that cannot be UTF-8.
     pub fn decode(&mut self, limits: &FrameLimits, input: &mut [u8]) -> Events {
-        self.decode_with(limits, input, |_| false)
-    }
-
-    /// Like [`Self::decode`], but first offers the texts before the first event to `take`. If it returns true, the text has
-    /// no event. Only texts in several pieces are copied.
-    pub fn decode_with(
-        &mut self,
-        limits: &FrameLimits,
-        input: &mut [u8],
-        take: impl FnMut(&str) -> bool,
-    ) -> Events {
         let mut events = Vec::new();
-        if let Err(violation) = self.read(limits, input, &mut events, take) {
+        if let Err(violation) = self.read(limits, input, &mut events) {
             events.push(Err(violation));
         }
         events
@@ -180,7 +169,6 @@ impl Decoder {
         limits: &FrameLimits,
         mut input: &mut [u8],
         events: &mut Events,
-        mut take: impl FnMut(&str) -> bool,
     ) -> Result<(), Violation> {
         while !matches!(events.last(), Some(Ok(Event::Close(_)))) {
             if self.frame.is_none() {
@@ -192,26 +180,11 @@ impl Decoder {
             };
             let (chunk, rest) = input.split_at_mut(frame.remaining.min(input.len()));
             unmask(chunk, frame.mask);
-            let mut chunk = &*chunk;
             frame.remaining -= chunk.len();
             frame.mask.rotate_left(chunk.len() % MASK_BYTES);
             let is_last = frame.fin && frame.remaining == 0;
             input = rest;
-            let (message, bytes_max) = (&mut frame.message, limits.message_bytes_max);
-            if is_last && events.is_empty() && message.is_text() {
-                if !message.bytes.is_empty() {
-                    message.append(std::mem::take(&mut chunk), is_last, bytes_max)?;
-                }
-                let whole = if chunk.is_empty() {
-                    &message.bytes
-                } else {
-                    chunk
-                };
-                if take(std::str::from_utf8(whole).map_err(|_| NOT_UTF8)?) {
-                    continue;
-                }
-            }
-            message.append(chunk, is_last, bytes_max)?;
+            (frame.message).append(chunk, is_last, limits.message_bytes_max)?;
             if is_last {
                 events.push(Ok(frame.message.event()?));
             } else if frame.remaining == 0 {

@@ -41,7 +41,7 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     masked(first, MASK, payload)
 }
 
-/// Decodes pieces in order, and takes some of the texts at once. Returns the events, and the violation if there is one.
+/// Decodes pieces in order. Returns the events, and the violation if there is one.
 pub fn decode_pieces<'a>(
     decoder: &mut Decoder,
     limits: &FrameLimits,
@@ -49,13 +49,7 @@ pub fn decode_pieces<'a>(
 ) -> (Vec<Event>, Option<Violation>) {
     let mut events = Vec::new();
     for piece in pieces {
-        let take = |text: &str| {
-            let is_even = text.len().is_multiple_of(2);
-            let event = Event::Text(Bytes::copy_from_slice(text.as_bytes()));
-            events.extend(is_even.then_some(event));
-            is_even
-        };
-        for event in decoder.decode_with(limits, &mut piece.to_vec(), take) {
+        for event in decoder.decode(limits, &mut piece.to_vec()) {
             match event {
                 Ok(event) => events.push(event),
                 Err(violation) => return (events, Some(violation)),
