@@ -31,14 +31,11 @@ impl Tasks {
 
     /// Runs the task of a connection or a request on the present runtime, until it ends or `stop` is cancelled.
     pub fn spawn<F: Future<Output: Send> + Send + 'static>(&self, task: F) {
+        // Each poll of a token takes its lock, so each task gets a token of its own.
+        let stop = self.stop.child_token();
         // Boxed, because the futures around a large one would keep and copy it several times.
-        self.spawn_unstopped(self.stop.clone().run_until_cancelled_owned(Box::pin(task)));
-    }
-
-    /// Like [`Self::spawn`], for a task that ends by itself.
-    pub fn spawn_unstopped<F: Future + Send + 'static>(&self, task: F) {
+        let task = stop.run_until_cancelled_owned(Box::pin(task));
         let supervisor = self.supervisor.clone();
-        // No async block, which would double the size of each session.
         self.all
             .spawn(AssertUnwindSafe(task).catch_unwind().map(|ended| {
                 if let (Err(panic), Some(supervisor)) = (ended, supervisor) {

@@ -75,9 +75,8 @@ pub(super) fn spawn<S: Stream>(
     deflate: Option<Deflate>,
 ) {
     let tasks = client.server.tasks.clone();
-    let stop = tasks.stop.clone();
     let session = client.server.dispatch.open(config);
-    tasks.spawn_unstopped(async move {
+    tasks.spawn(async move {
         if let Some(pause) = first_pause(&client.server, &session) {
             Box::pin(tokio::time::sleep(pause)).await;
         }
@@ -112,13 +111,7 @@ pub(super) fn spawn<S: Stream>(
             sent: Used::default(),
             refused: 0,
         };
-        tokio::select! {
-            biased;
-            // Each poll of the token takes locks that all sessions share. Without a handler the task runs on the network
-            // threads, which the node ends when it stops.
-            () = stop.cancelled(), if client.server.program.is_some() => {}
-            () = pump.run() => {}
-        }
+        pump.run().await;
     });
 }
 

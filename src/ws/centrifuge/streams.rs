@@ -92,7 +92,7 @@ pub async fn open(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incomi
     server.tasks.spawn(session);
     let over = CancellationToken::new();
     let (token, guard) = (over.clone(), over.drop_guard());
-    server.tasks.spawn_unstopped(async move {
+    server.tasks.spawn(async move {
         speak(here, encoding, around, first, commands, replies).await;
         drop(guard);
     });
