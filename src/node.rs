@@ -378,8 +378,14 @@ impl Node {
 
     /// Serves the other nodes, and drives the membership.
     fn serve_peers(&self, listener: TcpListener, gate: Arc<Gate>, driver: Driver) {
-        let runtimes = [&self.network.handle, &self.gossip.handle];
-        rpc::serve(listener, gate, self.commands.clone(), runtimes, &self.tasks);
+        let server = rpc::Server {
+            gate,
+            commands: self.commands.clone(),
+            network: self.network.handle.clone(),
+            gossip: self.gossip.handle.clone(),
+            tasks: self.tasks.clone(),
+        };
+        rpc::serve(listener, server);
         let _inside = self.gossip.handle.enter();
         self.tasks.spawn_essential("gossip", driver.run());
         let dispatch = Arc::clone(&self.handle.dispatch);

@@ -17,7 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::connection::Connector;
-use super::{Gate, client_of};
+use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
 use crate::core::membership::{
     Exchange, Identity, Input, Membership, Output, Record, Target, clocks_differ,
 };
@@ -370,8 +370,11 @@ impl GossipPool {
         }
         peers.retain(|_, peer| now < peer.used + IDLE_MAX);
         let connector = Connector::new(&self.gate, None);
+        let channel = endpoint(address)?.connect_with_connector_lazy(connector.clone());
         let new = Peer {
-            client: client_of(address, connector.clone())?,
+            client: PeerClient::new(channel)
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
             connector,
             packets: mpsc::channel(1).0,
             used: now,

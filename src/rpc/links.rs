@@ -3,33 +3,38 @@
 //! A batch has the requests that are queued when the stream is ready for one. So it needs no timer and adds no latency.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, ready};
+use std::task::{Poll, ready};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use prost::Message as _;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
+use tonic::{Request, Response, Status, Streaming};
 
-use super::connection::{Connector, PeerStream};
-use super::duplex::Duplex;
-use super::{Gate, REASON_CHARS_MAX};
+use super::connection::Connector;
+use super::subtasks::{Spawner, Subtasks};
+use super::{Gate, MESSAGE_BYTES_MAX, REASON_CHARS_MAX, endpoint};
 use crate::core::backoff::Backoff;
-use crate::core::link::{Answer, Outcome, Reply};
+use crate::core::link::{Answer, Outcome, PeerId, Reply};
 use crate::core::trust::TicketKey;
 use crate::dispatch::{PeerLink, ReplyQueue, SessionSigner, Topology};
 use crate::id::{NodeId, Shown};
 use crate::lock::locked;
 use crate::seldom::Seldom;
 use crate::tasks::Tasks;
-use crate::wire::proto::Caller;
-use crate::wire::{Replies, Requests};
+use crate::wire::proto::links_client::LinksClient;
+use crate::wire::proto::{self, Caller};
+use crate::wire::{self, Batch, Fields, Replies, Requests};
 
-/// The path of the call, and the keys of its metadata, as in `proto/peer.proto`.
-const METHOD: &str = "/ringpost.peer.v1.Links/Link";
+/// Metadata of the call: the calling node.
 const CALLER: &str = "caller-bin";
+/// Metadata of the answer: the key of tickets for the called node.
 const TICKET_KEY: &str = "ticket-key-bin";
 /// Metadata of the answer: the key that verifies the names of the called node's sessions.
 const SESSION_KEY: &str = "session-key-bin";
@@ -40,6 +45,23 @@ const REPLIES_MAX: usize = 64 * 1024;
 const BATCH_ITEMS: usize = 256;
 /// Approximate bytes in one batch; a single request or reply may exceed them.
 const BATCH_BYTES: usize = 256 * 1024;
+
+fn encode(items: &[impl Fields]) -> proto::Batch {
+    let items = items.iter().map(|item| wire::encode(item).into()).collect();
+    proto::Batch { items }
+}
+
+fn decode<T: Fields>(batch: &proto::Batch) -> Result<Batch<T>, Status> {
+    Batch::decode(&batch.encode_to_vec()).map_err(|error| Status::invalid_argument(error.0))
+}
+
+fn insert(metadata: &mut MetadataMap, key: &'static str, value: &[u8]) {
+    metadata.insert_bin(key, BinaryMetadataValue::from_bytes(value));
+}
+
+fn closed() -> Status {
+    Status::unavailable("the peer closed it")
+}
 
 // ---- the calling node ---------------------------------------------------------------------------
 
@@ -68,13 +90,10 @@ impl Carrier {
         let mut backoff = Backoff::spread(pause_min, pause_min, Duration::from_secs(1));
         let mut refused = Seldom::default();
         loop {
-            let too_late = || Status::deadline_exceeded("no answer to the link call");
-            let call = timeout(OPEN_TIMEOUT, self.connect()).await;
-            match call.unwrap_or_else(|_| Err(too_late())) {
-                Ok(call) => {
-                    backoff.reset();
-                    self.carry(call).await;
-                }
+            // Each attempt has a connection of its own, so that an old call never takes a batch of the next one.
+            let (subtasks, spawner) = Subtasks::new();
+            match subtasks.run_until(self.call(spawner)).await {
+                Ok(()) => backoff.reset(),
                 Err(error) => {
                     self.link.set_reachable(false);
                     let peer = self.link.node().as_str();
@@ -90,15 +109,43 @@ impl Carrier {
         }
     }
 
-    async fn connect(&self) -> Result<Duplex, Status> {
-        let uri = format!("http://{}{METHOD}", self.link.address).parse::<hyper::Uri>();
-        let uri = uri.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    /// Opens the link, and carries requests until it is down again. Returns an error if it could not be opened.
+    async fn call(&self, spawner: Spawner) -> Result<(), Status> {
+        let (start_sending, may_send) = oneshot::channel();
+        let opening = timeout(OPEN_TIMEOUT, self.open(spawner, self.requests(may_send)));
+        let too_late = |_| Status::deadline_exceeded("no answer to the link call");
+        let replies = opening.await.map_err(too_late)??;
+
+        let (node, peer) = (self.gate.dispatch.me(), self.link.node());
+        tracing::info!(%node, %peer, "link is up");
+        self.link.set_reachable(true);
+        // Before the first batch: messages that waited must not reach the peer before the readers are registered again.
+        self.gate.dispatch.link_connected(&self.link);
+        let _connected = Connected(self);
+        // Fails only if the call has ended, which the replies report.
+        let _ = start_sending.send(());
+        let Err(ended) = self.receive(replies).await;
+        let reason = Shown::up_to(REASON_CHARS_MAX, ended.message());
+        tracing::info!(%node, %peer, %reason, "link is down");
+        Ok(())
+    }
+
+    /// Connects, makes the call, and stores the keys in the peer's answer. Returns the stream of replies.
+    async fn open(
+        &self,
+        spawner: Spawner,
+        requests: BoxStream<'static, proto::Batch>,
+    ) -> Result<Streaming<proto::Batch>, Status> {
         let connector = Connector::new(&self.gate, Some(self.link.node().clone()));
-        // Not `?`, which would report this node's own refusals as those of the peer.
-        let socket = connector.dial(&uri).await;
-        let socket = socket.map_err(|error| Status::unavailable(error.to_string()))?;
-        let caller = metadata(CALLER, Some(&self.gate.caller().encode_to_vec()));
-        let (call, answer) = Duplex::call(socket, uri, caller).await?;
+        let endpoint = endpoint(&self.link.address)?.executor(spawner);
+        let mut client = LinksClient::new(endpoint.connect_with_connector_lazy(connector))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let mut call = Request::new(requests);
+        let caller = self.gate.caller().encode_to_vec();
+        insert(call.metadata_mut(), CALLER, &caller);
+        // Boxed, because the compiler cannot prove otherwise that this future is `Send`.
+        let (answer, replies, _) = client.link(call).boxed().await?.into_parts();
         let key = |name: &str| answer.get_bin(name)?.to_bytes().ok()?[..].try_into().ok();
         // The keys never change during the life of a link.
         if let Some(key) = key(TICKET_KEY) {
@@ -107,25 +154,30 @@ impl Carrier {
         if let Some(key) = key(SESSION_KEY) {
             let _ = self.link.session_signer.set(SessionSigner(key));
         }
-        Ok(call)
+        Ok(replies)
     }
 
-    /// Sends the requests and handles the replies until the call ends.
-    async fn carry(&self, call: Duplex) {
-        let (dispatch, link) = (Arc::clone(&self.gate.dispatch), Arc::clone(&self.link));
-        let (node, peer) = (self.gate.dispatch.me(), self.link.node());
-        tracing::info!(%node, %peer, "link is up");
-        link.set_reachable(true);
-        // Before the first batch: messages that waited must not reach the peer before the readers are registered again.
-        dispatch.link_connected(&link);
-        let _connected = Connected(self);
+    /// Returns the batches of requests, which begin with `may_send`. tonic takes one only while the peer can take more.
+    fn requests(&self, may_send: oneshot::Receiver<()>) -> BoxStream<'static, proto::Batch> {
+        let link = Arc::clone(&self.link);
+        let queued =
+            stream::poll_fn(move |cx| link.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES).map(Some));
         // The peer waits for the first batch before it repeats its own requests.
-        let (mut first, queue) = (Some(Poll::Ready(Vec::new())), Arc::clone(&link));
-        let next = move |cx: &Context<'_>| {
-            (first.take()).unwrap_or_else(|| queue.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES))
-        };
+        let first = stream::once(async {
+            if may_send.await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            Vec::new()
+        });
+        first.chain(queued).map(|items| encode(&items)).boxed()
+    }
+
+    /// Handles the replies until the call ends, and returns the reason.
+    async fn receive(&self, mut replies: Streaming<proto::Batch>) -> Result<Infallible, Status> {
+        let (dispatch, link) = (&self.gate.dispatch, &self.link);
         let mut warnings = Seldom::default();
-        let take = move |batch: Replies| {
+        loop {
+            let batch: Replies = decode(&replies.message().await?.ok_or_else(closed)?)?;
             let invalid = batch.refused.into_iter().map(|(seq, error)| {
                 if let Some(count) = warnings.due() {
                     tracing::warn!(node = %dispatch.me(), peer = %link.node(), %error, count,
@@ -138,21 +190,10 @@ impl Carrier {
                 }
             });
             for reply in batch.items.into_iter().chain(invalid) {
-                dispatch.link_reply(&link, reply);
+                dispatch.link_reply(link, reply);
             }
-        };
-        let ended = call.run(next, take, || false).await;
-        let reason = Shown::up_to(REASON_CHARS_MAX, ended.message());
-        tracing::info!(%node, %peer, %reason, "link is down");
+        }
     }
-}
-
-fn metadata(key: &'static str, value: Option<&[u8]>) -> MetadataMap {
-    let mut metadata = MetadataMap::new();
-    if let Some(value) = value {
-        metadata.insert_bin(key, BinaryMetadataValue::from_bytes(value));
-    }
-    metadata
 }
 
 /// Marks the link as disconnected on drop, even if its task is cancelled.
@@ -175,65 +216,106 @@ impl Drop for Connected<'_> {
 /// The inner lock is held while a batch is handled, so that an old stream never acts after a new one has begun.
 pub(super) type Newest = Mutex<HashMap<NodeId, Arc<Mutex<CancellationToken>>>>;
 
-/// Handles the requests on a peer's connection, until it ends or the peer begins a newer stream.
-pub(super) async fn answer(gate: Arc<Gate>, socket: PeerStream) {
-    let (dispatch, info) = (Arc::clone(&gate.dispatch), socket.info.clone());
-    let admit = |path: &str, call: MetadataMap| {
-        if path != METHOD {
-            return Err(Status::unimplemented("this connection is for a link"));
-        }
-        let caller = call.get_bin(CALLER);
-        let caller = caller.and_then(|it| Caller::decode(it.to_bytes().ok()?).ok());
-        let peer = gate.check(Some(&info), caller.as_ref(), None)?;
-        let key = dispatch.ticket_key();
-        let mut keys = metadata(TICKET_KEY, key.as_ref().map(|key| &key.0[..]));
-        let signer = BinaryMetadataValue::from_bytes(&dispatch.session_signer.0);
-        keys.insert_bin(SESSION_KEY, signer);
-        Ok((keys, peer))
-    };
-    // The caller logs why it has no link.
-    let Ok(Ok((call, peer))) = timeout(OPEN_TIMEOUT, Duplex::answer(socket, admit)).await else {
-        return;
-    };
+/// The batches of replies on a link.
+pub(super) type ReplyStream = BoxStream<'static, Result<proto::Batch, Status>>;
+
+/// Returns the node that a call names as its caller.
+pub(super) fn caller(call: &MetadataMap) -> Option<Caller> {
+    Caller::decode(call.get_bin(CALLER)?.to_bytes().ok()?).ok()
+}
+
+/// Accepts the link of `peer`. A subtask handles its requests, until they end or the peer opens a newer link.
+pub(super) fn answer(
+    gate: &Arc<Gate>,
+    peer: PeerId,
+    requests: Streaming<proto::Batch>,
+    spawner: &Spawner,
+) -> Response<ReplyStream> {
     let newest = Arc::clone(locked(&gate.newest).entry(peer.node.clone()).or_default());
     let ended = CancellationToken::new();
     std::mem::replace(&mut *locked(&newest), ended.clone()).cancel();
-    let queue = Arc::<ReplyQueue>::default();
-    let (replies, mut left) = (Arc::clone(&queue), Vec::new().into_iter());
-    let next = move |cx: &Context<'_>| {
-        if left.as_slice().is_empty() {
-            left = ready!(replies.poll_take(cx)).into_iter();
+    let link = Arc::new(IncomingLink {
+        gate: Arc::clone(gate),
+        peer,
+        newest,
+        ended,
+        replies: Arc::default(),
+        replies_taken: Notify::new(),
+    });
+    spawner.spawn(Arc::clone(&link).run(requests));
+    let mut answer = Response::new(link.into_replies());
+    if let Some(key) = gate.dispatch.ticket_key() {
+        insert(answer.metadata_mut(), TICKET_KEY, &key.0);
+    }
+    let signer = &gate.dispatch.session_signer;
+    insert(answer.metadata_mut(), SESSION_KEY, &signer.0);
+    answer
+}
+
+/// The called node's end of a link.
+struct IncomingLink {
+    gate: Arc<Gate>,
+    peer: PeerId,
+    /// The peer's entry in [`Newest`].
+    newest: Arc<Mutex<CancellationToken>>,
+    /// Ends both directions.
+    ended: CancellationToken,
+    replies: Arc<ReplyQueue>,
+    /// Notified when `replies` was emptied.
+    replies_taken: Notify,
+}
+
+impl IncomingLink {
+    async fn run(self: Arc<Self>, requests: Streaming<proto::Batch>) {
+        let receiving = self.ended.run_until_cancelled(self.receive(requests));
+        if let Some(Err(reason)) = receiving.await {
+            let (node, reason) = (self.gate.dispatch.me(), super::short(&reason));
+            tracing::debug!(%node, peer = %self.peer.node, reason, "the link of a peer has ended");
         }
-        Poll::Ready(next_batch(&mut left))
-    };
-    let waiting = Arc::clone(&queue);
-    let is_full = move || waiting.len() >= REPLIES_MAX;
-    let (mut is_first, own, node) = (true, ended.clone(), peer.node.clone());
-    let mut warnings = Seldom::default();
-    let take = move |batch: Requests| {
-        let _newest = locked(&newest);
-        if own.is_cancelled() {
-            return;
-        }
-        if std::mem::take(&mut is_first) {
-            // Not before: the peer drops its answers until it knows that the stream is open.
-            dispatch.peer_opened(&peer.node);
-        }
-        for (seq, error) in batch.refused {
-            if let Some(count) = warnings.due() {
-                tracing::warn!(node = %dispatch.me(), peer = %peer.node, %error, count,
-                    "a peer sent an invalid request");
+        self.ended.cancel();
+    }
+
+    /// Handles the requests until the call ends, and returns the reason.
+    async fn receive(&self, mut requests: Streaming<proto::Batch>) -> Result<Infallible, Status> {
+        let (dispatch, peer) = (&self.gate.dispatch, &self.peer);
+        let mut is_first = true;
+        let mut warnings = Seldom::default();
+        loop {
+            while self.replies.len() >= REPLIES_MAX {
+                self.replies_taken.notified().await;
             }
-            queue.push(seq, Outcome::Unreachable, Answer::None);
+            let batch: Requests = decode(&requests.message().await?.ok_or_else(closed)?)?;
+            let _newest = locked(&self.newest);
+            if self.ended.is_cancelled() {
+                return Err(Status::aborted("the peer has opened a newer one"));
+            }
+            if std::mem::take(&mut is_first) {
+                // Not before: the peer drops its answers until it knows that the stream is open.
+                dispatch.peer_opened(&peer.node);
+            }
+            for (seq, error) in batch.refused {
+                if let Some(count) = warnings.due() {
+                    tracing::warn!(node = %dispatch.me(), peer = %peer.node, %error, count,
+                        "a peer sent an invalid request");
+                }
+                self.replies.push(seq, Outcome::Unreachable, Answer::None);
+            }
+            dispatch.peer_requests(peer, batch.items, &self.replies);
         }
-        dispatch.peer_requests(&peer, batch.items, &queue);
-    };
-    if let Some(reason) = ended
-        .run_until_cancelled(call.run(next, take, is_full))
-        .await
-    {
-        let reason = super::short(&reason);
-        tracing::debug!(node = %gate.dispatch.me(), peer = %node, reason, "the link of a peer has ended");
+    }
+
+    /// Returns the batches of replies. tonic takes one only while the peer can take more.
+    fn into_replies(self: Arc<Self>) -> ReplyStream {
+        let ended = self.ended.clone().cancelled_owned();
+        let mut taken = Vec::new().into_iter();
+        let batches = stream::poll_fn(move |cx| {
+            if taken.as_slice().is_empty() {
+                taken = ready!(self.replies.poll_take(cx)).into_iter();
+                self.replies_taken.notify_one();
+            }
+            Poll::Ready(Some(Ok(encode(&next_batch(&mut taken)))))
+        });
+        batches.take_until(ended).boxed()
     }
 }
 

@@ -3,9 +3,11 @@
 //! Gossip has its own connections, so that a full link never makes a healthy node look dead.
 
 mod connection;
-mod duplex;
 mod gossip;
 mod links;
+mod listener;
+mod server;
+mod subtasks;
 
 use std::fmt::Display;
 use std::io;
@@ -13,31 +15,25 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tokio::net::TcpListener;
-use tokio::runtime::Handle;
-use tokio::sync::{mpsc, oneshot};
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::{Channel, Endpoint, Server};
-use tonic::{Request, Response, Status, Streaming};
+use tonic::Status;
+use tonic::transport::Endpoint;
 
-use self::connection::{Connector, PeerInfo};
+use self::connection::PeerInfo;
 pub(crate) use self::gossip::{Command, Driver, LAST_WORDS};
 use self::links::Newest;
 pub(crate) use self::links::spawn_links;
+pub(crate) use self::listener::serve;
+pub(crate) use self::server::Server;
 use crate::config::Config;
 use crate::core::link::PeerId;
-use crate::core::membership::{Input, Record};
 use crate::core::ring::Partitions;
 use crate::dispatch::Dispatch;
 use crate::id::{Generation, NodeId, Shown};
 use crate::lock::locked;
 use crate::seldom::Seldom;
-use crate::tasks::Tasks;
 use crate::trust::PeerTls;
-use crate::wire::proto::peer_client::PeerClient;
-use crate::wire::proto::peer_server::{Peer, PeerServer};
-use crate::wire::proto::{Caller, GossipEnd, GossipPacket, MemberList};
-use crate::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS, decode, sender};
+use crate::wire::proto::Caller;
+use crate::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS};
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
@@ -98,14 +94,13 @@ impl Gate {
     /// those whose certificate does not name their id, or who speak for another node.
     fn check(
         &self,
-        info: Option<&PeerInfo>,
+        info: &PeerInfo,
         caller: Option<&Caller>,
         author: Option<&NodeId>,
     ) -> Result<PeerId, Status> {
         let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
         let node = Shown::new(&caller.node);
-        let admitted = info.and_then(|info| info.admitted.as_ref());
-        let names = admitted.map(|admitted| &admitted.names);
+        let names = info.admitted.as_ref().map(|admitted| &admitted.names);
         let partitions = u32::from(Partitions::DEFAULT.count());
         let refused = if !names.map_or(self.tls.is_none(), |it| it.has(&caller.node)) {
             let names = names.map(ToString::to_string).unwrap_or_default();
@@ -134,8 +129,7 @@ impl Gate {
                 .map_err(|error| Status::invalid_argument(format!("the caller's id: {error}")))?;
             return Ok(PeerId { node, generation });
         };
-        let remote = info.map(|info| info.remote.to_string()).unwrap_or_default();
-        self.refuse(remote, refused.message());
+        self.refuse(info.remote, refused.message());
         Err(refused)
     }
 
@@ -166,20 +160,18 @@ impl Gate {
     }
 }
 
-/// Returns a client for the peer at `host:port`. It connects at its first call, and again after an error.
-fn client_of(address: &str, connector: Connector) -> Result<PeerClient<Channel>, Status> {
+/// Returns the settings of a connection to the peer at `host:port`.
+fn endpoint(address: &str) -> Result<Endpoint, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
-    let channel = endpoint
+    Ok(endpoint
         .map_err(|error| Status::invalid_argument(error.to_string()))?
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .http2_max_header_list_size(HEADERS_BYTES_MAX)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .connect_with_connector_lazy(connector);
-    Ok(PeerClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX))
+        .keep_alive_while_idle(true))
 }
 
 /// Returns true if a node answered and refuses this one as a member.
@@ -210,81 +202,6 @@ fn reason(status: &Status, is_plain: bool) -> String {
 fn short(status: &Status) -> String {
     let message = Shown::up_to(REASON_CHARS_MAX, status.message());
     format!("{:?}: {message}", status.code())
-}
-
-/// Serves the peers of a node until it stops: links on the runtime `network`, and all other calls on `gossip`.
-pub(crate) fn serve(
-    listener: TcpListener,
-    gate: Arc<Gate>,
-    commands: mpsc::Sender<Command>,
-    [network, gossip]: [&Handle; 2],
-    tasks: &Tasks,
-) {
-    let connections = connection::accept(Arc::clone(&gate), listener, [network, gossip], tasks);
-    let service = PeerServer::new(PeerService { gate, commands })
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let serving = Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(CONNECTION_WINDOW)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .max_concurrent_streams(256)
-        .http2_max_header_list_size(HEADERS_BYTES_MAX)
-        .http2_max_pending_accept_reset_streams(Some(32))
-        .http2_max_local_error_reset_streams(Some(32))
-        .serve_with_incoming(service, ReceiverStream::new(connections));
-    let _inside = gossip.enter();
-    tasks.spawn_essential("peer service", async move {
-        if let Err(error) = serving.await {
-            tracing::error!(%error, "the peer listener failed");
-        }
-    });
-}
-
-struct PeerService {
-    gate: Arc<Gate>,
-    commands: mpsc::Sender<Command>,
-}
-
-type Answered<T> = Result<Response<T>, Status>;
-
-#[tonic::async_trait]
-impl Peer for PeerService {
-    async fn gossip(&self, request: Request<Streaming<GossipPacket>>) -> Answered<GossipEnd> {
-        let (_, connection, mut packets) = request.into_parts();
-        while let Some(packet) = packets.message().await? {
-            let author = sender(&packet.packet);
-            let author_id = author.as_ref().ok();
-            let caller = self
-                .gate
-                .check(connection.get(), packet.caller.as_ref(), author_id)?;
-            author.map_err(|error| {
-                self.gate.doubt(1, &caller.node, error);
-                Status::invalid_argument(error.to_string())
-            })?;
-            // If the queue is full, the packet is lost as on any network, which the failure detector tolerates.
-            let packet = Command::Input(Input::Packet(packet.packet));
-            if self.commands.try_send(packet).is_err() {
-                self.gate.dispatch.counters().gossip_dropped.add();
-            }
-        }
-        Ok(Response::new(GossipEnd {}))
-    }
-
-    async fn exchange(&self, request: Request<MemberList>) -> Answered<MemberList> {
-        let (_, connection, asked) = request.into_parts();
-        let from = decode::<Record>(&asked.from).ok();
-        let author = from.as_ref().map(|from| &from.id().id);
-        self.gate
-            .check(connection.get(), asked.caller.as_ref(), author)?;
-        let (reply, answer) = oneshot::channel();
-        let asked = Box::new(asked);
-        let command = Command::Exchange { asked, reply };
-        let stopping = || Status::unavailable("the node stops");
-        self.commands.send(command).await.map_err(|_| stopping())?;
-        answer.await.map_err(|_| stopping())?.map(Response::new)
-    }
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use prost::Message as _;
 use ringpost::core::link::{Answer, Outcome, Question, Reply, Request};
 use ringpost::id::UserId;
+use ringpost::wire::proto::peer_client::PeerClient;
 use ringpost::wire::{Replies, Requests, proto};
-use tonic::Streaming;
+use tonic::{Code, Streaming};
 
 use super::peer::{self, Caller};
 use crate::support::{Cluster, Node, PATIENCE};
@@ -14,7 +15,6 @@ async fn call(node: &Node, batches: Vec<proto::Batch>) -> Streaming<proto::Batch
     link.expect("the node accepts the link")
 }
 
-/// Nodes frame the messages of links themselves. The client here is generated from `proto/peer.proto`.
 #[test]
 fn a_link_is_an_ordinary_grpc_call() {
     let cluster = Cluster::of(1, &[]);
@@ -49,6 +49,39 @@ fn a_link_ends_at_once_when_its_node_opens_another() {
         let ended = async { while let Ok(Some(_)) = first.message().await {} };
         let ended = tokio::time::timeout(PATIENCE, ended).await;
         ended.expect("the first link ends");
+    });
+}
+
+/// Otherwise a link could run on the thread of gossip, or gossip wait behind a link.
+#[test]
+fn a_link_shares_its_connection_with_no_other_call() {
+    let cluster = Cluster::of(1, &[]);
+    let caller = Caller::new("n9");
+    peer::runtime().block_on(async {
+        let connect = async || {
+            peer::connect(&cluster.nodes[0], None)
+                .await
+                .expect("connected")
+        };
+        let link = async |channel| peer::link_on(channel, &caller, Vec::new()).await;
+        let exchange = async |channel| {
+            PeerClient::new(channel)
+                .exchange(caller.exchange("n9"))
+                .await
+        };
+
+        let of_link = connect().await;
+        let _open = link(of_link.clone()).await.expect("the first call");
+        let second = link(of_link.clone()).await.expect_err("a second link");
+        assert_eq!(second.code(), Code::Unimplemented);
+        let gossip = exchange(of_link).await.expect_err("gossip beside a link");
+        assert_eq!(gossip.code(), Code::Unimplemented);
+
+        let of_gossip = connect().await;
+        exchange(of_gossip.clone()).await.expect("the first call");
+        exchange(of_gossip.clone()).await.expect("more gossip");
+        let late = link(of_gossip).await.expect_err("a link beside gossip");
+        assert_eq!(late.code(), Code::Unimplemented);
     });
 }
 

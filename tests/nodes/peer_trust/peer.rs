@@ -19,7 +19,6 @@ use ringpost::wire::{GossipCodec, PROTOCOL_VERSION, proto};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::runtime::Runtime;
 use tokio_rustls::TlsConnector;
@@ -39,7 +38,7 @@ pub fn runtime() -> Runtime {
 
 /// Connects without TLS.
 pub async fn plain(node: &Node) -> Result<PeerClient<Channel>, Status> {
-    Ok(PeerClient::new(connect(node, None, b"").await?))
+    Ok(PeerClient::new(connect(node, None).await?))
 }
 
 /// Connects with TLS, and with the certificate `own` if there is one. The node's certificate must be from `ca`.
@@ -48,7 +47,7 @@ pub async fn with_certificate(
     ca: &Ca,
     own: Option<&Certified>,
 ) -> Result<PeerClient<Channel>, Status> {
-    let channel = connect(node, Some(tls(ca, own)), b"").await;
+    let channel = connect(node, Some(tls(ca, own))).await;
     Ok(PeerClient::new(channel?))
 }
 
@@ -59,21 +58,25 @@ pub async fn link(
     caller: &Caller,
     batches: Vec<proto::Batch>,
 ) -> Result<Streaming<proto::Batch>, Status> {
+    link_on(connect(node, tls).await?, caller, batches).await
+}
+
+/// Like [`link`], on a connection that exists.
+pub async fn link_on(
+    channel: Channel,
+    caller: &Caller,
+    batches: Vec<proto::Batch>,
+) -> Result<Streaming<proto::Batch>, Status> {
     let mut call = Request::new(tokio_stream::iter(batches).chain(tokio_stream::pending()));
     let caller = BinaryMetadataValue::from_bytes(&caller.0.encode_to_vec());
     call.metadata_mut().insert_bin("caller-bin", caller);
-    let mut client = LinksClient::new(connect(node, tls, b"L").await?);
+    let mut client = LinksClient::new(channel);
     Ok(client.link(call).await?.into_inner())
 }
 
-/// Connects, and sends `first` before HTTP/2 begins.
-async fn connect(
-    node: &Node,
-    tls: Option<TlsConnector>,
-    first: &'static [u8],
-) -> Result<Channel, Status> {
+pub async fn connect(node: &Node, tls: Option<TlsConnector>) -> Result<Channel, Status> {
     let name = format!("{}.nodes", node.id);
-    let connector = Connector { tls, name, first };
+    let connector = Connector { tls, name };
     let channel = endpoint(node).connect_with_connector(connector).await;
     channel.map_err(|error| Status::unavailable(error.to_string()))
 }
@@ -111,7 +114,6 @@ pub fn tls(ca: &Ca, own: Option<&Certified>) -> TlsConnector {
 struct Connector {
     tls: Option<TlsConnector>,
     name: String,
-    first: &'static [u8],
 }
 
 impl tower_service::Service<Uri> for Connector {
@@ -124,16 +126,15 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (tls, name, first) = (self.tls.clone(), self.name.clone(), self.first);
+        let (tls, name) = (self.tls.clone(), self.name.clone());
         Box::pin(async move {
             let address = uri.authority().expect("the URL has an address").as_str();
             let stream = TcpStream::connect(address).await?;
             let name = ServerName::try_from(name).expect("a valid name");
-            let mut stream = match tls {
+            let stream = match tls {
                 None => Either::Left(stream),
                 Some(tls) => Either::Right(tls.connect(name, stream).await?),
             };
-            stream.write_all(first).await?;
             Ok(TokioIo::new(stream))
         })
     }

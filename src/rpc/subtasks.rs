@@ -1,0 +1,98 @@
+//! Runs the tasks of one HTTP/2 connection inside the task that owns the connection.
+//!
+//! hyper and tonic spawn a task for the connection and one for each stream. As parts of one future they end at the moment
+//! it is dropped, their panics reach its supervisor, and they move with it to another runtime. A message also passes from
+//! one to the next without a change of thread.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::Poll;
+
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::sync::mpsc;
+
+type Subtask = BoxFuture<'static, ()>;
+
+/// Adds tasks to a [`Subtasks`]. It is an executor for hyper and tonic.
+#[derive(Clone)]
+pub(super) struct Spawner(mpsc::UnboundedSender<Subtask>);
+
+/// Tasks that run only while [`Subtasks::run_until`] is polled, and end when it returns.
+pub(super) struct Subtasks {
+    /// Emptied in each poll. The connection's limit of streams bounds the number of tasks.
+    spawned: mpsc::UnboundedReceiver<Subtask>,
+}
+
+impl Subtasks {
+    /// Creates an empty set of tasks, and the handle that adds to it.
+    pub fn new() -> (Self, Spawner) {
+        let (spawner, spawned) = mpsc::unbounded_channel();
+        (Self { spawned }, Spawner(spawner))
+    }
+
+    /// Runs `main` and the subtasks, and returns the output of `main`.
+    pub async fn run_until<T>(mut self, main: impl Future<Output = T>) -> T {
+        let mut main = pin!(main);
+        let mut running = FuturesUnordered::new();
+        poll_fn(|cx| {
+            if let Poll::Ready(output) = main.as_mut().poll(cx) {
+                return Poll::Ready(output);
+            }
+            while let Poll::Ready(Some(subtask)) = self.spawned.poll_recv(cx) {
+                running.push(subtask);
+            }
+            while running.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+impl Spawner {
+    /// Starts a subtask. It is dropped at once if [`Subtasks::run_until`] has returned.
+    pub fn spawn(&self, subtask: impl Future<Output = ()> + Send + 'static) {
+        let _ = self.0.send(Box::pin(subtask));
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Spawner {
+    fn execute(&self, subtask: F) {
+        self.spawn(subtask);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+    use std::sync::Arc;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn subtasks_can_spawn_others_and_end_with_the_main_future() {
+        let (subtasks, spawner) = Subtasks::new();
+        let (started, has_started) = oneshot::channel();
+        let resource = Arc::new(());
+        let (inner, held) = (spawner.clone(), Arc::clone(&resource));
+        spawner.spawn(async move {
+            inner.spawn(async move {
+                let _held = held;
+                started.send(7).unwrap();
+                pending().await
+            });
+        });
+        assert_eq!(subtasks.run_until(has_started).await, Ok(7));
+        assert_eq!(Arc::strong_count(&resource), 1);
+    }
+
+    #[tokio::test]
+    #[should_panic(expected = "in a subtask")]
+    async fn the_panic_of_a_subtask_reaches_the_owner() {
+        let (subtasks, spawner) = Subtasks::new();
+        spawner.spawn(async { panic!("in a subtask") });
+        subtasks.run_until(pending::<()>()).await;
+    }
+}
