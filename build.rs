@@ -7,6 +7,10 @@ use std::{env, fs};
 /// The API for backends. Its descriptors are also served by gRPC reflection.
 const API: &str = "ringpost/v1/api.proto";
 
+/// The calls between nodes and the format on disk. Both import what a partition stores.
+const PEER: &str = "ringpost/peer/v1/peer.proto";
+const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
+
 /// The protocol of Centrifugo's clients, which is also spoken in JSON. Fields with their default value are left out.
 const CENTRIFUGE: &str = ".ringpost.centrifuge";
 const JSON_TYPE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
@@ -16,7 +20,7 @@ const JSON_BYTES: &str = r#"#[serde(with = "crate::ws::centrifuge::json")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(["peer.proto", "centrifuge.proto", API], ["proto"])?;
+    let descriptors = protox::compile([PEER, JOURNAL, "centrifuge.proto", API], ["proto"])?;
     tonic_prost_build::configure()
         .type_attribute(CENTRIFUGE, JSON_TYPE)
         .field_attribute(CENTRIFUGE, JSON_FIELD)

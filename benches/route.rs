@@ -12,7 +12,7 @@ use ringpost::core::protocol::{self, Message, Reply, RequestLimits};
 use ringpost::core::ring::{Partitions, Seed};
 use ringpost::core::view::{Member, MemberState, View};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::wire::Requests;
+use ringpost::wire::{Requests, Wire as _};
 
 const NODES: usize = 100;
 const LIMITS: RequestLimits = RequestLimits {

@@ -22,10 +22,12 @@ use crate::dispatch::Dispatch;
 use crate::lock::locked;
 use crate::node::StartError;
 use crate::supervisor::{message_of, propagate_panic};
-use crate::wire::{decode, encode};
+use crate::wire::Wire as _;
 
 /// The name of the database in the data directory.
 const FILE: &str = "ringpost.redb";
+/// The format of `proto/ringpost/disk/v1/journal.proto`. It is raised when this version could misread an older database.
+const FORMAT: &str = "2";
 /// The changes by their number, each entry with a checksum of 8 bytes at its end.
 const CHANGES: TableDefinition<u64, &[u8]> = TableDefinition::new("changes");
 /// The format, the cluster, the node, and how the last process has ended.
@@ -125,7 +127,7 @@ impl Disk {
                 is_damaged = true;
                 break;
             };
-            replay.repeat(decode(changes).map_err(|_| "a newer version has written it")?);
+            replay.repeat(Changes::decode(changes).map_err(|_| "a newer version has written it")?);
             (next, size) = (number + 1, size + bytes.len() as u64);
         }
         drop(transaction);
@@ -152,8 +154,8 @@ impl Disk {
         result
     }
 
-    fn write(&mut self, changes: &Changes) -> Result {
-        let mut entry = encode(changes);
+    fn write(&mut self, changes: Changes) -> Result {
+        let mut entry = changes.encode_to_vec();
         entry.extend(xxh3_64(&entry).to_le_bytes());
         let next = self.next;
         self.change(|transaction| {
@@ -206,14 +208,22 @@ impl Disk {
 /// Returns the format, the cluster and the node, as in [`ABOUT`].
 fn about(config: &Config) -> [(&'static str, String); 3] {
     [
-        ("format", "1".to_owned()),
+        ("format", FORMAT.to_owned()),
         ("cluster", config.cluster.clone()),
         ("node", config.id.to_string()),
     ]
 }
 
+/// Returns the error for a database whose row `what` of [`ABOUT`] has the value `there`.
 fn foreign(what: &str, there: &str) -> Failure {
-    format!("it belongs to the {what} {there}").into()
+    match what {
+        "format" => format!(
+            "another version has written it in format {there}, and this version reads only format {FORMAT}; \
+             use that version, or move {FILE} away and start without its messages"
+        ),
+        _ => format!("it belongs to the {what} {there}"),
+    }
+    .into()
 }
 
 /// Reads a database that an earlier process has left. redb panics on some damaged files, such as truncated ones.
@@ -386,7 +396,7 @@ impl Keeper {
         if !all.is_empty() {
             let clock = self.dispatch.wall_clock_at_zero();
             let changes = Changes { clock, all };
-            self.with_disk(move |disk| disk.write(&changes)).await?;
+            self.with_disk(move |disk| disk.write(changes)).await?;
         }
         if taken_in == round && self.journal.written() != count {
             self.journal.set_written(count);

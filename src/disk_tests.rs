@@ -148,11 +148,35 @@ async fn all_copies_are_on_disk_after_a_second_attempt_to_write_them_again() {
             clock: 0,
             all: Vec::new(),
         };
-        (0..100).for_each(|_| disk.write(&changes).unwrap());
+        (0..100).for_each(|_| disk.write(changes.clone()).unwrap());
     }
     keeper.step(&mut round, false).await.unwrap();
     drop(keeper);
     let (second, _keeper) = open(node(&config), &config).unwrap();
     assert_eq!(second.stream_counts().0, 1);
+    std::fs::remove_dir_all(directory).unwrap();
+}
+
+#[test]
+fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
+    let mut config = Config::new(NodeId::new("n1").unwrap());
+    let directory = std::env::temp_dir().join(format!("ringpost-format-{}", std::process::id()));
+    config.data_dir = Some(directory.clone());
+    let (_, writer) = open(node(&config), &config).unwrap();
+    {
+        let writer = writer.unwrap();
+        let mut disk = locked(&writer.disk);
+        let downgrade = |transaction: &WriteTransaction| {
+            transaction.open_table(ABOUT)?.insert("format", "1")?;
+            Ok(())
+        };
+        disk.change(downgrade).unwrap();
+    }
+    let at_start = open(node(&config), &config).err().unwrap().to_string();
+    let at_check = check(&directory, &config).unwrap_err().to_string();
+    for error in [at_start, at_check] {
+        let expected = "in format 1, and this version reads only format 2";
+        assert!(error.contains(expected), "{error}");
+    }
     std::fs::remove_dir_all(directory).unwrap();
 }

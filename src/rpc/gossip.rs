@@ -19,7 +19,7 @@ use tonic::{Code, Status};
 use super::connection::Connector;
 use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
 use crate::core::membership::{
-    Exchange, Identity, Input, Membership, Output, Record, Target, clocks_differ,
+    Exchange, Identity, Input, Membership, Output, Target, clocks_differ,
 };
 use crate::core::seeds::Failure;
 use crate::core::view::{MemberState, View};
@@ -28,9 +28,9 @@ use crate::error::RunError;
 use crate::id::NodeId;
 use crate::lock::locked;
 use crate::seldom::Seldom;
+use crate::wire::GossipCodec;
 use crate::wire::proto::peer_client::PeerClient;
 use crate::wire::proto::{GossipPacket, MemberList};
-use crate::wire::{self, GossipCodec};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a node that ends to send its last packets.
@@ -353,8 +353,7 @@ impl GossipPool {
             return Err(Status::deadline_exceeded("no answer"));
         };
         let answer = answer?.into_inner();
-        let from = wire::decode::<Record>(&answer.from);
-        if from.is_ok_and(|from| peer.connector.has_met(from.id().id.as_str())) {
+        if (answer.sender()).is_ok_and(|sender| peer.connector.has_met(sender.as_str())) {
             return Ok(answer);
         }
         let reason = "its certificate is not for the node that it says it is";

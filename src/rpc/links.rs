@@ -29,8 +29,8 @@ use crate::lock::locked;
 use crate::seldom::Seldom;
 use crate::tasks::Tasks;
 use crate::wire::proto::links_client::LinksClient;
-use crate::wire::proto::{self, Caller};
-use crate::wire::{self, Batch, Fields, Replies, Requests};
+use crate::wire::proto::{Caller, ReplyBatch, RequestBatch};
+use crate::wire::{Replies, Requests, Wire};
 
 /// Metadata of the call: the calling node.
 const CALLER: &str = "caller-bin";
@@ -46,13 +46,10 @@ const BATCH_ITEMS: usize = 256;
 /// Approximate bytes in one batch; a single request or reply may exceed them.
 const BATCH_BYTES: usize = 256 * 1024;
 
-fn encode(items: &[impl Fields]) -> proto::Batch {
-    let items = items.iter().map(|item| wire::encode(item).into()).collect();
-    proto::Batch { items }
-}
-
-fn decode<T: Fields>(batch: &proto::Batch) -> Result<Batch<T>, Status> {
-    Batch::decode(&batch.encode_to_vec()).map_err(|error| Status::invalid_argument(error.0))
+/// Checks a received batch. The error ends the link.
+fn checked<T: Wire>(batch: Option<T::Proto>) -> Result<T, Status> {
+    let batch = T::from_proto(batch.ok_or_else(closed)?);
+    batch.map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 fn insert(metadata: &mut MetadataMap, key: &'static str, value: &[u8]) {
@@ -134,8 +131,8 @@ impl Carrier {
     async fn open(
         &self,
         spawner: Spawner,
-        requests: BoxStream<'static, proto::Batch>,
-    ) -> Result<Streaming<proto::Batch>, Status> {
+        requests: BoxStream<'static, RequestBatch>,
+    ) -> Result<Streaming<ReplyBatch>, Status> {
         let connector = Connector::new(&self.gate, Some(self.link.node().clone()));
         let endpoint = endpoint(&self.link.address)?.executor(spawner);
         let mut client = LinksClient::new(endpoint.connect_with_connector_lazy(connector))
@@ -158,7 +155,7 @@ impl Carrier {
     }
 
     /// Returns the batches of requests, which begin with `may_send`. tonic takes one only while the peer can take more.
-    fn requests(&self, may_send: oneshot::Receiver<()>) -> BoxStream<'static, proto::Batch> {
+    fn requests(&self, may_send: oneshot::Receiver<()>) -> BoxStream<'static, RequestBatch> {
         let link = Arc::clone(&self.link);
         let queued =
             stream::poll_fn(move |cx| link.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES).map(Some));
@@ -169,15 +166,18 @@ impl Carrier {
             }
             Vec::new()
         });
-        first.chain(queued).map(|items| encode(&items)).boxed()
+        first
+            .chain(queued)
+            .map(|items| Requests::new(items).into_proto())
+            .boxed()
     }
 
     /// Handles the replies until the call ends, and returns the reason.
-    async fn receive(&self, mut replies: Streaming<proto::Batch>) -> Result<Infallible, Status> {
+    async fn receive(&self, mut replies: Streaming<ReplyBatch>) -> Result<Infallible, Status> {
         let (dispatch, link) = (&self.gate.dispatch, &self.link);
         let mut warnings = Seldom::default();
         loop {
-            let batch: Replies = decode(&replies.message().await?.ok_or_else(closed)?)?;
+            let batch: Replies = checked(replies.message().await?)?;
             let invalid = batch.refused.into_iter().map(|(seq, error)| {
                 if let Some(count) = warnings.due() {
                     tracing::warn!(node = %dispatch.me(), peer = %link.node(), %error, count,
@@ -217,7 +217,7 @@ impl Drop for Connected<'_> {
 pub(super) type Newest = Mutex<HashMap<NodeId, Arc<Mutex<CancellationToken>>>>;
 
 /// The batches of replies on a link.
-pub(super) type ReplyStream = BoxStream<'static, Result<proto::Batch, Status>>;
+pub(super) type ReplyStream = BoxStream<'static, Result<ReplyBatch, Status>>;
 
 /// Returns the node that a call names as its caller.
 pub(super) fn caller(call: &MetadataMap) -> Option<Caller> {
@@ -228,7 +228,7 @@ pub(super) fn caller(call: &MetadataMap) -> Option<Caller> {
 pub(super) fn answer(
     gate: &Arc<Gate>,
     peer: PeerId,
-    requests: Streaming<proto::Batch>,
+    requests: Streaming<RequestBatch>,
     spawner: &Spawner,
 ) -> Response<ReplyStream> {
     let newest = Arc::clone(locked(&gate.newest).entry(peer.node.clone()).or_default());
@@ -266,7 +266,7 @@ struct IncomingLink {
 }
 
 impl IncomingLink {
-    async fn run(self: Arc<Self>, requests: Streaming<proto::Batch>) {
+    async fn run(self: Arc<Self>, requests: Streaming<RequestBatch>) {
         let receiving = self.ended.run_until_cancelled(self.receive(requests));
         if let Some(Err(reason)) = receiving.await {
             let (node, reason) = (self.gate.dispatch.me(), super::short(&reason));
@@ -276,7 +276,7 @@ impl IncomingLink {
     }
 
     /// Handles the requests until the call ends, and returns the reason.
-    async fn receive(&self, mut requests: Streaming<proto::Batch>) -> Result<Infallible, Status> {
+    async fn receive(&self, mut requests: Streaming<RequestBatch>) -> Result<Infallible, Status> {
         let (dispatch, peer) = (&self.gate.dispatch, &self.peer);
         let mut is_first = true;
         let mut warnings = Seldom::default();
@@ -284,7 +284,7 @@ impl IncomingLink {
             while self.replies.len() >= REPLIES_MAX {
                 self.replies_taken.notified().await;
             }
-            let batch: Requests = decode(&requests.message().await?.ok_or_else(closed)?)?;
+            let batch: Requests = checked(requests.message().await?)?;
             let _newest = locked(&self.newest);
             if self.ended.is_cancelled() {
                 return Err(Status::aborted("the peer has opened a newer one"));
@@ -313,7 +313,8 @@ impl IncomingLink {
                 taken = ready!(self.replies.poll_take(cx)).into_iter();
                 self.replies_taken.notify_one();
             }
-            Poll::Ready(Some(Ok(encode(&next_batch(&mut taken)))))
+            let batch = Replies::new(next_batch(&mut taken));
+            Poll::Ready(Some(Ok(batch.into_proto())))
         });
         batches.take_until(ended).boxed()
     }

@@ -22,12 +22,11 @@ use super::{
     CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, Gate, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, STREAM_WINDOW, links,
 };
-use crate::core::membership::{Input, Record};
+use crate::core::membership::Input;
 use crate::tasks::Tasks;
 use crate::wire::proto::links_server::{Links, LinksServer};
 use crate::wire::proto::peer_server::{Peer, PeerServer};
-use crate::wire::proto::{Batch, GossipEnd, GossipPacket, MemberList};
-use crate::wire::{decode, sender};
+use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RequestBatch};
 
 /// Most calls on one connection at the same time.
 const CALLS_MAX: u32 = 256;
@@ -160,7 +159,7 @@ impl Peer for Connection {
         self.dedicate(Purpose::Gossip)?;
         let mut packets = request.into_inner();
         while let Some(packet) = packets.message().await? {
-            let author = sender(&packet.packet);
+            let author = packet.sender();
             let author_id = author.as_ref().ok();
             let caller = self
                 .gate
@@ -181,9 +180,9 @@ impl Peer for Connection {
     async fn exchange(&self, request: Request<MemberList>) -> Answered<MemberList> {
         self.dedicate(Purpose::Gossip)?;
         let asked = request.into_inner();
-        let from = decode::<Record>(&asked.from).ok();
-        let author = from.as_ref().map(|from| &from.id().id);
-        self.gate.check(&self.info, asked.caller.as_ref(), author)?;
+        let author = asked.sender().ok();
+        self.gate
+            .check(&self.info, asked.caller.as_ref(), author.as_ref())?;
         let (reply, answer) = oneshot::channel();
         let asked = Box::new(asked);
         let command = Command::Exchange { asked, reply };
@@ -197,7 +196,7 @@ impl Peer for Connection {
 impl Links for Connection {
     type LinkStream = links::ReplyStream;
 
-    async fn link(&self, request: Request<Streaming<Batch>>) -> Answered<Self::LinkStream> {
+    async fn link(&self, request: Request<Streaming<RequestBatch>>) -> Answered<Self::LinkStream> {
         let caller = links::caller(request.metadata());
         // First, so that a stranger never gets to the network threads.
         let peer = self.gate.check(&self.info, caller.as_ref(), None)?;

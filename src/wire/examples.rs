@@ -1,4 +1,4 @@
-//! Examples of every kind of request and reply, for the tests.
+//! Examples of every kind of request, reply and change, for the tests.
 
 use crate::core::frame;
 use crate::core::link::{
@@ -6,9 +6,9 @@ use crate::core::link::{
     Reply, Request, Traced, UserReport, UserSession,
 };
 use crate::core::partition::{
-    Branch, Config, Entry, Epoch, Eviction, History, Message, Number, Offset, Operation, Part,
-    Position, Process, Replica, ReplicaMessage, Report, Rest, Resume, StreamHash, StreamHistory,
-    StreamState,
+    Branch, Change, Changes, Config, Entry, Epoch, Eviction, History, Message, Number, Offset,
+    Operation, Part, Position, Process, Replica, ReplicaMessage, Report, Rest, Resume, StreamHash,
+    StreamHistory, StreamState,
 };
 use crate::core::ring::{Digest, PartitionId};
 use crate::core::roster::{RosterPage, Standing};
@@ -90,13 +90,12 @@ fn trace() -> Option<Box<TraceContext>> {
     TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01").map(Box::new)
 }
 
-/// Returns named requests, with every kind at least once.
+/// Returns named requests, with every kind but replication at least once.
 pub fn requests() -> Vec<(&'static str, Request)> {
     let mut all = requests_of_users();
     all.extend(disconnects());
     all.extend(requests_of_rooms());
     all.extend(removals());
-    all.extend(["replicate", "replicated"].into_iter().zip(replicas()));
     all
 }
 
@@ -376,7 +375,34 @@ pub fn rest() -> Rest {
     }
 }
 
-/// Returns all replication messages, the most frequent ones first.
+/// Returns an entry of the journal with every kind of change.
+pub fn changes() -> Changes {
+    let head = Change::Head {
+        owner: number(7).owner,
+        branch: branch(),
+        forks: vec![branch()],
+    };
+    let add = Change::Add {
+        now: 2000,
+        streams: vec![stream()],
+        rest: Some(rest()),
+        has_all: true,
+    };
+    let apply = Change::Apply(2001, Operation::Barrier);
+    let all = [
+        Change::Begin(PartitionId(300)),
+        head,
+        add,
+        apply,
+        Change::End,
+    ];
+    Changes {
+        clock: 1_732_350_000_123,
+        all: all.map(|change| (5, change)).into(),
+    }
+}
+
+/// Returns all replication messages.
 pub fn replicas() -> Vec<Request> {
     let append = |operation| ReplicaMessage::Append {
         attempt: 2,

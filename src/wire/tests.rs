@@ -3,32 +3,45 @@ use std::fmt::Write as _;
 use bytes::{BufMut as _, Bytes};
 use foca::Codec as _;
 use proptest::prelude::*;
+use prost::Message as _;
 
 use super::examples::{
-    branch, config, delivery, envelope, inbox, message, number, position, replicas, replies,
-    requests, rest, stream, user,
+    branch, changes, config, delivery, envelope, inbox, message, number, position, replicas,
+    replies, requests, rest, stream, user,
 };
-use super::{
-    Batch, Fields, GossipCodec, Reader, Replies, Requests, WireError, Writer, decode, encode,
+use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
+use crate::core::link::{
+    Answer, Append, Delivery, Envelope, Outcome, Registration, Reply, Request,
 };
-use crate::core::link::{Answer, Delivery, Envelope, Outcome, Registration, Reply, Request};
 use crate::core::membership::{Identity, Record};
 use crate::core::partition::{
-    Branch, Config, Entry, Message, Number, Operation, Process, ReplicaMessage, Rest, StreamHash,
-    StreamState,
+    Branch, Changes, Config, Entry, Message, Number, Operation, Process, ReplicaMessage, Rest,
+    StreamHash, StreamState,
 };
 use crate::core::ring::{Digest, PartitionId, Partitions};
 use crate::core::view::{Member, MemberState};
 use crate::id::{Generation, NodeId, StreamKey};
 
-fn encoded(value: &impl Fields) -> Bytes {
-    encode(value).into()
+fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
+    value.clone().encode_to_vec().into()
 }
 
-/// Changes a value, then encodes and decodes it.
-fn changed<T: Fields>(mut value: T, change: fn(&mut T)) -> Result<T, WireError> {
+/// Decodes as tonic does: the `bytes` fields are slices of the received buffer.
+fn decode<T: Wire<Proto: prost::Message + Default>>(received: &Bytes) -> Result<T, WireError> {
+    T::from_proto(T::Proto::decode(received.clone())?)
+}
+
+/// Changes a value, then converts it to protobuf and back.
+fn changed<T: Wire>(mut value: T, change: fn(&mut T)) -> Result<T, WireError> {
     change(&mut value);
-    decode(&encoded(&value))
+    T::from_proto(value.into_proto())
+}
+
+/// Changes the protobuf form of a value, as only another program could, and converts it back.
+fn forged<T: Wire>(value: T, change: impl FnOnce(&mut T::Proto)) -> Result<T, WireError> {
+    let mut proto = value.into_proto();
+    change(&mut proto);
+    T::from_proto(proto)
 }
 
 fn all_requests() -> Vec<Request> {
@@ -50,75 +63,80 @@ fn requests_and_replies_survive_encoding() {
     assert_eq!((received.items, received.refused), (replies, Vec::new()));
 }
 
-/// The encoding may change only with `PROTOCOL_VERSION`, or by a new field that older nodes can ignore.
+#[test]
+fn the_changes_of_a_journal_survive_encoding() {
+    assert_eq!(Changes::decode(&changes().encode_to_vec()), Ok(changes()));
+}
+
+/// The encoding may change only with `PROTOCOL_VERSION` or the format on disk, or by a new field that older nodes can ignore.
 #[test]
 fn the_encoding_of_all_messages_is_unchanged() {
-    let requests = requests().into_iter();
+    let replication = replicas()
+        .into_iter()
+        .map(|request| ("replication", request));
+    let requests = requests().into_iter().chain(replication);
     let requests = requests.map(|(name, request)| (name, encoded(&(300_u64, request))));
     let replies = replies().into_iter();
     let replies = replies.map(|(name, reply)| (name, encoded(&reply)));
-    let lines = requests.chain(replies).map(|(name, bytes)| {
-        let mut line = format!("{name}: ");
-        for byte in bytes {
-            write!(line, "{byte:02x}").unwrap();
-        }
-        line + "\n"
-    });
+    let headers = headers()
+        .into_iter()
+        .map(|header| ("gossip", encoded(&header)));
+    let others = [
+        ("record", encoded(&record())),
+        ("journal", encoded(&changes())),
+    ];
+    let lines = requests
+        .chain(replies)
+        .chain(headers)
+        .chain(others)
+        .map(|(name, bytes)| {
+            let mut line = format!("{name}: ");
+            for byte in bytes {
+                write!(line, "{byte:02x}").unwrap();
+            }
+            line + "\n"
+        });
     let found: String = lines.collect();
     assert!(found == include_str!("golden.txt"), "found:\n{found}");
-}
-
-/// Arbitrary fields: a number unless it is 0, and byte strings.
-struct Parts<'a>(u64, &'a [&'a [u8]]);
-
-impl Fields for Parts<'_> {
-    fn write_fields(&self, to: &mut Writer<'_>) {
-        if self.0 > 0 {
-            to.number(self.0);
-        }
-        for text in self.1 {
-            to.bytes(text);
-        }
-    }
-
-    fn read_fields(_: &mut Reader<'_>) -> Result<Self, WireError> {
-        Err(WireError("this type is only encoded"))
-    }
 }
 
 #[test]
 fn newer_fields_are_skipped_and_newer_requests_are_refused() {
     // Field 15 with one byte.
     let newer = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();
-    assert_eq!(decode(&newer), Ok(delivery()));
+    assert_eq!(Delivery::decode(&newer), Ok(delivery()));
 
-    let newer = Batch::new(vec![(7_u64, Parts(4711, &[]))]).encode_to_vec();
-    let mut requests =
-        Requests::new(vec![(8, Request::UnderReplicated(1, Digest(7)))]).encode_to_vec();
-    requests.splice(0..0, newer);
-    let received = Requests::decode(&requests).unwrap();
-    assert_eq!(
-        received.items,
-        [(8, Request::UnderReplicated(1, Digest(7)))]
-    );
-    assert!(matches!(received.refused[..], [(7, _)]));
+    // A batch with one request, which has the number 7 and an empty field 100.
+    let newer = b"\x0a\x05\x08\x07\xa2\x06\x00";
+    let known = (8, Request::UnderReplicated(1, Digest(7)));
+    let requests = Requests::new(vec![known.clone()]).encode_to_vec();
+    let received = Requests::decode(&[&newer[..], &requests].concat()).unwrap();
+    assert_eq!(received.items, [known]);
+    assert_eq!(received.refused, [(7, WireError::UnknownKind("request"))]);
 }
 
 #[test]
 fn a_malformed_or_too_long_batch_is_refused() {
-    let batch = |count| Batch::new(vec![(7_u64, 8_u64); count]).encode_to_vec();
+    let request = (7, Request::UnderReplicated(1, Digest(7)));
+    let batch = |count| Requests::new(vec![request.clone(); count]).encode_to_vec();
     assert!(Requests::decode(&batch(1024)).is_ok());
     assert!(Requests::decode(&batch(1025)).is_err());
     assert!(Requests::decode(&batch(1)[..3]).is_err());
-    assert!(Requests::decode(&[&b"\x0a\x00"[..], &batch(1)].concat()).is_err());
+    assert!(Requests::decode(&[&b"\x08\x00"[..], &batch(1)].concat()).is_err());
 }
 
 #[test]
-fn nested_messages_of_any_size_survive_encoding() {
-    for size in (0..140).chain(16_370..16_390) {
-        let value = (1_u64, (Box::<[u8]>::from(vec![7; size]), 2_u64));
-        assert_eq!(decode(&encoded(&value)), Ok(value));
-    }
+fn a_list_that_is_too_long_is_refused() {
+    let online = |count| Answer::Online(vec![false; count]);
+    assert!(changed(online(1 << 24), |_| {}).is_ok());
+    assert!(changed(online((1 << 24) + 1), |_| {}).is_err());
+}
+
+#[test]
+fn the_protobuf_form_of_a_message_shares_its_body() {
+    let message = message();
+    let body = message.clone().into_proto().body;
+    assert_eq!(body.as_ptr(), message.body().as_ptr());
 }
 
 /// Returns the message bodies in a request.
@@ -159,14 +177,14 @@ fn stored_bodies_do_not_keep_the_received_buffer() {
     let lies_in = |body: &[u8], received: &Bytes| received.as_ptr_range().contains(&body.as_ptr());
     let mut checked = 0;
     for request in all_requests() {
-        let received = encoded(&request);
-        let request: Request = decode(&received).unwrap();
+        let received = encoded(&(1, request));
+        let (_, request): (u64, Request) = decode(&received).unwrap();
         for body in bodies(&request) {
             assert!(!lies_in(body, &received), "{request:?}");
             checked += 1;
         }
     }
-    assert_eq!(checked, 11);
+    assert_eq!(checked, 10);
 
     let received = encoded(&envelope(1));
     let envelope: Envelope = decode(&received).unwrap();
@@ -195,7 +213,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
         offset: 1_000_000,
         operations: vec![operation],
     };
-    let bytes = encoded(&Request::Replica(PartitionId(1000), Box::new(message))).len();
+    let bytes = encoded(&(0, Request::Replica(PartitionId(1000), Box::new(message)))).len();
     assert!(bytes < 270, "{bytes} bytes");
 }
 
@@ -205,6 +223,19 @@ fn invalid_requests_are_refused() {
     assert!(with(|_| {}).is_ok());
     assert!(with(|it| it.frames = Bytes::new()).is_err());
     assert!(with(|it| it.frames = Bytes::from_static(b"{}")).is_err());
+
+    assert!(forged(envelope(1), |it| it.hops = 256).is_err());
+    assert!(forged(envelope(1), |it| it.to = None).is_err());
+
+    let append = Append {
+        to: inbox("bob"),
+        messages: vec![message()],
+        previous: None,
+        trace: None,
+    };
+    assert!(changed(append.clone(), |_| {}).is_ok());
+    assert!(changed(append.clone(), |it| it.messages.clear()).is_err());
+    assert!(forged(append, |it| it.traceparent = Some("00-1".into())).is_err());
 
     let with = |change: fn(&mut Delivery)| changed(delivery(), change);
     assert!(with(|_| {}).is_ok());
@@ -221,7 +252,7 @@ fn invalid_requests_are_refused() {
         let (number, known) = (number(7), Vec::new());
         let message = ReplicaMessage::Remove { number, known };
         let request = Request::Replica(PartitionId(partition), Box::new(message));
-        decode::<Request>(&encoded(&request))
+        changed(request, |_| {})
     };
     let count = Partitions::DEFAULT.count();
     assert!(remove(count - 1).is_ok());
@@ -239,7 +270,10 @@ fn registration() -> Registration {
 
 #[test]
 fn invalid_names_are_refused() {
-    let key = |name: &[u8]| decode::<StreamKey>(&encoded(&Parts(1, &[name])));
+    let key = |name: &[u8]| {
+        let kind = Some(proto::stream_key::Kind::Inbox(Bytes::copy_from_slice(name)));
+        StreamKey::from_proto(proto::StreamKey { kind })
+    };
     assert_eq!(key(b"bob"), Ok(inbox("bob")));
     for wrong in [
         &b""[..],
@@ -257,8 +291,9 @@ fn invalid_names_are_refused() {
     assert!(message("alice", "m").is_ok() && message("alice", &"m".repeat(64)).is_ok());
     assert!(message("alice", "").is_err() && message("alice", &"m".repeat(65)).is_err());
     assert!(message("", "m").is_err() && message("alice\n", "m").is_err());
-    let long = encoded(&Parts(0, &[b"alice", &vec![b'm'; 70_000], b"1"]));
-    assert!(decode::<Message>(&long).is_err());
+    let valid = self::message;
+    assert!(forged(valid(), |it| it.id = vec![b'm'; 70_000].into()).is_err());
+    assert!(forged(valid(), |it| it.body = Bytes::from_static(b"\xff")).is_err());
 }
 
 #[test]
@@ -291,6 +326,7 @@ fn invalid_copies_are_refused() {
     assert!(with(|it| it.history.0[1].first = 9).is_err());
     assert!(with(|it| it.history.0[1].last = 7).is_err());
     assert!(with(|it| it.history.0.reverse()).is_err());
+    assert!(with(|it| it.history.0[0].id = Number::ZERO).is_err());
 }
 
 #[test]
@@ -318,8 +354,12 @@ fn node(id: &str) -> Member {
     }
 }
 
-#[test]
-fn gossip_packets_survive_encoding() {
+fn record() -> Record {
+    Record::new(Identity::new(node("n1")), 9, foca::State::Suspect)
+}
+
+/// Returns a header of every kind.
+fn headers() -> Vec<foca::Header<Identity>> {
     use foca::Message as Kind;
     let (probe_number, n3) = (200, Identity::new(node("n3")));
     let (target, origin) = (n3.clone(), n3);
@@ -348,13 +388,18 @@ fn gossip_packets_survive_encoding() {
         Kind::Broadcast,
         Kind::TurnUndead,
     ];
-    for message in kinds {
-        let header = foca::Header {
-            src: Identity::new(node("n1")),
-            src_incarnation: 65_535,
-            dst: Identity::new(node("n2")),
-            message,
-        };
+    let header = |message| foca::Header {
+        src: Identity::new(node("n1")),
+        src_incarnation: 65_535,
+        dst: Identity::new(node("n2")),
+        message,
+    };
+    kinds.map(header).into()
+}
+
+#[test]
+fn gossip_packets_survive_encoding() {
+    for header in headers() {
         let mut packet = Vec::new();
         GossipCodec.encode_header(&header, &mut packet).unwrap();
         packet.extend_from_slice(b"rest");
@@ -366,7 +411,7 @@ fn gossip_packets_survive_encoding() {
 
 #[test]
 fn a_member_that_does_not_fit_leaves_the_buffer_unchanged() {
-    let member = Record::new(Identity::new(node("n1")), 9, foca::State::Suspect);
+    let member = record();
     let mut whole = Vec::new();
     GossipCodec.encode_member(&member, &mut whole).unwrap();
     for room in 0..whole.len() {
@@ -380,7 +425,11 @@ fn a_member_that_does_not_fit_leaves_the_buffer_unchanged() {
 
 #[test]
 fn invalid_members_are_refused() {
-    let with = |change: fn(&mut Member)| changed(node("n1"), change);
+    let with = |change: fn(&mut Member)| {
+        let mut member = node("n1");
+        change(&mut member);
+        changed(Identity::new(member), |_| {})
+    };
     assert!(with(|_| {}).is_ok());
     assert!(with(|it| it.weight = 0).is_err());
     assert!(with(|it| it.weight = 65).is_err());
@@ -390,6 +439,8 @@ fn invalid_members_are_refused() {
     assert!(with(|it| it.url = "x".repeat(1025).into()).is_err());
     assert!(with(|it| it.url = "ws://n1\r\nSet-Cookie: a=b".into()).is_err());
     assert!(with(|it| it.peer = "n1:7101\u{1b}[2J".into()).is_err());
+    assert!(forged(record(), |it| it.liveness = 0).is_err());
+    assert!(forged(record(), |it| it.incarnation = 1 << 16).is_err());
     assert!(GossipCodec.decode_header(&b"\xff\xff\xff\x7f"[..]).is_err());
 }
 
@@ -409,7 +460,8 @@ proptest! {
             Bytes::from(bytes)
         };
         // A decoded value must survive another encoding.
-        if let Ok(request) = decode::<Request>(&damage(&encoded(which.get(&all_requests())))) {
+        let request = (7, which.get(&all_requests()).clone());
+        if let Ok(request) = decode::<(u64, Request)>(&damage(&encoded(&request))) {
             prop_assert_eq!(decode(&encoded(&request)), Ok(request));
         }
         if let Ok(reply) = decode::<Reply>(&damage(&encoded(&which.get(&replies()).1))) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use ringpost::core::link::PeerId;
 use ringpost::dispatch::{Dispatch, PeerLink, ReplyQueue};
-use ringpost::wire::{Replies, Requests};
+use ringpost::wire::{Replies, Requests, Wire as _};
 
 use super::gossip::node_id;
 use super::scenario::{MS, SECOND};

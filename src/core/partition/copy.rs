@@ -105,6 +105,11 @@ impl Message {
         &self.text[self.body_at()..]
     }
 
+    /// Returns sender, id and body, one after the other, in memory that is shared with this message.
+    pub(crate) fn text(&self) -> &Arc<str> {
+        &self.text
+    }
+
     pub fn body_len(&self) -> usize {
         self.text.len() - self.body_at()
     }

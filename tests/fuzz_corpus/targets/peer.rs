@@ -17,7 +17,7 @@ use ringpost::dispatch::{
     Clock, Dispatch, DispatchConfig, PeerLink, ReplyQueue, Session, SessionConfig, Taken,
 };
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::wire::{Replies, Requests};
+use ringpost::wire::{Replies, Requests, Wire as _};
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
 const SESSIONS_MAX: usize = 3;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use foca::Codec as _;
 use prost::Message;
 use ringpost::core::membership::Exchange;
-use ringpost::wire::{Batch, Fields, GossipCodec, Replies, Requests, WireError, proto};
+use ringpost::wire::{Batch, GossipCodec, Replies, Requests, Wire, WireError, proto};
 
 /// Input: one byte that selects a type, then a value. A decoded value must not change when it is encoded and decoded
 /// again.
@@ -34,10 +34,14 @@ fn decode<M: Message + Default>(bytes: &[u8]) -> Option<M> {
     M::decode(Bytes::copy_from_slice(bytes)).ok()
 }
 
-fn same_again<T: Fields + PartialEq + Debug>(batch: Result<Batch<T>, WireError>) {
+fn same_again<T: Clone + PartialEq + Debug>(batch: Result<Batch<T>, WireError>)
+where
+    Batch<T>: Wire<Proto: Message + Default>,
+{
     let Ok(batch) = batch else { return };
+    let items = batch.items.clone();
     let again = Batch::<T>::decode(&batch.encode_to_vec()).expect("valid bytes");
-    assert_eq!(again.items, batch.items);
+    assert_eq!(again.items, items);
     assert!(again.refused.is_empty(), "a valid item was refused");
 }
 

@@ -1,16 +1,15 @@
 //! The link that a node opens to another one.
 
-use prost::Message as _;
 use ringpost::core::link::{Answer, Outcome, Question, Reply, Request};
 use ringpost::id::UserId;
 use ringpost::wire::proto::peer_client::PeerClient;
-use ringpost::wire::{Replies, Requests, proto};
+use ringpost::wire::{Replies, Requests, Wire as _, proto};
 use tonic::{Code, Streaming};
 
 use super::peer::{self, Caller};
 use crate::support::{Cluster, Node, PATIENCE};
 
-async fn call(node: &Node, batches: Vec<proto::Batch>) -> Streaming<proto::Batch> {
+async fn call(node: &Node, batches: Vec<proto::RequestBatch>) -> Streaming<proto::ReplyBatch> {
     let link = peer::link(node, None, &Caller::new("n9"), batches).await;
     link.expect("the node accepts the link")
 }
@@ -21,8 +20,7 @@ fn a_link_is_an_ordinary_grpc_call() {
     let user = UserId::new("bob").expect("a valid name");
     // Longer than a frame of HTTP/2.
     let question = Request::Ask(Question::Online(vec![user; 20_000]));
-    let batch = Requests::new(vec![(7, question)]).encode_to_vec();
-    let batch = proto::Batch::decode(&*batch).expect("a batch is protobuf");
+    let batch = Requests::new(vec![(7, question)]).into_proto();
     let replies = peer::runtime().block_on(async {
         let mut link = call(&cluster.nodes[0], vec![batch]).await;
         tokio::time::timeout(PATIENCE, link.message()).await
@@ -30,7 +28,7 @@ fn a_link_is_an_ordinary_grpc_call() {
     let replies = replies
         .expect("the node answers")
         .expect("the call goes on");
-    let replies = Replies::decode(&replies.expect("a batch").encode_to_vec());
+    let replies = Replies::from_proto(replies.expect("a batch"));
     let expected = Reply {
         seq: 7,
         outcome: Outcome::Done,
@@ -91,14 +89,14 @@ fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
     let cluster = Cluster::of(1, &[]);
     let node = &cluster.nodes[0];
     // Each item has only the number 1.
-    let items = vec![b"\x08\x01"[..].into(); 1000];
+    let requests = vec![proto::Request { seq: 1, kind: None }; 1000];
     peer::runtime().block_on(async {
-        let mut link = call(node, vec![proto::Batch { items }; BATCHES]).await;
+        let mut link = call(node, vec![proto::RequestBatch { requests }; BATCHES]).await;
         let mut answered = 0;
         while answered < BATCHES * 1000 {
             let batch = tokio::time::timeout(PATIENCE, link.message()).await;
             let batch = batch.expect("the node answers").expect("the call goes on");
-            answered += batch.expect("a batch").items.len();
+            answered += batch.expect("a batch").replies.len();
         }
     });
     let log = node.log_with("an invalid request");

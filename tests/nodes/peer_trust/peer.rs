@@ -56,8 +56,8 @@ pub async fn link(
     node: &Node,
     tls: Option<TlsConnector>,
     caller: &Caller,
-    batches: Vec<proto::Batch>,
-) -> Result<Streaming<proto::Batch>, Status> {
+    batches: Vec<proto::RequestBatch>,
+) -> Result<Streaming<proto::ReplyBatch>, Status> {
     link_on(connect(node, tls).await?, caller, batches).await
 }
 
@@ -65,8 +65,8 @@ pub async fn link(
 pub async fn link_on(
     channel: Channel,
     caller: &Caller,
-    batches: Vec<proto::Batch>,
-) -> Result<Streaming<proto::Batch>, Status> {
+    batches: Vec<proto::RequestBatch>,
+) -> Result<Streaming<proto::ReplyBatch>, Status> {
     let mut call = Request::new(tokio_stream::iter(batches).chain(tokio_stream::pending()));
     let caller = BinaryMetadataValue::from_bytes(&caller.0.encode_to_vec());
     call.metadata_mut().insert_bin("caller-bin", caller);
