@@ -7,8 +7,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use ringpost::config::{Config, Shares};
-use ringpost::core::link::PeerId;
-use ringpost::core::partition::{PartitionConfig, Resume, StreamLimits};
+use ringpost::core::link::{PeerId, Request};
+use ringpost::core::partition::{Eviction, PartitionConfig, Resume, StreamLimits};
 use ringpost::core::protocol::{Request as Asked, RequestLimits, parse};
 use ringpost::core::ring::{Partitions, Seed};
 use ringpost::core::trust::Principal;
@@ -20,6 +20,8 @@ use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::wire::{Replies, Requests, Wire as _};
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
+/// Fewer than a node has, so that each input is quick.
+const PARTITIONS: Partitions = Partitions(6);
 const SESSIONS_MAX: usize = 3;
 const START_MS: u64 = 1_732_350_000_123;
 
@@ -96,7 +98,15 @@ impl Node {
         };
         match kind & 0xf {
             0..=4 => {
-                let batch = Requests::decode(bytes).map_or(Vec::new(), |it| it.items);
+                let mut batch = Requests::decode(bytes).map_or(Vec::new(), |it| it.items);
+                for (_, request) in &mut batch {
+                    // The decoder checks partitions against the number that a node has.
+                    if let Request::Replica(partition, _)
+                    | Request::Evict(Eviction { partition, .. }) = request
+                    {
+                        partition.0 %= PARTITIONS.count();
+                    }
+                }
                 self.dispatch.peer_requests(&peer, batch, &self.replies);
             }
             5..=7 => {
@@ -284,7 +294,7 @@ fn view(count: usize) -> Arc<View> {
         state: MemberState::Alive,
     };
     let members = (1..=count).map(member).collect();
-    let mut view = View::new(node_id(1), Seed(7), Partitions(6), members);
+    let mut view = View::new(node_id(1), Seed(7), PARTITIONS, members);
     view.accepted = true;
     LazyLock::force(&view.ring);
     Arc::new(view)
