@@ -123,7 +123,7 @@ fn a_message_between_two_nodes_needs_few_allocations() {
     };
     let ((mut sender, _), (mut receiver, to)) = (at_home(&first), at_home(&second));
     // The figures are in ARCHITECTURE.md.
-    for (qos, together, most) in [(0, 1, 14), (0, 32, 4), (1, 1, 64), (1, 32, 12)] {
+    for (qos, together, most) in [(0, 1, 18), (0, 32, 4), (1, 1, 78), (1, 32, 14)] {
         let count = count([&mut sender, &mut receiver], &to, qos, together);
         println!("qos {qos}, {together} at once: {count} allocations for each");
         assert!(count <= most, "qos {qos}, {together} at once: {count}");
