@@ -15,8 +15,8 @@ const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
 const CENTRIFUGE: &str = ".ringpost.centrifuge";
 const JSON_TYPE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 const JSON_FIELD: &str =
-    r#"#[serde(skip_serializing_if = "crate::ws::centrifuge::json::is_default")]"#;
-const JSON_BYTES: &str = r#"#[serde(with = "crate::ws::centrifuge::json")]"#;
+    r#"#[serde(skip_serializing_if = "crate::frontend::centrifuge::json::is_default")]"#;
+const JSON_BYTES: &str = r#"#[serde(with = "crate::frontend::centrifuge::json")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -11,14 +11,14 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use ringpost::auth::login::Principal;
 use ringpost::config::Config;
-use ringpost::core::partition::Resume;
-use ringpost::core::protocol::{Qos, Recipient, Send};
-use ringpost::core::ring::{Partitions, Seed};
-use ringpost::core::trust::Principal;
-use ringpost::core::view::{Member, MemberState, View};
-use ringpost::dispatch::{Clock, Dispatch, DispatchConfig, SessionConfig, TICK};
 use ringpost::id::{Generation, NodeId, UserId};
+use ringpost::partition::Resume;
+use ringpost::protocol::{Qos, Recipient, Send};
+use ringpost::ring::view::{Member, MemberState, View};
+use ringpost::ring::{Partitions, Seed};
+use ringpost::router::{Clock, Dispatch, DispatchConfig, SessionConfig, TICK};
 
 const NODES: usize = 100;
 const USERS: usize = 10_000_000;

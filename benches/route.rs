@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
-use ringpost::core::frame::{Decoder, FrameLimits};
-use ringpost::core::link::{Envelope, Request};
-use ringpost::core::protocol::{self, Message, Reply, RequestLimits};
-use ringpost::core::ring::{Partitions, Seed};
-use ringpost::core::view::{Member, MemberState, View};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::wire::{Requests, Wire as _};
+use ringpost::link::wire::{Requests, Wire as _};
+use ringpost::link::{Envelope, Request};
+use ringpost::protocol::{self, Message, Reply, RequestLimits};
+use ringpost::ring::view::{Member, MemberState, View};
+use ringpost::ring::{Partitions, Seed};
+use ringpost::websocket::frame::{Decoder, FrameLimits};
 
 const NODES: usize = 100;
 const LIMITS: RequestLimits = RequestLimits {

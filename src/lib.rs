@@ -16,40 +16,64 @@
 //!
 //! The modules that the documentation hides are public only for this package's command, tests and benches.
 
-mod accept;
-mod access_backend;
+// These modules own sockets, clocks, locks and tasks.
+
 mod admin;
 pub mod api;
+mod backend;
 pub mod client;
-pub mod config;
-#[doc(hidden)]
-pub mod core;
-mod data_dir;
-mod disk;
-#[doc(hidden)]
-pub mod dispatch;
-pub mod error;
+mod credentials;
+mod frontend;
 pub mod handler;
-pub mod id;
-mod leases;
-mod lock;
-#[doc(hidden)]
-pub mod log_queue;
+mod net;
 mod node;
-mod rpc;
-mod seldom;
-mod signed;
-mod strangers;
-mod supervisor;
-mod tasks;
-mod thread_activity;
-mod tls;
-mod trust;
-mod watchdog;
-mod webhook;
+mod peer;
 #[doc(hidden)]
-pub mod wire;
-mod ws;
+pub mod router;
+#[doc(hidden)]
+pub mod runtime;
+mod storage;
+
+// These modules are pure: time and random seeds are arguments, and effects are return values. See clippy.toml.
+
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod auth;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod config;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod error;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+mod events;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod id;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+mod limits;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod link;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod membership;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+mod metrics;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod partition;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod protocol;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod ring;
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+mod subscriptions;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod util;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod websocket;
 
 pub use async_trait::async_trait;
 pub use config::Config;

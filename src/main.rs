@@ -1,7 +1,6 @@
 //! The `ringpost` command.
 
 mod cli;
-mod demo;
 
 /// Takes about a tenth less processor time for a message than the allocator of glibc, and less memory for a connection.
 #[global_allocator]

@@ -11,16 +11,16 @@ use hyper::header::{CONTENT_TYPE, HeaderMap};
 use serde_json::Value;
 
 use super::{Admin, Answer, json};
-use crate::core::api::order::{Item, Order, Refused, parse};
-use crate::core::api::{Fault, bad, body_bytes_max, reply};
-use crate::core::handshake::single;
-use crate::core::link::Removal;
-use crate::core::protocol::{Object, Receipt};
-use crate::core::trace::TraceContext;
-use crate::core::view::MemberState;
 use crate::error::ErrorCode;
 use crate::id::UserId;
-use crate::lock::locked;
+use crate::link::Removal;
+use crate::protocol::api::order::{Item, Order, Refused, parse};
+use crate::protocol::api::{Fault, bad, body_bytes_max, reply};
+use crate::protocol::{Object, Receipt};
+use crate::ring::view::MemberState;
+use crate::util::lock::locked;
+use crate::util::trace::TraceContext;
+use crate::websocket::handshake::single;
 
 /// The id of a message, if it is valid, and the receipt.
 pub(super) type Outcome = (Option<String>, Receipt);

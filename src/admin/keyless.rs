@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::Body;
-use crate::strangers::{Reservation, Strangers};
+use crate::net::strangers::{Reservation, Strangers};
 
 /// Most HTTP/2 requests of such a connection at a time; with more it is closed. The dashboard has fewer files.
 const REQUESTS_MAX: usize = 16;

@@ -6,9 +6,9 @@ use std::fmt::{Display, Write as _};
 use std::fs;
 use std::time::Duration;
 
-use crate::core::view::{Member, MemberState};
-use crate::dispatch::{BOUNDS, Dispatch, Durations};
-use crate::log_queue::dropped_lines;
+use crate::ring::view::{Member, MemberState};
+use crate::router::{BOUNDS, Dispatch, Durations};
+use crate::runtime::log_queue::dropped_lines;
 
 pub(super) fn render(dispatch: &Dispatch) -> String {
     let mut text = Exposition::default();

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hyper::{Method, Response};
 
 use super::{Body, respond, text};
-use crate::core::handshake::set_headers;
+use crate::websocket::handshake::set_headers;
 
 /// Forbids content of other origins, inline scripts and frames around the page.
 const HEADERS: [(&str, &str); 6] = [

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use ringpost::core::access::{Access, Action, Rules, Subject, Verdict};
-use ringpost::core::json::parse_object;
-use ringpost::core::trust::KeptClaims;
+use ringpost::auth::access::{Access, Action, Rules, Subject, Verdict};
+use ringpost::auth::login::KeptClaims;
 use ringpost::id::UserId;
+use ringpost::util::json::parse_object;
 
 use super::args::{AccessAction, AccessArgs};
 use super::output::print;

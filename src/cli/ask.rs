@@ -7,7 +7,7 @@ use std::time::Duration;
 use hyper::header::HeaderValue;
 use ringpost::client::{Client, Error, Options, Recipient, SendError, SendOptions};
 use ringpost::client::{Target, Token, encoded, http};
-use ringpost::core::json::parse_value;
+use ringpost::util::json::parse_value;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::timeout;

@@ -6,6 +6,7 @@ mod access;
 mod args;
 mod ask;
 mod bench;
+mod demo;
 mod manual;
 pub mod output;
 mod serve;
@@ -36,7 +37,7 @@ fn run() -> Outcome {
     let (command, settings) = Settings::read(std::env::args_os()).map_err(refused)?;
     match command {
         Cli::Serve(args) => on_runtime(serve::run(*args, &settings)),
-        Cli::Demo(args) => on_runtime(async { Ok(crate::demo::run(args).await?) }),
+        Cli::Demo(args) => on_runtime(async { Ok(self::demo::run(args).await?) }),
         Cli::Locate(args) => on_runtime(ask::locate(args)),
         Cli::Status(args) => on_runtime(ask::status(args)),
         Cli::Health(args) => on_runtime(ask::health(args)),

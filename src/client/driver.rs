@@ -18,10 +18,10 @@ use super::http;
 use super::machine::{Attempt, ConnectionId, Input, Machine};
 use super::messages::{Said, parse};
 use super::options::{Options, Token};
-use crate::core::frame::{self, Decoder, Event, FrameLimits};
-use crate::lock::locked_ignoring_poison;
-use crate::tasks::Tasks;
-use crate::tls::Socket;
+use crate::net::tls::Socket;
+use crate::runtime::tasks::Tasks;
+use crate::util::lock::locked_ignoring_poison;
+use crate::websocket::frame::{self, Decoder, Event, FrameLimits};
 
 /// Space for a read, in bytes. Unused space is never touched, so an idle connection needs only a page of it.
 const READ_BYTES: usize = 16 * 1024;

@@ -16,7 +16,7 @@ use super::machine::{Caller, Kind, Machine, Outcome};
 use super::messages::{Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats, request};
 use super::options::{Options, SendOptions};
-use crate::core::protocol::{Object, Qos, is_request_id};
+use crate::protocol::{Object, Qos, is_request_id};
 
 /// A client of a cluster: a connection for one user, which moves between nodes as needed.
 ///

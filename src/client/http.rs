@@ -17,9 +17,9 @@ use tokio_util::task::AbortOnDropHandle;
 use super::address::Target;
 use super::error::Error;
 use super::messages::Redirect;
-use crate::core::handshake::{SUBPROTOCOL_JSON, accept};
-use crate::core::json::parse_value;
-use crate::tls::{Advice, Socket, dial};
+use crate::net::tls::{Advice, Socket, dial};
+use crate::util::json::parse_value;
+use crate::websocket::handshake::{SUBPROTOCOL_JSON, accept};
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;

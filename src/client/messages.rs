@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::{Error, Failure};
-use crate::core::protocol::Object;
+use crate::protocol::Object;
 
 /// An event of a client. Events come in order.
 #[derive(Debug, Clone, PartialEq, Eq)]

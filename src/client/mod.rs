@@ -38,8 +38,8 @@ mod machine;
 mod messages;
 mod options;
 
-pub use crate::core::protocol::Qos;
-pub use crate::tls::{InvalidCertificates, RootCertificates, Socket};
+pub use crate::net::tls::{InvalidCertificates, RootCertificates, Socket};
+pub use crate::protocol::Qos;
 pub use address::{InvalidTarget, Target, encoded};
 pub use error::{Error, Failure, SendError};
 pub use handle::{Client, PendingReceipt};

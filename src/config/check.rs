@@ -10,7 +10,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::{Config, ConfigError, InboxConfig, PeerTrust, Redirect, UserTrust, address};
-use crate::core::membership::is_in;
+use crate::membership::is_in;
 
 const MOMENT: Duration = Duration::from_millis(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);

@@ -8,15 +8,15 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::Body;
-use crate::core::api::route::ROOM_USERS_MAX;
-use crate::core::link::{Removal, UserSession};
-use crate::core::protocol::{
-    Messages, Page, Qos, Receipt, Recipient, Send as Request, check_promise, is_request_id,
-};
-use crate::core::roster::RosterPage;
-use crate::dispatch::Dispatch;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
+use crate::link::{Removal, UserSession};
+use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::protocol::{
+    Messages, Page, Qos, Receipt, Recipient, Send as Request, check_promise, is_request_id,
+};
+use crate::router::Dispatch;
+use crate::subscriptions::roster::RosterPage;
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.

@@ -48,10 +48,10 @@ use bytes::Bytes;
 pub use self::handle::{Handle, Room, SendOptions, Sent};
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SessionError, Verdict};
-pub use crate::core::link::UserSession;
-pub use crate::core::partition::{Message as MessageContent, Number as EpochNumber, Position};
-pub use crate::core::protocol::{Messages, Page, Qos, Receipt, Recipient, StoredMessage};
-pub use crate::core::roster::RosterPage;
+pub use crate::link::UserSession;
+pub use crate::partition::{Message as MessageContent, Number as EpochNumber, Position};
+pub use crate::protocol::{Messages, Page, Qos, Receipt, Recipient, StoredMessage};
+pub use crate::subscriptions::roster::RosterPage;
 
 use crate::id::RoomName;
 

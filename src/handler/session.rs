@@ -11,12 +11,12 @@ use hyper::http::Extensions;
 
 use super::handle::new_id;
 use super::{Body, Handle, Message};
-use crate::core::frame;
-pub use crate::core::trust::Claims;
-use crate::dispatch;
+pub use crate::auth::login::Claims;
 use crate::error::{CloseCode, ErrorCode};
 use crate::id::{RoomName, SessionId, UserId};
-use crate::lock::locked_ignoring_poison;
+use crate::router;
+use crate::util::lock::locked_ignoring_poison;
+use crate::websocket::frame;
 
 /// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the connection. After its end
 /// a connection can be kept, but does nothing.
@@ -24,7 +24,7 @@ use crate::lock::locked_ignoring_poison;
 pub struct Connection(Arc<Shared>);
 
 struct Shared {
-    session: Arc<dispatch::Session>,
+    session: Arc<router::Session>,
     handle: Handle,
     remote: SocketAddr,
     /// The program's values. Needs no memory while it is empty.
@@ -34,7 +34,7 @@ struct Shared {
 }
 
 impl Connection {
-    pub(crate) fn new(session: Arc<dispatch::Session>, handle: Handle, remote: SocketAddr) -> Self {
+    pub(crate) fn new(session: Arc<router::Session>, handle: Handle, remote: SocketAddr) -> Self {
         Self(Arc::new(Shared {
             session,
             handle,

@@ -7,9 +7,9 @@ use clap::ValueEnum as _;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::core::protocol::{Qos, Recipient, Send, check_body};
 pub use crate::error::Refusal;
 use crate::error::{CloseCode, ErrorCode};
+use crate::protocol::{Qos, Recipient, Send, check_body};
 
 /// A JSON value as text. A `&str` or a `String` becomes a JSON string.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -4,7 +4,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use super::*;
-use crate::lock::{POISONED, locked};
+use crate::util::lock::{POISONED, locked};
 
 /// Deadline for every condition. Long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -77,7 +77,7 @@ async fn a_panic_in_an_essential_task_or_its_helper_stops_the_node() {
     let node = start("n1", 1, None).await;
     node.tasks.spawn_essential("test", async {
         let helper = tokio::task::spawn_blocking(|| panic!("on purpose"));
-        let _: Result<(), _> = crate::supervisor::propagate_panic(helper.await);
+        let _: Result<(), _> = crate::runtime::supervisor::propagate_panic(helper.await);
     });
     assert_eq!(failure_of(&node).await, ("test", "on purpose".to_owned()));
 }

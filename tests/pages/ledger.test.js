@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
-import { Ledger, LOST_MS } from "../../src/demo/page/ledger.js";
+import { Ledger, LOST_MS } from "../../src/cli/demo/page/ledger.js";
 
 const always = () => 0;
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use ringpost::core::partition::{Copy, Partition, Process as Id};
+use ringpost::partition::{Copy, Partition, Process as Id};
 
 use super::clients::{MessageId, Sent, messages_in};
 use super::difference::difference;

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ringpost::core::link::Outcome;
-use ringpost::core::partition::{
+use ringpost::id::{StreamKey, UserId};
+use ringpost::link::Outcome;
+use ringpost::partition::{
     Copy, Entry, Message, MessageKey, Operation, Position, Process as Id, Resume,
 };
-use ringpost::id::{StreamKey, UserId};
 
 use super::checks::is_unwritten;
 use super::world::{Event, Item, Micros, PARTITIONS, QUIET, STREAMS, World};

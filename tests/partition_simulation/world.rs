@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
-use ringpost::core::link;
-use ringpost::core::partition::{
+use ringpost::link;
+use ringpost::partition::{
     Budget, Changes, Config, Journal, Members, Operation, Output, Partition, Position,
     Process as Id, Replay, ReplicaMessage, Step,
 };
-use ringpost::core::ring::PartitionId;
+use ringpost::ring::PartitionId;
 
 use super::clients::{Client, MessageId, Reader, Sent};
 

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ringpost::config::GossipConfig;
-use ringpost::core::membership::{Identity, Membership, Output};
-use ringpost::core::view::{Member, MemberState, View};
 use ringpost::id::{Generation, NodeId};
-use ringpost::wire::GossipCodec;
+use ringpost::link::wire::GossipCodec;
+use ringpost::membership::{Identity, Membership, Output};
+use ringpost::ring::view::{Member, MemberState, View};
 
 /// One node from its start to its end.
 pub struct Process {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::RngExt as _;
-use ringpost::dispatch::Session;
+use ringpost::router::Session;
 
 use super::ledger::{Sent, Target};
 use super::rooms::{Membership, Place};

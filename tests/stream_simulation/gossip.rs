@@ -6,9 +6,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::core::ring::{Partitions, Seed};
-use ringpost::core::view::{Member, MemberState, View};
 use ringpost::id::{Generation, NodeId};
+use ringpost::ring::view::{Member, MemberState, View};
+use ringpost::ring::{Partitions, Seed};
 
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};

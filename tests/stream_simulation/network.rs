@@ -5,9 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::core::link::PeerId;
-use ringpost::dispatch::{Dispatch, PeerLink, ReplyQueue};
-use ringpost::wire::{Replies, Requests, Wire as _};
+use ringpost::link::PeerId;
+use ringpost::link::wire::{Replies, Requests, Wire as _};
+use ringpost::router::{Dispatch, PeerLink, ReplyQueue};
 
 use super::gossip::node_id;
 use super::scenario::{MS, SECOND};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use ringpost::config::{Config, Shares};
-use ringpost::core::partition::{PartitionConfig, StreamLimits};
-use ringpost::dispatch::{Dispatch, DispatchConfig, PeerLink, TICK};
+use ringpost::partition::{PartitionConfig, StreamLimits};
+use ringpost::router::{Dispatch, DispatchConfig, PeerLink, TICK};
 
 use super::gossip::{Known, Record, node_id};
 use super::scenario::{MS, SECOND, Scenario};
@@ -77,7 +77,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4 * 1024 * 1024,
     age_max_ms: 3_600_000,
     ids_max: 100_000,
-    when_full: ringpost::core::access::WhenFull::Refuse,
+    when_full: ringpost::auth::access::WhenFull::Refuse,
 };
 
 fn config(scenario: &Scenario) -> DispatchConfig {

@@ -4,10 +4,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
-use ringpost::core::partition::Resume;
-use ringpost::core::protocol::{Join, JoinRoom};
-use ringpost::dispatch::Dispatch;
 use ringpost::id::{NodeId, RoomName, SessionId, UserId};
+use ringpost::partition::Resume;
+use ringpost::protocol::{Join, JoinRoom};
+use ringpost::router::Dispatch;
 use serde_json::Value;
 
 use super::client::{Client, Say, Wanted};

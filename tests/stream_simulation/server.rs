@@ -6,12 +6,12 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use rand::RngExt as _;
-use ringpost::core::frame;
-use ringpost::core::partition::{Copy, Resume};
-use ringpost::core::protocol::{Qos, Recipient, Send};
-use ringpost::core::trust::Principal;
-use ringpost::dispatch::{Bundles, Dispatch, FEED_BYTES, SessionConfig, Taken};
+use ringpost::auth::login::Principal;
 use ringpost::id::{StreamKey, UserId};
+use ringpost::partition::{Copy, Resume};
+use ringpost::protocol::{Qos, Recipient, Send};
+use ringpost::router::{Bundles, Dispatch, FEED_BYTES, SessionConfig, Taken};
+use ringpost::websocket::frame;
 
 use super::client::Say;
 use super::ledger::Target;

@@ -1,8 +1,8 @@
 //! Checks during the run that two nodes that see each other alive do not both own a partition. Nodes that see only
 //! draining nodes have an empty ring, and each serves its remaining sessions.
 
-use ringpost::core::partition::Partition;
-use ringpost::core::ring::PartitionId;
+use ringpost::partition::Partition;
+use ringpost::ring::PartitionId;
 
 use super::scenario::{MS, SECOND};
 use super::world::{Pid, World};

@@ -1,6 +1,6 @@
 //! Checks after the last fault.
 
-use ringpost::core::partition::Copy;
+use ringpost::partition::Copy;
 
 use super::gossip::node_id;
 use super::ledger::Target;

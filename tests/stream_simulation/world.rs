@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
-use ringpost::dispatch::PeerLink;
+use ringpost::router::PeerLink;
 
 use super::client::{Client, Connection};
 use super::clock::VirtualClock;

@@ -25,9 +25,9 @@ use super::error::{Error, Failure, SendError};
 use super::messages::{Event, Message, Position, Stats};
 use super::messages::{Redirect, Reply, Said, Welcome, join, request};
 use super::options::Options;
-use crate::core::backoff::Backoff;
-use crate::core::protocol::Object;
 use crate::error::{CloseCode, close_means_reconnect};
+use crate::protocol::Object;
+use crate::util::backoff::Backoff;
 use progress::{Acks, Seen, Stream};
 
 /// Maximum number of redirects in a row. One is usual: nodes do not redirect a client that comes with `hop`.

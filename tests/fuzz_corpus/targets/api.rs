@@ -1,9 +1,9 @@
 //! Requests of backends.
 
-use ringpost::core::api::order::{self, Order};
-use ringpost::core::api::reply;
-use ringpost::core::api::route::{ROOM_USERS_MAX, page_of, route};
-use ringpost::core::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
+use ringpost::protocol::api::order::{self, Order};
+use ringpost::protocol::api::reply;
+use ringpost::protocol::api::route::{ROOM_USERS_MAX, page_of, route};
+use ringpost::protocol::api::{BATCH_MESSAGES_MAX, Fault, room_name, user_id};
 
 use super::requests::check_send;
 

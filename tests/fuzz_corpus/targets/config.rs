@@ -3,8 +3,8 @@
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use ringpost::Config;
-use ringpost::core::handshake::{AllowedOrigin, redirect};
 use ringpost::id::NodeId;
+use ringpost::websocket::handshake::{AllowedOrigin, redirect};
 
 /// Input: a TOML file. Every refusal must have a reason, and every accepted configuration must be usable.
 pub fn config(data: &[u8]) {

@@ -1,9 +1,9 @@
 //! Tickets and tokens of clients.
 
+use ringpost::auth::login::{BadTicket, Keyring, SpentTickets, TicketKey};
 use ringpost::config::UserTrust;
-use ringpost::core::handshake::query::Query;
-use ringpost::core::trust::{BadTicket, Keyring, SpentTickets, TicketKey};
 use ringpost::id::NodeId;
+use ringpost::websocket::handshake::query::Query;
 
 /// Surrounds a secret, so that the secret cannot be mistaken for a word of an error message.
 const MARK: &str = "qx7";

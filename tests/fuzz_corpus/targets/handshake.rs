@@ -6,8 +6,8 @@ use hyper::header::{HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Uri, Version};
 use ringpost::config::RedirectLocation;
-use ringpost::core::handshake::query::Query;
-use ringpost::core::handshake::{
+use ringpost::websocket::handshake::query::Query;
+use ringpost::websocket::handshake::{
     SUBPROTOCOL_JSON, check_upgrade, forwarded, host, origin, redirect,
 };
 

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use foca::Codec as _;
 use prost::Message as _;
 use ringpost::config::GossipConfig;
-use ringpost::core::membership::{Exchange, Identity, Input, Membership, Output};
-use ringpost::core::view::{Member, MemberState};
 use ringpost::id::{Generation, NodeId};
-use ringpost::wire::{GossipCodec, proto};
+use ringpost::link::wire::{GossipCodec, proto};
+use ringpost::membership::{Exchange, Identity, Input, Membership, Output};
+use ringpost::ring::view::{Member, MemberState};
 
 /// Size of the shortest record: an id of one letter, a generation and a weight.
 const RECORD_BYTES_MIN: usize = 7;

@@ -6,18 +6,18 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use ringpost::auth::login::Principal;
 use ringpost::config::{Config, Shares};
-use ringpost::core::link::{PeerId, Request};
-use ringpost::core::partition::{Eviction, PartitionConfig, Resume, StreamLimits};
-use ringpost::core::protocol::{Request as Asked, RequestLimits, parse};
-use ringpost::core::ring::{Partitions, Seed};
-use ringpost::core::trust::Principal;
-use ringpost::core::view::{Member, MemberState, View};
-use ringpost::dispatch::{
+use ringpost::id::{Generation, NodeId, StreamKey, UserId};
+use ringpost::link::wire::{Replies, Requests, Wire as _};
+use ringpost::link::{PeerId, Request};
+use ringpost::partition::{Eviction, PartitionConfig, Resume, StreamLimits};
+use ringpost::protocol::{Request as Asked, RequestLimits, parse};
+use ringpost::ring::view::{Member, MemberState, View};
+use ringpost::ring::{Partitions, Seed};
+use ringpost::router::{
     Clock, Dispatch, DispatchConfig, PeerLink, ReplyQueue, Session, SessionConfig, Taken,
 };
-use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::wire::{Replies, Requests, Wire as _};
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
 /// Fewer than a node has, so that each input is quick.
@@ -33,7 +33,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4096,
     age_max_ms: 60_000,
     ids_max: 8,
-    when_full: ringpost::core::access::WhenFull::Refuse,
+    when_full: ringpost::auth::access::WhenFull::Refuse,
 };
 
 /// Views with all three nodes, and without the last one. They are built once, because rings take the most time.

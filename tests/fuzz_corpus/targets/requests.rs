@@ -1,10 +1,10 @@
 //! Requests of clients.
 
-use ringpost::core::frame;
-use ringpost::core::protocol::{
+use ringpost::protocol::{
     PAGE_MESSAGES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Refusal, Reply, Request,
     RequestLimits, Send, check_body, parse,
 };
+use ringpost::websocket::frame;
 
 const LIMITS: RequestLimits = RequestLimits {
     presence_users_max: 5,

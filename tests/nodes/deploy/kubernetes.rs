@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, KeyPair};
-use ringpost::core::api::route::CLIENT_PATHS;
+use ringpost::protocol::api::route::CLIENT_PATHS;
 use serde::Deserialize as _;
 use serde_yaml_ng::{Deserializer, Value};
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-use ringpost::core::api::route::CLIENT_PATHS;
+use ringpost::protocol::api::route::CLIENT_PATHS;
 use serde_json::json;
 
 use super::book::{read, root};

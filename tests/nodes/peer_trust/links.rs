@@ -1,9 +1,9 @@
 //! The link that a node opens to another one.
 
-use ringpost::core::link::{Answer, Outcome, Question, Reply, Request};
 use ringpost::id::UserId;
-use ringpost::wire::proto::peer_client::PeerClient;
-use ringpost::wire::{Replies, Requests, Wire as _, proto};
+use ringpost::link::wire::proto::peer_client::PeerClient;
+use ringpost::link::wire::{Replies, Requests, Wire as _, proto};
+use ringpost::link::{Answer, Outcome, Question, Reply, Request};
 use tonic::{Code, Streaming};
 
 use super::peer::{self, Caller};

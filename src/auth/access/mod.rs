@@ -1,0 +1,602 @@
+//! Access control for clients: which rooms and users they may join, send to and look up.
+//!
+//! The first rule that matches the room or user names the [`Source`] that decides. Without a matching rule the token
+//! decides, so a user without rights in the token can do nothing. Backends and handlers of programs may do everything.
+
+mod lease;
+mod pattern;
+
+use std::cell::OnceCell;
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::Value;
+
+pub use self::lease::{Basis, Change, Lease, Leased};
+
+use super::login::{Claims, KeptClaims, Rights};
+use crate::config::{InboxConfig, parse_duration};
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, UserId};
+use crate::protocol::Object;
+use crate::util::map::Map;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Access {
+    pub rules: Rules,
+    /// Users need no token (`--insecure-users`). Then everything is allowed except sending to everyone.
+    pub is_open: bool,
+    pub clients_may_broadcast: bool,
+}
+
+/// The client whose action is checked.
+#[derive(Debug)]
+pub struct Subject<'a> {
+    user: &'a UserId,
+    claims: Option<&'a KeptClaims>,
+    /// All claims, parsed when a pattern uses one.
+    parsed: OnceCell<Claims>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action<'a> {
+    Join(&'a RoomName),
+    RoomPresence(&'a RoomName),
+    SendToRoom { room: &'a RoomName, is_member: bool },
+    UserPresence(&'a UserId),
+    SendToUser(&'a UserId),
+    SendToEveryone,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Allowed,
+    Refused,
+    AskBackend,
+}
+
+/// A verdict with its reason. The text of a refusal names the rule or the claim that would allow the action.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Decision<'a> {
+    pub verdict: Verdict,
+    action: Action<'a>,
+    source: Source,
+    /// The name of the first matching rule.
+    rule: Option<&'a str>,
+    /// The claim that could allow the action has malformed entries.
+    is_claim_malformed: bool,
+    /// The room was joined because of the claims `channels` and `subs`, which do not name it any more.
+    is_unnamed: bool,
+}
+
+/// The right that an action needs in the token, such as `"rooms":{"ticket:42":"r"}`.
+struct Grant<'a> {
+    is_room: bool,
+    name: &'a str,
+    is_write: bool,
+}
+
+impl Access {
+    pub fn decide<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
+        let grant = action.grant();
+        let (source, rule) = match &grant {
+            None if self.clients_may_broadcast => (Source::Anyone, None),
+            None => (Source::Nobody, None),
+            Some(_) if self.is_open => (Source::Anyone, None),
+            Some(grant) => self.rules.source(subject, grant),
+        };
+        let rights = (grant.as_ref()).and_then(|grant| subject.rights(grant.is_room));
+        let is_member = matches!(action, Action::SendToRoom { is_member, .. } if is_member);
+        let is_given = |(rights, Grant { name, is_write, .. }): (&Rights, Grant<'_>)| {
+            rights.valid.iter().any(|right| {
+                let is_enough = if is_write { right.write } else { right.read };
+                is_enough && pattern::matches(&right.pattern, name, Some(subject))
+            })
+        };
+        let has_right = source == Source::Token && rights.zip(grant).is_some_and(is_given);
+        let verdict = match source {
+            Source::Backend => Verdict::AskBackend,
+            Source::Anyone => Verdict::Allowed,
+            Source::Members if is_member => Verdict::Allowed,
+            Source::Token if has_right => Verdict::Allowed,
+            Source::Members | Source::Token | Source::Nobody => Verdict::Refused,
+        };
+        Decision {
+            verdict,
+            action,
+            source,
+            rule,
+            is_claim_malformed: rights.is_some_and(|rights| rights.is_malformed),
+            is_unnamed: false,
+        }
+    }
+
+    /// Decides like [`Self::decide`] about a room that the session may get into without a request.
+    ///
+    /// The claims `channels` and `subs` are a right in the token, so they count where the token decides. A subscription
+    /// token is the backend's decision about one room, so only a rule with `nobody` overrules it.
+    pub fn decide_on<'a>(
+        &'a self,
+        basis: Basis,
+        subject: &Subject<'_>,
+        action: Action<'a>,
+    ) -> Decision<'a> {
+        let mut decision = self.decide(subject, action);
+        let is_allowed = match basis {
+            Basis::Request => false,
+            Basis::ChannelClaim => {
+                let room = action.grant().map_or("", |grant| grant.name);
+                decision.is_unnamed = !subject.claims.is_some_and(|it| it.names_channel(room));
+                decision.source == Source::Token
+            }
+            Basis::SubscriptionToken => decision.source != Source::Nobody,
+            Basis::Program => true,
+        };
+        if decision.is_unnamed {
+            decision.verdict = Verdict::Refused;
+        } else if is_allowed {
+            decision.verdict = Verdict::Allowed;
+        }
+        decision
+    }
+
+    /// Maximum number of patterns that a check compares.
+    pub fn patterns(&self, subject: &Subject<'_>) -> usize {
+        let of_token = |claims: &KeptClaims| claims.rooms.valid.len() + claims.users.valid.len();
+        self.rules.room.len() + self.rules.user.len() + subject.claims.map_or(0, of_token)
+    }
+}
+
+impl<'a> Subject<'a> {
+    pub const fn new(user: &'a UserId, claims: Option<&'a KeptClaims>) -> Self {
+        Self {
+            user,
+            claims,
+            parsed: OnceCell::new(),
+        }
+    }
+
+    /// The value of `{claim:NAME}`; `None` if no name can match it.
+    fn claim(&self, name: &str) -> Option<String> {
+        let claims = self.claims?;
+        match self.parsed.get_or_init(|| claims.to_map()).get(name)? {
+            // An empty value would turn `{claim:team}*` into `*`.
+            Value::String(text) if !text.is_empty() => Some(text.clone()),
+            Value::Number(number) if !number.is_f64() => Some(number.to_string()),
+            _ => None,
+        }
+    }
+
+    fn rights(&self, is_room: bool) -> Option<&'a Rights> {
+        let KeptClaims { rooms, users, .. } = self.claims?;
+        Some(if is_room { rooms } else { users })
+    }
+}
+
+impl<'a> Action<'a> {
+    /// The right that allows the action; `None` if no token can allow it.
+    fn grant(&self) -> Option<Grant<'a>> {
+        let (is_room, name) = match *self {
+            Self::Join(room) | Self::RoomPresence(room) | Self::SendToRoom { room, .. } => {
+                (true, room.as_str())
+            }
+            Self::UserPresence(user) | Self::SendToUser(user) => (false, user.as_str()),
+            Self::SendToEveryone => return None,
+        };
+        Some(Grant {
+            is_room,
+            name,
+            is_write: self.kind() == "send",
+        })
+    }
+
+    /// Returns the refusal for the case that the backend has to decide, and does not answer.
+    pub fn unanswered(&self) -> Refusal {
+        unanswered(self)
+    }
+
+    /// The kind of the action in questions to the backend.
+    const fn kind(&self) -> &'static str {
+        match self {
+            Self::Join(_) => "join",
+            Self::RoomPresence(_) | Self::UserPresence(_) => "presence",
+            Self::SendToRoom { .. } | Self::SendToUser(_) | Self::SendToEveryone => "send",
+        }
+    }
+}
+
+impl Grant<'_> {
+    const fn claim(&self) -> &'static str {
+        if self.is_room { "rooms" } else { "users" }
+    }
+}
+
+impl fmt::Display for Grant<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Users choose names. As a pattern, the name `*` would match all rooms, so a refusal must not advise it.
+        let is_pattern = self.name.contains(['*', '{']);
+        let name = (!is_pattern).then(|| Value::from(self.name).to_string());
+        let name = name.as_deref().unwrap_or("…");
+        let right = if self.is_write { "w" } else { "r" };
+        write!(f, "{:?}:{{{name}:{right:?}}}", self.claim())
+    }
+}
+
+impl fmt::Display for Action<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Join(room) => write!(f, "join the room {room:?}"),
+            Self::RoomPresence(room) => write!(f, "see who is in the room {room:?}"),
+            Self::SendToRoom { room, .. } => write!(f, "send to the room {room:?}"),
+            Self::UserPresence(user) => write!(f, "see whether {user:?} is online"),
+            Self::SendToUser(user) => write!(f, "send to {user:?}"),
+            Self::SendToEveryone => f.write_str("send to everyone"),
+        }
+    }
+}
+
+impl fmt::Display for Decision<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let action = &self.action;
+        let verdict = match self.verdict {
+            Verdict::Allowed => "allowed",
+            Verdict::Refused => "not allowed",
+            Verdict::AskBackend => "the backend decides whether",
+        };
+        write!(f, "{verdict} to {action}: ")?;
+        if self.is_unnamed {
+            return f.write_str("the token no longer names it in \"channels\" or \"subs\"");
+        }
+        let Some(grant) = action.grant() else {
+            return f.write_str("nodes allow it with --clients-may-broadcast");
+        };
+        match (self.source, self.verdict, self.rule) {
+            (Source::Token, Verdict::Allowed, _) => write!(f, "the token has a match for {grant}"),
+            (Source::Token, ..) if self.is_claim_malformed => write!(
+                f,
+                "the token needs {grant}; its claim {:?} is malformed: it must be an object whose values are \"r\", \
+                 \"w\" or \"rw\"",
+                grant.claim()
+            ),
+            (Source::Token, ..) => write!(f, "the token needs {grant}"),
+            (Source::Members, Verdict::Refused, _) => {
+                f.write_str("only members of the room may do that: join it first")
+            }
+            (source, _, Some(rule)) => {
+                let key = match action {
+                    Action::RoomPresence(_) => "join",
+                    action => action.kind(),
+                };
+                let source = serde_json::to_string(&source).map_err(|_| fmt::Error)?;
+                write!(f, "the rule {rule:?} has {key} = {source}")
+            }
+            (.., None) => f.write_str("--insecure-users is on"),
+        }
+    }
+}
+
+// ---- rules --------------------------------------------------------------------------------------
+
+/// Maximum of [`RoomRule::age`].
+const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Source {
+    Anyone,
+    /// Members of the room may do it. Only for sending to rooms.
+    Members,
+    /// The claims `rooms` and `users` of the token decide.
+    #[default]
+    Token,
+    /// The backend at `--access-url` decides.
+    Backend,
+    Nobody,
+}
+
+/// All rules, in the order of the file. The first matching rule counts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Rules {
+    room: Vec<RoomRule>,
+    user: Vec<UserRule>,
+}
+
+/// `[[room]]`: access to rooms, and their options. The node's configuration replaces missing options.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RoomRule {
+    #[serde(deserialize_with = "name")]
+    name: String,
+    /// Decides about joining, reading the history and listing the members.
+    #[serde(default)]
+    join: Source,
+    #[serde(default)]
+    send: Source,
+    pub messages: Option<usize>,
+    /// Maximum size of all unread messages, in bytes.
+    pub bytes: Option<usize>,
+    #[serde(default, deserialize_with = "duration")]
+    pub age: Option<Duration>,
+    /// True if members are told who joins and leaves.
+    pub announce: Option<bool>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct UserRule {
+    #[serde(deserialize_with = "name")]
+    name: String,
+    #[serde(default)]
+    send: Source,
+    #[serde(default)]
+    presence: Source,
+    when_full: Option<WhenFull>,
+}
+
+/// What an inbox does with a new message when as many unread ones wait as its limits allow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WhenFull {
+    /// The sender gets `inbox_full`.
+    #[default]
+    Refuse,
+    /// The oldest unread messages are dropped.
+    DropOldest,
+}
+
+impl Rules {
+    /// Parses the file. An error is an explanation for humans, with the line or the rule.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let rules: Self = toml::from_str(text).map_err(|error| {
+            let at = error.span().map_or(0, |span| span.start);
+            let line = text.get(..at).unwrap_or_default().matches('\n').count() + 1;
+            format!("line {line}: {}", error.message())
+        })?;
+        let refuse = |name: &str, reason: &str| Err(format!("the rule {name:?}: {reason}"));
+        for rule in &rules.room {
+            let refuse = |reason: &str| refuse(&rule.name, reason);
+            if rule.join == Source::Members {
+                return refuse("join cannot be \"members\", which is for send");
+            }
+            let most = InboxConfig::BYTES_MAX;
+            if rule.bytes.is_some_and(|bytes| bytes > most) {
+                return refuse(&format!("bytes must be at most {most}"));
+            }
+            if (rule.age).is_some_and(|age| age.is_zero() || age > AGE_MAX) {
+                return refuse("age must be 1ms to 720h, which is 30 days");
+            }
+        }
+        for rule in &rules.user {
+            if [rule.send, rule.presence].contains(&Source::Members) {
+                return refuse(&rule.name, "\"members\" is for sending to rooms");
+            }
+        }
+        Ok(rules)
+    }
+
+    /// Explains which options have no effect, since an earlier rule matches all their rooms or users.
+    pub fn warnings(&self) -> Vec<String> {
+        let rooms = self.room.iter().map(|rule| {
+            let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
+            (&*rule.name, has_limits || rule.announce.is_some())
+        });
+        let users = self.user.iter();
+        let users = users.map(|rule| (&*rule.name, rule.when_full.is_some()));
+        let mut warnings = hidden_options("rooms", &rooms.collect::<Vec<_>>());
+        warnings.extend(hidden_options("users", &users.collect::<Vec<_>>()));
+        warnings
+    }
+
+    /// The options of a room. They are the same for all sessions, so placeholders match any text.
+    pub fn options_of(&self, room: &str) -> Option<&RoomRule> {
+        let mut rules = self.room.iter();
+        rules.find(|rule| pattern::matches(&rule.name, room, None))
+    }
+
+    /// The option of a user's inbox. It is the same for all senders, so placeholders match any text.
+    pub fn when_full(&self, user: &str) -> WhenFull {
+        let mut rules = self.user.iter();
+        let rule = rules.find(|rule| pattern::matches(&rule.name, user, None));
+        rule.and_then(|rule| rule.when_full).unwrap_or_default()
+    }
+
+    /// The source that decides about an action, and the name of the rule that names it.
+    fn source(&self, subject: &Subject<'_>, grant: &Grant<'_>) -> (Source, Option<&str>) {
+        let matches = |rule: &str| pattern::matches(rule, grant.name, Some(subject));
+        let found = if grant.is_room {
+            let rule = self.room.iter().find(|rule| matches(&rule.name));
+            rule.map(|rule| (&*rule.name, rule.join, rule.send))
+        } else {
+            let rule = self.user.iter().find(|rule| matches(&rule.name));
+            rule.map(|rule| (&*rule.name, rule.presence, rule.send))
+        };
+        found.map_or((Source::Token, None), |(name, read, write)| {
+            (if grant.is_write { write } else { read }, Some(name))
+        })
+    }
+
+    /// Returns whether the backend decides about some action.
+    pub fn ask_the_backend(&self) -> bool {
+        let rooms = self.room.iter().flat_map(|rule| [rule.join, rule.send]);
+        let users = self.user.iter().flat_map(|rule| [rule.send, rule.presence]);
+        rooms.chain(users).any(|source| source == Source::Backend)
+    }
+}
+
+/// Returns a warning for each rule whose options an earlier rule hides. `rules` has the name of each rule, and whether the
+/// rule has options.
+fn hidden_options(subjects: &str, rules: &[(&str, bool)]) -> Vec<String> {
+    let hidden = |(at, &(name, has_options)): (usize, &(&str, bool))| {
+        // A `*` in this name is a plain character, which only a `*` or placeholder of the earlier rule matches.
+        let mut earlier = rules[..at].iter().map(|(name, _)| name);
+        let first = earlier.find(|first| pattern::matches(first, name, None))?;
+        has_options.then(|| {
+            format!(
+                "the options of the rule {name:?} have no effect: the rule {first:?} comes first and matches \
+                 the same {subjects} (for options, placeholders match any text)"
+            )
+        })
+    };
+    rules.iter().enumerate().filter_map(hidden).collect()
+}
+
+fn name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    pattern::check(&text).map_err(de::Error::custom)?;
+    Ok(text)
+}
+
+fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    parse_duration(&text).map(Some).map_err(de::Error::custom)
+}
+
+// ---- questions to the backend -------------------------------------------------------------------
+
+/// Maximum number of cached answers and of users whose answers were dropped, about 100 bytes each. A full cache is emptied.
+const ANSWERS_MAX: usize = 100_000;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Question {
+    pub user: UserId,
+    /// The body of the request, in JSON.
+    pub body: Bytes,
+    /// The action in words, for the refusal.
+    action: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+pub struct Answer {
+    pub allow: bool,
+    /// Time for which the answer may be cached, in milliseconds.
+    #[serde(default)]
+    for_ms: u64,
+}
+
+impl Question {
+    pub fn new(subject: &Subject<'_>, action: &Action<'_>) -> Self {
+        let mut body = Object::empty()
+            .text("action", action.kind())
+            .text("user", subject.user.as_str());
+        if let Some(grant) = action.grant() {
+            body = body.text(if grant.is_room { "room" } else { "to" }, grant.name);
+        }
+        Self::about(subject, body, action.to_string())
+    }
+
+    pub fn call(subject: &Subject<'_>, method: &str, argument: &str) -> Self {
+        let body = Object::empty()
+            .text("action", "call")
+            .text("user", subject.user.as_str())
+            .text("method", method)
+            .raw("body", argument);
+        Self::about(subject, body, "call a method".to_owned())
+    }
+
+    fn about(subject: &Subject<'_>, body: Object, action: String) -> Self {
+        let claims = subject.claims.map_or("{}", |claims| &claims.json);
+        Self {
+            user: subject.user.clone(),
+            body: body.raw("claims", claims).end().into(),
+            action,
+        }
+    }
+
+    pub fn refused(&self) -> Refusal {
+        let message = format!("not allowed to {}: the backend refuses it", self.action);
+        Refusal::new(ErrorCode::NotAllowed, message)
+    }
+
+    pub fn unanswered(&self) -> Refusal {
+        unanswered(&self.action)
+    }
+
+    fn digest(&self) -> [u8; 32] {
+        let hash = digest(&SHA256, &self.body);
+        hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
+    }
+}
+
+fn unanswered(action: &dyn fmt::Display) -> Refusal {
+    let message = format!("cannot check whether you may {action}: the backend does not answer");
+    Refusal::new(ErrorCode::Unreachable, message)
+}
+
+/// An answer with the times of its question and its arrival.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Answered {
+    pub answer: Answer,
+    pub asked_at: Instant,
+    pub answered_at: Instant,
+}
+
+impl Answered {
+    fn term(&self) -> Duration {
+        Duration::from_millis(self.answer.for_ms)
+    }
+
+    /// Returns the lease for what the answer allows, or `None` if it refuses.
+    pub fn lease(&self, now: Instant) -> Option<Lease> {
+        (self.answer.allow).then(|| Lease::of_answer(self.answered_at, self.term(), now))
+    }
+
+    /// Returns whether the answer is recent enough to renew a lease.
+    pub fn is_fresh(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.answered_at) < lease::renewal_delay(self.term())
+    }
+}
+
+/// The cache of the backend's answers.
+#[derive(Debug, Default)]
+pub struct Answers {
+    by_digest: Map<[u8; 32], Answered>,
+    /// Answers about these users do not count if their questions were asked by this time. That includes answers that
+    /// are still on their way.
+    forgotten: Map<UserId, Instant>,
+    /// The same for all users, since `forgotten` was full.
+    all_forgotten: Option<Instant>,
+}
+
+impl Answers {
+    /// The cached answer to a question, if it has not expired.
+    pub fn get(&self, now: Instant, question: &Question) -> Option<Answered> {
+        let cached = self.by_digest.get(&question.digest())?;
+        let forgotten = self.forgotten.get(&question.user).copied();
+        let is_valid = Some(cached.asked_at) > forgotten.max(self.all_forgotten)
+            && now.saturating_duration_since(cached.answered_at) < cached.term();
+        is_valid.then_some(*cached)
+    }
+
+    /// Caches an answer for its `for_ms`. It replaces an earlier answer even if it has no `for_ms`.
+    pub fn keep(&mut self, question: &Question, answered: Answered) {
+        let digest = question.digest();
+        match self.by_digest.get_mut(&digest) {
+            Some(cached) if cached.asked_at <= answered.asked_at => *cached = answered,
+            None if !answered.term().is_zero() => {
+                if self.by_digest.len() >= ANSWERS_MAX {
+                    self.by_digest.clear();
+                }
+                self.by_digest.insert(digest, answered);
+            }
+            Some(_) | None => {}
+        }
+    }
+
+    /// Drops the answers to all questions about a user that were asked until now.
+    pub fn forget(&mut self, now: Instant, user: &UserId) {
+        if self.forgotten.len() >= ANSWERS_MAX {
+            *self = Self::default();
+            self.all_forgotten = Some(now);
+        }
+        self.forgotten.insert(user.clone(), now);
+    }
+}
+
+#[cfg(test)]
+mod question_tests;
+#[cfg(test)]
+mod tests;

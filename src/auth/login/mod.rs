@@ -1,0 +1,211 @@
+//! Authentication of users by tokens, and by tickets of other nodes.
+//!
+//! *Invariant:* no error or debug output contains a token, a ticket or a key.
+
+pub(crate) mod ticket;
+mod token;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use crate::id::UserId;
+use crate::util::json::parse_object;
+
+pub use ticket::{BadTicket, SpentTickets, TicketKey};
+pub use token::Keyring;
+pub(crate) use token::TokenError;
+
+pub type Claims = serde_json::Map<String, Value>;
+
+/// Claims that change with each new token of a user (RFC 7519, 4.1).
+const OF_ONE_TOKEN: [&str; 4] = ["exp", "nbf", "iat", "jti"];
+
+/// The claims of a token in the memory of a session.
+///
+/// Many requests need the rights, so they are parsed. The rest stays JSON: typically 0.5 KB, and 2.5 KB as a map.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeptClaims {
+    pub json: Box<str>,
+    pub rooms: Rights,
+    pub users: Rights,
+    /// The names in Centrifugo's claims `channels` and `subs`, sorted, each once.
+    pub channels: Box<[Box<str>]>,
+}
+
+/// The claim `rooms` or `users`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rights {
+    pub valid: Box<[Right]>,
+    /// The claim is no object, or has invalid entries.
+    pub is_malformed: bool,
+}
+
+/// An entry such as `"news:*":"r"`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Right {
+    pub pattern: Box<str>,
+    /// `r`: the user may join and see who is there.
+    pub read: bool,
+    /// `w`: the user may send.
+    pub write: bool,
+}
+
+impl KeptClaims {
+    pub fn new(claims: &Claims) -> Self {
+        let rights = |name| claims.get(name).map(Rights::of).unwrap_or_default();
+        let json = serde_json::to_string(claims).expect("claims have a JSON form");
+        let (json, rooms, users) = (json.into(), rights("rooms"), rights("users"));
+        Self {
+            json,
+            rooms,
+            users,
+            channels: channels(claims),
+        }
+    }
+
+    /// Returns whether the claim `channels` or `subs` has this name.
+    pub fn names_channel(&self, name: &str) -> bool {
+        self.channels
+            .binary_search_by(|it| (**it).cmp(name))
+            .is_ok()
+    }
+
+    /// Parses the claims again. Claims that are nested too deep for that come from no token, and grant nothing.
+    pub fn to_map(&self) -> Claims {
+        parse_object(self.json.as_bytes()).unwrap_or_default()
+    }
+
+    pub fn get(&self, name: &str) -> Option<Value> {
+        self.to_map().remove(name)
+    }
+
+    /// Returns true if another token has the same claims, except those that change with each token.
+    pub fn says_the_same_as(&self, other: &Self) -> bool {
+        let lasting = |claims: &Self| {
+            let mut claims = claims.to_map();
+            claims.retain(|name, _| !OF_ONE_TOKEN.contains(&name.as_str()));
+            claims
+        };
+        lasting(self) == lasting(other)
+    }
+}
+
+fn channels(claims: &Claims) -> Box<[Box<str>]> {
+    let channels = claims.get("channels").and_then(Value::as_array);
+    let channels = channels.into_iter().flatten().filter_map(Value::as_str);
+    let subs = claims.get("subs").and_then(Value::as_object);
+    let subs = subs.into_iter().flat_map(|subs| subs.keys());
+    let names: BTreeSet<_> = channels.chain(subs.map(String::as_str)).collect();
+    names.into_iter().map(Box::from).collect()
+}
+
+impl Rights {
+    fn of(claim: &Value) -> Self {
+        let entries = claim.as_object();
+        let right = |(pattern, rights): (&String, &Value)| {
+            let rights = rights.as_str()?;
+            ["r", "w", "rw", "wr"].contains(&rights).then(|| Right {
+                pattern: pattern.as_str().into(),
+                read: rights.contains('r'),
+                write: rights.contains('w'),
+            })
+        };
+        let valid: Box<[_]> = entries.into_iter().flatten().filter_map(right).collect();
+        Self {
+            is_malformed: entries.is_none_or(|entries| entries.len() != valid.len()),
+            valid,
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Principal {
+    pub user: UserId,
+    /// When the token expires, in milliseconds since the Unix epoch, if ever.
+    pub expires_at: Option<u64>,
+    /// The claims of the token; `None` without a token.
+    pub claims: Option<Arc<KeptClaims>>,
+}
+
+impl Principal {
+    /// A user who needs no token.
+    pub fn believed(user: UserId) -> Self {
+        Self {
+            user,
+            expires_at: None,
+            claims: None,
+        }
+    }
+}
+
+/// A text that debug output does not contain.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Hidden(String);
+
+impl Hidden {
+    pub fn new(text: impl Into<String>) -> Self {
+        Self(text.into())
+    }
+
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Hidden {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Hidden")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn kept(claims: &Value) -> KeptClaims {
+        KeptClaims::new(claims.as_object().unwrap())
+    }
+
+    #[test]
+    fn kept_claims_can_be_read_again() {
+        let claims = json!({"sub": "alice", "te\"am": "r\u{e9}d", "n": 7, "rooms": {"a": "r"}});
+        let kept = kept(&claims);
+        assert_eq!(Value::from(kept.to_map()), claims);
+        for (name, value) in claims.as_object().unwrap() {
+            assert_eq!(kept.get(name).as_ref(), Some(value), "{name}");
+        }
+        assert_eq!(kept.get("a"), None);
+    }
+
+    #[test]
+    fn an_invalid_entry_gives_no_rights() {
+        let kept = kept(&json!({
+            "rooms": {"a": "r", "b": "w", "c": "wr", "d": "read", "e": ["r"], "f": ""},
+            "users": "*",
+        }));
+        let rights = kept.rooms.valid.iter();
+        let rights: Vec<_> = rights.map(|it| (&*it.pattern, it.read, it.write)).collect();
+        assert_eq!(
+            rights,
+            [("a", true, false), ("b", false, true), ("c", true, true)]
+        );
+        assert!(kept.users.valid.is_empty());
+        assert!(kept.rooms.is_malformed && kept.users.is_malformed);
+        let good = self::kept(&json!({"rooms": {"a": "r", "b": "rw"}}));
+        assert!(!good.rooms.is_malformed && !good.users.is_malformed);
+    }
+
+    #[test]
+    fn tokens_that_differ_only_in_times_and_ids_are_equivalent() {
+        let first = kept(&json!({"sub": "a", "exp": 1, "jti": "x", "rooms": {"a": "r"}}));
+        let later = kept(&json!({"sub": "a", "exp": 2, "iat": 1, "rooms": {"a": "r"}}));
+        let fewer = kept(&json!({"sub": "a", "exp": 2, "rooms": {}}));
+        assert!(first.says_the_same_as(&later));
+        assert!(!later.says_the_same_as(&fewer));
+    }
+}

@@ -1,0 +1,469 @@
+use std::time::Duration;
+
+use proptest::prelude::*;
+use rcgen::KeyPair;
+use ring::rand::SystemRandom;
+use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair};
+use serde_json::json;
+
+use super::*;
+
+const NOW: u64 = 1_700_000_000_000;
+const SECRET: &[u8] = b"0123456789abcdef0123456789abcdef";
+
+/// Signed with `openssl dgst -sha256 -sign` from {"alg":"RS256"} and {"sub":"alice"}.
+const RSA_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJzdWIiOiJhbGljZSJ9.R4WWsuv-XHVU0-V1dYjsB0k0GBQZxP35MuQbt7bIkRHK7KDbMO5wqE075c74NWd_MC2Yx4GG7KnOsyn5t5vyF2GnwFN5IgII2-o3sFMcuzX2XHuXuXLv1xq5LMO2_s7UbuXzertBcgRAdVOjOTqgCYtZQuvs4vA8roS2HhLqOW_qyrkv4byD5FlV_M6gtkb55OSPhILHHNwsN9jbmLCz6l5kQHtbiMA99lc8T-7JeSMvUYuCPdUrmp6Vs1eb6pyCSLWGvPca2EtpqdwL6_ntP6iw0AtWPgYxXfzjXBZHvdZKjMKr-5e2PQ-1pGaQRa3oto2K5tq9ONLseozVz3ZtIQ";
+const RSA_MODULUS: &str = "tXqMwkmGnnS7ObtB7tXKRwE0YiJCWFfqq_VXv-dFCu3a0_1_kwHhR4GkV7mkxyvyqIIiKUKwDS8i26dFUGYF4VY9cnmuiZY0hc-JvvOvMk1ezKm6fMLZ-6PM_mfBp3oj4pGE4llgBXDu7hR1sKvza3NkqsS_Ir2yx95lwYAV1X4YCA5t8MOKBbgGPw4lwkViMpH1cKnJmHDkHCPzswaMa-w3DeMMX_5KFqfXaO4aVcDPaIkk_Y_vbxqybREj4EIio6o9w7VNAjL2hGyt7nA4fGabNgxhWQ7hhp_FKzL49qc5QdVT1yaV3xGnFseeAY97bDLJ7l8jJKYkRZzh0DkqqQ";
+const RSA_PEM: &str = "-----BEGIN PUBLIC KEY-----
+MIIBIjANBgkqhkiG9w0BAQEFAAOCAQ8AMIIBCgKCAQEAtXqMwkmGnnS7ObtB7tXK
+RwE0YiJCWFfqq/VXv+dFCu3a0/1/kwHhR4GkV7mkxyvyqIIiKUKwDS8i26dFUGYF
+4VY9cnmuiZY0hc+JvvOvMk1ezKm6fMLZ+6PM/mfBp3oj4pGE4llgBXDu7hR1sKvz
+a3NkqsS/Ir2yx95lwYAV1X4YCA5t8MOKBbgGPw4lwkViMpH1cKnJmHDkHCPzswaM
+a+w3DeMMX/5KFqfXaO4aVcDPaIkk/Y/vbxqybREj4EIio6o9w7VNAjL2hGyt7nA4
+fGabNgxhWQ7hhp/FKzL49qc5QdVT1yaV3xGnFseeAY97bDLJ7l8jJKYkRZzh0Dkq
+qQIDAQAB
+-----END PUBLIC KEY-----";
+
+/// Issues tokens with its own key.
+struct Issuer {
+    algorithm: Algorithm,
+    /// `None` for HS256, which uses [`SECRET`].
+    keys: Option<KeyPair>,
+}
+
+impl Issuer {
+    fn new(algorithm: Algorithm) -> Self {
+        let how = match algorithm {
+            Algorithm::ES256 => Some(&rcgen::PKCS_ECDSA_P256_SHA256),
+            Algorithm::EdDSA => Some(&rcgen::PKCS_ED25519),
+            _ => None,
+        };
+        Self {
+            algorithm,
+            keys: how.map(|how| KeyPair::generate_for(how).unwrap()),
+        }
+    }
+
+    fn with_secret() -> Self {
+        Self::new(Algorithm::HS256)
+    }
+
+    fn all() -> Vec<Self> {
+        let all = [Algorithm::HS256, Algorithm::ES256, Algorithm::EdDSA];
+        all.map(Self::new).into()
+    }
+
+    fn public_pem(&self) -> String {
+        self.keys.as_ref().map(KeyPair::public_key_pem).unwrap()
+    }
+
+    fn sign(&self, kid: Option<&str>, claims: &Value) -> String {
+        let mut header = json!({"alg": format!("{:?}", self.algorithm), "typ": "JWT"});
+        if let Some(kid) = kid {
+            header["kid"] = json!(kid);
+        }
+        self.sign_text(&header.to_string(), &claims.to_string())
+    }
+
+    fn sign_text(&self, header: &str, claims: &str) -> String {
+        let [header, claims] = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part));
+        let signed = format!("{header}.{claims}");
+        let message = signed.as_bytes();
+        let private = self.keys.as_ref().map(KeyPair::serialize_der);
+        let private = private.unwrap_or_default();
+        let random = SystemRandom::new();
+        let signature = match self.algorithm {
+            Algorithm::ES256 => {
+                let how = &ECDSA_P256_SHA256_FIXED_SIGNING;
+                let keys = EcdsaKeyPair::from_pkcs8(how, &private, &random).unwrap();
+                URL_SAFE_NO_PAD.encode(keys.sign(&random, message).unwrap())
+            }
+            Algorithm::EdDSA => {
+                let keys = Ed25519KeyPair::from_pkcs8(&private).unwrap();
+                URL_SAFE_NO_PAD.encode(keys.sign(message))
+            }
+            _ => {
+                let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET);
+                URL_SAFE_NO_PAD.encode(hmac::sign(&key, message))
+            }
+        };
+        format!("{signed}.{signature}")
+    }
+
+    fn keyring(&self) -> Keyring {
+        let mut keyring = Keyring::default();
+        if self.algorithm == Algorithm::HS256 {
+            keyring.add_secret(SECRET).unwrap();
+        } else {
+            keyring.add_file(self.public_pem().as_bytes()).unwrap();
+        }
+        keyring
+    }
+
+    fn jwk(&self, kid: &str) -> Value {
+        let public = self.keys.as_ref().unwrap().public_key_raw();
+        let text = |part: &[u8]| URL_SAFE_NO_PAD.encode(part);
+        if self.algorithm == Algorithm::EdDSA {
+            return json!({"kty": "OKP", "crv": "Ed25519", "kid": kid, "x": text(public)});
+        }
+        let (x, y) = public[1..].split_at(32);
+        json!({"kty": "EC", "crv": "P-256", "kid": kid, "x": text(x), "y": text(y)})
+    }
+}
+
+fn verify(keyring: &Keyring, token: &str) -> Result<Principal, TokenError> {
+    keyring.verify(token, &UserTrust::default(), NOW)
+}
+
+#[test]
+fn a_token_is_valid_only_for_its_own_key() {
+    let issuers = Issuer::all();
+    let claims = json!({"sub": "alice", "role": "admin", "exp": NOW / 1000 + 60});
+    for issuer in &issuers {
+        let token = issuer.sign(None, &claims);
+        let principal = verify(&issuer.keyring(), &token).unwrap();
+        assert_eq!(principal.user.as_str(), "alice");
+        assert_eq!(principal.expires_at, Some(NOW + 60_000));
+        assert_eq!(principal.claims.unwrap().get("role"), Some("admin".into()));
+        for other in issuers.iter().filter(|o| o.algorithm != issuer.algorithm) {
+            let refused = verify(&other.keyring(), &token);
+            assert_eq!(refused, Err(TokenError::NoKeyFor(issuer.algorithm)));
+        }
+        if issuer.algorithm != Algorithm::HS256 {
+            let stranger = Issuer::new(issuer.algorithm);
+            let refused = verify(&stranger.keyring(), &token);
+            assert_eq!(refused, Err(TokenError::Signature));
+        }
+    }
+}
+
+#[test]
+fn an_rs256_token_is_valid_for_a_key_in_any_format() {
+    let jwk = json!({"kty": "RSA", "n": RSA_MODULUS, "e": "AQAB"});
+    let jwks = json!({"keys": [jwk]}).to_string();
+    // Both PEM formats have the same bytes from this offset on.
+    let spki = pem::parse(RSA_PEM).unwrap();
+    let pkcs1 = pem::encode(&pem::Pem::new("RSA PUBLIC KEY", &spki.contents()[24..]));
+    for file in [RSA_PEM, &jwks, &pkcs1] {
+        let mut keyring = Keyring::default();
+        keyring.add_file(file.as_bytes()).unwrap();
+        let principal = verify(&keyring, RSA_TOKEN).unwrap();
+        assert_eq!(principal.user.as_str(), "alice");
+        let (_, signature) = RSA_TOKEN.rsplit_once('.').unwrap();
+        let [header, claims] = [r#"{"alg":"RS256"}"#, r#"{"sub":"bob"}"#];
+        let [header, claims] = [header, claims].map(|part| URL_SAFE_NO_PAD.encode(part));
+        let forged = verify(&keyring, &format!("{header}.{claims}.{signature}"));
+        assert_eq!(forged, Err(TokenError::Signature));
+    }
+}
+
+#[test]
+fn a_public_key_is_never_used_as_a_secret() {
+    let issuer = Issuer::new(Algorithm::ES256);
+    let forger = hmac::Key::new(hmac::HMAC_SHA256, issuer.public_pem().as_bytes());
+    let made_up = Issuer::with_secret().sign(None, &json!({"sub": "alice"}));
+    let (signed, _) = made_up.rsplit_once('.').unwrap();
+    let signature = URL_SAFE_NO_PAD.encode(hmac::sign(&forger, signed.as_bytes()));
+    assert_eq!(
+        verify(&issuer.keyring(), &format!("{signed}.{signature}")),
+        Err(TokenError::NoKeyFor(Algorithm::HS256))
+    );
+}
+
+#[test]
+fn an_unsupported_algorithm_is_refused_with_the_supported_ones() {
+    let keyring = Issuer::with_secret().keyring();
+    let refused = |header: &str| {
+        let token = format!("{}.e30.c2ln", URL_SAFE_NO_PAD.encode(header));
+        verify(&keyring, &token).unwrap_err().to_string()
+    };
+    for alg in ["HS512", "RS384", "PS256", "ES512", "none"] {
+        let said = refused(&json!({"alg": alg}).to_string());
+        assert!(
+            said.contains("HS256, RS256, ES256 or EdDSA"),
+            "{alg}: {said}"
+        );
+    }
+    let said = refused(r#"{"alg":"ES256"}"#);
+    assert!(
+        said.contains("ES256") && said.contains("--jwt-keys"),
+        "{said}"
+    );
+    for header in ["not JSON", "{}", "[]"] {
+        assert_eq!(refused(header), TokenError::Malformed.to_string());
+    }
+}
+
+#[test]
+fn a_token_without_a_signature_is_refused() {
+    let keyring = Issuer::with_secret().keyring();
+    let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
+    let claims = part(&json!({"sub": "alice"}));
+    for alg in ["none", "None", "nOnE", ""] {
+        let header = part(&json!({"alg": alg, "typ": "JWT"}));
+        for token in [format!("{header}.{claims}."), format!("{header}.{claims}")] {
+            assert!(verify(&keyring, &token).is_err(), "{alg}");
+        }
+    }
+    let good = Issuer::with_secret().sign(None, &json!({"sub": "alice"}));
+    let cut = good.rsplit_once('.').unwrap().0;
+    assert!(verify(&keyring, &format!("{cut}.")).is_err());
+}
+
+#[test]
+fn an_unknown_critical_extension_is_refused() {
+    let issuer = Issuer::with_secret();
+    let header = r#"{"alg":"HS256","crit":["b64"],"b64":false}"#;
+    let token = issuer.sign_text(header, r#"{"sub":"alice"}"#);
+    assert_eq!(
+        verify(&issuer.keyring(), &token),
+        Err(TokenError::Malformed)
+    );
+}
+
+#[test]
+fn times_are_checked_with_the_leeway() {
+    let issuer = Issuer::with_secret();
+    let policy = UserTrust {
+        leeway: Duration::from_secs(5),
+        ..Default::default()
+    };
+    let judged = |claims: Value| {
+        let token = issuer.sign(None, &claims);
+        let principal = issuer.keyring().verify(&token, &policy, NOW);
+        principal.map(|principal| principal.expires_at)
+    };
+    let seconds = NOW / 1000;
+    let with = |name: &str, time: Value| judged(json!({"sub": "a", name: time}));
+    assert_eq!(with("exp", json!(seconds - 4)), Ok(Some(NOW + 1000)));
+    assert_eq!(with("exp", json!(seconds - 5)), Err(TokenError::Expired));
+    assert_eq!(with("exp", json!(seconds + 5)), Ok(Some(NOW + 5000)));
+    assert_eq!(with("exp", json!(1e300)), Ok(Some(u64::MAX)));
+    assert_eq!(with("nbf", json!(seconds + 5)), Ok(None));
+    assert_eq!(with("nbf", json!(seconds + 6)), Err(TokenError::NotYet));
+    // An invalid time is an error, and not treated as a missing one.
+    for odd in [json!("1"), json!(null), json!(-1), json!([1])] {
+        assert_eq!(
+            with("exp", odd.clone()),
+            Err(TokenError::Time("exp")),
+            "{odd}"
+        );
+        assert_eq!(
+            with("nbf", odd.clone()),
+            Err(TokenError::Time("nbf")),
+            "{odd}"
+        );
+    }
+}
+
+#[test]
+fn audience_and_issuer_are_checked_if_configured() {
+    let issuer = Issuer::with_secret();
+    let policy = UserTrust {
+        audiences: vec!["chat".into(), "mail".into()],
+        issuers: vec!["https://id".into()],
+        ..Default::default()
+    };
+    let judged = |claims: Value| {
+        let token = issuer.sign(None, &claims);
+        issuer.keyring().verify(&token, &policy, NOW).map(drop)
+    };
+    let good = json!({"sub": "a", "aud": ["x", "mail"], "iss": "https://id"});
+    assert_eq!(judged(good), Ok(()));
+    let with = |aud: Value, iss: Value| judged(json!({"sub": "a", "aud": aud, "iss": iss}));
+    assert_eq!(with(json!("chat"), json!("https://id")), Ok(()));
+    assert_eq!(
+        with(json!("x"), json!("https://id")),
+        Err(TokenError::Audience)
+    );
+    assert_eq!(
+        with(json!(null), json!("https://id")),
+        Err(TokenError::Audience)
+    );
+    assert_eq!(
+        with(json!("chat"), json!("https://i")),
+        Err(TokenError::Issuer)
+    );
+    assert_eq!(
+        with(json!("chat"), json!(["https://id"])),
+        Err(TokenError::Issuer)
+    );
+}
+
+#[test]
+fn the_subject_must_be_a_valid_user_id() {
+    let issuer = Issuer::with_secret();
+    for sub in [
+        json!(null),
+        json!(7),
+        json!(""),
+        json!("a\nb"),
+        json!("x".repeat(257)),
+    ] {
+        let token = issuer.sign(None, &json!({"sub": sub}));
+        let refused = verify(&issuer.keyring(), &token);
+        assert!(matches!(refused, Err(TokenError::User(_))), "{sub}");
+    }
+}
+
+#[test]
+fn a_duplicate_claim_is_refused() {
+    let issuer = Issuer::with_secret();
+    for claim in ["sub", "exp", "nbf", "aud", "iss"] {
+        let claims = format!(r#"{{"{claim}":"a","{claim}":"b"}}"#);
+        let token = issuer.sign_text(r#"{"alg":"HS256"}"#, &claims);
+        let refused = verify(&issuer.keyring(), &token);
+        assert_eq!(refused, Err(TokenError::Repeated));
+    }
+}
+
+#[test]
+fn a_jwks_provides_the_key_that_a_token_names() {
+    let first = Issuer::new(Algorithm::ES256);
+    let second = Issuer::new(Algorithm::ES256);
+    let third = Issuer::new(Algorithm::EdDSA);
+    let mut set = json!({"keys": [first.jwk("1"), second.jwk("2"), third.jwk("3")]});
+    let keys = set["keys"].as_array_mut().unwrap();
+    keys.push(json!({"kty": "new-kind", "kid": "4"}));
+    keys.push(json!({"kty": "oct", "kid": "5", "k": "c2hvcnQ"}));
+    let mut keyring = Keyring::default();
+    keyring.add_file(set.to_string().as_bytes()).unwrap();
+    assert_eq!(keyring.keys.len(), 3);
+    let claims = json!({"sub": "alice"});
+    for (issuer, kid) in [(&first, "1"), (&second, "2"), (&third, "3")] {
+        assert!(verify(&keyring, &issuer.sign(Some(kid), &claims)).is_ok());
+        assert!(verify(&keyring, &issuer.sign(None, &claims)).is_ok());
+    }
+    let misnamed = verify(&keyring, &first.sign(Some("2"), &claims));
+    assert_eq!(misnamed, Err(TokenError::Signature));
+    let unknown = verify(&keyring, &first.sign(Some("9"), &claims));
+    assert_eq!(unknown, Err(TokenError::UnknownKey));
+}
+
+#[test]
+fn a_jwk_for_another_purpose_is_ignored() {
+    let issuer = Issuer::new(Algorithm::ES256);
+    let jwk = issuer.jwk("1");
+    let with = |name: &str, value: Value| {
+        let mut jwk = jwk.clone();
+        jwk[name] = value;
+        let mut keyring = Keyring::default();
+        keyring.add_file(json!({"keys": [jwk]}).to_string().as_bytes())
+    };
+    assert_eq!(with("use", json!("sig")), Ok(()));
+    assert_eq!(with("key_ops", json!(["verify"])), Ok(()));
+    for (name, value) in [
+        ("use", json!("enc")),
+        ("key_ops", json!(["encrypt"])),
+        ("alg", json!("ES384")),
+    ] {
+        assert!(with(name, value).unwrap_err().contains("no key for"));
+    }
+}
+
+#[test]
+fn each_pem_block_is_a_separate_key() {
+    let issuers = Issuer::all().split_off(1);
+    let pems: String = issuers.iter().map(Issuer::public_pem).collect();
+    let mut keyring = Keyring::default();
+    keyring.add_file(pems.as_bytes()).unwrap();
+    for issuer in &issuers {
+        // Keys without an id are tried for any `kid`.
+        let token = issuer.sign(Some("any"), &json!({"sub": "alice"}));
+        assert!(verify(&keyring, &token).is_ok(), "{:?}", issuer.algorithm);
+    }
+}
+
+#[test]
+fn files_without_a_usable_key_are_refused() {
+    let refused = |file: &[u8]| Keyring::default().add_file(file).unwrap_err();
+    for file in [&b""[..], b"\xff", b"{"] {
+        assert_eq!(refused(file), NO_KEYS);
+    }
+    assert!(refused(b"{\"keys\":[]}").contains("no key for"));
+    let p384 = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    assert_eq!(refused(p384.public_key_pem().as_bytes()), NO_PUBLIC_KEY);
+    let private = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
+    assert!(refused(private.serialize_pem().as_bytes()).contains("a private key"));
+    let short = Keyring::default().add_secret(&SECRET[1..]).unwrap_err();
+    assert!(short.contains("at least 32 bytes"));
+}
+
+#[test]
+fn errors_do_not_contain_the_token() {
+    let keyring = Issuer::with_secret().keyring();
+    let token = Issuer::with_secret().sign(None, &json!({"sub": "alice"}));
+    let (_, signature) = token.rsplit_once('.').unwrap();
+    for error in [
+        verify(&keyring, &format!("{token}x")).unwrap_err(),
+        verify(&keyring, &token.replace('.', "!")).unwrap_err(),
+    ] {
+        let shown = format!("{error} {error:?}");
+        assert!(!shown.contains(signature), "{shown}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn no_random_text_is_accepted(text in any::<String>(), parts in prop::array::uniform3("[A-Za-z0-9_-]{0,40}")) {
+        let keyring = Issuer::with_secret().keyring();
+        prop_assert!(verify(&keyring, &text).is_err());
+        prop_assert!(verify(&keyring, &parts.join(".")).is_err());
+    }
+}
+
+#[test]
+fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
+    use crate::auth::login::{SpentTickets, TicketKey};
+
+    let odd = "$serde_json::private::RawValue";
+    let deepest = (0..126).fold(json!(1), |inner, _| json!([inner]));
+    let mut keyring = Keyring::default();
+    keyring.add_secret(SECRET).unwrap();
+    for claims in [
+        json!({"sub": "alice", "rooms": {odd: "rw", "lobby": "rw"}}),
+        json!({"sub": "alice", "profile": {odd: "[1]"}}),
+        json!({odd: r#"{"sub":"admin"}"#, "sub": "alice"}),
+        json!({"sub": "alice", "deep": deepest}),
+        json!({"sub": "alice", "exp": f64::MAX, "iat": u64::MAX}),
+    ] {
+        let principal = verify(&keyring, &Issuer::with_secret().sign(None, &claims)).unwrap();
+        let kept = principal.claims.as_ref().unwrap();
+        assert_eq!(Value::from(kept.to_map()), claims);
+        let (key, node) = (TicketKey([1; 32]), crate::id::NodeId::new("n1").unwrap());
+        let ticket = key.issue(&principal, &node, NOW + 1, 1).unwrap();
+        let redeemed = key.redeem(&ticket, &node, NOW, &mut SpentTickets::default());
+        assert_eq!(redeemed, Ok(principal));
+    }
+}
+
+#[test]
+fn an_rsa_key_that_could_verify_no_token_is_refused() {
+    for (bits, exponent, is_usable) in [
+        (1024, 65_537_u64, false),
+        (2048, 65_537, true),
+        (8192, 3, true),
+        (8200, 65_537, false),
+        (2048, 1, false),
+        (2048, 65_536, false),
+    ] {
+        let modulus = vec![0xff; bits / 8];
+        let der = yasna::construct_der(|writer| {
+            writer.write_sequence(|parts| {
+                parts.next().write_bigint_bytes(&modulus, true);
+                parts.next().write_u64(exponent);
+            });
+        });
+        let [n, e] = [&modulus[..], &exponent.to_be_bytes()].map(|it| URL_SAFE_NO_PAD.encode(it));
+        let jwks = json!({"keys": [{"kty": "RSA", "n": n, "e": e}]}).to_string();
+        for file in [jwks, pem::encode(&pem::Pem::new("RSA PUBLIC KEY", der))] {
+            let added = Keyring::default().add_file(file.as_bytes());
+            assert_eq!(
+                added.is_ok(),
+                is_usable,
+                "{bits} bits, {exponent}: {added:?}"
+            );
+            assert!(added.err().is_none_or(|reason| reason.contains("2048")));
+        }
+    }
+}

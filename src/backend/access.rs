@@ -1,0 +1,262 @@
+//! Asks the operator's backend whether a client may do something (`--access-url`).
+//!
+//! [`crate::auth::access`] builds the questions and remembers answers.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Mutex;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use serde_json::value::RawValue;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout};
+
+use super::signed::{Connection, Receiver, read};
+use crate::auth::access::{Answer, Answered, Lease, Question};
+use crate::config::Config;
+use crate::credentials::Trust;
+use crate::error::{ErrorCode, Refusal};
+use crate::handler::Body;
+use crate::id::UserId;
+use crate::router::{Counters, Dispatch};
+use crate::util::lock::locked;
+use crate::util::log_throttle::Seldom;
+
+/// Most questions of a node at the backend at a time, and as many calls and renewals; more wait. A guess: enough for 6,000 a second at 10 ms each.
+const UNDER_WAY_MAX: usize = 64;
+/// Maximum number of these for one user, over all sessions, so that no user can block the others.
+pub(crate) const OF_USER_MAX: usize = 16;
+/// Number of groups of users that share a limit of [`OF_USER_MAX`], so that no state per user is needed.
+const GROUPS: u64 = 1024;
+/// Maximum wait of a question before it is sent, in multiples of `--access-timeout`.
+const WAIT_TIMEOUTS: u32 = 4;
+
+/// The permission for one request to the backend, until it is dropped.
+pub(crate) struct Turn<'a> {
+    _of_user: SemaphorePermit<'a>,
+    _of_node: SemaphorePermit<'a>,
+}
+
+/// Why there is no valid answer of the backend. A question may be repeated; a call only after [`Self::Overloaded`].
+#[derive(Debug, thiserror::Error)]
+enum BackendError {
+    /// The request was not sent.
+    #[error("too many requests wait for it")]
+    Overloaded,
+    /// The connection has failed or timed out.
+    #[error("{0}")]
+    Transport(String),
+    #[error("its answer is too long, or did not end in time")]
+    Incomplete,
+    #[error("it answered {0}")]
+    Status(StatusCode),
+    #[error("its answer is not valid: {0}")]
+    InvalidAnswer(serde_json::Error),
+    #[error("its answer to a call has no \"result\" and no \"error\"")]
+    InvalidResult,
+}
+
+pub(crate) struct AccessBackend {
+    receiver: Receiver,
+    timeout: Duration,
+    turns: Semaphore,
+    /// The turns of clients' calls. They may take long, and must not hold up questions.
+    calls: Semaphore,
+    of_users: Vec<Semaphore>,
+    /// The turns of renewals that are due by their `for_ms`, in all and for each group of users. No request of a client can hold them up.
+    renewals: Semaphore,
+    renewals_of_users: Vec<Semaphore>,
+    hasher: RandomState,
+    idle: Mutex<Vec<Connection>>,
+    complaints: Mutex<Seldom>,
+}
+
+impl AccessBackend {
+    /// Creates the configured backend, or returns `None` without `--access-url`.
+    pub fn new(config: &Config, trust: &Trust) -> Option<Self> {
+        let url = config.access.url.as_ref()?;
+        Some(Self {
+            receiver: Receiver::new(url, trust),
+            timeout: config.access.timeout,
+            turns: Semaphore::new(UNDER_WAY_MAX),
+            calls: Semaphore::new(UNDER_WAY_MAX),
+            of_users: (0..GROUPS).map(|_| Semaphore::new(OF_USER_MAX)).collect(),
+            renewals: Semaphore::new(UNDER_WAY_MAX),
+            renewals_of_users: (0..GROUPS).map(|_| Semaphore::new(OF_USER_MAX)).collect(),
+            hasher: RandomState::new(),
+            idle: Mutex::default(),
+            complaints: Mutex::default(),
+        })
+    }
+
+    /// The maximum time from a question to its answer, including the wait for a turn.
+    pub fn patience(&self) -> Duration {
+        self.timeout * (WAIT_TIMEOUTS + 1)
+    }
+
+    /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
+    /// or gives no valid answer in time.
+    pub async fn ask(&self, question: &Question, dispatch: &Dispatch) -> Result<Lease, Refusal> {
+        let answered = async {
+            if let Some(cached) = dispatch.with_answers(|all, now| all.get(now, question)) {
+                return Ok(cached);
+            }
+            let _turn = self.client_turn(&question.user, &self.turns).await?;
+            self.answer(question, dispatch).await
+        };
+        self.lease(question, answered.await, dispatch)
+    }
+
+    /// Waits for a turn to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
+    ///
+    /// A new token or new rules put any number of leases in doubt at once. Those take the turns of clients' questions.
+    pub async fn renewal_turn(&self, user: &UserId, lease: &Lease) -> Turn<'_> {
+        if lease.is_confirmed {
+            (self.turn(user, &self.renewals_of_users, &self.renewals)).await
+        } else {
+            self.turn(user, &self.of_users, &self.turns).await
+        }
+    }
+
+    /// Returns the result of a renewal from the cache, unless that answer is due for a renewal itself.
+    pub fn fresh(
+        &self,
+        question: &Question,
+        dispatch: &Dispatch,
+    ) -> Option<Result<Lease, Refusal>> {
+        let fresh =
+            dispatch.with_answers(|all, now| all.get(now, question).filter(|it| it.is_fresh(now)));
+        fresh.map(|cached| self.lease(question, Ok(cached), dispatch))
+    }
+
+    /// Like [`Self::ask`], but always asks the backend.
+    pub async fn renew(
+        &self,
+        question: &Question,
+        _turn: Turn<'_>,
+        dispatch: &Dispatch,
+    ) -> Result<Lease, Refusal> {
+        self.lease(question, self.answer(question, dispatch).await, dispatch)
+    }
+
+    fn lease(
+        &self,
+        question: &Question,
+        answered: Result<Answered, BackendError>,
+        dispatch: &Dispatch,
+    ) -> Result<Lease, Refusal> {
+        let answered = answered.map_err(|reason| {
+            self.complain(&reason, dispatch.counters());
+            question.unanswered()
+        })?;
+        let lease = answered.lease(Instant::now().into());
+        lease.ok_or_else(|| question.refused())
+    }
+
+    /// Passes a client's call on to the backend. Returns the result, a JSON value.
+    pub async fn call(&self, question: &Question, counters: &Counters) -> Result<Body, Refusal> {
+        let turn = self.client_turn(&question.user, &self.calls).await;
+        let _turn = turn.map_err(|reason| {
+            self.complain(&reason, counters);
+            let message = "too many calls wait for the backend; this one was not sent";
+            Refusal::new(ErrorCode::Unreachable, message)
+        })?;
+        let answer = self.post(question, false).await;
+        let called = answer.and_then(|answer| {
+            let fields: HashMap<String, &RawValue> =
+                serde_json::from_slice(&answer).unwrap_or_default();
+            let error = fields.get("error").map_or("null", |error| error.get());
+            let error: Result<Option<String>, _> = serde_json::from_str(error);
+            let called = match (error, fields.get("result")) {
+                (Ok(Some(message)), _) => Some(Err(Refusal::new(ErrorCode::NotAllowed, message))),
+                (Ok(None), Some(result)) => Body::from_json_text(result.get()).ok().map(Ok),
+                _ => None,
+            };
+            called.ok_or(BackendError::InvalidResult)
+        });
+        called.unwrap_or_else(|reason| {
+            self.complain(&reason, counters);
+            let message = "the backend gave no valid answer; it may have carried out the call";
+            Err(Refusal::new(ErrorCode::Unknown, message))
+        })
+    }
+
+    fn complain(&self, reason: &BackendError, counters: &Counters) {
+        counters.access_unanswered.add();
+        if let Some(times) = locked(&self.complaints).due() {
+            tracing::warn!(%reason, times, "the backend at --access-url gives no answer");
+        }
+    }
+
+    /// Asks the backend, and caches its answer. The caller has a turn.
+    async fn answer(
+        &self,
+        question: &Question,
+        dispatch: &Dispatch,
+    ) -> Result<Answered, BackendError> {
+        let asked_at = Instant::now().into();
+        let body = self.post(question, true).await?;
+        let answer: Result<Answer, _> = serde_json::from_slice(&body);
+        let answered = Answered {
+            answer: answer.map_err(BackendError::InvalidAnswer)?,
+            asked_at,
+            answered_at: Instant::now().into(),
+        };
+        dispatch.with_answers(|all, _| all.keep(question, answered));
+        Ok(answered)
+    }
+
+    /// Waits for one of `turns`, for a limited time because a client waits.
+    async fn client_turn<'a>(
+        &'a self,
+        user: &UserId,
+        turns: &'a Semaphore,
+    ) -> Result<Turn<'a>, BackendError> {
+        let turn = self.turn(user, &self.of_users, turns);
+        let turn = timeout(self.timeout * WAIT_TIMEOUTS, turn).await;
+        turn.map_err(|_| BackendError::Overloaded)
+    }
+
+    async fn turn<'a>(
+        &self,
+        user: &UserId,
+        of_users: &'a [Semaphore],
+        turns: &'a Semaphore,
+    ) -> Turn<'a> {
+        let group = (self.hasher.hash_one(user) % GROUPS) as usize;
+        // The user's turn comes first, so that a question that waits for it does not block other users.
+        let acquire = |turns: &'a Semaphore| async move {
+            (turns.acquire().await).expect("the semaphores are never closed")
+        };
+        Turn {
+            _of_user: acquire(&of_users[group]).await,
+            _of_node: acquire(turns).await,
+        }
+    }
+
+    /// Returns the body of the backend's answer. The caller has a turn. A question that is not `repeatable` gets a new
+    /// connection: the backend may be closing an idle one, and then nobody knows whether it has read the question.
+    async fn post(&self, question: &Question, repeatable: bool) -> Result<Bytes, BackendError> {
+        let deadline = Instant::now() + self.timeout;
+        let idle = locked(&self.idle).pop_if(|_| repeatable);
+        let body = Bytes::copy_from_slice(&question.body);
+        let mut posted = self.receiver.post(body.clone(), idle, deadline).await;
+        if posted.is_err() && repeatable && Instant::now() < deadline {
+            // The backend may have closed the idle connection.
+            posted = self.receiver.post(body, None, deadline).await;
+        }
+        let (answer, connection) = posted.map_err(BackendError::Transport)?;
+        let status = answer.status();
+        let body = read(answer.into_body(), deadline).await;
+        let body = body.ok_or(BackendError::Incomplete)?;
+        if repeatable {
+            locked(&self.idle).push(connection);
+        }
+        if status != StatusCode::OK {
+            return Err(BackendError::Status(status));
+        }
+        Ok(body)
+    }
+}

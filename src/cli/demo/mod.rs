@@ -1,0 +1,93 @@
+//! `ringpost demo`: a cluster in one process, and a web page to play with it.
+//!
+//! The nodes are real. Each has its own ports, and they communicate over loopback sockets only, so the cluster reacts to a
+//! killed node as it would to a machine that fails.
+
+mod cluster;
+mod page;
+
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tracing_subscriber::filter::LevelFilter;
+
+use crate::cli::DemoArgs;
+use crate::cli::output::{LogFormat, print_in_background, start_log};
+use crate::cli::signals::signals;
+use cluster::Cluster;
+use page::Page;
+
+/// The cluster's name, which seeds the ring. With it the page's first users, alice and bob, have different owners.
+const CLUSTER: &str = "demo-7";
+
+pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
+    start_log(LevelFilter::WARN, LogFormat::Text)?;
+    let mut signals = signals();
+    let at = args.listen;
+    if !at.ip().is_loopback() {
+        // The page has buttons that kill nodes, and no login.
+        return Err(format!(
+            "listen = {at}: the demonstration is for this machine only; it must be a loopback address, \
+             127.0.0.1:8080, say"
+        ));
+    }
+    let failed = |error| {
+        format!(
+            "listen = {at}: cannot serve the page there ({error}); --listen 127.0.0.1:0 takes a free port"
+        )
+    };
+    let listener = TcpListener::bind(at).await.map_err(failed)?;
+    let at = listener.local_addr().map_err(failed)?;
+    let origins = page::origins(at);
+    let cluster = Cluster::start(args.nodes, &origins).await?;
+    let nodes = cluster.machines().map(|machine| {
+        let (id, url) = (machine.id(), machine.url());
+        let (peer, admin) = (machine.config.peer_listen, machine.config.admin_listen);
+        format!("  {id:<4} clients {url}   peers {peer}   admin http://{admin}\n")
+    });
+    print_in_background(format!(
+        "These nodes run in this process:\n\n{}\nOpen http://{at}/ in a browser: send messages as some users, and kill \
+         their nodes. Ctrl-C ends everything.",
+        nodes.collect::<String>()
+    ));
+    tokio::spawn(Arc::new(Page { cluster, origins }).serve(listener));
+    signals.recv().await;
+    // The nodes end with the process. A drain would be useless: no node remains to take over.
+    Ok(ExitCode::SUCCESS)
+}
+
+#[cfg(test)]
+mod tests {
+    use ringpost::id::NodeId;
+    use ringpost::ring::{Partitions, Ring, RingNode, Seed};
+
+    use super::cluster::NODES_MAX;
+    use super::*;
+
+    fn owner(cluster: &str, nodes: &[u16], user: &str) -> usize {
+        let nodes = nodes.iter().map(|number| RingNode {
+            id: NodeId::new(&format!("n{number}")).unwrap(),
+            weight: 1,
+        });
+        let nodes = nodes.collect();
+        let ring = Ring::build(Seed::of_cluster(cluster), Partitions::DEFAULT, nodes);
+        usize::from(ring.owner(ring.partition(user.as_bytes())).unwrap())
+    }
+
+    fn are_apart(cluster: &str, nodes: &[u16]) -> bool {
+        owner(cluster, nodes, "alice") != owner(cluster, nodes, "bob")
+    }
+
+    #[test]
+    fn alice_and_bob_have_different_owners() {
+        for count in 2..=NODES_MAX {
+            let nodes: Vec<_> = (1..=count).collect();
+            assert!(are_apart(CLUSTER, &nodes), "{count}");
+        }
+        // Their owners also differ with any two of three nodes.
+        for nodes in [[1, 2], [1, 3], [2, 3]] {
+            assert!(are_apart(CLUSTER, &nodes), "{nodes:?}");
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! Values from files that are read again when they change.
+//!
+//! The contents are compared: a watch misses replaced links (Kubernetes secrets) and changes on network file systems.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::MissedTickBehavior;
+
+use crate::config::{ConfigError, read_file};
+use crate::router::Dispatch;
+use crate::runtime::supervisor::propagate_panic;
+
+/// The setting with the rules for clients. When they change, the rights of all sessions are checked again.
+pub(super) const RULES: &str = "access";
+
+/// A value that follows its files. Load it for a single decision only.
+pub(crate) type Reloaded<T> = ArcSwap<T>;
+pub(super) type Loaded<T> = Result<Arc<Reloaded<T>>, ConfigError>;
+
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct File {
+    /// The name of the setting.
+    pub key: &'static str,
+    pub path: PathBuf,
+    /// The content, or the reason why the file cannot be read.
+    pub content: Result<Vec<u8>, String>,
+}
+
+impl File {
+    fn read((key, path): (&'static str, &PathBuf)) -> Self {
+        let (path, content) = (path.clone(), read_file(path, 1024 * 1024));
+        Self { key, path, content }
+    }
+
+    /// Makes a value of the content. The error of `parse` must quote nothing of it.
+    pub fn parse<'a, T, E: ToString>(
+        &'a self,
+        parse: impl FnOnce(&'a [u8]) -> Result<T, E>,
+    ) -> Result<T, ConfigError> {
+        let content = self.content.as_ref();
+        let content = content.map_err(|reason| self.refuse(reason))?;
+        parse(content).map_err(|reason| self.refuse(reason.to_string()))
+    }
+
+    pub fn refuse(&self, reason: impl Into<String>) -> ConfigError {
+        ConfigError::new(self.key, self.path.display(), reason)
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Files(Vec<Followed>);
+
+type Renew = Box<dyn FnMut(&[File]) -> Result<(), ConfigError> + Send>;
+
+/// The files behind one value.
+struct Followed {
+    /// The files with their last contents, so that an invalid file is reported once.
+    seen: Vec<File>,
+    renew: Renew,
+    /// The last contents are invalid, and an older value is in use.
+    is_stale: bool,
+}
+
+impl Files {
+    /// Reads the files of a value, each given with the name of its setting, for the first time.
+    pub fn load<'a, T: Send + Sync + 'static>(
+        &mut self,
+        paths: impl IntoIterator<Item = (&'static str, &'a PathBuf)>,
+        mut parse: impl FnMut(&[File]) -> Result<T, ConfigError> + Send + 'static,
+    ) -> Loaded<T> {
+        let seen: Vec<_> = paths.into_iter().map(File::read).collect();
+        let value = Arc::new(ArcSwap::from_pointee(parse(&seen)?));
+        let place = Arc::clone(&value);
+        self.0.push(Followed {
+            seen,
+            renew: Box::new(move |files| {
+                place.store(Arc::new(parse(files)?));
+                Ok(())
+            }),
+            is_stale: false,
+        });
+        Ok(value)
+    }
+
+    /// Reads the files again whenever they change. A file that cannot be read for long delays no others.
+    /// A change of `reloads` makes it look at once.
+    pub async fn follow(self, dispatch: Arc<Dispatch>, reloads: watch::Receiver<()>) {
+        let all = self.0.into_iter();
+        join_all(all.map(|files| files.follow(Arc::clone(&dispatch), reloads.clone()))).await;
+    }
+}
+
+impl Followed {
+    async fn follow(mut self, dispatch: Arc<Dispatch>, mut reloads: watch::Receiver<()>) {
+        let are_rules = self.seen.iter().any(|file| file.key == RULES);
+        let mut ticks = tokio::time::interval(Duration::from_secs(2));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            let is_requested = tokio::select! {
+                _ = ticks.tick() => false,
+                Ok(()) = reloads.changed() => true,
+            };
+            let counted = Arc::clone(&dispatch);
+            let checked = tokio::task::spawn_blocking(move || {
+                let is_renewed = self.check(&counted, is_requested);
+                (self, is_renewed)
+            });
+            let Ok((files, is_renewed)) = propagate_panic(checked.await) else {
+                return;
+            };
+            self = files;
+            if is_renewed && are_rules {
+                dispatch.rules_changed().await;
+            }
+        }
+    }
+
+    /// Makes a new value if the files have changed. Returns whether it is in use. If a file is unreadable or invalid, the
+    /// error is logged and counted, the old value stays, and counts as stale until the files are valid again.
+    /// If an operator has requested the check, an error is logged again.
+    fn check(&mut self, dispatch: &Dispatch, is_requested: bool) -> bool {
+        let read = self.seen.iter().map(|it| File::read((it.key, &it.path)));
+        let read: Vec<_> = read.collect();
+        if read == self.seen && !(is_requested && self.is_stale) {
+            return false;
+        }
+        self.seen = read;
+        let renewed = (self.renew)(&self.seen);
+        let was_stale = std::mem::replace(&mut self.is_stale, renewed.is_err());
+        dispatch.count_stale_keys(was_stale, self.is_stale);
+        if let Err(error) = &renewed {
+            dispatch.counters().key_reload_errors.add();
+            tracing::error!(%error, "a changed file cannot be used; its old content stays in use");
+        } else {
+            dispatch.counters().key_reloads.add();
+            let files = self.seen.iter().map(|file| &file.path);
+            tracing::info!(files = ?files.collect::<Vec<_>>(), "changed files are in use");
+        }
+        renewed.is_ok()
+    }
+}
+
+/// Returns the secrets in a file with one on each line, with their line numbers. White space around secrets and empty
+/// lines are ignored. `kind` names a secret in errors, which quote nothing of the file.
+pub(super) fn secrets<'a>(
+    file: &'a [u8],
+    kind: &str,
+    chars_min: usize,
+) -> Result<Vec<(usize, &'a str)>, String> {
+    let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
+    let lines = (1..).zip(text.lines().map(str::trim));
+    let secrets: Vec<_> = lines.filter(|(_, line)| !line.is_empty()).collect();
+    if secrets.is_empty() {
+        let reason = format!("there is no {kind} in it; `openssl rand -hex 32` makes a good one");
+        return Err(reason);
+    }
+    match (secrets.iter()).find(|(_, secret)| secret.chars().count() < chars_min) {
+        Some((line, _)) => Err(format!(
+            "line {line} has fewer than {chars_min} characters; `openssl rand -hex 32` makes a good {kind}"
+        )),
+        None => Ok(secrets),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECRET: &str = "0123456789abcdef0123456789abcdef";
+
+    #[test]
+    fn each_line_is_a_secret_with_a_minimum_length() {
+        let two = format!("\n  {SECRET}\r\n\n{SECRET}x\n");
+        let longer = format!("{SECRET}x");
+        let of = |file| secrets(file, "secret", 32);
+        let found = of(two.as_bytes()).unwrap();
+        assert_eq!(found, [(2, SECRET), (4, longer.as_str())]);
+        let short = format!("{SECRET}\n{}", &SECRET[1..]);
+        let refused = of(short.as_bytes()).unwrap_err();
+        assert!(
+            refused.contains("line 2") && refused.contains("32"),
+            "{refused}"
+        );
+        assert!(!refused.contains(&SECRET[1..]), "{refused}");
+        assert!(of(b"\n \n").unwrap_err().contains("no secret"));
+        assert!(of(b"\xff").is_err());
+    }
+}

@@ -1,0 +1,334 @@
+//! Authentication between nodes: mutual TLS 1.3, with certificates of a CA or derived from the cluster's secret.
+//!
+//! Every node derives the same CA from the secret, and uses it to sign a certificate for itself. So the secret is
+//! never sent, and the TLS handshake is the same as with certificates from files.
+//!
+//! Certificates name nodes, not addresses, because nodes may change their address. Sessions are never resumed,
+//! because a resumed session skips the certificate check, and its CA may have been removed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::{fmt, io};
+
+use ::ring::hmac;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PKCS_ED25519, SerialNumber,
+};
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
+use rustls::pki_types::{
+    CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor, UnixTime,
+};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme, version,
+};
+use tokio_util::sync::CancellationToken;
+use webpki::EndEntityCert;
+use yasna::models::ObjectIdentifier;
+use yasna::tags::{TAG_PRINTABLESTRING, TAG_UTF8STRING};
+
+use super::files::{File, Files, Loaded, Reloaded, secrets};
+use crate::config::{Config, ConfigError, PeerTrust};
+use crate::id::NodeId;
+use crate::net::tls::{certificates, private_key};
+
+const ALPN: &[u8] = b"h2";
+/// Minimum length of a secret, in characters. Secrets must be random, because anyone who can connect to a peer port
+/// sees a certificate, and can use it to check guesses offline.
+const SECRET_CHARS_MIN: usize = 32;
+/// Domain separation of the derived key. A new derivation needs a new label.
+const LABEL: &[u8] = b"ringpost peer ca 1\0";
+/// DER prefix of an Ed25519 private key (RFC 8410), followed by the key's 32 bytes.
+const PKCS8_ED25519: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
+
+/// The nodes that a certificate is for: its common names, its DNS names, and the first label of each DNS name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Names(BTreeSet<NodeId>);
+
+impl Names {
+    /// Reads the names in a certificate, without checking its signature. Skips names that are not valid node ids.
+    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, webpki::Error> {
+        let certificate = EndEntityCert::try_from(certificate)?;
+        let mut said = common_names(certificate.subject());
+        for name in certificate.valid_dns_names() {
+            said.push(name.to_owned());
+            said.extend(name.split('.').next().map(str::to_owned));
+        }
+        let names = said.iter().filter_map(|name| NodeId::new(name).ok());
+        Ok(Self(names.collect()))
+    }
+
+    pub fn has(&self, node: &str) -> bool {
+        self.0.contains(node)
+    }
+}
+
+impl fmt::Display for Names {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names: Vec<&str> = self.0.iter().map(NodeId::as_str).collect();
+        let names = names.join(", ");
+        f.write_str(if names.is_empty() { "no node" } else { &names })
+    }
+}
+
+/// Returns the common names in the content of an X.501 `Name`: a sequence of sets of pairs of a type and a value.
+fn common_names(subject: &[u8]) -> Vec<String> {
+    let common_name = ObjectIdentifier::from_slice(&[2, 5, 4, 3]);
+    let name = rustls::DistinguishedName::in_sequence(subject);
+    let pairs = yasna::parse_der(name.as_ref(), |name| {
+        name.collect_sequence_of(|set| {
+            set.collect_set_of(|pair| {
+                pair.read_sequence(|pair| {
+                    Ok((pair.next().read_oid()?, pair.next().read_tagged_der()?))
+                })
+            })
+        })
+    });
+    // A malformed subject gives no names.
+    let pairs = pairs.into_iter().flatten().flatten();
+    let texts = pairs.filter_map(|(kind, value)| {
+        let is_text = [TAG_UTF8STRING, TAG_PRINTABLESTRING].contains(&value.tag());
+        let text = String::from_utf8(value.value().to_vec()).ok()?;
+        (kind == common_name && is_text).then_some(text)
+    });
+    texts.collect()
+}
+
+type Certified<K> = Result<(CertificateDer<'static>, K), rcgen::Error>;
+
+/// Derives a CA from a secret and the cluster's name. Its certificate is the same on every node.
+fn derive_ca(secret: &str, cluster: &str) -> Certified<Issuer<'static, KeyPair>> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+    let seed = hmac::sign(&key, &[LABEL, cluster.as_bytes()].concat());
+    let pkcs8 = [PKCS8_ED25519.as_slice(), seed.as_ref()].concat();
+    let key = KeyPair::from_pkcs8_der_and_sign_algo(&pkcs8.into(), &PKCS_ED25519)?;
+    let mut params = CertificateParams::default();
+    (params.distinguished_name).push(DnType::CommonName, "ringpost peer CA");
+    params.serial_number = Some(SerialNumber::from(1));
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    let certificate = params.self_signed(&key)?.der().clone();
+    Ok((certificate, Issuer::new(params, key)))
+}
+
+/// Issues a certificate for a node, with a new key. It does not expire; removing the secret from the file revokes it.
+fn issue(ca: &Issuer<'_, KeyPair>, node: &NodeId) -> Certified<PrivateKeyDer<'static>> {
+    let key = KeyPair::generate_for(&PKCS_ED25519)?;
+    let mut params = CertificateParams::default();
+    (params.distinguished_name).push(DnType::CommonName, node.as_str());
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    let certificate = params.signed_by(&key, ca)?.der().clone();
+    let key = PrivatePkcs8KeyDer::from(key.serialize_der());
+    Ok((certificate, key.into()))
+}
+
+/// This node's certificate and key, and the CAs that it accepts.
+pub(crate) struct Credentials {
+    pub server: Arc<ServerConfig>,
+    pub client: Arc<ClientConfig>,
+    roots: Arc<RootCertStore>,
+    /// Cancelled when a CA is no longer accepted.
+    withdrawn: CancellationToken,
+}
+
+impl Credentials {
+    fn new(
+        roots: RootCertStore,
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+    ) -> Result<Self, rustls::Error> {
+        let provider = Arc::new(ring::default_provider());
+        let roots = Arc::new(roots);
+        let clients =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .build()
+                .map_err(|error| rustls::Error::General(error.to_string()))?;
+        let servers = NodeVerifier {
+            roots: Arc::clone(&roots),
+            algorithms: provider.signature_verification_algorithms,
+        };
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&[&version::TLS13])?
+            .with_client_cert_verifier(clients)
+            .with_single_cert(chain.clone(), key.clone_key())?;
+        server.alpn_protocols = vec![ALPN.to_vec()];
+        server.send_tls13_tickets = 0;
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        let mut client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&version::TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(Arc::new(servers))
+            .with_client_auth_cert(chain, key)?;
+        client.alpn_protocols = vec![ALPN.to_vec()];
+        client.enable_sni = false;
+        client.resumption = Resumption::disabled();
+        Ok(Self {
+            server: Arc::new(server),
+            client: Arc::new(client),
+            roots,
+            withdrawn: CancellationToken::new(),
+        })
+    }
+
+    fn of_files([ca, certificate, key]: &[File; 3], node: &NodeId) -> Result<Self, ConfigError> {
+        let mut roots = RootCertStore::empty();
+        for root in ca.parse(certificates)? {
+            let refused = |error| ca.refuse(format!("a certificate in it is no CA's ({error})"));
+            roots.add(root).map_err(refused)?;
+        }
+        let chain = certificate.parse(certificates)?;
+        let names = Names::of(&chain[0]).map_err(|error| {
+            certificate.refuse(format!("its first certificate is invalid ({error})"))
+        })?;
+        if !names.has(node.as_str()) {
+            return Err(certificate.refuse(format!(
+                "it is for {names}; it must be for this node, {node}: as common name, DNS name, or first label of one"
+            )));
+        }
+        let private = key.parse(private_key)?;
+        Self::new(roots, chain, private).map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => key.refuse("it is not the key of --peer-cert"),
+            error => certificate.refuse(format!("it cannot be used ({error})")),
+        })
+    }
+
+    /// Makes the credentials from a file of secrets. The first one signs this node's certificate; all are accepted.
+    fn of_secret(file: &[u8], cluster: &str, node: &NodeId) -> Result<Self, String> {
+        let unusable = |error: rcgen::Error| format!("no certificate can be made ({error})");
+        let mut roots = RootCertStore::empty();
+        let mut own = None;
+        for (_, secret) in secrets(file, "secret", SECRET_CHARS_MIN)? {
+            let (root, ca) = derive_ca(secret, cluster).map_err(unusable)?;
+            roots.add(root).map_err(|error| error.to_string())?;
+            own.get_or_insert(ca);
+        }
+        let own = own.ok_or("there is no secret in it")?;
+        let (certificate, key) = issue(&own, node).map_err(unusable)?;
+        Self::new(roots, vec![certificate], key).map_err(|error| error.to_string())
+    }
+
+    /// Returns the other node after a handshake with these credentials, if it has shown a valid certificate.
+    pub fn admit(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<Arc<Admitted>, String> {
+        let first = chain.and_then(|chain| chain.first());
+        let first = first.ok_or("it has shown no certificate")?;
+        Ok(Arc::new(Admitted {
+            names: Names::of(first).map_err(|error| error.to_string())?,
+            withdrawn: self.withdrawn.clone(),
+        }))
+    }
+}
+
+/// Verifies the certificate of a node that was called: its signature and validity period, but not the address.
+#[derive(Debug)]
+struct NodeVerifier {
+    roots: Arc<RootCertStore>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for NodeVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let cert = ParsedCertificate::try_from(end_entity)?;
+        let all = self.algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(&cert, &self.roots, intermediates, now, all)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(rustls::Error::General("TLS 1.2 is disabled".to_owned()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signed, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+/// The authenticated node at the other end of a connection.
+pub(crate) struct Admitted {
+    pub names: Names,
+    /// Cancelled when the connection must end.
+    pub withdrawn: CancellationToken,
+}
+
+pub(crate) type PeerTls = Reloaded<Credentials>;
+
+/// Reads the configured files. When a CA or secret is removed, all connections end, since it may have verified them.
+/// Nodes connect again at once.
+pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
+    let PeerTrust { ca, cert, key, .. } = &config.peers;
+    let paths = [("peer-ca", ca), ("peer-cert", cert), ("peer-key", key)].into_iter();
+    let paths = paths.filter_map(|(key, path)| Some((key, path.as_ref()?)));
+    let secret = config.peers.secret.iter().filter(|_| ca.is_none());
+    let paths = paths.chain(secret.map(|path| ("cluster-secret-file", path)));
+    let (node, cluster) = (config.id.clone(), config.cluster.clone());
+    let mut accepted: Vec<TrustAnchor<'static>> = Vec::new();
+    let mut withdrawn = CancellationToken::new();
+    files.load(paths, move |files| {
+        let mut new = match <&[File; 3]>::try_from(files) {
+            Ok(files) => Credentials::of_files(files, &node)?,
+            Err(_) => files[0].parse(|file| Credentials::of_secret(file, &cluster, &node))?,
+        };
+        if accepted.iter().any(|ca| !new.roots.roots.contains(ca)) {
+            tracing::info!(%node, "a CA or secret of peers is no longer accepted: their connections end");
+            std::mem::take(&mut withdrawn).cancel();
+        }
+        accepted.clone_from(&new.roots.roots);
+        new.withdrawn = withdrawn.clone();
+        Ok(new)
+    })
+}
+
+/// Returns the reason for a failed handshake, with the settings that may cause it.
+pub(crate) fn reason(error: &io::Error) -> String {
+    use rustls::{AlertDescription as Alert, CertificateError as Bad, Error};
+    let cause = error.get_ref();
+    let reason = match cause.and_then(|cause| cause.downcast_ref::<Error>()) {
+        // The node that refuses sees an invalid certificate, the refused one an alert.
+        Some(
+            Error::InvalidCertificate(Bad::BadSignature | Bad::UnknownIssuer)
+            | Error::AlertReceived(Alert::BadCertificate | Alert::DecryptError | Alert::UnknownCA),
+        ) => {
+            "the cluster secrets of the two nodes differ (--cluster-secret-file), or the CA of one has not signed the \
+             certificate of the other (--peer-ca)"
+        }
+        Some(Error::InvalidMessage(_)) => {
+            "it does not speak TLS: it has no cluster secret (--cluster-secret-file) or certificate (--peer-cert), or \
+             is no node at all"
+        }
+        _ => match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => {
+                "it has ended the handshake; perhaps it has no cluster secret or certificate"
+            }
+            _ => return error.to_string(),
+        },
+    };
+    format!("{reason}: {error}")
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,59 @@
+//! Memory for unfinished requests of clients that are not authenticated yet.
+//!
+//! In Centrifugo's protocol the token or the session is inside the first message or the body, so the node has to read
+//! that first. Small ones are free. Larger ones share a budget while the node waits for their rest.
+
+use super::admitted::Admitted;
+use crate::net::strangers::{Reservation, Strangers};
+use crate::util::lock::locked;
+use crate::websocket::frame::FrameLimits;
+
+/// Bytes that each connection may hold outside the budget. Usual tokens and commands are smaller.
+const FREE_BYTES: usize = 4096;
+/// The reason for a client that is evicted.
+pub(super) const EVICTED: &str = "too many large requests are unfinished: try again";
+/// Limits for the frames of a client that was refused. The node only looks for its Close frame.
+pub(super) const REFUSED_FRAMES: FrameLimits = FrameLimits {
+    message_bytes_max: FREE_BYTES,
+    fragments_max: 16,
+};
+
+/// Returns the budget of a node: 8 MiB, and 2 MiB for one address, or more if messages may exceed 64 KiB.
+pub(crate) fn budget(message_bytes_max: usize) -> Strangers {
+    let unit = message_bytes_max.max(64 * 1024);
+    Strangers::new(unit.saturating_mul(128), unit.saturating_mul(32))
+}
+
+/// The memory of one request, counted until this value is dropped.
+pub(super) struct Unfinished<'a> {
+    client: &'a Admitted,
+    reservation: Option<Reservation>,
+}
+
+impl<'a> Unfinished<'a> {
+    pub fn new(client: &'a Admitted) -> Self {
+        let reservation = None;
+        Self {
+            client,
+            reservation,
+        }
+    }
+
+    /// Waits for `next` while the request holds `bytes`. Returns `None` if it has to give way to newer requests.
+    pub async fn wait<T>(&mut self, bytes: usize, next: impl Future<Output = T>) -> Option<T> {
+        if bytes <= FREE_BYTES {
+            return Some(next.await);
+        }
+        let (server, address) = (&self.client.server, self.client.address().ip());
+        let reservation = self.reservation.get_or_insert_with(|| {
+            let address = locked(&server.admission).limited(address);
+            server.strangers.reserve(address)
+        });
+        reservation.resize(bytes);
+        let next = reservation.evicted.run_until_cancelled(next).await;
+        if next.is_none() {
+            server.dispatch.counters().unfinished_evicted.add();
+        }
+        next
+    }
+}

@@ -1,0 +1,173 @@
+//! Limits for the work that one session causes, in one turn and in one second.
+//!
+//! The message rate counts requests. But a `join` of 1,000 rooms takes as long as 1,000 requests, and fragments and
+//! pings are no requests. So everything has a cost, in units of about 0.1 µs of one core. A session over its limit is
+//! read later; nothing is refused. All of it also counts for the session's user ([`super::user_work`]), and so do
+//! messages and the contents of pages.
+
+use std::time::Duration;
+
+use super::rate::{Rate, Used};
+use crate::partition::StreamHistory;
+use crate::protocol::Request;
+
+pub const FRAME: u32 = 1;
+pub const PING: u32 = 8;
+pub const ROOM: u32 = 32;
+/// A message that the message rate counts.
+pub const MESSAGE: u32 = 64;
+/// Looking up a user.
+const USER: u32 = 8;
+/// Listing a page of the members of a room, or checking the signature of a token.
+pub const PAGE: u32 = 512;
+/// A message in a page: it is copied, sent between nodes and encoded.
+const PAGE_MESSAGE: u32 = 10;
+/// The system calls for one read from a client.
+pub const READ: u32 = 32;
+/// Opening and closing a session.
+pub const SESSION: u32 = 512;
+const KIB: u32 = 16;
+/// Parsing 128 bytes of short fields.
+const FIELDS: u32 = 12;
+
+/// The work of one turn, about 0.2 ms. Then other sessions run.
+const TURN: u32 = 64 * ROOM;
+/// Shorter pauses are left out, because their timers would cost more than the work.
+pub const PAUSE_MIN: Duration = Duration::from_millis(8);
+
+/// The cost of a request, in addition to the cost of its message.
+pub fn of_request(request: &Request<'_>) -> u32 {
+    match request {
+        Request::Send(_) => 0,
+        Request::Ack { .. } => FRAME,
+        Request::Ping { .. } => PING,
+        Request::Leave { .. } => ROOM,
+        Request::Join(join) => times(join.rooms.len(), ROOM),
+        Request::Presence {
+            users, subscribe, ..
+        } => times(users.len(), USER + subscribe.map_or(0, |_| ROOM)),
+        Request::RoomPresence { .. }
+        | Request::History { .. }
+        | Request::Call(_)
+        | Request::Auth { .. } => PAGE,
+    }
+}
+
+/// The cost of a message of this size, without its request.
+pub fn of_message(bytes: usize) -> u32 {
+    times(bytes / 1024, KIB).saturating_add(MESSAGE)
+}
+
+/// The cost of parsing so many bytes of a request that are not its body. A `ping` may be as large as a message.
+pub fn of_fields(bytes: usize) -> u32 {
+    times(bytes / 128, FIELDS)
+}
+
+/// The cost of stored messages that a client has asked for, with so many bytes together.
+pub fn of_stored(messages: usize, bytes: usize) -> u32 {
+    times(messages, PAGE_MESSAGE).saturating_add(times(bytes / 1024, KIB))
+}
+
+/// The cost of the messages in a page.
+pub fn of_history(page: &StreamHistory) -> u32 {
+    let sizes = page.messages.iter().map(|(_, message)| message.size());
+    of_stored(page.messages.len(), sizes.sum())
+}
+
+/// The cost of the users in a page of a room's members.
+pub fn of_roster(users: usize) -> u32 {
+    times(users, USER / 2)
+}
+
+pub fn of_time(time: Duration) -> u32 {
+    u32::try_from(time.as_nanos() / 100).unwrap_or(u32::MAX)
+}
+
+/// The cost of an access check, by the number of patterns that it compares.
+pub fn of_check(patterns: usize) -> u32 {
+    times(patterns / 4, 1)
+}
+
+fn times(count: usize, cost: u32) -> u32 {
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
+    count.saturating_mul(cost)
+}
+
+/// The limit for the work of each session. After a pause a client may join `rooms` at once, so that a reconnect does
+/// not wait, and then ten times as many rooms a second as it may send messages.
+pub fn rate(messages: u32, rooms: usize) -> Rate {
+    Rate::new(per_second(messages), burst(rooms))
+}
+
+/// The work that a session may cause in a second, by its message rate.
+pub fn per_second(messages: u32) -> u32 {
+    messages.saturating_mul(10 * ROOM)
+}
+
+/// The work that a session may cause at once, by the rooms that it may be in.
+pub fn burst(rooms: usize) -> u32 {
+    times(rooms, ROOM).max(64 * ROOM)
+}
+
+#[derive(Debug, Default)]
+pub struct Work {
+    turn: u32,
+    /// Work that is not charged yet.
+    owed: u32,
+    /// Work that is not charged to the user yet. It includes `owed`.
+    owed_by_user: u32,
+    used: Used,
+}
+
+impl Work {
+    /// Counts work towards the turn.
+    pub fn step(&mut self, cost: u32) {
+        self.turn = self.turn.saturating_add(cost);
+    }
+
+    /// Counts work towards the rate.
+    pub fn owe(&mut self, cost: u32) {
+        self.owed = self.owed.saturating_add(cost);
+        self.owe_as_user(cost);
+    }
+
+    /// Counts work only towards the user's rate. For the session, the message rate limits it.
+    pub fn owe_as_user(&mut self, cost: u32) {
+        self.owed_by_user = self.owed_by_user.saturating_add(cost);
+    }
+
+    /// Returns whether so much is owed that it must be charged before the next request. That is so after each page.
+    pub fn is_due(&self) -> bool {
+        self.owed >= PAGE || self.owed_by_user >= TURN
+    }
+
+    /// Takes the work that is to be charged to the user.
+    pub fn take_owed_by_user(&mut self) -> u32 {
+        std::mem::take(&mut self.owed_by_user)
+    }
+
+    /// Counts work towards both.
+    pub fn add(&mut self, cost: u32) {
+        self.step(cost);
+        self.owe(cost);
+    }
+
+    /// Returns whether the turn of this session is over. If so, its next turn begins.
+    pub fn ends_turn(&mut self) -> bool {
+        let ends = self.turn >= TURN;
+        if ends {
+            self.turn = 0;
+        }
+        ends
+    }
+
+    /// Charges the work so far. Returns how long to stop reading from the session, if at all.
+    pub fn pause(&mut self, rate: &Rate, now: Duration) -> Option<Duration> {
+        let owed = std::mem::take(&mut self.owed);
+        let pause = rate.charge(&mut self.used, owed, now);
+        (pause >= PAUSE_MIN).then_some(pause)
+    }
+}
+
+#[cfg(test)]
+mod tests;

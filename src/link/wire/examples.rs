@@ -1,0 +1,502 @@
+//! Examples of every kind of request, reply and change, for the tests.
+
+use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::link::{
+    Answer, Append, Delivery, Envelope, InboxReport, Outcome, Question, Registration, Removal,
+    Reply, Request, Traced, UserReport, UserSession,
+};
+use crate::partition::{
+    Branch, Change, Changes, Config, Entry, Epoch, Eviction, History, Message, Number, Offset,
+    Operation, Part, Position, Process, Replica, ReplicaMessage, Report, Rest, Resume, StreamHash,
+    StreamHistory, StreamState,
+};
+use crate::ring::{Digest, PartitionId};
+use crate::subscriptions::roster::{RosterPage, Standing};
+use crate::util::trace::TraceContext;
+use crate::websocket::frame;
+
+const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
+
+pub fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+pub fn inbox(name: &str) -> StreamKey {
+    StreamKey::Inbox(user(name))
+}
+
+pub fn room(name: &str) -> StreamKey {
+    StreamKey::Room(RoomName::new(name).unwrap())
+}
+
+pub fn number(round: u32) -> Number {
+    let owner = Process {
+        started_ms: 1_732_350_000_123,
+        id: 0xfedc_ba98,
+    };
+    Number { round, owner }
+}
+
+pub fn position(offset: Offset) -> Position {
+    let epoch = number(3);
+    Position { epoch, offset }
+}
+
+pub fn message() -> Message {
+    let body = "{ \"a\" : 1e400 }";
+    Message::new(&user("alice"), "m1", body, 1_732_350_000_123, true)
+}
+
+pub fn delivery() -> Delivery {
+    Delivery {
+        key: inbox("bob"),
+        session: SESSION,
+        nonce: 300,
+        after: position(17),
+        position: position(20),
+        messages: vec![(18, message()), (20, message())],
+    }
+}
+
+pub fn user_session() -> UserSession {
+    UserSession {
+        node: NodeId::new("n1").unwrap(),
+        session: SESSION,
+        since_ms: 1_732_350_000_123,
+    }
+}
+
+pub fn inbox_report() -> InboxReport {
+    InboxReport {
+        position: position(20),
+        acked: 17,
+        waiting: 2,
+    }
+}
+
+pub fn envelope(body_bytes: usize) -> Envelope {
+    Envelope {
+        to: inbox("bob"),
+        frames: frame::text(b"{}"),
+        body_bytes,
+        except: None,
+        hops: 2,
+        to_guests: true,
+        trace: None,
+    }
+}
+
+fn trace() -> Option<Box<TraceContext>> {
+    TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01").map(Box::new)
+}
+
+/// Returns named requests, with every kind but replication at least once.
+pub fn requests() -> Vec<(&'static str, Request)> {
+    let mut all = requests_of_users();
+    all.extend(disconnects());
+    all.extend(requests_of_rooms());
+    all.extend(removals());
+    all
+}
+
+fn removals() -> Vec<(&'static str, Request)> {
+    let remove = |removal, from| Request::Remove { removal, from };
+    vec![
+        ("remove all", remove(Removal::AllIn(inbox("bob")), 0)),
+        ("remove sent", remove(Removal::SentBy(user("bob")), 300)),
+    ]
+}
+
+fn disconnects() -> Vec<(&'static str, Request)> {
+    let disconnect = |begun_by_ms| Request::Disconnect {
+        user: user("bob"),
+        begun_by_ms,
+    };
+    vec![
+        ("disconnect", disconnect(None)),
+        ("disconnect-again", disconnect(Some(300))),
+    ]
+}
+
+fn requests_of_rooms() -> Vec<(&'static str, Request)> {
+    let bob = || user("bob");
+    let lobby = || RoomName::new("lobby").unwrap();
+    let watch = |key, ends| Request::Watch { key, ends };
+    vec![
+        (
+            "history",
+            Request::Ask(Question::History {
+                key: room("lobby"),
+                at: Some(position(17)),
+                latest: 0,
+            }),
+        ),
+        (
+            "members",
+            Request::Members {
+                room: lobby(),
+                whole: true,
+                users: vec![
+                    (bob(), Standing::Came),
+                    (user("carol"), Standing::There),
+                    (user("dave"), Standing::Gone),
+                    (user("eve"), Standing::Left),
+                ],
+            },
+        ),
+        (
+            "roster",
+            Request::Ask(Question::Roster {
+                room: lobby(),
+                after: Some(bob()),
+                max: 1000,
+            }),
+        ),
+        ("watch", watch(inbox("bob"), false)),
+        ("unwatch", watch(room("lobby"), true)),
+        (
+            "presence change",
+            Request::Presence {
+                key: room("lobby"),
+                count: 300,
+                who: Some((bob(), true)),
+            },
+        ),
+        (
+            "broadcast",
+            Request::Broadcast {
+                frame: frame::text(b"{}"),
+                body_bytes: 1,
+            },
+        ),
+        ("command", Request::Command([7; 16], b"{}"[..].into())),
+    ]
+}
+
+fn register(resume: Option<Resume>, new: bool, leaving_ms: u64) -> Request {
+    Request::Register(Registration {
+        key: inbox("bob"),
+        session: SESSION,
+        nonce: 300,
+        since_ms: 1_732_350_000_123,
+        resume,
+        new,
+        leaving_ms,
+    })
+}
+
+fn requests_of_users() -> Vec<(&'static str, Request)> {
+    let bob = || user("bob");
+    let inbox = || inbox("bob");
+    let append = |previous| {
+        Request::Append(Append {
+            to: inbox(),
+            messages: vec![message()],
+            previous,
+            trace: None,
+        })
+    };
+    let traced_envelope = Envelope {
+        trace: trace().map(|context| {
+            let id = "m1".into();
+            Box::new(Traced {
+                context: *context,
+                id,
+            })
+        }),
+        except: Some(SESSION),
+        ..envelope(1)
+    };
+    let traced_append = Append {
+        to: inbox(),
+        messages: vec![message(), message()],
+        previous: None,
+        trace: trace(),
+    };
+    let register = |resume| register(resume, false, 0);
+    vec![
+        ("envelope", Request::Envelope(envelope(1))),
+        ("notice", Request::Envelope(envelope(0))),
+        ("traced envelope", Request::Envelope(traced_envelope)),
+        ("traced append", Request::Append(traced_append)),
+        ("append", append(None)),
+        ("append behind", append(Some(message().key(&inbox())))),
+        ("register from now", register(Some(Resume::Now))),
+        ("register new", self::register(None, true, 0)),
+        ("register leaving", self::register(None, false, 10_350)),
+        ("replace", Request::Replace(bob(), SESSION)),
+        ("register fresh", register(Some(Resume::Unread))),
+        ("register at", register(Some(Resume::After(position(17))))),
+        ("register unknown", register(Some(Resume::Unknown))),
+        ("unregister", Request::Unregister(inbox(), SESSION)),
+        ("deliver", Request::Deliver(delivery())),
+        ("ack", Request::Ack(bob(), position(20))),
+        (
+            "under-replicated",
+            Request::UnderReplicated(300, Digest(u64::MAX)),
+        ),
+        (
+            "presence",
+            Request::Ask(Question::Online(vec![user("alice"), bob()])),
+        ),
+        ("sessions", Request::Ask(Question::Sessions(bob()))),
+        (
+            "evict",
+            Request::Evict(Eviction {
+                partition: PartitionId(300),
+                through: position(20),
+                user: Some(bob()),
+            }),
+        ),
+    ]
+}
+
+/// Returns named replies, with every outcome and every kind of answer at least once.
+pub fn replies() -> Vec<(&'static str, Reply)> {
+    let reply = |outcome, answer| Reply {
+        seq: 300,
+        outcome,
+        answer,
+    };
+    let done = |answer| reply(Outcome::Done, answer);
+    let bare = |outcome| reply(outcome, Answer::None);
+    let registered = |recovered| {
+        done(Answer::Registered {
+            position: position(17),
+            recovered,
+        })
+    };
+    let known = |sessions, inbox| done(Answer::Sessions(UserReport { sessions, inbox }));
+    let appended = Answer::Appended {
+        copies: 2,
+        outcomes: vec![Outcome::Done, Outcome::Repeated],
+    };
+    vec![
+        ("done", bare(Outcome::Done)),
+        ("offline", bare(Outcome::Offline)),
+        ("unreachable", bare(Outcome::Unreachable)),
+        ("unknown", bare(Outcome::Unknown)),
+        ("not owner", bare(Outcome::NotOwner)),
+        ("busy", bare(Outcome::Busy)),
+        ("out of order", bare(Outcome::OutOfOrder)),
+        ("inbox full", bare(Outcome::InboxFull)),
+        ("over inbox share", bare(Outcome::OverInboxShare)),
+        ("node full", bare(Outcome::NodeFull)),
+        ("over node share", bare(Outcome::OverNodeShare)),
+        ("too many", bare(Outcome::TooMany)),
+        ("rate limited", bare(Outcome::RateLimited)),
+        ("count", done(Answer::Count(300))),
+        (
+            "removed",
+            done(Answer::Removed {
+                messages: 300,
+                next: 1,
+            }),
+        ),
+        ("online", done(Answer::Online(vec![true, false]))),
+        ("appended", done(appended)),
+        ("registered fresh", registered(None)),
+        ("registered with a gap", registered(Some(false))),
+        ("sessions", known(vec![user_session()], None)),
+        ("no sessions", known(Vec::new(), None)),
+        (
+            "sessions and an inbox",
+            known(Vec::new(), Some(inbox_report())),
+        ),
+        ("closed", done(Answer::Closed(300))),
+        (
+            "history",
+            done(Answer::History(Box::new(StreamHistory {
+                position: position(17),
+                recovered: true,
+                messages: vec![(18, message())],
+                upto: position(20),
+            }))),
+        ),
+        (
+            "roster",
+            done(Answer::Roster(RosterPage {
+                count: 300,
+                users: vec![user("alice"), user("bob")],
+                more: true,
+            })),
+        ),
+    ]
+}
+
+pub fn branch() -> Branch {
+    let epoch = |round, first, last| Epoch {
+        id: number(round),
+        first,
+        last,
+        lossy: round == 4,
+    };
+    Branch {
+        // The second epoch has no operations, and the third starts after a gap.
+        history: History(vec![epoch(1, 1, 9), epoch(4, 10, 9), epoch(7, 300, 301)]),
+        whole: 8,
+        tail: 300,
+    }
+}
+
+pub fn config() -> Config {
+    let replica = |round, is_complete| Replica {
+        node: number(round).owner,
+        is_complete,
+    };
+    Config {
+        number: number(7),
+        root: number(1),
+        replicas: vec![replica(1, true), replica(2, false)],
+    }
+}
+
+pub fn stream() -> StreamState {
+    let entry = |offset, earlier: &[Position]| Entry::new(offset, 1500, message(), earlier);
+    StreamState {
+        key: room("lobby"),
+        now_ms: 2000,
+        read: 18,
+        floor: 17,
+        last: 21,
+        has_dropped: true,
+        entries: vec![entry(18, &[position(4)]), entry(20, &[])],
+    }
+}
+
+pub fn rest() -> Rest {
+    let key = message().key(&inbox("bob"));
+    Rest {
+        streams: vec![StreamHash(1), StreamHash(u64::MAX)],
+        floors: vec![(StreamHash(7), 16)],
+        horizon: 15,
+        ids: vec![(key, 18), (key, 20)],
+        forks: vec![branch()],
+    }
+}
+
+/// Returns an entry of the journal with every kind of change.
+pub fn changes() -> Changes {
+    let head = Change::Head {
+        owner: number(7).owner,
+        branch: branch(),
+        forks: vec![branch()],
+    };
+    let add = Change::Add {
+        now: 2000,
+        streams: vec![stream()],
+        rest: Some(rest()),
+        has_all: true,
+    };
+    let apply = Change::Apply(2001, Operation::Barrier);
+    let all = [
+        Change::Begin(PartitionId(300)),
+        head,
+        add,
+        apply,
+        Change::End,
+    ];
+    Changes {
+        clock: 1_732_350_000_123,
+        all: all.map(|change| (5, change)).into(),
+    }
+}
+
+/// Returns all replication messages.
+pub fn replicas() -> Vec<Request> {
+    let append = |operation| ReplicaMessage::Append {
+        attempt: 2,
+        offset: 300,
+        operations: vec![operation],
+    };
+    let acked = ReplicaMessage::Acked {
+        attempt: 2,
+        offset: 300,
+        is_complete: false,
+    };
+    let (stream, key) = (inbox("bob"), message().key(&inbox("bob")));
+    let new = |earlier| Operation::Append {
+        stream: stream.clone(),
+        key,
+        message: message(),
+        earlier,
+    };
+    let drop = |from| Operation::Drop {
+        stream: stream.clone(),
+        from,
+        through: 20,
+    };
+    let mut messages = vec![append(new(Vec::new())), acked];
+    let operations = [
+        new(vec![position(4)]),
+        Operation::Earlier {
+            stream: stream.clone(),
+            offset: 20,
+            earlier: vec![position(4)],
+        },
+        Operation::Read {
+            stream: stream.clone(),
+            through: 20,
+        },
+        drop(None),
+        Operation::Evict {
+            stream: stream.clone(),
+            offsets: vec![4, 20],
+        },
+        drop(Some(user("alice"))),
+        Operation::Merged {
+            branches: vec![branch()],
+            missing: vec![StreamHash(1), StreamHash(u64::MAX)],
+            ids: vec![key, key],
+        },
+        Operation::ForgetIds(20),
+        Operation::ForgetFloors(20),
+        Operation::Barrier,
+    ];
+    messages.extend(operations.map(append));
+    messages.extend(control());
+    let request = |message| Request::Replica(PartitionId(300), Box::new(message));
+    messages.into_iter().map(request).collect()
+}
+
+fn control() -> Vec<ReplicaMessage> {
+    let fetch = |known| ReplicaMessage::Fetch { id: 3, known };
+    vec![
+        ReplicaMessage::Owner {
+            config: config(),
+            known: vec![branch(), Branch::default()],
+        },
+        ReplicaMessage::Ask {
+            number: number(8),
+            newest: Some(config()),
+            known: vec![branch()],
+        },
+        ReplicaMessage::Report(Report {
+            promised: number(0),
+            newest: Some(config()),
+            branch: Some(branch()),
+            has_more: true,
+            is_refusal: true,
+        }),
+        fetch(Vec::new()),
+        fetch(vec![Branch::default(), branch()]),
+        ReplicaMessage::Part(Part {
+            id: 3,
+            branch: Some(branch()),
+            end: 301,
+            streams: vec![stream()],
+            rest: Some(rest()),
+            is_last: true,
+        }),
+        ReplicaMessage::Follow {
+            number: number(7),
+            known: vec![branch()],
+            whole: 8,
+            at_once: true,
+        },
+        ReplicaMessage::Remove {
+            number: number(7),
+            known: vec![branch()],
+        },
+    ]
+}

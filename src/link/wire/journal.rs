@@ -1,0 +1,87 @@
+//! The conversions of `journal.proto`: the changes of copies, as they are written to disk.
+
+use super::field::{list, number, optional, required};
+use super::proto::change::{self, Kind};
+use super::{Wire, WireError, proto};
+use crate::partition::{Change, Changes};
+use crate::ring::PartitionId;
+
+impl Wire for Changes {
+    type Proto = proto::JournalEntry;
+
+    fn into_proto(self) -> Self::Proto {
+        let change = |(copy, change): (_, Change)| proto::Change {
+            copy,
+            kind: Some(change.into_proto()),
+        };
+        proto::JournalEntry {
+            clock_ms: self.clock,
+            changes: self.all.into_iter().map(change).collect(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let change = |change: proto::Change| {
+            let kind = change.kind.ok_or(WireError::UnknownKind("change"))?;
+            Ok((number(change.copy)?, Change::from_proto(kind)?))
+        };
+        Ok(Self {
+            clock: number(proto.clock_ms)?,
+            all: list(proto.changes, change)?,
+        })
+    }
+}
+
+impl Wire for Change {
+    type Proto = Kind;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::Begin(partition) => Kind::Begin(partition.into_proto()),
+            Self::Head {
+                owner,
+                branch,
+                forks,
+            } => Kind::Head(change::Head {
+                owner: Some(owner.into_proto()),
+                branch: Some(branch.into_proto()),
+                forks: forks.into_proto(),
+            }),
+            Self::Apply(now_ms, operation) => Kind::Apply(change::Apply {
+                now_ms,
+                operation: Some(operation.into_proto()),
+            }),
+            Self::Add {
+                now,
+                streams,
+                rest,
+                has_all,
+            } => Kind::Add(change::Add {
+                now_ms: now,
+                streams: streams.into_proto(),
+                meta: rest.map(Wire::into_proto),
+                has_all,
+            }),
+            Self::End => Kind::End(proto::Empty {}),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            Kind::Begin(partition) => Self::Begin(PartitionId::from_proto(partition)?),
+            Kind::Head(it) => Self::Head {
+                owner: required(it.owner)?,
+                branch: required(it.branch)?,
+                forks: Vec::from_proto(it.forks)?,
+            },
+            Kind::Apply(it) => Self::Apply(number(it.now_ms)?, required(it.operation)?),
+            Kind::Add(it) => Self::Add {
+                now: number(it.now_ms)?,
+                streams: Vec::from_proto(it.streams)?,
+                rest: optional(it.meta)?,
+                has_all: it.has_all,
+            },
+            Kind::End(_) => Self::End,
+        })
+    }
+}

@@ -1,0 +1,780 @@
+//! The conversions of `link.proto`: the batches of a link, their requests, and their replies.
+
+use bytes::Bytes;
+
+use super::field::{ensure, list, number, optional, required};
+use super::proto::request::{self, Kind, remove};
+use super::proto::{question, reply, resume};
+use super::store::is_rising;
+use super::{Wire, WireError, proto};
+use crate::id::{NodeId, RoomName, SessionId, UserId};
+use crate::link::{
+    Answer, Append, Delivery, Envelope, InboxReport, Outcome, Question, Registration, Removal,
+    Reply, Request, Traced, UserReport, UserSession,
+};
+use crate::partition::{Eviction, Message, Offset, Position, Resume, StreamHistory};
+use crate::protocol::is_request_id;
+use crate::ring::{Digest, PartitionId};
+use crate::subscriptions::roster::{RosterPage, Standing};
+use crate::util::trace::TraceContext;
+use crate::websocket::frame::are_texts;
+
+/// Maximum number of items in a received batch. Nodes send at most 256.
+const ITEMS_MAX: usize = 1024;
+
+/// Requests with their numbers, which count up from 1 within a stream. A request with the number 0 gets no reply.
+pub type Requests = Batch<(u64, Request)>;
+/// The replies to requests, in any order.
+pub type Replies = Batch<Reply>;
+
+/// Requests or replies that are sent together. An invalid one is refused alone, so that the link can go on.
+#[derive(Debug)]
+pub struct Batch<T> {
+    pub items: Vec<T>,
+    /// Numbers of those that were received and are not valid.
+    pub refused: Vec<(u64, WireError)>,
+}
+
+impl<T: Wire> Batch<T> {
+    /// Returns a batch to send.
+    pub fn new(items: Vec<T>) -> Self {
+        let refused = Vec::new();
+        Self { items, refused }
+    }
+
+    /// Sorts received items into the valid and the refused ones.
+    fn received(items: Vec<T::Proto>, seq_of: fn(&T::Proto) -> u64) -> Result<Self, WireError> {
+        if items.len() > ITEMS_MAX {
+            return Err(WireError::TooLong);
+        }
+        let mut refused = Vec::new();
+        let check = |item| {
+            let seq = number(seq_of(&item)).unwrap_or_default();
+            T::from_proto(item)
+                .map_err(|error| refused.push((seq, error)))
+                .ok()
+        };
+        let items = items.into_iter().filter_map(check).collect();
+        Ok(Self { items, refused })
+    }
+}
+
+impl Wire for Requests {
+    type Proto = proto::RequestBatch;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::RequestBatch {
+            requests: self.items.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Self::received(proto.requests, |request| request.seq)
+    }
+}
+
+impl Wire for Replies {
+    type Proto = proto::ReplyBatch;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::ReplyBatch {
+            replies: self.items.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Self::received(proto.replies, |reply| reply.seq)
+    }
+}
+
+// ---- requests -----------------------------------------------------------------------------------
+
+impl Wire for (u64, Request) {
+    type Proto = proto::Request;
+
+    fn into_proto(self) -> Self::Proto {
+        let (seq, request) = self;
+        proto::Request {
+            seq,
+            kind: Some(request.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let kind = proto.kind.ok_or(WireError::UnknownKind("request"))?;
+        Ok((number(proto.seq)?, Request::from_proto(kind)?))
+    }
+}
+
+impl Wire for Request {
+    type Proto = Kind;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::Envelope(envelope) => Kind::Envelope(envelope.into_proto()),
+            Self::Append(append) => Kind::Append(append.into_proto()),
+            Self::Replica(partition, message) => Kind::Replication(proto::Replication {
+                partition: partition.into_proto(),
+                kind: Some(message.into_proto()),
+            }),
+            Self::Deliver(delivery) => Kind::Deliver(delivery.into_proto()),
+            Self::Ack(user, through) => Kind::Ack(request::Ack {
+                user: user.into_proto(),
+                through: Some(through.into_proto()),
+            }),
+            Self::Broadcast { frame, body_bytes } => Kind::Broadcast(request::Broadcast {
+                frame,
+                body_bytes: body_bytes as u64,
+            }),
+            Self::Register(registration) => Kind::Register(registration.into_proto()),
+            Self::Unregister(stream, session) => Kind::Unregister(request::Unregister {
+                stream: Some(stream.into_proto()),
+                session: session.0,
+            }),
+            Self::Members { room, whole, users } => Kind::Members(request::Members {
+                room: room.into_proto(),
+                whole,
+                users: users.into_proto(),
+            }),
+            Self::Watch { key, ends } => Kind::Watch(request::Watch {
+                stream: Some(key.into_proto()),
+                ends,
+            }),
+            Self::Presence { key, count, who } => Kind::Presence(request::Presence {
+                stream: Some(key.into_proto()),
+                count,
+                change: who.map(Wire::into_proto),
+            }),
+            Self::Ask(question) => Kind::Ask(question.into_proto()),
+            Self::Replace(user, session) => Kind::Replace(request::Replace {
+                user: user.into_proto(),
+                session: session.0,
+            }),
+            Self::Disconnect { user, begun_by_ms } => Kind::Disconnect(request::Disconnect {
+                user: user.into_proto(),
+                begun_by_ms,
+            }),
+            Self::Command(session, command) => Kind::Command(request::Command {
+                session: Bytes::copy_from_slice(&session),
+                command: command.into(),
+            }),
+            Self::Remove { removal, from } => Kind::Remove(request::Remove {
+                removal: Some(removal.into_proto()),
+                from,
+            }),
+            Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
+            Self::UnderReplicated(streams, ring) => {
+                Kind::UnderReplicated(request::UnderReplicated {
+                    streams,
+                    ring: ring.0,
+                })
+            }
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            Kind::Envelope(envelope) => Self::Envelope(Wire::from_proto(envelope)?),
+            Kind::Append(append) => Self::Append(Wire::from_proto(append)?),
+            Kind::Replication(it) => {
+                let kind = it.kind.ok_or(WireError::UnknownKind("replication"))?;
+                Self::Replica(
+                    PartitionId::from_proto(it.partition)?,
+                    Box::new(Wire::from_proto(kind)?),
+                )
+            }
+            Kind::Deliver(delivery) => Self::Deliver(Wire::from_proto(delivery)?),
+            Kind::Ack(it) => Self::Ack(UserId::from_proto(it.user)?, required(it.through)?),
+            Kind::Broadcast(it) => Self::Broadcast {
+                frame: frames(&it.frame)?,
+                body_bytes: number(it.body_bytes)?,
+            },
+            Kind::Register(registration) => Self::Register(Wire::from_proto(registration)?),
+            Kind::Unregister(it) => Self::Unregister(required(it.stream)?, SessionId(it.session)),
+            Kind::Members(it) => Self::Members {
+                room: RoomName::from_proto(it.room)?,
+                whole: it.whole,
+                users: Vec::from_proto(it.users)?,
+            },
+            Kind::Watch(it) => Self::Watch {
+                key: required(it.stream)?,
+                ends: it.ends,
+            },
+            Kind::Presence(it) => Self::Presence {
+                key: required(it.stream)?,
+                count: number(it.count)?,
+                who: optional(it.change)?,
+            },
+            Kind::Ask(question) => Self::Ask(Wire::from_proto(question)?),
+            Kind::Replace(it) => Self::Replace(UserId::from_proto(it.user)?, SessionId(it.session)),
+            Kind::Disconnect(it) => Self::Disconnect {
+                user: UserId::from_proto(it.user)?,
+                begun_by_ms: it.begun_by_ms.map(number).transpose()?,
+            },
+            Kind::Command(it) => {
+                let session = it.session[..].try_into();
+                let session = session.map_err(|_| WireError::Invalid("name of a session"))?;
+                Self::Command(session, it.command[..].into())
+            }
+            Kind::Remove(it) => Self::Remove {
+                removal: required(it.removal)?,
+                from: it.from,
+            },
+            Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
+            Kind::UnderReplicated(it) => {
+                Self::UnderReplicated(number(it.streams)?, Digest(it.ring))
+            }
+        })
+    }
+}
+
+impl Wire for Envelope {
+    type Proto = proto::Envelope;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Envelope {
+            to: Some(self.to.into_proto()),
+            frames: self.frames,
+            body_bytes: self.body_bytes as u64,
+            except: self.except.map(|session| session.0),
+            hops: self.hops.into(),
+            to_guests: self.to_guests,
+            trace: self.trace.map(|trace| trace.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            to: required(proto.to)?,
+            frames: frames(&proto.frames)?,
+            body_bytes: number(proto.body_bytes)?,
+            except: proto.except.map(SessionId),
+            hops: number(proto.hops)?,
+            to_guests: proto.to_guests,
+            trace: optional(proto.trace)?.map(Box::new),
+        })
+    }
+}
+
+/// Reads frames for clients, each a whole text message.
+fn frames(field: &[u8]) -> Result<Bytes, WireError> {
+    ensure(are_texts(field), "frame")?;
+    Ok(Bytes::copy_from_slice(field))
+}
+
+impl Wire for Traced {
+    type Proto = proto::Traced;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Traced {
+            traceparent: self.context.into_proto(),
+            id: self.id.into(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        ensure(is_request_id(&proto.id), "message id")?;
+        Ok(Self {
+            context: TraceContext::from_proto(proto.traceparent)?,
+            id: proto.id.into(),
+        })
+    }
+}
+
+impl Wire for TraceContext {
+    type Proto = String;
+
+    fn into_proto(self) -> Self::Proto {
+        self.to_string()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Self::parse(&proto).ok_or(WireError::Invalid("trace"))
+    }
+}
+
+impl Wire for Append {
+    type Proto = proto::Append;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Append {
+            to: Some(self.to.into_proto()),
+            messages: self.messages.into_proto(),
+            previous: self.previous.map(Wire::into_proto),
+            traceparent: self.trace.map(|trace| trace.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let append = Self {
+            to: required(proto.to)?,
+            messages: Vec::from_proto(proto.messages)?,
+            previous: optional(proto.previous)?,
+            trace: optional(proto.traceparent)?.map(Box::new),
+        };
+        ensure(!append.messages.is_empty(), "append without messages")?;
+        Ok(append)
+    }
+}
+
+impl Wire for Registration {
+    type Proto = proto::Registration;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Registration {
+            stream: Some(self.key.into_proto()),
+            session: self.session.0,
+            nonce: self.nonce,
+            since_ms: self.since_ms,
+            resume: self.resume.map(Wire::into_proto),
+            is_new: self.new,
+            leaving_ms: self.leaving_ms,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            key: required(proto.stream)?,
+            session: SessionId(proto.session),
+            nonce: number(proto.nonce)?,
+            since_ms: number(proto.since_ms)?,
+            resume: optional(proto.resume)?,
+            new: proto.is_new,
+            leaving_ms: number(proto.leaving_ms)?,
+        })
+    }
+}
+
+impl Wire for Resume {
+    type Proto = proto::Resume;
+
+    fn into_proto(self) -> Self::Proto {
+        let kind = match self {
+            Self::Unread => resume::Kind::Unread(proto::Empty {}),
+            Self::After(position) => resume::Kind::After(position.into_proto()),
+            Self::Now => resume::Kind::Now(proto::Empty {}),
+            Self::Unknown => resume::Kind::Unknown(proto::Empty {}),
+        };
+        proto::Resume { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto.kind.ok_or(WireError::UnknownKind("resume"))? {
+            resume::Kind::Unread(_) => Self::Unread,
+            resume::Kind::After(position) => Self::After(Wire::from_proto(position)?),
+            resume::Kind::Now(_) => Self::Now,
+            resume::Kind::Unknown(_) => Self::Unknown,
+        })
+    }
+}
+
+impl Wire for Delivery {
+    type Proto = proto::Delivery;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Delivery {
+            stream: Some(self.key.into_proto()),
+            session: self.session.0,
+            nonce: self.nonce,
+            after: Some(self.after.into_proto()),
+            position: Some(self.position.into_proto()),
+            messages: self.messages.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let delivery = Self {
+            key: required(proto.stream)?,
+            session: SessionId(proto.session),
+            nonce: number(proto.nonce)?,
+            after: required(proto.after)?,
+            position: required(proto.position)?,
+            messages: Vec::from_proto(proto.messages)?,
+        };
+        ensure_in_order(&delivery.messages, delivery.position)?;
+        Ok(delivery)
+    }
+}
+
+impl Wire for (Offset, Message) {
+    type Proto = proto::MessageAt;
+
+    fn into_proto(self) -> Self::Proto {
+        let (offset, message) = self;
+        proto::MessageAt {
+            offset,
+            message: Some(message.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok((number(proto.offset)?, required(proto.message)?))
+    }
+}
+
+fn ensure_in_order(messages: &[(Offset, Message)], end: Position) -> Result<(), WireError> {
+    let offsets = messages.iter().map(|(offset, _)| *offset);
+    ensure(is_rising(offsets, end.offset), "order of messages")
+}
+
+impl Wire for (UserId, Standing) {
+    type Proto = request::UserStanding;
+
+    fn into_proto(self) -> Self::Proto {
+        let (user, standing) = self;
+        request::UserStanding {
+            user: user.into_proto(),
+            standing: standing.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok((
+            UserId::from_proto(proto.user)?,
+            Standing::from_proto(proto.standing)?,
+        ))
+    }
+}
+
+impl Wire for Standing {
+    type Proto = i32;
+
+    fn into_proto(self) -> Self::Proto {
+        i32::from(match self {
+            Self::Came => proto::Standing::Came,
+            Self::There => proto::Standing::There,
+            Self::Gone => proto::Standing::Gone,
+            Self::Left => proto::Standing::Left,
+        })
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        match proto::Standing::try_from(proto) {
+            Ok(proto::Standing::Came) => Ok(Self::Came),
+            Ok(proto::Standing::There) => Ok(Self::There),
+            Ok(proto::Standing::Gone) => Ok(Self::Gone),
+            Ok(proto::Standing::Left) => Ok(Self::Left),
+            Ok(proto::Standing::Unspecified) | Err(_) => Err(WireError::UnknownKind("standing")),
+        }
+    }
+}
+
+impl Wire for (UserId, bool) {
+    type Proto = request::PresenceChange;
+
+    fn into_proto(self) -> Self::Proto {
+        let (user, joined) = self;
+        request::PresenceChange {
+            user: user.into_proto(),
+            joined,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok((UserId::from_proto(proto.user)?, proto.joined))
+    }
+}
+
+impl Wire for Question {
+    type Proto = proto::Question;
+
+    fn into_proto(self) -> Self::Proto {
+        let kind = match self {
+            Self::Online(users) => question::Kind::Online(question::Online {
+                users: users.into_proto(),
+            }),
+            Self::Sessions(user) => question::Kind::Sessions(user.into_proto()),
+            Self::History { key, at, latest } => question::Kind::History(question::History {
+                stream: Some(key.into_proto()),
+                at: at.map(Wire::into_proto),
+                latest,
+            }),
+            Self::Roster { room, after, max } => question::Kind::Roster(question::Roster {
+                room: room.into_proto(),
+                after: after.map(Wire::into_proto),
+                max,
+            }),
+        };
+        proto::Question { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(
+            match proto.kind.ok_or(WireError::UnknownKind("question"))? {
+                question::Kind::Online(it) => Self::Online(Vec::from_proto(it.users)?),
+                question::Kind::Sessions(user) => Self::Sessions(UserId::from_proto(user)?),
+                question::Kind::History(it) => Self::History {
+                    key: required(it.stream)?,
+                    at: optional(it.at)?,
+                    latest: it.latest,
+                },
+                question::Kind::Roster(it) => Self::Roster {
+                    room: RoomName::from_proto(it.room)?,
+                    after: optional(it.after)?,
+                    max: it.max,
+                },
+            },
+        )
+    }
+}
+
+impl Wire for Removal {
+    type Proto = remove::Removal;
+
+    fn into_proto(self) -> Self::Proto {
+        match self {
+            Self::AllIn(stream) => remove::Removal::AllIn(stream.into_proto()),
+            Self::SentBy(user) => remove::Removal::SentBy(user.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            remove::Removal::AllIn(stream) => Self::AllIn(Wire::from_proto(stream)?),
+            remove::Removal::SentBy(user) => Self::SentBy(UserId::from_proto(user)?),
+        })
+    }
+}
+
+impl Wire for Eviction {
+    type Proto = proto::Eviction;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Eviction {
+            partition: self.partition.into_proto(),
+            through: Some(self.through.into_proto()),
+            user: self.user.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            partition: PartitionId::from_proto(proto.partition)?,
+            through: required(proto.through)?,
+            user: optional(proto.user)?,
+        })
+    }
+}
+
+// ---- replies ------------------------------------------------------------------------------------
+
+impl Wire for Reply {
+    type Proto = proto::Reply;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Reply {
+            seq: self.seq,
+            outcome: self.outcome.into_proto(),
+            answer: self.answer.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            seq: number(proto.seq)?,
+            outcome: Outcome::from_proto(proto.outcome)?,
+            answer: Wire::from_proto(proto.answer)?,
+        })
+    }
+}
+
+impl Wire for Outcome {
+    type Proto = i32;
+
+    fn into_proto(self) -> Self::Proto {
+        i32::from(match self {
+            Self::Done => proto::Outcome::Done,
+            Self::Offline => proto::Outcome::Offline,
+            Self::Unreachable => proto::Outcome::Unreachable,
+            Self::Unknown => proto::Outcome::Unknown,
+            Self::NotOwner => proto::Outcome::NotOwner,
+            Self::Busy => proto::Outcome::Busy,
+            Self::OutOfOrder => proto::Outcome::OutOfOrder,
+            Self::InboxFull => proto::Outcome::InboxFull,
+            Self::OverInboxShare => proto::Outcome::OverInboxShare,
+            Self::NodeFull => proto::Outcome::NodeFull,
+            Self::OverNodeShare => proto::Outcome::OverNodeShare,
+            Self::RateLimited => proto::Outcome::RateLimited,
+            Self::TooMany => proto::Outcome::TooMany,
+            Self::Repeated => proto::Outcome::Repeated,
+        })
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        match proto::Outcome::try_from(proto) {
+            Ok(proto::Outcome::Done) => Ok(Self::Done),
+            Ok(proto::Outcome::Offline) => Ok(Self::Offline),
+            Ok(proto::Outcome::Unreachable) => Ok(Self::Unreachable),
+            Ok(proto::Outcome::Unknown) => Ok(Self::Unknown),
+            Ok(proto::Outcome::NotOwner) => Ok(Self::NotOwner),
+            Ok(proto::Outcome::Busy) => Ok(Self::Busy),
+            Ok(proto::Outcome::OutOfOrder) => Ok(Self::OutOfOrder),
+            Ok(proto::Outcome::InboxFull) => Ok(Self::InboxFull),
+            Ok(proto::Outcome::OverInboxShare) => Ok(Self::OverInboxShare),
+            Ok(proto::Outcome::NodeFull) => Ok(Self::NodeFull),
+            Ok(proto::Outcome::OverNodeShare) => Ok(Self::OverNodeShare),
+            Ok(proto::Outcome::RateLimited) => Ok(Self::RateLimited),
+            Ok(proto::Outcome::TooMany) => Ok(Self::TooMany),
+            Ok(proto::Outcome::Repeated) => Ok(Self::Repeated),
+            Ok(proto::Outcome::Unspecified) | Err(_) => Err(WireError::UnknownKind("outcome")),
+        }
+    }
+}
+
+impl Wire for Answer {
+    type Proto = Option<reply::Answer>;
+
+    fn into_proto(self) -> Self::Proto {
+        Some(match self {
+            Self::None => return None,
+            Self::Online(online) => reply::Answer::Online(reply::Online { online }),
+            Self::Appended { copies, outcomes } => reply::Answer::Appended(reply::Appended {
+                copies: copies.into(),
+                outcomes: outcomes.into_proto(),
+            }),
+            Self::Registered {
+                position,
+                recovered,
+            } => reply::Answer::Registered(reply::Registered {
+                position: Some(position.into_proto()),
+                recovered,
+            }),
+            Self::Sessions(report) => reply::Answer::Sessions(report.into_proto()),
+            Self::Closed(sessions) => reply::Answer::Closed(sessions),
+            Self::Count(users) => reply::Answer::Count(users),
+            Self::History(history) => reply::Answer::History(history.into_proto()),
+            Self::Roster(page) => reply::Answer::Roster(page.into_proto()),
+            Self::Removed { messages, next } => {
+                reply::Answer::Removed(reply::Removed { messages, next })
+            }
+        })
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto {
+            None => Self::None,
+            Some(reply::Answer::Online(it)) => Self::Online(list(it.online, Ok)?),
+            Some(reply::Answer::Appended(it)) => Self::Appended {
+                copies: number(it.copies)?,
+                outcomes: Vec::from_proto(it.outcomes)?,
+            },
+            Some(reply::Answer::Registered(it)) => Self::Registered {
+                position: required(it.position)?,
+                recovered: it.recovered,
+            },
+            Some(reply::Answer::Sessions(report)) => Self::Sessions(Wire::from_proto(report)?),
+            Some(reply::Answer::Closed(sessions)) => Self::Closed(number(sessions)?),
+            Some(reply::Answer::Count(users)) => Self::Count(number(users)?),
+            Some(reply::Answer::History(history)) => {
+                Self::History(Box::new(Wire::from_proto(history)?))
+            }
+            Some(reply::Answer::Roster(page)) => Self::Roster(Wire::from_proto(page)?),
+            Some(reply::Answer::Removed(it)) => Self::Removed {
+                messages: number(it.messages)?,
+                next: it.next,
+            },
+        })
+    }
+}
+
+impl Wire for UserReport {
+    type Proto = proto::UserReport;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::UserReport {
+            sessions: self.sessions.into_proto(),
+            inbox: self.inbox.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            sessions: Vec::from_proto(proto.sessions)?,
+            inbox: optional(proto.inbox)?,
+        })
+    }
+}
+
+impl Wire for UserSession {
+    type Proto = proto::UserSession;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::UserSession {
+            node: self.node.into_proto(),
+            session: self.session.0,
+            since_ms: self.since_ms,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            node: NodeId::from_proto(proto.node)?,
+            session: SessionId(proto.session),
+            since_ms: number(proto.since_ms)?,
+        })
+    }
+}
+
+impl Wire for InboxReport {
+    type Proto = proto::InboxReport;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::InboxReport {
+            position: Some(self.position.into_proto()),
+            acked: self.acked,
+            waiting: self.waiting,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            position: required(proto.position)?,
+            acked: number(proto.acked)?,
+            waiting: number(proto.waiting)?,
+        })
+    }
+}
+
+impl Wire for StreamHistory {
+    type Proto = proto::StreamHistory;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::StreamHistory {
+            position: Some(self.position.into_proto()),
+            recovered: self.recovered,
+            messages: self.messages.into_proto(),
+            upto: Some(self.upto.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let history = Self {
+            position: required(proto.position)?,
+            recovered: proto.recovered,
+            messages: Vec::from_proto(proto.messages)?,
+            upto: required(proto.upto)?,
+        };
+        ensure_in_order(&history.messages, history.upto)?;
+        Ok(history)
+    }
+}
+
+impl Wire for RosterPage {
+    type Proto = proto::RosterPage;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::RosterPage {
+            count: self.count,
+            users: self.users.into_proto(),
+            more: self.more,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            count: number(proto.count)?,
+            users: Vec::from_proto(proto.users)?,
+            more: proto.more,
+        })
+    }
+}

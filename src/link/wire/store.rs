@@ -1,0 +1,383 @@
+//! The conversions of `store.proto`: what a partition stores. Links and the journal share them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::field::{ensure, list, number, optional, required, text};
+use super::proto::{operation, snapshot_meta, stream_key};
+use super::{Wire, WireError, proto};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::partition::{
+    Branch, Entry, Epoch, History, Message, MessageKey, Number, Offset, Operation, Position,
+    Process, Rest, StreamHash, StreamState,
+};
+use crate::protocol::is_request_id;
+
+/// Returns true if these offsets rise, and are between 1 and `end`.
+pub(super) fn is_rising(offsets: impl Iterator<Item = Offset>, end: Offset) -> bool {
+    let all = std::iter::once(0).chain(offsets).chain([end + 1]);
+    all.is_sorted_by(|one, next| one < next)
+}
+
+impl Wire for StreamKey {
+    type Proto = proto::StreamKey;
+
+    fn into_proto(self) -> Self::Proto {
+        let name = Bytes::copy_from_slice(self.as_str().as_bytes());
+        let kind = match self {
+            Self::Inbox(_) => stream_key::Kind::Inbox(name),
+            Self::Room(_) => stream_key::Kind::Room(name),
+        };
+        proto::StreamKey { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let key = match proto.kind.ok_or(WireError::UnknownKind("stream"))? {
+            stream_key::Kind::Inbox(user) => UserId::new(text(&user)?).map(Self::Inbox),
+            stream_key::Kind::Room(room) => RoomName::new(text(&room)?).map(Self::Room),
+        };
+        key.map_err(|_| WireError::Invalid("name of a stream"))
+    }
+}
+
+impl Wire for Message {
+    type Proto = proto::Message;
+
+    fn into_proto(self) -> Self::Proto {
+        let mut text = Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(self.text())));
+        proto::Message {
+            sender: text.split_to(self.from().len()),
+            id: text.split_to(self.id().len()),
+            body: text,
+            ts_ms: self.ts_ms,
+            notify: self.notify,
+            is_of_backend: self.is_of_backend(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (sender, id, body) = (text(&proto.sender)?, text(&proto.id)?, text(&proto.body)?);
+        ensure(UserId::check(sender).is_ok(), "sender")?;
+        ensure(is_request_id(id), "message id")?;
+        let mut message = Self::joined(sender, id, body, number(proto.ts_ms)?, proto.notify);
+        if proto.is_of_backend {
+            message.mark_of_backend();
+        }
+        Ok(message)
+    }
+}
+
+impl Wire for MessageKey {
+    type Proto = proto::MessageKey;
+
+    fn into_proto(self) -> Self::Proto {
+        let key = u128::from_be_bytes(self.0);
+        #[expect(clippy::cast_possible_truncation, reason = "each half is cut out")]
+        let (high, low) = ((key >> 64) as u64, key as u64);
+        proto::MessageKey { high, low }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let key = u128::from(proto.high) << 64 | u128::from(proto.low);
+        Ok(Self(key.to_be_bytes()))
+    }
+}
+
+impl Wire for StreamHash {
+    type Proto = u64;
+
+    fn into_proto(self) -> Self::Proto {
+        self.0
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self(proto))
+    }
+}
+
+impl Wire for Process {
+    type Proto = proto::Process;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Process {
+            started_ms: self.started_ms,
+            id: self.id,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            started_ms: proto.started_ms,
+            id: proto.id,
+        })
+    }
+}
+
+impl Wire for Number {
+    type Proto = proto::Ballot;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Ballot {
+            round: self.round,
+            owner: Some(self.owner.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            round: proto.round,
+            owner: required(proto.owner)?,
+        })
+    }
+}
+
+impl Wire for Position {
+    type Proto = proto::Position;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Position {
+            epoch: Some(self.epoch.into_proto()),
+            offset: self.offset,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            epoch: required(proto.epoch)?,
+            offset: number(proto.offset)?,
+        })
+    }
+}
+
+impl Wire for Epoch {
+    type Proto = proto::Epoch;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Epoch {
+            id: Some(self.id.into_proto()),
+            first: self.first,
+            last: self.last,
+            lossy: self.lossy,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let epoch = Self {
+            id: required(proto.id)?,
+            first: number(proto.first)?,
+            last: number(proto.last)?,
+            lossy: proto.lossy,
+        };
+        // The lowest root wins, so a round that is missing must not count as one.
+        ensure(epoch.id.round > 0, "epoch")?;
+        ensure(
+            (1..=epoch.last + 1).contains(&epoch.first),
+            "range of an epoch",
+        )?;
+        Ok(epoch)
+    }
+}
+
+impl Wire for Branch {
+    type Proto = proto::Branch;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Branch {
+            epochs: self.history.0.into_proto(),
+            whole: self.whole,
+            tail: self.tail,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let epochs = Vec::<Epoch>::from_proto(proto.epochs)?;
+        let is_in_order = epochs.is_sorted_by(|one, next| one.last < next.first);
+        ensure(is_in_order, "order of epochs")?;
+        Ok(Self {
+            history: History(epochs),
+            whole: number(proto.whole)?,
+            tail: number(proto.tail)?,
+        })
+    }
+}
+
+impl Wire for Operation {
+    type Proto = proto::Operation;
+
+    fn into_proto(self) -> Self::Proto {
+        let kind = match self {
+            Self::Append {
+                stream,
+                key,
+                message,
+                earlier,
+            } => operation::Kind::Append(operation::Append {
+                stream: Some(stream.into_proto()),
+                key: Some(key.into_proto()),
+                message: Some(message.into_proto()),
+                earlier: earlier.into_proto(),
+            }),
+            Self::Earlier {
+                stream,
+                offset,
+                earlier,
+            } => operation::Kind::Earlier(operation::Earlier {
+                stream: Some(stream.into_proto()),
+                offset,
+                earlier: earlier.into_proto(),
+            }),
+            Self::Read { stream, through } => operation::Kind::Read(operation::Read {
+                stream: Some(stream.into_proto()),
+                through,
+            }),
+            Self::Drop {
+                stream,
+                from,
+                through,
+            } => operation::Kind::Drop(operation::Drop {
+                stream: Some(stream.into_proto()),
+                sender: from.map(Wire::into_proto),
+                through,
+            }),
+            Self::Evict { stream, offsets } => operation::Kind::Evict(operation::Evict {
+                stream: Some(stream.into_proto()),
+                offsets,
+            }),
+            Self::Merged {
+                branches,
+                missing,
+                ids,
+            } => operation::Kind::Merged(operation::Merged {
+                branches: branches.into_proto(),
+                missing: missing.into_proto(),
+                ids: ids.into_proto(),
+            }),
+            Self::ForgetIds(through) => operation::Kind::ForgetIds(through),
+            Self::ForgetFloors(through) => operation::Kind::ForgetFloors(through),
+            Self::Barrier => operation::Kind::Barrier(proto::Empty {}),
+        };
+        proto::Operation { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(
+            match proto.kind.ok_or(WireError::UnknownKind("operation"))? {
+                operation::Kind::Append(it) => Self::Append {
+                    stream: required(it.stream)?,
+                    key: required(it.key)?,
+                    message: required(it.message)?,
+                    earlier: Vec::from_proto(it.earlier)?,
+                },
+                operation::Kind::Earlier(it) => Self::Earlier {
+                    stream: required(it.stream)?,
+                    offset: number(it.offset)?,
+                    earlier: Vec::from_proto(it.earlier)?,
+                },
+                operation::Kind::Read(it) => Self::Read {
+                    stream: required(it.stream)?,
+                    through: number(it.through)?,
+                },
+                operation::Kind::Drop(it) => Self::Drop {
+                    stream: required(it.stream)?,
+                    from: optional(it.sender)?,
+                    through: number(it.through)?,
+                },
+                operation::Kind::Evict(it) => Self::Evict {
+                    stream: required(it.stream)?,
+                    offsets: list(it.offsets, number)?,
+                },
+                operation::Kind::Merged(it) => Self::Merged {
+                    branches: Vec::from_proto(it.branches)?,
+                    missing: Vec::from_proto(it.missing)?,
+                    ids: Vec::from_proto(it.ids)?,
+                },
+                operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
+                operation::Kind::ForgetFloors(through) => Self::ForgetFloors(number(through)?),
+                operation::Kind::Barrier(_) => Self::Barrier,
+            },
+        )
+    }
+}
+
+impl Wire for StreamState {
+    type Proto = proto::StreamState;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::StreamState {
+            key: Some(self.key.into_proto()),
+            now_ms: self.now_ms,
+            read: self.read,
+            floor: self.floor,
+            last: self.last,
+            has_dropped: self.has_dropped,
+            entries: self.entries.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let stream = Self {
+            key: required(proto.key)?,
+            now_ms: number(proto.now_ms)?,
+            read: number(proto.read)?,
+            floor: number(proto.floor)?,
+            last: number(proto.last)?,
+            has_dropped: proto.has_dropped,
+            entries: Vec::from_proto(proto.entries)?,
+        };
+        ensure(!stream.entries.is_empty(), "stream without entries")?;
+        let offsets = stream.entries.iter().map(|entry| entry.offset);
+        ensure(is_rising(offsets, stream.last), "order of entries")?;
+        Ok(stream)
+    }
+}
+
+impl Wire for Entry {
+    type Proto = proto::Entry;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Entry {
+            offset: self.offset,
+            at_ms: self.at_ms,
+            earlier: self.earlier().to_vec().into_proto(),
+            message: Some(self.message.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (offset, at_ms) = (number(proto.offset)?, number(proto.at_ms)?);
+        let earlier = Vec::from_proto(proto.earlier)?;
+        Ok(Self::new(offset, at_ms, required(proto.message)?, &earlier))
+    }
+}
+
+impl Wire for Rest {
+    type Proto = proto::SnapshotMeta;
+
+    fn into_proto(self) -> Self::Proto {
+        let floor = |(StreamHash(stream), offset)| snapshot_meta::Floor { stream, offset };
+        let accepted = |(key, offset): (MessageKey, _)| snapshot_meta::Accepted {
+            key: Some(key.into_proto()),
+            offset,
+        };
+        proto::SnapshotMeta {
+            streams: self.streams.into_proto(),
+            floors: self.floors.into_iter().map(floor).collect(),
+            horizon: self.horizon,
+            ids: self.ids.into_iter().map(accepted).collect(),
+            forks: self.forks.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            streams: Vec::from_proto(proto.streams)?,
+            floors: list(proto.floors, |it| {
+                Ok((StreamHash(it.stream), number(it.offset)?))
+            })?,
+            horizon: number(proto.horizon)?,
+            ids: list(proto.ids, |it| Ok((required(it.key)?, number(it.offset)?)))?,
+            forks: Vec::from_proto(proto.forks)?,
+        })
+    }
+}

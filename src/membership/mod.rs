@@ -1,0 +1,774 @@
+//! The members of the cluster, by SWIM with suspicion (A. Das et al., "SWIM", DSN 2002).
+//!
+//! foca is the failure detector. This module adds:
+//!
+//! - **Exchanges**: a node asks others for all their records. Nodes join this way, catch up on gossip that they have
+//!   missed, and find each other again after a network partition.
+//! - **Generations**: a restarted node is a new member that replaces the old one at once.
+//! - **Views**: every change becomes an immutable [`View`] with its ring.
+//! - **Checks**: a member may be malicious, so a record that would break others or could not be replaced never reaches
+//!   foca. Other processes with this node's name do not either: foca would spread that they are down, even a later one.
+//!
+//! Time is a [`Duration`] since the start of the node and never runs backwards.
+
+pub(crate) mod seeds;
+
+#[cfg(test)]
+mod tests;
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
+use std::net::IpAddr;
+use std::num::{NonZeroU8, NonZeroUsize};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes};
+use foca::{
+    Foca, Header, Incarnation, Message, NoCustomBroadcast, Notification, PeriodicParams, Runtime,
+    State, Timer,
+};
+use ipnet::IpNet;
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom as _;
+use rand::{RngExt as _, SeedableRng as _};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::config::{GossipConfig, address};
+use crate::id::{Generation, NodeId};
+use crate::ring::view::{Member, MemberState, View};
+use crate::ring::{Partitions, Seed};
+use crate::util::lock::locked;
+
+/// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100 nodes that join
+/// together took 67 s instead of 1.2 s (measured).
+const PACKET_BYTES_MAX: NonZeroUsize = NonZeroUsize::new(32 * 1024).expect("a bound");
+/// Members that probe a silent one indirectly, and that get each round of gossip. foca and memberlist use 3.
+const FANOUT: NonZeroUsize = NonZeroUsize::new(3).expect("a bound");
+/// Number of times that a node forwards an update. foca advises 5 for small clusters and 15 for very large ones.
+const TRANSMISSIONS: NonZeroU8 = NonZeroU8::new(12).expect("a bound");
+const GOSSIP_INTERVAL: Duration = Duration::from_millis(200);
+/// A member that is down is kept and contacted for this time.
+const FORGET_DOWN_AFTER: Duration = Duration::from_secs(3600);
+/// Interval of exchanges while others may be about to start: a node has no other members, or it is young and misses a seed,
+/// or it is young and its members have changed since the last round.
+const EAGER_INTERVAL: Duration = Duration::from_millis(400);
+const YOUNG: Duration = Duration::from_secs(10);
+/// Number of seeds, and of members that are suspect or down, in each round of exchanges.
+const ASKED_AT_ONCE: usize = 3;
+/// Minimum time between two questions to a process that may have this node's name.
+const ASK_RIVAL_EVERY: Duration = Duration::from_secs(1);
+/// If a timer is later than this, the node did not run or is overloaded. Less than the timeout of a probe, and more than
+/// the usual delays of a busy machine.
+const LATE: Duration = Duration::from_millis(100);
+/// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is further ahead.
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A node with all properties. If one of them changes, the node is another member for foca. Its state is always alive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity(Arc<Member>);
+
+impl Identity {
+    pub fn new(node: Member) -> Self {
+        let state = MemberState::Alive;
+        Self(Arc::new(Member { state, ..node }))
+    }
+
+    /// Returns whether this is a later process of the same name. If both started together, the greater address wins.
+    pub fn supersedes(&self, other: &Self) -> bool {
+        (self.generation, &self.peer) > (other.generation, &other.peer)
+    }
+
+    #[must_use]
+    pub fn revised(&self, change: impl FnOnce(&mut Member)) -> Self {
+        let mut node = Member::clone(self);
+        node.revision += 1;
+        change(&mut node);
+        Self::new(node)
+    }
+}
+
+impl std::ops::Deref for Identity {
+    type Target = Member;
+
+    fn deref(&self) -> &Member {
+        &self.0
+    }
+}
+
+impl foca::Identity for Identity {
+    type Addr = NodeId;
+
+    /// A node that counted as dead rejoins with the next revision. It is the same process, so the generation stays.
+    fn renew(&self) -> Option<Self> {
+        Some(self.revised(|_| {}))
+    }
+
+    fn addr(&self) -> NodeId {
+        self.id.clone()
+    }
+
+    /// All nodes must choose the same winner, or they would gossip about both for ever.
+    fn win_addr_conflict(&self, adversary: &Self) -> bool {
+        let order = |it: &Self| (it.generation, Arc::clone(&it.peer), it.revision);
+        order(self) > order(adversary)
+    }
+}
+
+pub type Record = foca::Member<Identity>;
+
+/// The records that were refused since the last report.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Refused {
+    pub count: u64,
+    /// The node in the last one, or this node if a packet cannot be decoded.
+    pub node: NodeId,
+    pub reason: String,
+}
+
+/// Another process with this node's name.
+#[derive(Debug)]
+struct Rival {
+    record: Record,
+    /// The process itself has sent the record.
+    first_hand: bool,
+}
+
+/// The state that a membership shares with its codec.
+#[derive(Debug)]
+struct Watch {
+    identity: Identity,
+    /// Number of times that this node has denied to be down. foca only shows it in packets.
+    incarnation: Incarnation,
+    /// The latest process with this node's name, if it is later than this one.
+    rival: Option<Rival>,
+    /// Networks of the members; empty if they may be anywhere.
+    networks: Vec<IpNet>,
+    /// The wall clock, in milliseconds since 1970, if it is known.
+    unix_ms: Option<u64>,
+    refused: Option<Refused>,
+}
+
+impl Watch {
+    fn new(identity: Identity) -> Self {
+        Self {
+            identity,
+            incarnation: Incarnation::default(),
+            rival: None,
+            networks: Vec::new(),
+            unix_ms: None,
+            refused: None,
+        }
+    }
+
+    /// Sets the clock. Ignores a clock that is set back, so that accepted members stay valid.
+    fn set_clock(&mut self, unix_ms: u64) {
+        self.unix_ms = self.unix_ms.max(Some(unix_ms));
+    }
+
+    /// Returns whether the identity is another one.
+    fn set_identity(&mut self, identity: Identity) -> bool {
+        let changed = self.identity != identity;
+        if changed {
+            self.identity = identity;
+            self.incarnation = Incarnation::default();
+        }
+        changed
+    }
+
+    /// Returns whether foca may see a record: one of this very identity, or a valid one of another node. Other records
+    /// with this node's name become the [`Rival`]. `first_hand` means that the node itself has sent the record.
+    fn admits(&mut self, record: &Record, first_hand: bool) -> bool {
+        let identity = record.id();
+        if *identity == self.identity {
+            return true;
+        }
+        if !self.believes(identity) {
+            return false;
+        }
+        if identity.id != self.identity.id {
+            return true;
+        }
+        let known = self.rival.as_ref().map(|rival| rival.record.id());
+        let is_confirmed = first_hand && known == Some(identity);
+        if is_confirmed || identity.supersedes(known.unwrap_or(&self.identity)) {
+            let record = record.clone();
+            self.rival = Some(Rival { record, first_hand });
+        }
+        false
+    }
+
+    /// Returns whether an identity is valid, and counts those that are not.
+    fn believes(&mut self, identity: &Identity) -> bool {
+        let checked = self.check(identity);
+        let checked = checked.inspect_err(|reason| self.refuse(identity.id.clone(), reason));
+        checked.is_ok()
+    }
+
+    fn refuse(&mut self, node: NodeId, reason: &str) {
+        self.refused = Some(Refused {
+            count: self.refused.as_ref().map_or(0, |last| last.count) + 1,
+            node,
+            reason: reason.to_owned(),
+        });
+    }
+
+    fn check(&self, identity: &Identity) -> Result<(), String> {
+        let generation = identity.generation;
+        if !(1..Generation::END).contains(&generation.0) {
+            return Err("its generation is not 1 to 2^53 - 1".to_owned());
+        }
+        if self.unix_ms.is_some_and(|now| is_ahead(generation, now)) {
+            return Err("its generation is more than a day ahead of this node's clock".to_owned());
+        }
+        if identity.id == self.identity.id {
+            // An earlier process of this node may have had an address that is not valid any more.
+            return Ok(());
+        }
+        let host = address::dialable(&identity.peer)
+            .map_err(|reason| format!("its peer address is invalid: {reason}"))?;
+        address::client_url(&identity.url)
+            .map_err(|reason| format!("its URL is invalid: {reason}"))?;
+        // The addresses of a name are checked when it is dialled.
+        match host.parse::<IpAddr>() {
+            Ok(ip) if !is_in(&self.networks, ip) => {
+                Err(format!("its peer address {ip} is not in --peer-networks"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn is_ahead(generation: Generation, unix_ms: u64) -> bool {
+    generation.0 > unix_ms.saturating_add(DAY_MS)
+}
+
+/// Explains why two nodes cannot be in one cluster, if their clocks differ by more than a day.
+pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) -> Option<String> {
+    let is_behind = caller_ms < own_ms;
+    let side = if is_behind { "behind" } else { "ahead of" };
+    (caller_ms.abs_diff(own_ms) > DAY_MS).then(|| {
+        format!("the clock of {caller} is more than a day {side} that of {me}: set the wrong one")
+    })
+}
+
+/// Returns whether an address, also IPv4 written as IPv6, is in one of the networks. Always true without networks.
+pub fn is_in(networks: &[IpNet], ip: IpAddr) -> bool {
+    networks.is_empty() || crate::websocket::handshake::forwarded::is_in(networks, ip)
+}
+
+/// Keeps refused records from foca.
+#[derive(Debug)]
+struct Watched<C> {
+    codec: C,
+    watch: Arc<Mutex<Watch>>,
+}
+
+impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
+    type Error = C::Error;
+
+    fn encode_header(
+        &mut self,
+        header: &Header<Identity>,
+        buf: impl BufMut,
+    ) -> Result<(), C::Error> {
+        let mut watch = locked(&self.watch);
+        if header.src == watch.identity {
+            watch.incarnation = header.src_incarnation;
+        }
+        self.codec.encode_header(header, buf)
+    }
+
+    fn decode_header(&mut self, buf: impl Buf) -> Result<Header<Identity>, C::Error> {
+        let mut header = self.codec.decode_header(buf)?;
+        let about = match &header.message {
+            Message::PingReq { target, .. } | Message::IndirectAck { target, .. } => Some(target),
+            Message::IndirectPing { origin, .. } | Message::ForwardedAck { origin, .. } => {
+                Some(origin)
+            }
+            _ => None,
+        };
+        let mut watch = locked(&self.watch);
+        let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
+        if !about.is_none_or(|about| watch.believes(about)) || !watch.admits(&sender, true) {
+            // foca drops packets with its own name as the sender.
+            header.src = watch.identity.clone();
+        }
+        Ok(header)
+    }
+
+    fn encode_member(&mut self, member: &Record, buf: impl BufMut) -> Result<(), C::Error> {
+        self.codec.encode_member(member, buf)
+    }
+
+    fn decode_member(&mut self, buf: impl Buf) -> Result<Record, C::Error> {
+        let record = self.codec.decode_member(buf)?;
+        let mut watch = locked(&self.watch);
+        if watch.admits(&record, false) {
+            return Ok(record);
+        }
+        // foca ignores a record that says that this node is alive.
+        Ok(Record::alive(watch.identity.clone()))
+    }
+}
+
+/// An event for [`Membership::handle`].
+#[derive(Debug)]
+pub enum Input {
+    Packet(Bytes),
+    ExchangeAnswered(Exchange),
+    /// Leave the ring, and stay a member.
+    Drain {
+        /// The clients have moved, so this node gives its copies away, too.
+        is_leaving: bool,
+    },
+    /// Leave the cluster. All later events are ignored.
+    Leave,
+}
+
+/// A task for the shell.
+#[derive(Debug)]
+pub enum Output {
+    /// Send a gossip packet to this `host:port`, without retries.
+    Send(Arc<str>, Bytes),
+    /// Send an exchange, and return the answer as [`Input::ExchangeAnswered`].
+    Exchange(Target, Exchange),
+    ViewChanged(Arc<View>),
+    /// Stop the node: a later process runs under the same id.
+    Replaced {
+        by: Generation,
+        peer: Arc<str>,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub enum Target {
+    /// The seed with this index, at all addresses to which its name resolves.
+    Seed(usize),
+    /// A member, by its `host:port`.
+    Peer(Arc<str>),
+}
+
+#[derive(Debug, Clone)]
+pub struct Exchange {
+    /// The sender: alive, or down if it leaves.
+    pub from: Record,
+    /// Fingerprint of all live members that the sender knows.
+    pub digest: u64,
+    /// All records of the sender. An answer has none if the fingerprints are equal, and a request of a node that has
+    /// other members has at most the record of the receiver.
+    pub members: Vec<Record>,
+}
+
+pub struct Membership<C: foca::Codec<Identity>> {
+    foca: Foca<Identity, Watched<C>, StdRng, NoCustomBroadcast>,
+    watch: Arc<Mutex<Watch>>,
+    effects: Effects,
+    rng: StdRng,
+    view: Arc<View>,
+    /// The seeds, as `host:port`.
+    seeds: Vec<String>,
+    exchange_interval: Duration,
+    exchange_at: Duration,
+    /// Fingerprint of the members at the last round of exchanges.
+    exchanged: u64,
+    ask_rival_at: Duration,
+    /// An exchange with another node has succeeded.
+    accepted: bool,
+    /// The node has left or was replaced, and ignores all events.
+    left: bool,
+}
+
+impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
+    /// A node without contact to others yet. `random` seeds the random generator.
+    pub fn new(
+        identity: Identity,
+        cluster: &str,
+        seeds: Vec<String>,
+        config: GossipConfig,
+        codec: C,
+        random: u64,
+    ) -> Self {
+        let seed = Seed::of_cluster(cluster);
+        let members = vec![Member::clone(&identity)];
+        let view = View::new(identity.id.clone(), seed, Partitions::DEFAULT, members);
+        let watch = Arc::new(Mutex::new(Watch::new(identity.clone())));
+        let codec = Watched {
+            codec,
+            watch: Arc::clone(&watch),
+        };
+        let foca_config = foca::Config {
+            probe_period: config.probe_period,
+            probe_rtt: config.probe_timeout,
+            num_indirect_probes: FANOUT,
+            max_transmissions: TRANSMISSIONS,
+            suspect_to_down_after: config.suspicion_timeout,
+            remove_down_after: Some(FORGET_DOWN_AFTER),
+            max_packet_size: PACKET_BYTES_MAX,
+            notify_down_members: true,
+            // Exchanges do both.
+            periodic_announce: None,
+            periodic_announce_to_down_members: None,
+            periodic_gossip: Some(PeriodicParams {
+                frequency: GOSSIP_INTERVAL,
+                num_members: FANOUT,
+            }),
+        };
+        let rng = StdRng::seed_from_u64(random);
+        Self {
+            foca: Foca::new(identity, foca_config, rng, codec),
+            watch,
+            effects: Effects::default(),
+            rng: StdRng::seed_from_u64(!random),
+            view: Arc::new(view),
+            seeds,
+            exchange_interval: config.exchange_interval,
+            exchange_at: Duration::ZERO,
+            exchanged: 0,
+            ask_rival_at: Duration::ZERO,
+            accepted: false,
+            left: false,
+        }
+    }
+
+    /// Accepts only members in these networks, or from anywhere if the list is empty.
+    #[must_use]
+    pub fn with_networks(self, networks: Vec<IpNet>) -> Self {
+        self.watch().networks = networks;
+        self
+    }
+
+    /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are refused.
+    pub fn set_wall_clock(&mut self, unix_ms: u64) {
+        self.watch().set_clock(unix_ms);
+        let own = self.foca.identity();
+        if !self.accepted && !self.left && is_ahead(own.generation, unix_ms) {
+            // The clock was ahead when this node started. Other nodes would refuse the generation.
+            let own = own.revised(|own| own.generation = Generation(unix_ms));
+            self.change_identity(own);
+            self.settle();
+        }
+    }
+
+    pub fn view(&self) -> Arc<View> {
+        Arc::clone(&self.view)
+    }
+
+    pub fn identity(&self) -> &Identity {
+        self.foca.identity()
+    }
+
+    /// Returns the records that were refused since the last call.
+    pub fn take_refused(&mut self) -> Option<Refused> {
+        self.watch().refused.take()
+    }
+
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.effects.outputs.pop_front()
+    }
+
+    /// When to call [`Self::on_timeout`]; `None` after the node has left.
+    pub fn next_deadline(&self) -> Option<Duration> {
+        let timer = self.effects.next_timer().unwrap_or(self.exchange_at);
+        (!self.left).then_some(timer.min(self.exchange_at))
+    }
+
+    pub fn handle(&mut self, now: Duration, input: Input) {
+        if self.left {
+            return;
+        }
+        self.effects.set_now(now);
+        match input {
+            Input::Packet(packet) => {
+                // A packet that cannot be decoded or is for another node changes nothing.
+                let taken = self.foca.handle_data(&packet, &mut self.effects);
+                if let Err(foca::Error::Decode(_)) = taken {
+                    let own = self.foca.identity().id.clone();
+                    self.watch().refuse(own, "a packet cannot be decoded");
+                }
+            }
+            Input::ExchangeAnswered(answer) => {
+                let from = answer.from.id().clone();
+                // This node may be one of its own seeds.
+                if from != *self.foca.identity() && self.take_in(answer) {
+                    self.face_rival();
+                    self.accepted |= from.id != self.foca.identity().id;
+                }
+            }
+            Input::Drain { is_leaving } => {
+                let own = self.foca.identity().revised(|own| {
+                    (own.draining, own.leaving) = (true, is_leaving);
+                });
+                self.change_identity(own);
+                self.gossip();
+            }
+            Input::Leave => {
+                let members = self.foca.iter_members();
+                let some = members.map(|record| Arc::clone(&record.id().peer));
+                let some = some.sample(&mut self.rng, FANOUT.get());
+                let _ = self.foca.leave_cluster(&mut self.effects);
+                self.left = true;
+                self.gossip();
+                // Packets to members that drain at the same time are lost, because their identity changes.
+                for peer in some {
+                    self.ask(Target::Peer(peer), Vec::new());
+                }
+            }
+        }
+        self.settle();
+    }
+
+    pub fn on_timeout(&mut self, now: Duration) {
+        if self.left {
+            return;
+        }
+        self.effects.set_now(now);
+        self.effects.postpone_late_timers();
+        while let Some(timer) = self.effects.due_timer() {
+            if !self.is_refuted(&timer) {
+                // foca recovers from its errors by itself, as documented.
+                let _ = self.foca.handle_timer(timer, &mut self.effects);
+            }
+        }
+        if now >= self.exchange_at {
+            self.exchange();
+        }
+        self.settle();
+    }
+
+    /// Returns true for the end of a suspicion that the suspect has denied. foca 2.0 would tell the suspect that it is
+    /// down, and a healthy member would rejoin.
+    fn is_refuted(&self, timer: &Timer<Identity>) -> bool {
+        let mut all = self.foca.iter_membership_state();
+        matches!(timer, Timer::ChangeSuspectToDown { member_id, incarnation, .. }
+            if !all.any(|it| it.id() == member_id && it.incarnation() == *incarnation))
+    }
+
+    fn settle(&mut self) {
+        self.face_rival();
+        let own = self.foca.identity().clone();
+        if self.watch().set_identity(own) && !self.left {
+            // After a change of identity foca probes nobody until it hears from somebody. An empty update ends that.
+            let none = std::iter::empty();
+            let _ = self.foca.apply_many(none, false, &mut self.effects);
+        }
+        let member_of = |record: Record| Member {
+            state: record.state(),
+            ..Member::clone(record.id())
+        };
+        let mut members: Vec<Member> = self.records().into_iter().map(member_of).collect();
+        members.sort_by(|a, b| a.id.cmp(&b.id));
+        if self.accepted != self.view.accepted || members != self.view.members {
+            let mut view = self.view.with_members(members);
+            view.accepted = self.accepted;
+            self.view = Arc::new(view);
+            (self.effects.outputs).push_back(Output::ViewChanged(self.view()));
+        }
+    }
+
+    /// Handles a later identity with this node's name.
+    ///
+    /// If it has the same address or is down, or if this node has not joined yet, it is a former process of this node
+    /// and the clock was set back. Then this node takes a later generation. Otherwise a newer process runs elsewhere,
+    /// and this one must stop. Only that process itself can say so, since other nodes may be malicious.
+    fn face_rival(&mut self) {
+        let Some(Rival { record, first_hand }) = self.watch().rival.take() else {
+            return;
+        };
+        let own = self.foca.identity().clone();
+        if self.left || !record.id().supersedes(&own) {
+            return;
+        }
+        let (by, peer) = (record.id().generation, Arc::clone(&record.id().peer));
+        let was_us = peer == own.peer || record.state() == State::Down || !self.accepted;
+        // The greatest generation has no successor. No clock returns it, so another process claims the name for ever.
+        if let Some(next) = by.next()
+            && was_us
+        {
+            self.change_identity(own.revised(|own| own.generation = next));
+        } else if first_hand {
+            self.effects.outputs.clear();
+            self.left = true;
+            (self.effects.outputs).push_back(Output::Replaced { by, peer });
+        } else if self.effects.now >= self.ask_rival_at {
+            // If that process does not answer, other nodes will find it down, and this node takes its name back.
+            self.ask_rival_at = self.effects.now + ASK_RIVAL_EVERY;
+            self.ask(Target::Peer(peer), Vec::new());
+        }
+    }
+
+    fn change_identity(&mut self, identity: Identity) {
+        // Fails only if the identity is the same, but the revision has changed.
+        let _ = self.foca.change_identity(identity, &mut self.effects);
+    }
+
+    /// Spreads news of this node at once. foca would tell a few members, and leave the rest to them.
+    fn gossip(&mut self) {
+        for _ in 0..FANOUT.get() {
+            let _ = self.foca.gossip(&mut self.effects);
+        }
+    }
+
+    /// Asks a live member, some that are suspect or down, and some seeds, or all seeds if there is no other member.
+    ///
+    /// A node never stops asking its seeds: after a network partition only they know members of the other side.
+    fn exchange(&mut self) {
+        let alone = self.foca.num_members() == 0;
+        let mut pause = self.exchange_interval;
+        let (digest, members) = (self.digest(), &self.view.members);
+        let has_changed = std::mem::replace(&mut self.exchanged, digest) != digest;
+        // Compares texts. So a seed counts as missing if it is a name for several nodes, or not the advertised address.
+        let is_member = |seed: &String| {
+            (members.iter()).any(|it| *it.peer == **seed && it.state == MemberState::Alive)
+        };
+        let is_forming = has_changed || !self.seeds.iter().all(is_member);
+        if alone || (is_forming && self.effects.now < YOUNG) {
+            pause = pause.min(EAGER_INTERVAL);
+        }
+        // Jitter, since nodes may have been started together.
+        pause = pause.mul_f64(self.rng.random_range(0.8..=1.2));
+        self.exchange_at = self.effects.now + pause;
+        let count = self.seeds.len();
+        let seeds = (0..count).sample(&mut self.rng, if alone { count } else { ASKED_AT_ONCE });
+        let live = self.foca.iter_members().choose(&mut self.rng);
+        let all = self.foca.iter_membership_state();
+        let doubted = all.filter(|record| record.state() != State::Alive);
+        let doubted = doubted.sample(&mut self.rng, ASKED_AT_ONCE);
+        let members: Vec<Record> = live.into_iter().chain(doubted).cloned().collect();
+        let known = if alone { self.records() } else { Vec::new() };
+        for seed in seeds {
+            self.ask(Target::Seed(seed), known.clone());
+        }
+        for member in members {
+            let target = Target::Peer(Arc::clone(&member.id().peer));
+            // The member learns its own state, and denies to be suspect or down. The gossip about it may be lost.
+            self.ask(target, if alone { known.clone() } else { vec![member] });
+        }
+    }
+
+    fn ask(&mut self, target: Target, members: Vec<Record>) {
+        let exchange = self.exchange_with(members);
+        (self.effects.outputs).push_back(Output::Exchange(target, exchange));
+    }
+
+    fn exchange_with(&self, members: Vec<Record>) -> Exchange {
+        Exchange {
+            from: self.own_record(),
+            digest: self.digest(),
+            members,
+        }
+    }
+
+    pub fn exchange_asked(&mut self, now: Duration, asked: Exchange) -> Exchange {
+        let known = asked.digest;
+        if !self.left {
+            self.effects.set_now(now);
+            let from = asked.from.id().clone();
+            if self.take_in(asked) && !self.accepted && from.id != self.identity().id {
+                // The peer sends clients to this node now. They are refused until this node has joined.
+                let members = self.records();
+                self.ask(Target::Peer(from.peer.clone()), members);
+            }
+            self.settle();
+        }
+        let is_same = self.digest() == known;
+        self.exchange_with(if is_same { Vec::new() } else { self.records() })
+    }
+
+    /// Takes over the records of another node. Returns false if that node's own record is refused.
+    fn take_in(&mut self, exchange: Exchange) -> bool {
+        if !self.watch().believes(exchange.from.id()) {
+            return false;
+        }
+        let mut records = exchange.members;
+        records.retain(|record| {
+            // If a member that is down came back after this node has forgotten it, no node would ever forget it.
+            let is_known = self.view.member(&record.id().id).is_some();
+            let is_news = record.state() != State::Down || !self.accepted || is_known;
+            is_news && self.watch().admits(record, false)
+        });
+        if self.watch().admits(&exchange.from, true) {
+            records.push(exchange.from);
+        }
+        let records = records.into_iter();
+        let _ = self.foca.apply_many(records, true, &mut self.effects);
+        true
+    }
+
+    fn records(&self) -> Vec<Record> {
+        let known = self.foca.iter_membership_state().cloned();
+        known.chain([self.own_record()]).collect()
+    }
+
+    fn own_record(&self) -> Record {
+        let state = if self.left { State::Down } else { State::Alive };
+        let incarnation = self.watch().incarnation;
+        Record::new(self.foca.identity().clone(), incarnation, state)
+    }
+
+    /// Fingerprint of all live members, including this node. It ignores suspicion, which changes too fast, and
+    /// members that are down, which each node forgets at another time.
+    pub fn digest(&self) -> u64 {
+        let live = self.foca.iter_members().map(Record::id);
+        let hashes = live.chain([self.foca.identity()]).map(|node| {
+            let (generation, revision) = (node.generation.0, node.revision);
+            xxh3_64(format!("{} {} {generation} {revision}", node.id, node.peer).as_bytes())
+        });
+        // The order of members differs from node to node.
+        hashes.fold(0, u64::wrapping_add)
+    }
+
+    fn watch(&self) -> MutexGuard<'_, Watch> {
+        locked(&self.watch)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Effects {
+    now: Duration,
+    outputs: VecDeque<Output>,
+    /// Ordered by time, then in the order that foca demands.
+    timers: BinaryHeap<Reverse<(Duration, Timer<Identity>)>>,
+}
+
+impl Effects {
+    pub fn set_now(&mut self, now: Duration) {
+        self.now = self.now.max(now);
+    }
+
+    pub fn next_timer(&self) -> Option<Duration> {
+        self.timers.peek().map(|Reverse((at, _))| *at)
+    }
+
+    pub fn due_timer(&mut self) -> Option<Timer<Identity>> {
+        self.next_timer().filter(|at| *at <= self.now)?;
+        self.timers.pop().map(|Reverse((_, timer))| timer)
+    }
+
+    /// Postpones all timers by the delay of the earliest one, if that is long. A process that was stopped finds all
+    /// timers due and its packets unread. It must read the packets before it suspects members.
+    pub fn postpone_late_timers(&mut self) {
+        let earliest = self.next_timer().unwrap_or(self.now);
+        let missed = self.now.saturating_sub(earliest);
+        if missed > LATE {
+            let timers = std::mem::take(&mut self.timers).into_iter();
+            let later = timers.map(|Reverse((at, timer))| Reverse((at + missed, timer)));
+            self.timers = later.collect();
+        }
+    }
+}
+
+impl Runtime<Identity> for &mut Effects {
+    fn notify(&mut self, _: Notification<'_, Identity>) {
+        // `Membership::settle` finds all changes.
+    }
+
+    fn send_to(&mut self, to: Identity, data: &[u8]) {
+        let packet = Bytes::copy_from_slice(data);
+        (self.outputs).push_back(Output::Send(to.peer.clone(), packet));
+    }
+
+    fn submit_after(&mut self, event: Timer<Identity>, after: Duration) {
+        self.timers.push(Reverse((self.now + after, event)));
+    }
+}

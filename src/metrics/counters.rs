@@ -1,0 +1,298 @@
+//! Counters and histograms of a node. They start from zero with the process and only grow.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+macro_rules! counters {
+    ($($(#[doc = $help:literal])+ $name:ident),* $(,)?) => {
+        /// The counters of one node.
+        #[derive(Debug, Default)]
+        pub struct Counters {
+            $($(#[doc = $help])+ pub $name: Counter,)*
+        }
+
+        impl Counters {
+            /// Returns the name, the help text and the value of each counter.
+            pub fn all(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
+                [$((stringify!($name), concat!($($help),+).trim_ascii(), self.$name.get()),)*].into_iter()
+            }
+        }
+    };
+}
+
+counters! {
+    /// Client connections accepted.
+    connections,
+    /// Handshakes that ended in a session.
+    sessions_opened,
+    /// Sessions that ended.
+    sessions_closed,
+    /// Handshakes answered with a redirect to the user's owner.
+    redirects,
+    /// Handshakes refused with an error status or in frames, and sessions refused after their handshake.
+    handshakes_refused,
+    /// Sessions told to move after the ring changed or for a drain.
+    moves,
+    /// Messages received from clients.
+    messages_in,
+    /// Messages received from backends.
+    messages_of_backends,
+    /// Messages queued for sessions, once for each session, without notices of delivery.
+    messages_out,
+    /// Messages queued for other nodes, without replication, batches for guests and notices of delivery.
+    forwarded,
+    /// Bytes of the bodies of messages received from clients and backends.
+    received_bytes,
+    /// Bytes of the bodies of messages queued for sessions, once for each session.
+    delivered_bytes,
+    /// Bytes of the bodies of messages queued for other nodes, without replication and batches for guests.
+    forwarded_bytes,
+    /// Batches of stored messages sent to other nodes, each for a guest or for all members of a room there.
+    deliveries,
+    /// Messages from another node that had to be forwarded because a third node owns the recipient.
+    strays,
+    /// Times that the members of a room were told that a user has joined or left.
+    announcements,
+    /// Times that the members of a room were told that messages may be missing.
+    room_gaps,
+    /// Messages with qos 0 refused because too many waited for the members of their room on this node.
+    room_messages_dropped,
+    /// Messages accepted, which means that all replicas have stored them.
+    accepted,
+    /// Repeats of messages that had been accepted before.
+    repeats,
+    /// Messages refused because the recipient's inbox or the memory of its node was full.
+    messages_inbox_full,
+    /// Messages refused because the sender had filled its share of the recipient's inbox or of the memory of its node.
+    messages_over_share,
+    /// Messages refused because the room had received too many within the dedupe window.
+    messages_over_room_rate,
+    /// Stored messages that were too old and dropped before they were acked.
+    expired,
+    /// Acked messages and messages of rooms that were dropped early because memory was short.
+    history_evicted,
+    /// Unacked messages that a full inbox dropped for newer ones, as its rule says.
+    unread_dropped,
+    /// Copies of inboxes and rooms that a node still had when it stopped after a drain.
+    left_behind,
+    /// Sessions closed because a backend disconnected their user.
+    disconnected,
+    /// Sessions refused because their user had too many.
+    sessions_over_limit,
+    /// Sessions closed because a newer session of the same user replaced them.
+    sessions_replaced,
+    /// Replicas replaced because they did not acknowledge.
+    holders_passed_over,
+    /// Times that the data directory could not be written.
+    disk_errors,
+    /// Messages to users without a session.
+    offline,
+    /// Messages that could not reach the recipient's node, were forwarded too often or timed out.
+    unreachable,
+    /// Messages with an unknown outcome.
+    unknown,
+    /// Requests refused because the queue to a peer was full, once for each try. Stored messages are tried again.
+    peer_queue_full,
+    /// Times that messages began to wait because too many to the same peer were unanswered.
+    peer_window_full,
+    /// Times that this node began to suspect a member.
+    suspicions,
+    /// Requests refused because they named too many users or rooms.
+    requests_too_large,
+    /// Joins and presence subscriptions refused because the session, or all sessions of its user on this node, had too many.
+    rooms_over_limit,
+    /// Times that reading from a session paused because too many of its messages or pages lacked an answer.
+    sends_paused,
+    /// Times that reading from a session paused because it or its user had caused too much work.
+    reads_put_off,
+    /// Sessions closed because their client read too slowly.
+    slow_readers,
+    /// Messages with qos 0 dropped because the client read too slowly, once for each session.
+    slow_reader_messages_dropped,
+    /// Presence events and notices of delivery dropped because the client read too slowly, once for each session.
+    slow_reader_events_dropped,
+    /// Times that a member fell so far behind that it had to read on from the history of its room.
+    slow_reader_catch_ups,
+    /// Sessions closed because nothing was received from their client in time.
+    heartbeats_missed,
+    /// Sessions closed because they broke the WebSocket protocol.
+    protocol_errors,
+    /// Calls of the program's handler that panicked.
+    handler_panics,
+    /// Connections and requests that ended by a panic in Ringpost. The node goes on.
+    connection_panics,
+    /// Times that the network threads stood still, so that the node left its users to the others.
+    network_stalls,
+    /// Handshakes and lookups refused because of an invalid or missing token or ticket.
+    unauthorized,
+    /// Handshakes refused because the node had too many connections.
+    connections_over_limit,
+    /// Handshakes and lookups refused because their address had too many connections.
+    connections_over_address_limit,
+    /// Handshakes and lookups refused because their address made too many in a short time.
+    handshakes_over_rate,
+    /// Lookups refused because the node had too many in a short time.
+    locates_over_rate,
+    /// Large, unfinished requests of clients that were not authenticated yet, dropped to make space for newer ones.
+    unfinished_evicted,
+    /// Client connections that failed in the TLS handshake.
+    tls_errors,
+    /// PROXY headers refused because they were malformed, too slow or not from a trusted proxy.
+    proxy_headers_refused,
+    /// Requests refused, entirely or in part, because the client lacked the right.
+    not_allowed,
+    /// Access questions to the backend without a valid answer in time.
+    access_unanswered,
+    /// Memberships and presence subscriptions ended because the backend did not confirm the right in time.
+    access_expired,
+    /// Messages refused because their session had sent too many in a short time.
+    rate_limited,
+    /// Sessions closed because they kept sending too many messages.
+    sessions_over_rate,
+    /// Sessions closed because their token expired.
+    tokens_expired,
+    /// API calls refused because of an invalid or missing key.
+    api_unauthorized,
+    /// Connections to the admin address closed at once because there were too many.
+    admin_connections_over_limit,
+    /// Connections to the admin address that failed in the TLS handshake.
+    admin_tls_errors,
+    /// Peer connections that failed in the TLS handshake.
+    peer_tls_errors,
+    /// Member records refused because of an invalid address, weight or generation.
+    records_refused,
+    /// Times that keys, secrets, certificates or access rules were reloaded.
+    key_reloads,
+    /// Times that keys, secrets, certificates or access rules could not be reloaded; the old ones stay in use.
+    key_reload_errors,
+    /// Gossip packets dropped because too many were waiting.
+    gossip_dropped,
+    /// Peers refused for another cluster name, an unknown protocol version, an id that their certificate does not
+    /// cover, an address outside the allowed networks, too many connections, or a protocol other than HTTP/2.
+    peers_refused,
+    /// Webhook events that the receiver has accepted.
+    webhook_sent,
+    /// Webhook requests that the receiver did not accept and that are sent again.
+    webhook_requests_retried,
+    /// Webhook events dropped because they were refused or too old, or the queue was full.
+    webhook_dropped,
+    /// Connections that could not be accepted.
+    accept_errors,
+}
+
+impl Counters {
+    /// Counts messages that were queued for `sessions` sessions. Their bodies have `bytes` bytes in all.
+    pub(crate) fn handed(&self, sessions: u64, messages: u64, bytes: usize) {
+        self.messages_out.add_many(sessions * messages);
+        self.delivered_bytes.add_many(sessions * bytes as u64);
+    }
+
+    /// Counts messages that were queued for another node. Their bodies have `bytes` bytes in all.
+    pub(crate) fn sent_on(&self, messages: u64, bytes: usize) {
+        self.forwarded.add_many(messages);
+        self.forwarded_bytes.add_many(bytes as u64);
+    }
+}
+
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    pub fn add(&self) {
+        self.add_many(1);
+    }
+
+    pub fn add_many(&self, count: u64) {
+        self.0.fetch_add(count, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Upper bounds of the buckets, in seconds: from a delivery within one node to the default request timeout.
+pub const BOUNDS: [f64; 17] = [
+    0.000_025, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
+    0.5, 1.0, 2.5, 5.0, 15.0,
+];
+
+/// Durations of messages. Each duration starts and ends on the same node, so clocks of two nodes are never compared.
+#[derive(Debug, Default)]
+pub struct Timings {
+    /// Deliveries if the sender and the user's owner are on this node. Ends when the message is in the sessions'
+    /// queues, or is stored for an offline user.
+    pub local: Histogram,
+    /// Deliveries if the sender is on this node and the owner on another. Ends when the owner's answer arrives, which
+    /// says that the message is queued for sessions or stored.
+    pub hop: Histogram,
+    /// Deliveries from the owner on this node to a session on another, until that node's answer. Stored messages count
+    /// once per batch.
+    pub guest: Histogram,
+    /// Time from accepting a message to its receipt, for `qos` 0 and `qos` 1, whether good or bad. Messages that were
+    /// refused before they were sent (for rate, rights or id) and messages to everyone do not count.
+    pub receipts: [Histogram; 2],
+    /// Time from sending an operation to a replica to its acknowledgement.
+    pub replication: Histogram,
+}
+
+/// A histogram of durations. Recording takes two atomic additions and no lock.
+#[derive(Debug, Default)]
+pub struct Histogram {
+    buckets: [AtomicU64; BOUNDS.len() + 1],
+    sum_ns: AtomicU64,
+}
+
+impl Histogram {
+    pub fn record(&self, took: Duration) {
+        self.record_many(took, 1);
+    }
+
+    /// Records the same duration `count` times.
+    pub fn record_many(&self, took: Duration, count: u64) {
+        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        let seconds = took.as_secs_f64();
+        let bucket = BOUNDS.partition_point(|bound| *bound < seconds);
+        self.buckets[bucket].fetch_add(count, Ordering::Relaxed);
+        self.sum_ns
+            .fetch_add(ns.saturating_mul(count), Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> Durations {
+        let buckets = self.buckets.iter().map(|b| b.load(Ordering::Relaxed));
+        let sum = Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed));
+        let buckets = buckets.collect();
+        Durations { buckets, sum }
+    }
+}
+
+/// A snapshot of a histogram.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Durations {
+    /// Number of durations in each bucket. Each bucket counts durations up to its bound in [`BOUNDS`] and above the
+    /// previous bound. The last bucket counts those above all bounds. Empty if nothing was ever counted.
+    pub buckets: Vec<u64>,
+    pub sum: Duration,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of(durations: &[u64]) -> Durations {
+        let histogram = Histogram::default();
+        for ns in durations {
+            histogram.record(Duration::from_nanos(*ns));
+        }
+        histogram.get()
+    }
+
+    #[test]
+    fn a_bucket_includes_its_upper_bound() {
+        let durations = of(&[25_000, 25_001, u64::MAX / 2]);
+        let mut expected = [0; BOUNDS.len() + 1];
+        (expected[0], expected[1], expected[BOUNDS.len()]) = (1, 1, 1);
+        assert_eq!(durations.buckets, expected);
+        assert_eq!(durations.sum, Duration::from_nanos(50_001 + u64::MAX / 2));
+    }
+}

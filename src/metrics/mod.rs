@@ -1,0 +1,3 @@
+//! What a node counts and measures.
+
+pub(crate) mod counters;

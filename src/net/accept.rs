@@ -1,0 +1,41 @@
+//! Accepts connections until the node stops, in spite of errors.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio_util::sync::CancellationToken;
+
+use crate::router::Counters;
+use crate::util::log_throttle::Seldom;
+
+/// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
+const PAUSE: Duration = Duration::from_millis(50);
+
+pub(crate) async fn accept_all(
+    listener: TcpListener,
+    counters: &Counters,
+    stop: &CancellationToken,
+    mut take: impl FnMut(TcpStream, SocketAddr),
+) {
+    let mut failures = Seldom::default();
+    while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
+        match accepted {
+            Ok((stream, remote)) => {
+                // Answers are small and should leave at once.
+                if let Err(error) = stream.set_nodelay(true) {
+                    tracing::debug!(%remote, %error, "cannot set TCP_NODELAY");
+                }
+                take(stream, remote);
+            }
+            Err(error) => {
+                counters.accept_errors.add();
+                if let Some(failures) = failures.due() {
+                    let at = listener.local_addr().ok();
+                    tracing::warn!(?at, %error, failures, "cannot accept connections");
+                }
+                tokio::time::sleep(PAUSE).await;
+            }
+        }
+    }
+}

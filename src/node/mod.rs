@@ -1,0 +1,654 @@
+//! Starts the parts of a node and stops them again.
+//!
+//! A node has threads of its own, in three runtimes. The *network* threads serve clients and the links to other nodes. The
+//! *control* threads run ticks, handshakes of other nodes and the admin address. One thread has only gossip, so that nothing
+//! makes a healthy node look dead. It also runs the [`watchdog`]. The [`Supervisor`] decides what a panic means.
+
+mod thread_activity;
+mod watchdog;
+
+use std::io;
+use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, Once};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use futures_util::future::{FutureExt as _, OptionFuture};
+use socket2::SockRef;
+use tokio::net::TcpListener;
+use tokio::runtime;
+use tokio::sync::{mpsc, watch};
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use self::thread_activity::ThreadActivity;
+use crate::admin::Admin;
+use crate::auth::login::TicketKey;
+use crate::backend::access::AccessBackend;
+use crate::backend::leases;
+use crate::backend::webhook::Webhook;
+use crate::config::{Config, ConfigError};
+use crate::credentials::Trust;
+use crate::error::RunError;
+use crate::events::LANES;
+use crate::handler::{Handle, Handler, Program, RawHandler};
+use crate::id::{Generation, NodeId};
+use crate::limits::admission::Admission;
+use crate::limits::rate::Rate;
+use crate::limits::work;
+use crate::link::wire::GossipCodec;
+use crate::membership::{Identity, Input, Membership};
+use crate::peer::{Command, Driver, Gate};
+use crate::ring::view::{Member, MemberState, View};
+use crate::router::{Clock as _, Dispatch, DispatchConfig, SystemClock, TICK};
+use crate::runtime::supervisor::Supervisor;
+use crate::runtime::tasks::Tasks;
+use crate::websocket::frame::{Compressor, FrameLimits};
+use crate::websocket::handshake::AllowedOrigin;
+use crate::{credentials, frontend, peer, storage};
+
+/// After this time without an answer from a seed, a node forms a cluster of its own.
+const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
+/// Maximum time for the last gossip at shutdown, and for the last receipts.
+const FAREWELL: Duration = Duration::from_millis(500);
+/// Maximum time for the last write to the data directory at shutdown.
+const LAST_WRITE: Duration = Duration::from_secs(10);
+/// Maximum time for the last webhooks at shutdown.
+const WEBHOOK_FAREWELL: Duration = Duration::from_secs(3);
+
+/// Most connections that wait to be accepted, if the system allows so many. A client that finds the queue full waits a
+/// second for its next try, and after a failure thousands connect at once.
+const BACKLOG: i32 = 4096;
+
+/// Advice that ends the message about an address that could not be bound.
+fn advice(error: &io::Error) -> &'static str {
+    use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
+    match error.kind() {
+        AddrInUse => "; another process has this port: stop it, or choose another port",
+        AddrNotAvailable => "; this machine does not have this address",
+        PermissionDenied => "; choose a port from 1024 on, or allow CAP_NET_BIND_SERVICE",
+        _ => "",
+    }
+}
+
+/// Why a node could not start. Nothing keeps running.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// The configuration is invalid.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// An address could not be bound.
+    #[error("cannot listen on {address} (--{key}): {error}{}", advice(.error))]
+    Bind {
+        /// The name of the setting's flag.
+        key: &'static str,
+        /// The configured address.
+        address: SocketAddr,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The data directory cannot be used.
+    #[error("cannot use {} (--data-dir): {reason}", .path.display())]
+    DataDir {
+        /// The directory.
+        path: PathBuf,
+        /// The reason, as a sentence.
+        reason: String,
+    },
+    /// The threads could not be created.
+    #[error("cannot start the node's threads: {0}")]
+    Threads(io::Error),
+}
+
+/// The addresses of a running node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ready {
+    /// The node's id.
+    pub id: NodeId,
+    /// URL for clients.
+    pub url: String,
+    /// `host:port` for other nodes.
+    pub peer: String,
+    /// `host:port` for operators.
+    pub admin: String,
+}
+
+/// A runtime beside the program's. Unlike Tokio's own type, it may be dropped in async code.
+#[derive(Debug)]
+struct Threads {
+    handle: runtime::Handle,
+    end: CancellationToken,
+    activity: Arc<ThreadActivity>,
+    owner: Option<JoinHandle<()>>,
+}
+
+impl Threads {
+    /// Starts the network threads, by default for half of the processors, the control threads, and the one for gossip.
+    /// All of them end with `halt`.
+    fn start(network: Option<u16>, halt: &CancellationToken) -> io::Result<[Self; 3]> {
+        let processors = thread::available_parallelism().map_or(1, usize::from);
+        let network = network.map_or((processors / 2).max(1), usize::from);
+        let network = Self::named("ringpost-net", network, halt)?;
+        let control = Self::named("ringpost-ctl", processors, halt)?;
+        Ok([network, control, Self::named("ringpost-gossip", 1, halt)?])
+    }
+
+    fn named(name: &str, count: usize, halt: &CancellationToken) -> io::Result<Self> {
+        let mut builder = match count {
+            // Takes about a tenth less processor time than a scheduler for several threads.
+            1 => runtime::Builder::new_current_thread(),
+            _ => runtime::Builder::new_multi_thread(),
+        };
+        builder.worker_threads(count).thread_name(name);
+        let activity = Arc::<ThreadActivity>::default();
+        let [starts, stops, of_owner] = [(); 3].map(|()| Arc::clone(&activity));
+        builder.on_thread_start(move || starts.register());
+        builder.on_thread_stop(move || stops.unregister());
+        let runtime = builder.enable_all().build()?;
+        let (handle, end) = (runtime.handle().clone(), halt.child_token());
+        let ended = end.clone();
+        let owner = thread::Builder::new().name(name.to_owned());
+        let owner = Some(owner.spawn(move || {
+            of_owner.register();
+            runtime.block_on(ended.cancelled());
+            // Tasks end at their next await.
+            runtime.shutdown_timeout(Duration::from_secs(1));
+        })?);
+        Ok(Self {
+            handle,
+            end,
+            activity,
+            owner,
+        })
+    }
+}
+
+impl Drop for Threads {
+    /// Ends all tasks at their next await. Outside of async code, waits until their sockets are closed.
+    fn drop(&mut self) {
+        self.end.cancel();
+        if let Some(owner) = self.owner.take()
+            && runtime::Handle::try_current().is_err()
+        {
+            // The owner can only panic if a task does, and the log has that panic.
+            let _ = owner.join();
+        }
+    }
+}
+
+/// A running node. Dropping it stops the node at once, without telling clients or other nodes.
+#[derive(Debug)]
+pub struct Node {
+    // Fields are dropped in this order: other nodes notice the end at once, and without its threads the node cannot report
+    // the end of its sessions.
+    gossip: Threads,
+    network: Threads,
+    control: Threads,
+    _end: DropGuard,
+    tasks: Tasks,
+    supervisor: Arc<Supervisor>,
+    /// Each change makes the node read its files.
+    reloads: watch::Sender<()>,
+    ready: Ready,
+    handle: Handle,
+    commands: mpsc::Sender<Command>,
+    ended: watch::Receiver<Option<RunError>>,
+    /// Cancelled after the last write to the data directory.
+    written: CancellationToken,
+}
+
+impl Node {
+    /// Starts a node that speaks Ringpost's own client protocol. It listens, and begins to search for its seeds.
+    ///
+    /// # Errors
+    /// [`StartError`] if the configuration is invalid or an address cannot be bound.
+    pub async fn start(config: Config) -> Result<Self, StartError> {
+        Self::launch(config.into(), None).await
+    }
+
+    /// Starts a node whose handler judges the requests of its sessions.
+    ///
+    /// # Errors
+    /// See [`Node::start`].
+    pub async fn start_with(config: Config, handler: impl Handler) -> Result<Self, StartError> {
+        Self::launch(config.into(), Some(Program::Requests(Arc::new(handler)))).await
+    }
+
+    /// Starts a node whose sessions speak the handler's own protocol.
+    ///
+    /// # Errors
+    /// See [`Node::start`].
+    pub async fn start_raw(config: Config, handler: impl RawHandler) -> Result<Self, StartError> {
+        Self::launch(config.into(), Some(Program::Frames(Arc::new(handler)))).await
+    }
+
+    /// Checks the settings and the files that they name, as [`Node::start`] does, without binding addresses.
+    ///
+    /// # Errors
+    /// The first invalid setting.
+    pub fn check(config: &Config) -> Result<(), ConfigError> {
+        Prepared::new(config, Generation::default()).map(drop)
+    }
+
+    /// Checks what [`Node::check`] leaves out, because it may change while the settings stay the same: whether the data
+    /// directory can be used, and whether clients and other nodes would accept this node's certificates today.
+    ///
+    /// # Errors
+    /// The first setting with which the node would fail to start, or be of no use.
+    pub fn check_environment(config: &Config) -> Result<(), ConfigError> {
+        if let Some(path) = &config.data_dir {
+            let refused =
+                |reason| ConfigError::new("data-dir", path.display(), format!("{reason}"));
+            storage::check(path, config).map_err(refused)?;
+        }
+        credentials::check_certificates(config)
+    }
+
+    async fn launch(config: Arc<Config>, program: Option<Program>) -> Result<Self, StartError> {
+        let generation = Generation(SystemClock.unix_ms());
+        let prepared = Prepared::new(&config, generation)?;
+        let (webhook, trust) = (prepared.webhook, prepared.trust);
+        let halt = CancellationToken::new();
+        let [network, control, gossip] =
+            Threads::start(config.threads, &halt).map_err(StartError::Threads)?;
+        let sessions = match program {
+            None => network.handle.clone(),
+            Some(_) => runtime::Handle::current(),
+        };
+        let (clients, client) = bind("listen", config.listen, &sessions).await?;
+        let (peers, peer) = bind("peer-listen", config.peer_listen, &control.handle).await?;
+        let (operators, admin) = bind("admin-listen", config.admin_listen, &control.handle).await?;
+        let ready = Ready::new(&config, client, peer, admin);
+
+        let membership = membership(&config, &ready, generation);
+        let settings = DispatchConfig::new(&config, Arc::clone(&trust.access));
+        // Session ids start at a random number, so that they do not reveal the load.
+        let first_session = rand::random_range(0..1 << 48);
+        let clock = Arc::new(SystemClock);
+        let mut dispatch = Dispatch::new(membership.view(), settings, first_session, clock)
+            .with_webhooks(webhook.as_ref().map(|it| Arc::clone(&it.webhooks)));
+        if trust.tokens.is_some() {
+            dispatch = dispatch.with_tickets(TicketKey(rand::random()));
+        }
+        let (dispatch, keeper) = storage::open(dispatch, &config)?;
+        // There are no other nodes to ask.
+        if config.seeds.iter().all(|seed| *seed == ready.peer) {
+            dispatch.join();
+        }
+        let gate = Arc::new(Gate::new(&config, trust.peers, Arc::clone(&dispatch)));
+        let driver = Driver::new(membership, config.seeds.clone(), Arc::clone(&gate));
+
+        let counters = Arc::clone(dispatch.counters());
+        let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
+        let tasks = Tasks::supervised(&supervisor);
+        let node = Self {
+            gossip,
+            network,
+            control,
+            _end: tasks.stop.clone().drop_guard(),
+            ready,
+            handle: Handle {
+                dispatch,
+                stop: tasks.stop.clone(),
+            },
+            commands: driver.commands.clone(),
+            ended: driver.ended.subscribe(),
+            written: CancellationToken::new(),
+            supervisor,
+            reloads: watch::Sender::default(),
+            tasks,
+        };
+        let (tasks, dispatch) = (&node.tasks, &node.handle.dispatch);
+        let _inside = node.control.handle.enter();
+        let backend = prepared.access_backend;
+        node.spawn_background(trust.files, webhook, keeper, backend.clone());
+        node.follow_views(Arc::clone(&gate), driver.views.subscribe());
+        node.serve_peers(peers, gate, driver);
+        let admin = Admin {
+            dispatch: Arc::clone(dispatch),
+            api_keys: trust.api_keys,
+            tls: trust.admin_tls,
+            message_bytes_max: config.limits.message_bytes_max,
+            tasks: tasks.clone(),
+        };
+        tasks.spawn_essential("admin listener", Arc::new(admin).run(operators));
+        let limits = &config.limits;
+        let server = frontend::Server {
+            dispatch: Arc::clone(dispatch),
+            program,
+            handle: node.handle.clone(),
+            frames: FrameLimits {
+                message_bytes_max: limits.message_bytes_max,
+                fragments_max: limits.fragments_max,
+            },
+            tokens: trust.tokens,
+            access_backend: backend,
+            allowed_origins: prepared.allowed_origins,
+            compressor: Compressor::default(),
+            foreign_pages: Mutex::default(),
+            locates: Mutex::default(),
+            admission: Admission::new(&config).into(),
+            strangers: frontend::unfinished_budget(limits.message_bytes_max),
+            refusals: Mutex::default(),
+            proxy_headers: Mutex::default(),
+            said_nameless: Once::new(),
+            message_rate: Rate::new(limits.message_rate, limits.message_burst),
+            work_rate: work::rate(limits.message_rate, config.room.per_session_max),
+            tls: trust.tls,
+            started: Instant::now(),
+            tasks: tasks.clone(),
+            config,
+        };
+        let dispatch = Arc::clone(dispatch);
+        // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
+        let _inside = sessions.enter();
+        tasks.spawn_essential("fan-out", async move { dispatch.keep_fanning_out().await });
+        tasks.spawn_essential("client listener", Arc::new(server).run(clients));
+        tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
+            admin = node.ready.admin, "started");
+        Ok(node)
+    }
+
+    /// Follows the files, ends rights, sends the webhooks and writes the journal, on the present runtime.
+    fn spawn_background(
+        &self,
+        files: credentials::Files,
+        webhook: Option<Arc<Webhook>>,
+        keeper: Option<storage::Keeper>,
+        backend: Option<Arc<AccessBackend>>,
+    ) {
+        let (tasks, dispatch) = (&self.tasks, &self.handle.dispatch);
+        if let Err(error) = credentials::check_certificates(&dispatch.config.node) {
+            tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
+        }
+        let following = files.follow(Arc::clone(dispatch), self.reloads.subscribe());
+        tasks.spawn_essential("files", following);
+        let enforcing = leases::enforce(Arc::clone(dispatch), backend, tasks.clone());
+        tasks.spawn_essential("leases", enforcing);
+        if let Some(webhook) = webhook {
+            for lane in 0..LANES {
+                let sending = Arc::clone(&webhook).send(Arc::clone(dispatch), lane);
+                tasks.spawn_essential("webhooks", sending);
+            }
+        }
+        let (written, stop) = (self.written.clone(), tasks.stop.clone());
+        let writing = OptionFuture::from(keeper.map(|keeper| keeper.run(stop)));
+        let writing = writing.map(move |_| written.cancel());
+        // After a panic there is no last write: the journal must not count as complete.
+        tasks.spawn_essential_until(self.supervisor.halt.clone(), "journal", writing);
+    }
+
+    /// Serves the other nodes, and drives the membership.
+    fn serve_peers(&self, listener: TcpListener, gate: Arc<Gate>, driver: Driver) {
+        let server = peer::Server {
+            gate,
+            commands: self.commands.clone(),
+            network: self.network.handle.clone(),
+            gossip: self.gossip.handle.clone(),
+            tasks: self.tasks.clone(),
+        };
+        peer::serve(listener, server);
+        let _inside = self.gossip.handle.enter();
+        self.tasks.spawn_essential("gossip", driver.run());
+        let dispatch = Arc::clone(&self.handle.dispatch);
+        let activity = Arc::clone(&self.network.activity);
+        watchdog::spawn(&self.network.handle, activity, dispatch, &self.tasks);
+    }
+
+    /// Publishes new views, runs the links to new members, and drives the ticks.
+    fn follow_views(&self, gate: Arc<Gate>, mut views: watch::Receiver<Arc<View>>) {
+        let dispatch = Arc::clone(&self.handle.dispatch);
+        let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
+        // Views and ticks share a task, so that they are never handled at the same time.
+        self.tasks.spawn_essential("ticks", async move {
+            let mut ticks = tokio::time::interval(TICK);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                tokio::select! {
+                    _ = ticks.tick() => dispatch.tick(),
+                    Ok(()) = views.changed() => {
+                        let view = Arc::clone(&views.borrow_and_update());
+                        let before = dispatch.topology().clone();
+                        let now = dispatch.publish(view);
+                        let _inside = network.enter();
+                        peer::spawn_links(&gate, &before, &now, &tasks);
+                    }
+                }
+            }
+        });
+        let dispatch = Arc::clone(&self.handle.dispatch);
+        self.tasks.spawn_essential("bootstrap", async move {
+            tokio::time::sleep(BOOTSTRAP_GRACE).await;
+            // A node with a wrong clock has reached other nodes, and must join them.
+            while dispatch.has_wrong_clock() {
+                tokio::time::sleep(TICK).await;
+            }
+            if !dispatch.has_joined() && dispatch.is_alone_in_spite_of_seeds() {
+                tracing::warn!(node = %dispatch.me(),
+                    "no seed has answered: this node serves clients alone, and goes on trying");
+            }
+            dispatch.join();
+        });
+    }
+
+    /// Returns a handle that sends messages from anywhere in the program.
+    pub fn handle(&self) -> Handle {
+        self.handle.clone()
+    }
+
+    /// Returns the node's addresses.
+    pub fn ready(&self) -> &Ready {
+        &self.ready
+    }
+
+    /// Returns why clients should use another node for now, like `/readyz`, or `None` if the node is ready.
+    pub fn why_not_ready(&self) -> Option<&'static str> {
+        match self.supervisor.failure() {
+            Some(_) => Some("the node has failed"),
+            None => self.handle.dispatch.why_not_ready(),
+        }
+    }
+
+    /// Reads the files with keys, secrets, certificates and rules now, without waiting for the next check. The log has
+    /// the result.
+    pub fn reload(&self) {
+        self.reloads.send_replace(());
+    }
+
+    /// Waits until the node ends by itself. A node never ends the process: a program that needs it should end, or start
+    /// a new one, when this returns an error.
+    ///
+    /// # Errors
+    /// [`RunError`]: the reason.
+    pub async fn wait(&self) -> Result<(), RunError> {
+        let mut ended = self.ended.clone();
+        let replaced = async { ended.wait_for(Option::is_some).await.ok()?.clone() };
+        let replaced = self.tasks.stop.run_until_cancelled(replaced).await;
+        if let Some(replaced) = replaced.flatten() {
+            return Err(replaced);
+        }
+        // If gossip has panicked, its channel closes before the supervisor knows.
+        self.tasks.stop.cancelled().await;
+        self.supervisor.failure().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Stops the node gracefully: leaves the ring, redirects the clients to their new owners, and ends when they are
+    /// gone or after the configured time. Ends at once if the node fails; [`Node::wait`] then returns the reason.
+    pub async fn drain(&self) {
+        let draining = AssertUnwindSafe(self.hand_over_and_stop()).catch_unwind();
+        if let Some(Err(panic)) = self.supervisor.halt.run_until_cancelled(draining).await {
+            self.supervisor.fail("drain", &panic);
+        }
+    }
+
+    async fn hand_over_and_stop(&self) {
+        let config = &self.handle.dispatch.config.node;
+        let timeout = config.drain_timeout;
+        let webhook_farewell = match config.webhook.url {
+            None => Duration::ZERO,
+            Some(_) => WEBHOOK_FAREWELL.min(timeout / 4),
+        };
+        let deadline = Instant::now() + timeout;
+        tracing::info!(node = %self.ready.id, ?timeout, "draining");
+        let dispatch = &self.handle.dispatch;
+        dispatch.start_draining();
+        let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
+        let left_the_ring = async {
+            tell(Input::Drain { is_leaving: false }).await;
+            let is_on_ring = || (dispatch.topology().view.me()).is_some_and(|me| !me.draining);
+            while is_on_ring() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let _ = tokio::time::timeout_at(deadline.into(), left_the_ring).await;
+        let farewell = FAREWELL.min(timeout / 4);
+        let last = farewell * 2 + webhook_farewell;
+        let sessions_until = deadline.checked_sub(last).unwrap_or(deadline);
+        dispatch.drain(sessions_until).await;
+        tell(Input::Drain { is_leaving: true }).await;
+        dispatch.give_copies_away(sessions_until).await;
+        let webhooks_until = Instant::now() + webhook_farewell;
+        dispatch.end_webhooks(webhooks_until).await;
+        dispatch.abandon();
+        tell(Input::Leave).await;
+        // Gives the last packets time to leave on open connections.
+        tokio::time::sleep(peer::LAST_WORDS.min(farewell)).await;
+        self.tasks.stop.cancel();
+        // Ends the sessions that are left.
+        self.network.end.cancel();
+        self.tasks.all.close();
+        let written = tokio::time::timeout(LAST_WRITE, self.written.cancelled()).await;
+        if written.is_err() {
+            tracing::error!(node = %self.ready.id, "stopped before the last messages were written to disk");
+        }
+        let _ = tokio::time::timeout(farewell, self.tasks.all.wait()).await;
+        tracing::info!(node = %self.ready.id, "stopped");
+    }
+}
+
+fn membership(config: &Config, ready: &Ready, generation: Generation) -> Membership<GossipCodec> {
+    let identity = Identity::new(Member {
+        id: config.id.clone(),
+        generation,
+        revision: 0,
+        peer: ready.peer.as_str().into(),
+        url: ready.url.as_str().into(),
+        weight: config.weight,
+        replicas: config.replicas,
+        draining: false,
+        leaving: false,
+        state: MemberState::Alive,
+    });
+    let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());
+    Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
+        .with_networks(config.peer_networks())
+}
+
+impl Ready {
+    /// Returns the advertised addresses, or those that the listeners have got.
+    fn new(config: &Config, client: SocketAddr, peer: SocketAddr, admin: SocketAddr) -> Self {
+        let advertised = config.advertise_peer.clone();
+        let peer = advertised.unwrap_or_else(|| peer.to_string());
+        let scheme = config.tls_cert.as_ref().map_or("ws", |_| "wss");
+        let url = config.advertise_url.clone();
+        let url = url.unwrap_or_else(|| format!("{scheme}://{}", reached_at(client, &peer)));
+        Self {
+            id: config.id.clone(),
+            url,
+            peer,
+            admin: admin.to_string(),
+        }
+    }
+}
+
+/// Returns the address where clients reach a listener. A wildcard gets the host of `peer`, `host:port`: with
+/// `--redirect never` no client is sent there, but members need a URL that leads to this node.
+fn reached_at(at: SocketAddr, peer: &str) -> String {
+    match peer.rsplit_once(':') {
+        Some((host, _)) if at.ip().is_unspecified() => format!("{host}:{}", at.port()),
+        _ => at.to_string(),
+    }
+}
+
+/// Binds the address of a setting. The listener belongs to the runtime in which it is created.
+async fn bind(
+    key: &'static str,
+    address: SocketAddr,
+    runtime: &runtime::Handle,
+) -> Result<(TcpListener, SocketAddr), StartError> {
+    let binding = runtime.spawn(async move {
+        let listener = TcpListener::bind(address).await?;
+        // Only changes the length of the queue.
+        SockRef::from(&listener).listen(BACKLOG)?;
+        let bound = listener.local_addr()?;
+        Ok((listener, bound))
+    });
+    let bound = binding.await.unwrap_or_else(|error| Err(error.into()));
+    bound.map_err(|error| StartError::Bind {
+        key,
+        address,
+        error,
+    })
+}
+
+/// Everything made of settings and files, which must be valid before the node starts.
+struct Prepared {
+    webhook: Option<Arc<Webhook>>,
+    access_backend: Option<Arc<AccessBackend>>,
+    allowed_origins: Vec<AllowedOrigin>,
+    trust: Trust,
+}
+
+impl Prepared {
+    fn new(config: &Config, generation: Generation) -> Result<Self, ConfigError> {
+        config.check()?;
+        let origin = |text: &String| {
+            (text.parse()).map_err(|why: String| ConfigError::new("allowed-origins", text, why))
+        };
+        let allowed_origins = config.allowed_origins.iter().map(origin);
+        let allowed_origins = allowed_origins.collect::<Result<_, _>>()?;
+        let trust = Trust::load(config)?;
+        Ok(Self {
+            webhook: Webhook::new(config, generation, &trust),
+            access_backend: AccessBackend::new(config, &trust).map(Arc::new),
+            allowed_origins,
+            trust,
+        })
+    }
+}
+
+#[cfg(test)]
+mod failure_tests;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_address_is_reported_with_the_host_of_the_peer_address() {
+        for (at, peer, reached) in [
+            ("10.0.0.1:7001", "n1:7101", "10.0.0.1:7001"),
+            ("0.0.0.0:7001", "n1.example:7101", "n1.example:7001"),
+            ("[::]:7001", "[fd00::1]:7101", "[fd00::1]:7001"),
+        ] {
+            assert_eq!(reached_at(at.parse().unwrap(), peer), reached);
+        }
+    }
+
+    #[test]
+    fn hundreds_of_clients_can_connect_at_once() {
+        let runtime = runtime::Runtime::new().unwrap();
+        let address = "127.0.0.1:0".parse().unwrap();
+        let binding = bind("listen", address, runtime.handle());
+        // Nobody accepts.
+        let (_listener, address) = runtime.block_on(binding).unwrap();
+        let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn");
+        let system_max = system_max.map_or(128, |text| text.trim().parse().unwrap());
+        let connect =
+            |_| std::net::TcpStream::connect_timeout(&address, Duration::from_millis(900));
+        let clients: Result<Vec<_>, _> = (0..system_max.min(500)).map(connect).collect();
+        clients.unwrap();
+    }
+}

@@ -1,0 +1,244 @@
+//! The memory that all partitions of a node take, and the part of it that each user's messages take.
+//!
+//! Memory is either *history* or *promised*. History is what readers have already got: acknowledged messages of inboxes,
+//! and messages of rooms. It is evicted when memory runs short; see [`super::eviction`]. Everything else is promised, and
+//! only that can make a node refuse a message.
+
+use std::collections::BTreeSet;
+use std::ops::Add;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard};
+
+use super::limits::{Author, ByAuthor, share, shrink};
+use crate::link::Outcome;
+use crate::util::lock::locked;
+
+/// Percentage of a node's memory that promised data may fill before the messages of users are refused. The rest is reserved
+/// for backends.
+const USERS_PERCENT: u8 = 90;
+/// Number of locks for the accounts of users. A guess: more than most machines have processors.
+const LOCKS: usize = 16;
+/// Eviction begins when less than this fraction of a limit is free, and frees twice as much. A larger step wastes more
+/// memory. A smaller one costs more time, because each step reads all history once.
+const STEPS: usize = 16;
+/// History of less than this fraction of a limit is hardly worth reading all history for.
+pub(super) const WORTHWHILE: usize = 64;
+
+/// Memory with a limit of its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Account {
+    /// Everything that the node stores, copies included.
+    Node,
+    /// The messages of one user on this node, and their ids.
+    User(Author),
+}
+
+/// Memory in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Data that stays until it is read, expires or is removed.
+    pub promised: usize,
+    /// Messages that may be evicted.
+    pub history: usize,
+}
+
+impl Usage {
+    pub(super) const NONE: Self = Self::promised(0);
+
+    pub(super) const fn promised(bytes: usize) -> Self {
+        Self {
+            promised: bytes,
+            history: 0,
+        }
+    }
+
+    pub(super) const fn history(bytes: usize) -> Self {
+        Self {
+            promised: 0,
+            history: bytes,
+        }
+    }
+
+    pub const fn total(self) -> usize {
+        self.promised + self.history
+    }
+
+    /// Returns true if so little of `limit` is free that history has to go.
+    const fn is_short(self, limit: usize) -> bool {
+        self.history > 0 && self.total() > limit - limit / STEPS
+    }
+
+    /// Like [`Self::is_short`], for a share. A little history beyond a share harms nobody, but a user who could cause a
+    /// survey with each message would.
+    const fn is_short_share(self, limit: usize) -> bool {
+        self.is_short(limit) && self.history >= limit / WORTHWHILE
+    }
+}
+
+impl Add for Usage {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            promised: self.promised + other.promised,
+            history: self.history + other.history,
+        }
+    }
+}
+
+/// An account whose history has to give way.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Shortage {
+    pub account: Account,
+    /// Bytes to free. The account may have less history than that.
+    pub bytes: usize,
+    /// Limit of the account, in bytes.
+    pub limit: usize,
+}
+
+/// The accounts of the users behind one lock. An account is removed when it is empty.
+#[derive(Debug, Default)]
+struct Users {
+    usage: ByAuthor<Usage>,
+    /// Users who are short of memory, so that nobody has to search all accounts for them.
+    short: BTreeSet<Author>,
+}
+
+/// Memory that all partitions of a node take, with its limits.
+#[derive(Debug)]
+pub struct Budget {
+    bytes_max: usize,
+    user_bytes_max: usize,
+    promised: AtomicUsize,
+    history: AtomicUsize,
+    users: [Mutex<Users>; LOCKS],
+    waits: AtomicU64,
+}
+
+impl Default for Budget {
+    /// Returns a budget without limits.
+    fn default() -> Self {
+        Self::new(usize::MAX, 100)
+    }
+}
+
+impl Budget {
+    /// Creates an empty budget of `bytes_max` bytes, of which the messages of one user may take `user_percent` percent.
+    pub fn new(bytes_max: usize, user_percent: u8) -> Self {
+        Self {
+            bytes_max,
+            user_bytes_max: share(bytes_max, user_percent),
+            promised: AtomicUsize::new(0),
+            history: AtomicUsize::new(0),
+            users: Default::default(),
+            waits: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the memory that the node takes.
+    pub fn usage(&self) -> Usage {
+        Usage {
+            promised: self.promised.load(Ordering::Relaxed),
+            history: self.history.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns how often a message had to wait until history was evicted.
+    pub fn waits(&self) -> u64 {
+        self.waits.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn usage_of(&self, author: Author) -> Usage {
+        let usage = self.users_with(author).usage.get(&author).copied();
+        usage.unwrap_or_default()
+    }
+
+    /// Checks whether a message that takes `bytes` fits.
+    ///
+    /// # Errors
+    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space. [`Outcome::Busy`] if messages
+    /// arrive faster than history is evicted; the sender's node then repeats the message.
+    pub(super) fn takes(&self, (author, bytes): (Author, usize)) -> Result<(), Outcome> {
+        // Backends have no account. Each user may always store one message.
+        let (node, user) = (self.usage(), self.usage_of(author));
+        if user.promised + bytes > self.user_bytes_max.max(bytes) {
+            return Err(Outcome::OverNodeShare);
+        }
+        let promised_max = if author == Author::BACKEND {
+            self.bytes_max
+        } else {
+            share(self.bytes_max, USERS_PERCENT)
+        };
+        if node.promised + bytes > promised_max {
+            return Err(Outcome::NodeFull);
+        }
+        // A share can be so small that a few messages fill it between two evictions. Up to twice the share harms nobody.
+        let user_waits = user.total() / 2 > self.user_bytes_max;
+        let node_waits = node.total() + bytes > self.bytes_max && node.is_short(self.bytes_max);
+        if user_waits || node_waits {
+            self.waits.fetch_add(1, Ordering::Relaxed);
+            return Err(Outcome::Busy);
+        }
+        Ok(())
+    }
+
+    /// Returns the accounts whose history has to give way, those of users first.
+    pub fn shortages(&self) -> Vec<Shortage> {
+        let shortage = |account, usage: Usage, limit: usize| Shortage {
+            account,
+            bytes: usage.total() - (limit - 2 * (limit / STEPS)),
+            limit,
+        };
+        let mut all = Vec::new();
+        for users in &self.users {
+            let users = locked(users);
+            all.extend(users.short.iter().filter_map(|author| {
+                let usage = *users.usage.get(author)?;
+                Some(shortage(Account::User(*author), usage, self.user_bytes_max))
+            }));
+        }
+        let node = self.usage();
+        if node.is_short(self.bytes_max) {
+            all.push(shortage(Account::Node, node, self.bytes_max));
+        }
+        all
+    }
+
+    fn users_with(&self, author: Author) -> MutexGuard<'_, Users> {
+        locked(&self.users[author.index(LOCKS)])
+    }
+
+    /// Counts `after` instead of `before` for the node.
+    pub(super) fn replace(&self, before: Usage, after: Usage) {
+        for (sum, before, after) in [
+            (&self.promised, before.promised, after.promised),
+            (&self.history, before.history, after.history),
+        ] {
+            if before != after {
+                // The difference may be negative. The addition wraps, so the sum is right again.
+                sum.fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Counts `after` instead of `before` in the account of an author.
+    pub(super) fn charge(&self, author: Author, before: Usage, after: Usage) {
+        if !author.has_account() {
+            return;
+        }
+        let users = &mut *self.users_with(author);
+        let usage = users.usage.entry(author).or_default();
+        let was_short = usage.is_short_share(self.user_bytes_max);
+        usage.promised = (usage.promised + after.promised).saturating_sub(before.promised);
+        usage.history = (usage.history + after.history).saturating_sub(before.history);
+        match (was_short, usage.is_short_share(self.user_bytes_max)) {
+            (false, true) => _ = users.short.insert(author),
+            (true, false) => _ = users.short.remove(&author),
+            _ => {}
+        }
+        if *usage == Usage::NONE {
+            users.usage.remove(&author);
+            shrink(&mut users.usage);
+        }
+    }
+}

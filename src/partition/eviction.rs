@@ -1,0 +1,232 @@
+//! Chooses the history that gives way when a node's memory, or a user's share of it, runs short.
+//!
+//! The oldest history goes first, across all streams and partitions. A node stores copies of partitions that other nodes
+//! own, and only an owner may change a partition. So eviction has two steps:
+//!
+//! 1. The node that is short of memory reads all its copies in a [`Survey`], and finds for each partition the offset up to
+//!    which history has to go.
+//! 2. The owner of each partition gets an [`Eviction`], and removes the history up to that offset by operations.
+//!
+//! A request names an offset and no amount, so it does no harm if it is repeated, or if several nodes ask at once. One that
+//! is lost is made again by the next survey.
+
+use std::collections::{BTreeMap, BinaryHeap};
+
+use super::budget::{Account, Shortage, WORTHWHILE};
+use super::copy::{Copy, Entry, Operation, Stream};
+use super::history::{Offset, Position};
+use super::limits::{ENTRY_BYTES, FLOOR_BYTES, Millis, STREAM_BYTES};
+use crate::id::{StreamKey, UserId};
+use crate::ring::PartitionId;
+
+/// Time after which history that was chosen and is still stored no longer counts as about to go. Its owner cannot be
+/// reached, or it is in a room and not delivered yet. Younger history goes in its place.
+const OVERDUE_MS: Millis = 1000;
+/// Time until the next survey after one that was not [`WORTHWHILE`]. It bounds the work that a full account can cause.
+const PAUSE_MS: Millis = 1000;
+
+/// Asks the owner of a partition to remove history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Eviction {
+    pub partition: PartitionId,
+    /// Last message to remove. Promised messages before it stay.
+    pub through: Position,
+    /// Limits the removal to the messages in this user's share.
+    pub user: Option<UserId>,
+}
+
+impl Eviction {
+    /// Returns the operations that carry out the request on the owner's copy. `history_end` gives the offset up to which
+    /// the readers of a stream have its messages.
+    pub(super) fn operations(
+        &self,
+        copy: &Copy,
+        history_end: impl Fn(&StreamKey, &Stream) -> Offset,
+    ) -> Vec<Operation> {
+        if !copy.history().knows(self.through) {
+            // The sender's copy has another history, in which offsets mean something else.
+            return Vec::new();
+        }
+        let is_meant = |entry: &&Entry| {
+            let (user, message) = (self.user.as_ref(), &entry.message);
+            user.is_none_or(|user| !message.is_of_backend() && message.from() == user.as_str())
+        };
+        let operation = |(key, stream): (&StreamKey, &Stream)| {
+            let first = stream.entries.front()?;
+            let end = (first.offset <= self.through.offset).then(|| history_end(key, stream))?;
+            let end = end.min(self.through.offset);
+            let old = stream.entries.iter().take_while(|it| it.offset <= end);
+            let offsets: Vec<Offset> = old.filter(is_meant).map(|entry| entry.offset).collect();
+            let stream = key.clone();
+            (!offsets.is_empty()).then_some(Operation::Evict { stream, offsets })
+        };
+        let mut operations: Vec<Operation> = copy.streams().filter_map(operation).collect();
+        // The order must not depend on the hash map: simulations with the same seed have to run alike.
+        operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
+        operations
+    }
+}
+
+/// A message that may be evicted. Candidates are ordered by their age, the oldest first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    at_ms: Millis,
+    partition: PartitionId,
+    offset: Offset,
+    /// Memory that the account gets back.
+    bytes: usize,
+}
+
+/// The search for the oldest history of one account. It can read the copies in any order, and one at a time.
+#[derive(Debug)]
+pub struct Survey {
+    shortage: Shortage,
+    /// Messages up to this time were chosen before, and have not gone; see [`OVERDUE_MS`].
+    overdue_ms: Option<Millis>,
+    /// The oldest messages so far, and no more than end the shortage. The youngest of them is on top.
+    oldest: BinaryHeap<Candidate>,
+    /// Sum of the bytes in `oldest`.
+    bytes: usize,
+    /// Last chosen message of each partition.
+    through: BTreeMap<PartitionId, Offset>,
+    /// Name of the user whose account this is. Accounts have only a hash of it, which other nodes do not know.
+    user: Option<UserId>,
+}
+
+impl Survey {
+    /// Looks at the history in a copy.
+    pub fn read(&mut self, partition: PartitionId, copy: &Copy) {
+        for (key, stream) in copy.streams() {
+            let last = stream.entries.back().map(|entry| entry.offset);
+            for entry in stream.history(key) {
+                let youngest = self.oldest.peek().map(|it| it.at_ms);
+                if self.bytes >= self.shortage.bytes && Some(entry.at_ms) > youngest {
+                    break;
+                }
+                if let Some(bytes) = self.gain(entry, Some(entry.offset) == last) {
+                    self.add(Candidate {
+                        at_ms: entry.at_ms,
+                        partition,
+                        offset: entry.offset,
+                        bytes,
+                    });
+                }
+            }
+        }
+    }
+
+    /// Returns the bytes that the account gets back without this message, or `None` if the message is not in the account.
+    fn gain(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
+        let Account::User(user) = self.shortage.account else {
+            let stream = usize::from(is_last) * (STREAM_BYTES - FLOOR_BYTES);
+            return Some(stream + ENTRY_BYTES + entry.message.size());
+        };
+        let (author, bytes) = entry.message.charge();
+        if author != user {
+            return None;
+        }
+        self.user.get_or_insert_with(|| entry.message.sender());
+        Some(bytes)
+    }
+
+    fn add(&mut self, candidate: Candidate) {
+        if Some(candidate.at_ms) <= self.overdue_ms {
+            return self.choose(&candidate);
+        }
+        self.bytes += candidate.bytes;
+        self.oldest.push(candidate);
+        while let Some(youngest) = self.oldest.peek()
+            && self.bytes - youngest.bytes >= self.shortage.bytes
+        {
+            self.bytes -= youngest.bytes;
+            self.oldest.pop();
+        }
+    }
+
+    fn choose(&mut self, candidate: &Candidate) {
+        let through = self.through.entry(candidate.partition).or_default();
+        *through = candidate.offset.max(*through);
+    }
+}
+
+/// The result of a survey.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Plan {
+    /// Offset up to which the history of each partition has to go.
+    pub through: BTreeMap<PartitionId, Offset>,
+    /// The user whose history has to go, if it is not that of all.
+    pub user: Option<UserId>,
+}
+
+/// What is known about a shortage from earlier surveys.
+#[derive(Debug, Default)]
+struct Progress {
+    /// No survey begins before this time.
+    next_ms: Millis,
+    /// See [`Survey::overdue_ms`].
+    overdue_ms: Option<Millis>,
+    /// The survey whose messages are the next to become overdue.
+    awaited: Option<Awaited>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Awaited {
+    /// Time of the youngest chosen message.
+    youngest_ms: Millis,
+    /// Time by which the chosen messages should be gone.
+    due_ms: Millis,
+}
+
+/// Decides when the accounts of a node are surveyed. It has an entry for each account that is short of memory: one for the
+/// node, and one for each share that fits into what the node stores.
+#[derive(Debug, Default)]
+pub struct Evictor(BTreeMap<Account, Progress>);
+
+impl Evictor {
+    /// Returns the surveys that are due for the present shortages. Give each all copies, and then to [`Self::finish`].
+    pub fn begin(&mut self, now: Millis, shortages: &[Shortage]) -> Vec<Survey> {
+        // A pause outlasts its shortage, which may be back with the next message.
+        self.0.retain(|account, progress| {
+            now < progress.next_ms || shortages.iter().any(|it| it.account == *account)
+        });
+        let survey = |shortage: &Shortage| {
+            let progress = self.0.entry(shortage.account).or_default();
+            if let Some(late) = progress.awaited.take_if(|it| it.due_ms <= now) {
+                progress.overdue_ms = Some(late.youngest_ms);
+            }
+            (now >= progress.next_ms).then(|| Survey {
+                shortage: *shortage,
+                overdue_ms: progress.overdue_ms,
+                oldest: BinaryHeap::new(),
+                bytes: 0,
+                through: BTreeMap::new(),
+                user: None,
+            })
+        };
+        shortages.iter().filter_map(survey).collect()
+    }
+
+    /// Returns the history that has to go.
+    pub fn finish(&mut self, now: Millis, mut survey: Survey) -> Plan {
+        let progress = self.0.entry(survey.shortage.account).or_default();
+        if survey.bytes < survey.shortage.limit / WORTHWHILE {
+            progress.next_ms = now + PAUSE_MS;
+        }
+        if let Some(youngest) = survey.oldest.peek() {
+            progress.awaited.get_or_insert(Awaited {
+                youngest_ms: youngest.at_ms,
+                due_ms: now + OVERDUE_MS,
+            });
+        }
+        for candidate in std::mem::take(&mut survey.oldest) {
+            survey.choose(&candidate);
+        }
+        Plan {
+            through: survey.through,
+            user: survey.user,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

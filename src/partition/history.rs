@@ -1,0 +1,371 @@
+//! The history of a partition: the epochs of its owners, and positions in them.
+
+use std::fmt;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::id::{Generation, NodeId};
+use crate::ring::view::Member;
+
+/// Counts the operations of a partition. Zero is before the first one. Offsets stay below [`super::OFFSET_END`].
+pub type Offset = u64;
+
+/// Maximum number of epochs in a history. Clients that were away for more changes of owner get `recovered:false`.
+const EPOCHS_MAX: usize = 256;
+
+/// A run of a node, from its start to its end. A restarted node is a new process. Older processes sort first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Process {
+    /// Start of the node in milliseconds since the Unix epoch, which is also the node's generation.
+    pub started_ms: u64,
+    /// Upper 32 bits of the hash of the node's id. They distinguish nodes that started in the same millisecond.
+    pub id: u32,
+}
+
+impl Process {
+    pub fn new(node: &NodeId, generation: Generation) -> Self {
+        let hash = xxh3_64(node.as_str().as_bytes());
+        Self {
+            started_ms: generation.0,
+            id: u32::try_from(hash >> 32).unwrap_or_default(),
+        }
+    }
+}
+
+impl From<&Member> for Process {
+    fn from(member: &Member) -> Self {
+        Self::new(&member.id, member.generation)
+    }
+}
+
+impl fmt::Debug for Process {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}@{}", self.id, self.started_ms)
+    }
+}
+
+/// Orders the configurations of a partition. The owner is part of the number, so two nodes never use the same one. The
+/// number under which an owner opens a partition also names the epoch. Its text has 1 to 35 characters of `0-9 a-f -`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Number {
+    /// Increases with every change.
+    pub round: u32,
+    pub owner: Process,
+}
+
+impl Number {
+    /// The number before all others. A client asks for everything with the epoch `"0"` and the offset 0.
+    pub const ZERO: Self = Self {
+        round: 0,
+        owner: Process {
+            started_ms: 0,
+            id: 0,
+        },
+    };
+
+    pub fn after(round: u32, owner: Process) -> Self {
+        // A faulty peer may send the last round. No healthy cluster gets there.
+        let round = round.saturating_add(1);
+        Self { round, owner }
+    }
+
+    /// Reads the name of an epoch. A client that sends any other text gets `recovered:false`.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut parts = text.splitn(3, '-');
+        let mut next = || u64::from_str_radix(parts.next().unwrap_or_default(), 16).unwrap_or(0);
+        let (round, started_ms, id) = (next(), next(), next());
+        let [round, id] = [round, id].map(|part| u32::try_from(part).unwrap_or(0));
+        let owner = Process { started_ms, id };
+        let number = Self { round, owner };
+        // Each epoch has one text. Any other text, also one with an invalid part, differs from that of this number.
+        (number.to_string() == text).then_some(number)
+    }
+}
+
+impl fmt::Display for Number {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if *self == Self::ZERO {
+            return f.write_str("0");
+        }
+        let Process { started_ms, id } = self.owner;
+        write!(f, "{:x}-{started_ms:x}-{id:x}", self.round)
+    }
+}
+
+impl fmt::Debug for Number {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{:?}", self.round, self.owner)
+    }
+}
+
+/// A point in the operations of a partition: after the operation `offset`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Position {
+    /// Epoch of the operation, or a later epoch of the same history.
+    pub epoch: Number,
+    pub offset: Offset,
+}
+
+impl Position {
+    /// The position before the first operation of every partition.
+    pub const START: Self = Self {
+        epoch: Number::ZERO,
+        offset: 0,
+    };
+}
+
+impl fmt::Debug for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}:{}", self.epoch, self.offset)
+    }
+}
+
+/// The operations of one owner, from `first` to `last`.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Epoch {
+    /// The number under which the owner opened the partition.
+    pub id: Number,
+    pub first: Offset,
+    /// The last operation; `first` - 1 if there is none yet.
+    pub last: Offset,
+    /// True if messages accepted before this epoch may be lost.
+    pub lossy: bool,
+}
+
+impl Epoch {
+    fn has(&self, offset: Offset) -> bool {
+        (self.first..=self.last).contains(&offset)
+    }
+}
+
+impl fmt::Debug for Epoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lossy = if self.lossy { " after a loss" } else { "" };
+        write!(f, "{:?}:{}-{}{lossy}", self.id, self.first, self.last)
+    }
+}
+
+/// The epochs that led to a copy, oldest first. Offsets increase along a history.
+/// *Invariant:* an epoch is opened once, on one history. So two histories with a common epoch are the same before it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct History(pub Vec<Epoch>);
+
+impl History {
+    pub fn end(&self) -> Offset {
+        self.0.last().map_or(0, |epoch| epoch.last)
+    }
+
+    /// Returns the epoch in which the partition began empty.
+    pub fn root(&self) -> Option<Number> {
+        self.0.first().map(|epoch| epoch.id)
+    }
+
+    /// Adds an epoch without operations.
+    pub fn open(&mut self, id: Number, lossy: bool) {
+        let last = self.end();
+        if self.0.len() >= EPOCHS_MAX {
+            // The root must stay, because it decides between two owners.
+            let removed = self.0.remove(1);
+            self.0[1].lossy |= removed.lossy;
+        }
+        self.0.push(Epoch {
+            id,
+            first: last + 1,
+            last,
+            lossy,
+        });
+    }
+
+    fn epoch(&self, id: Number) -> Option<&Epoch> {
+        self.0.iter().rev().find(|epoch| epoch.id == id)
+    }
+
+    pub fn has(&self, at: Position) -> bool {
+        self.epoch(at.epoch)
+            .is_some_and(|epoch| epoch.has(at.offset))
+    }
+
+    /// Returns true if the position is a point in this history. An epoch also stands for everything before it.
+    pub fn knows(&self, at: Position) -> bool {
+        let epoch = self.epoch(at.epoch);
+        at == Position::START || epoch.is_some_and(|epoch| at.offset <= epoch.last)
+    }
+
+    pub fn operation(&self, offset: Offset) -> Option<Position> {
+        let epoch = self.0.iter().rev().find(|epoch| epoch.has(offset))?.id;
+        Some(Position { epoch, offset })
+    }
+
+    /// Returns true if messages may have been lost since a client got this position.
+    pub fn has_loss_after(&self, at: Position) -> bool {
+        let mut later = self.0.iter().rev().take_while(|epoch| epoch.id != at.epoch);
+        later.any(|epoch| epoch.lossy)
+    }
+
+    /// Returns the position after this operation, as clients get it: in the newest epoch.
+    pub fn position(&self, offset: Offset) -> Position {
+        let epoch = self.0.last().map(|epoch| epoch.id);
+        epoch.map_or(Position::START, |epoch| Position { epoch, offset })
+    }
+
+    /// Returns true if these branches together have all operations of this history from `first` to `last`.
+    pub fn is_in(&self, known: &[Branch], first: Offset, last: Offset) -> bool {
+        self.0.iter().all(|epoch| {
+            let (first, last) = (epoch.first.max(first), epoch.last.min(last));
+            covers(known, epoch.id, first, last)
+        })
+    }
+
+    /// Returns the last offset up to which both histories have the same operations.
+    pub fn common(&self, other: &Self) -> Offset {
+        let shared = |epoch: &Epoch| Some(epoch.last.min(other.epoch(epoch.id)?.last));
+        self.0.iter().rev().find_map(shared).unwrap_or(0)
+    }
+}
+
+/// A history, and the part of it that a copy has. An incomplete copy has a gap between `whole` and `tail`.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct Branch {
+    pub history: History,
+    /// The copy has every operation up to here.
+    pub whole: Offset,
+    /// The copy has every operation from here on. 0 if it lacks none.
+    pub tail: Offset,
+}
+
+impl fmt::Debug for Branch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?}", self.history.0)?;
+        if self.has_gap() {
+            write!(f, " but {}-{}", self.whole + 1, self.tail - 1)?;
+        }
+        Ok(())
+    }
+}
+
+impl Branch {
+    pub fn has_gap(&self) -> bool {
+        self.tail > 0
+    }
+
+    /// Returns the last operation of this epoch that the copy has without a gap from `from` on.
+    fn reach(&self, epoch: Number, from: Offset) -> Option<Offset> {
+        let epoch = self.history.epoch(epoch).filter(|epoch| epoch.has(from))?;
+        if from >= self.tail {
+            return Some(epoch.last);
+        }
+        (from <= self.whole).then(|| epoch.last.min(self.whole))
+    }
+
+    /// Returns true if the branches in `known` together have everything that this copy has.
+    pub fn is_covered_by(&self, known: &[Self]) -> bool {
+        self.history.is_in(known, self.tail, Offset::MAX)
+            && (!self.has_gap() || self.history.is_in(known, 0, self.whole))
+    }
+
+    /// Returns true if `history` begins with all operations of this branch.
+    pub fn is_continued_by(&self, history: &History) -> bool {
+        self.history.common(history) == self.history.end()
+    }
+
+    /// Closes the gap, because the copy has all operations now.
+    pub fn fill(&mut self) {
+        self.whole = self.history.end();
+        self.tail = 0;
+    }
+
+    /// Removes everything after the gap.
+    pub fn cut(&mut self) {
+        let whole = self.whole;
+        self.history.0.retain(|epoch| epoch.first <= whole);
+        if let Some(epoch) = self.history.0.last_mut() {
+            epoch.last = epoch.last.min(whole);
+        }
+        self.tail = 0;
+    }
+}
+
+/// Returns true if these branches together have every operation of this epoch from `first` to `last`.
+pub fn covers(known: &[Branch], epoch: Number, first: Offset, last: Offset) -> bool {
+    let mut next = first;
+    while next <= last {
+        let reached = known.iter().filter_map(|branch| branch.reach(epoch, next));
+        match reached.max() {
+            Some(reached) => next = reached + 1,
+            None => return false,
+        }
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn number(round: u32) -> Number {
+        let owner = Process {
+            started_ms: 0x18f_3a2b,
+            id: 0x9c0d,
+        };
+        Number { round, owner }
+    }
+
+    /// Returns a history with these epochs, each with its last operation.
+    fn history(epochs: &[(u32, Offset)]) -> History {
+        let mut history = History::default();
+        for (round, last) in epochs {
+            history.open(number(*round), false);
+            history.0.last_mut().unwrap().last = *last;
+        }
+        history
+    }
+
+    #[test]
+    fn an_epoch_has_only_one_valid_text() {
+        assert_eq!(number(1).to_string(), "1-18f3a2b-9c0d");
+        for number in [Number::ZERO, number(1), number(u32::MAX)] {
+            assert_eq!(Number::parse(&number.to_string()), Some(number));
+        }
+        for text in [
+            "",
+            "1",
+            "00",
+            "0-0-0",
+            "1-18f3a2b",
+            "01-18f3a2b-9c0d",
+            "+1-18f3a2b-9c0d",
+            "1-18F3A2B-9c0d",
+            "1-18f3a2b-9c0d-1",
+            "1-18f3a2b-100000000",
+        ] {
+            assert_eq!(Number::parse(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_position_is_known_only_up_to_the_last_offset_of_its_epoch() {
+        let history = history(&[(1, 5), (2, 9)]);
+        for (round, offset, is_known) in [
+            (1, 0, true),
+            (1, 5, true),
+            (1, 6, false),
+            (2, 3, true),
+            (2, 9, true),
+            (2, 10, false),
+            (3, 1, false),
+        ] {
+            let epoch = number(round);
+            let position = Position { epoch, offset };
+            assert_eq!(history.knows(position), is_known, "{position:?}");
+        }
+        assert!(history.knows(Position::START));
+    }
+
+    #[test]
+    fn two_histories_share_everything_before_they_diverged() {
+        let one = history(&[(1, 5), (2, 9)]);
+        assert_eq!(one.common(&one), 9);
+        assert_eq!(one.common(&history(&[(1, 7), (3, 8)])), 5);
+        assert_eq!(one.common(&history(&[(4, 3)])), 0);
+    }
+}

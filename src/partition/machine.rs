@@ -1,0 +1,1851 @@
+//! A node's part in one partition: its copy, its promises, and its role as follower, asker or owner.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
+use std::sync::Arc;
+
+use super::budget::Budget;
+use super::copy::{Copy, Operation, Rest, Resume, Resumed, StreamState, part_size};
+use super::history::{Branch, History, Number, Offset, Position, Process};
+use super::journal::Journal;
+use super::limits::Millis;
+use crate::id::StreamKey;
+use crate::link::Outcome;
+use crate::ring::PartitionId;
+
+/// Time that an asker waits for silent members before it opens the partition, if it needs nothing from them.
+const ASK_MS: Millis = 1500;
+/// Time that an asker waits for silent members that may have messages which it lacks. A dead member is noticed earlier.
+const ASK_MAX_MS: Millis = 5000;
+/// Time that a node leaves the take-over to another node before it asks itself.
+const YIELD_MS: Millis = 6000;
+/// Time after which a request for a part counts as lost.
+const FETCH_MS: Millis = 10_000;
+/// Time that a follower waits for the news of a live owner before it passes the configuration on, and between repeats.
+const PASS_MS: Millis = 400;
+/// Maximum additional time for members that answer slowly, because they or the network have a lot to do.
+const SLOW_MAX_MS: Millis = 6000;
+/// A replica is left out if it owes an acknowledgement for longer than this.
+const SILENT_MS: Millis = 1500;
+/// Interval at which the owner asks a member again for its report. A new connection triggers it at once.
+const REPEAT_MS: Millis = 5000;
+/// Time that the owner waits for a member's report. The member may be alive behind a broken connection.
+const PATIENCE_MS: Millis = 4000;
+/// Time before a replica that was left out is tried again.
+const RETRY_MS: Millis = 5000;
+/// Time that operations wait for another replica while fewer than wanted follow.
+const SHORT_MS: Millis = 500;
+/// Time for which the ring's first node must have been ready before the owner hands over.
+const SETTLED_MS: Millis = 1000;
+/// Time after which an unfinished hand-over is cancelled.
+const HAND_OVER_MS: Millis = 1000;
+/// Maximum number of operations in one message to a replica.
+const TOGETHER_MAX: usize = 64;
+/// An operation of this size, in bytes, begins a new message.
+const TOGETHER_BYTES: usize = 4096;
+/// A replica that lacks no more than this, in bytes, fetches it without waiting for the transfers of other partitions.
+const AT_ONCE_BYTES: usize = 8 * 1024;
+
+/// The members and the ring's order for one partition, at one moment.
+#[derive(Debug, Clone, Copy)]
+pub struct Members<'a> {
+    pub now: Millis,
+    /// All live members, this node included.
+    pub live: &'a [Process],
+    /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end.
+    pub preference: &'a [Process],
+    /// Number of copies that a partition should have, the owner's included.
+    pub replicas: usize,
+    /// Number of copies that a message needs before its sender gets a receipt.
+    pub min_copies: usize,
+    /// Size of one part of a copy, in bytes. One large stream may exceed it.
+    pub part_bytes: usize,
+    /// Time that each node has taken for its latest answer.
+    pub delays: &'a [(Process, Millis)],
+}
+
+impl<'a> Members<'a> {
+    /// Returns the nodes that should hold the partition.
+    fn wanted(&self) -> &'a [Process] {
+        &self.preference[..self.replicas.min(self.preference.len())]
+    }
+
+    /// Returns true if a member has owed an answer since `since` for longer than `time` and twice the time of its last
+    /// answer. A busy member must not be given up early, because new questions would make it busier still.
+    fn is_silent(&self, node: Process, since: Millis, time: Millis) -> bool {
+        let delay = self.delays.iter().find(|(from, _)| *from == node);
+        let delay = delay.map_or(0, |(_, delay)| 2 * delay);
+        self.now > since + time + delay.min(SLOW_MAX_MS)
+    }
+}
+
+/// Input and output of one call of a partition.
+#[derive(Debug)]
+pub struct Step<'a, T> {
+    members: Members<'a>,
+    pub out: Vec<Output<T>>,
+}
+
+impl<'a, T> Step<'a, T> {
+    pub fn new(members: Members<'a>) -> Self {
+        let out = Vec::new();
+        Self { members, out }
+    }
+
+    fn send(&mut self, to: Process, message: ReplicaMessage) {
+        self.out.push(Output::Send { to, message });
+    }
+}
+
+impl<'a, T> std::ops::Deref for Step<'a, T> {
+    type Target = Members<'a>;
+
+    fn deref(&self) -> &Members<'a> {
+        &self.members
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Replica {
+    pub node: Process,
+    /// True if the replica also has all earlier operations, and may take over.
+    pub is_complete: bool,
+}
+
+/// The owner of a partition and its replicas. The owner is part of the number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Config {
+    /// Orders configurations. Every change takes a higher number.
+    pub number: Number,
+    /// Epoch in which this partition began empty.
+    pub root: Number,
+    /// Replicas, without the owner.
+    pub replicas: Vec<Replica>,
+}
+
+impl Config {
+    /// Returns true if `node` has everything that was committed under this configuration.
+    fn includes(&self, node: Process) -> bool {
+        self.number.owner == node || self.replicas.iter().any(|replica| replica.node == node)
+    }
+
+    /// Like [`Self::includes`], also for a process that has brought back the copy of an earlier one from its disk.
+    fn covers(&self, node: Process, branch: &Branch) -> bool {
+        let last = branch.history.0.last();
+        let is_of_owner = last.is_some_and(|epoch| epoch.id.owner == self.number.owner);
+        let mut members = self.replicas.iter().map(|replica| replica.node);
+        let is_back = self.number.owner.id == node.id || members.any(|it| it.id == node.id);
+        self.includes(node) || (is_of_owner && is_back)
+    }
+
+    /// Returns true if this owner goes on when it meets the other one. The older root wins, so that a node that was cut
+    /// off and began empty never replaces a partition that has a past.
+    fn beats(&self, other: &Self) -> bool {
+        self.root < other.root || (self.root == other.root && self.number > other.number)
+    }
+}
+
+/// A member's description of its copies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    /// Highest promised number. The member acknowledges nothing under a lower one.
+    pub promised: Number,
+    pub newest: Option<Config>,
+    pub branch: Option<Branch>,
+    /// True if the member has operations that the receiver lacks. The receiver fetches them, and asks again.
+    pub has_more: bool,
+    /// True if the member refuses a message that does not fit its copy. The owner has to start again with this replica.
+    pub is_refusal: bool,
+}
+
+/// Messages between nodes about one partition. `known` has the branches of which the sender has the messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReplicaMessage {
+    /// Announces the owner, until every live member has answered. Other nodes pass it on, without `known`.
+    Owner {
+        config: Config,
+        known: Vec<Branch>,
+    },
+    /// Asks for permission to take over. The receiver seals its copy, unless it follows a live owner.
+    Ask {
+        /// Number under which the asker wants to open the partition.
+        number: Number,
+        /// Newest configuration that the asker knows. So the receiver follows no owner that has handed over.
+        newest: Option<Config>,
+        known: Vec<Branch>,
+    },
+    /// Answers `Owner` and `Ask`, or refuses a message that does not fit.
+    Report(Report),
+    /// Requests the next part of the copies that the sender lacks.
+    Fetch {
+        /// Distinguishes the requests of the sender.
+        id: u32,
+        /// Branches that the sender has, in its first request; empty in all others. The first branch is that of the
+        /// copy which gets the parts: only streams that changed after it are needed.
+        known: Vec<Branch>,
+    },
+    Part(Part),
+    /// Makes the receiver a replica, unless it has operations that the owner lacks. It gets all later operations.
+    Follow {
+        /// The owner's number. Each `Follow` has a higher round.
+        number: Number,
+        /// Branches that the owner's copy has. The first one is its own history.
+        known: Vec<Branch>,
+        /// Last operation up to which the replica's copy agrees with the owner's.
+        whole: Offset,
+        /// True if so little is missing that the replica fetches it without waiting for other partitions.
+        at_once: bool,
+    },
+    /// Replicates the next operations.
+    Append {
+        /// Round of the `Follow` that started this replica.
+        attempt: u32,
+        /// Offset of the first one.
+        offset: Offset,
+        operations: Vec<Operation>,
+    },
+    /// Acknowledges everything up to `offset` that was sent since `Follow`.
+    Acked {
+        /// Round of the `Follow` that started this replica, so that late acknowledgements of earlier ones are ignored.
+        attempt: u32,
+        /// Last operation of the replica's copy.
+        offset: Offset,
+        /// True if the copy has just become complete.
+        is_complete: bool,
+    },
+    /// Tells the receiver to delete its copy, unless it has operations that the owner lacks.
+    Remove {
+        number: Number,
+        known: Vec<Branch>,
+    },
+}
+
+impl ReplicaMessage {
+    /// Returns the approximate size in memory and on the wire, in bytes.
+    pub fn size(&self) -> usize {
+        const FIXED: usize = 64;
+        let content = match self {
+            Self::Append { operations, .. } => operations.iter().map(Operation::size).sum(),
+            Self::Part(part) => part_size(&part.streams, part.rest.as_ref()),
+            _ => 0,
+        };
+        FIXED + content
+    }
+}
+
+/// A part of a node's copies.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Part {
+    /// The request that this part answers.
+    pub id: u32,
+    /// Branch of the copy that begins with this part, if one does.
+    pub branch: Option<Branch>,
+    /// Last operation of the copy at this moment.
+    pub end: Offset,
+    pub streams: Vec<StreamState>,
+    /// Rest of the copy, in its first and its last part. Only the last one has the ids.
+    pub rest: Option<Rest>,
+    pub is_last: bool,
+}
+
+/// An action for the caller. `T` identifies a sender that waits for the outcome of its message.
+#[derive(Debug)]
+pub enum Output<T> {
+    Send {
+        to: Process,
+        message: ReplicaMessage,
+    },
+    /// Call [`Partition::next_part`] when the connection to this node is free. Partitions without an owner go first.
+    WantsPart(Process),
+    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
+    Settled {
+        to: T,
+        /// Number of nodes that hold all accepted ones.
+        copies: usize,
+        outcomes: Vec<Outcome>,
+    },
+    /// Wake the readers of this stream: more of it is committed.
+    Committed(StreamKey),
+    /// Begin to serve readers. All readers of the partition subscribe anew.
+    Serving,
+    /// Report a replica that was left out because it does not acknowledge.
+    Silent(Process),
+}
+
+#[derive(Debug)]
+enum Role<T> {
+    Follower,
+    /// Asks all live members for permission to take over.
+    Asking(Box<Asking>),
+    Owner(Box<Owner<T>>),
+}
+
+#[derive(Debug, Default)]
+struct Asking {
+    /// Start of the wait for silent members.
+    since: Millis,
+    /// Reports of members that have no more than this node.
+    reports: BTreeMap<Process, Report>,
+    /// Members that still follow an owner which this node considers dead. They are asked again.
+    refusals: BTreeSet<Process>,
+    copies: Vec<Copy>,
+}
+
+/// A transfer of another node's copies to this one. A replica adds them to its own copy; an asker or owner merges them.
+#[derive(Debug, Default)]
+struct Fetching {
+    copies: Vec<Copy>,
+    has_begun: bool,
+    /// Id and time of the request that has no answer yet.
+    asked: Option<(u32, Millis)>,
+}
+
+/// A transfer of this node's copies to another node.
+#[derive(Debug)]
+struct Lending {
+    /// Remaining copies: the index of each in [`Partition::all_copies`], and the offset after which changes are needed.
+    left: Vec<(usize, Offset)>,
+    /// Remaining streams of the last of these copies. `None` before its first part.
+    streams: Option<Vec<StreamKey>>,
+}
+
+#[derive(Debug)]
+pub struct Partition<T> {
+    me: Process,
+    budget: Arc<Budget>,
+    /// The journal for the disk, if there is one, and the partition's id.
+    journal: Option<(Arc<Journal>, PartitionId)>,
+    /// Newest configuration that this node knows. Its number equals `promised` once the owner itself has announced it.
+    newest: Option<Config>,
+    /// Highest promised number. This node acknowledges nothing under a lower one.
+    promised: Number,
+    /// Time when this node left the partition to another one: to the owner of `promised`, or, if that is this node, to the
+    /// one that it named as the next owner. `None` if that node has opened.
+    yielded: Option<Millis>,
+    /// Receiver and number of the configuration that this node passes on, and the start of the wait for an answer.
+    passed: Option<(Process, Number, Millis)>,
+    /// This node's copy, unless this node is the owner.
+    copy: Option<Box<Copy>>,
+    /// Earlier copies of this node, with other histories. They are deleted when `copy` is complete.
+    aside: Vec<Copy>,
+    /// Round of the last `Follow` that this node accepted.
+    attempt: u32,
+    role: Role<T>,
+    /// Transfers to this node, by the node that sends its copies.
+    fetches: BTreeMap<Process, Fetching>,
+    last_fetch: u32,
+    /// Transfers from this node, by the receiver.
+    lending: BTreeMap<Process, Lending>,
+}
+
+impl<T> Partition<T> {
+    /// Creates a partition about which this node knows nothing. Its copies count against `budget`.
+    pub fn new(me: Process, budget: Arc<Budget>) -> Self {
+        Self {
+            me,
+            budget,
+            journal: None,
+            newest: None,
+            promised: Number {
+                round: 0,
+                owner: me,
+            },
+            yielded: None,
+            passed: None,
+            copy: None,
+            aside: Vec::new(),
+            attempt: 0,
+            role: Role::Follower,
+            fetches: BTreeMap::new(),
+            last_fetch: 0,
+            lending: BTreeMap::new(),
+        }
+    }
+
+    /// Keeps all copies on disk from now on. `copies` are older ones, which may lack the last messages if `has_loss`.
+    pub fn keep(
+        &mut self,
+        journal: &Arc<Journal>,
+        partition: PartitionId,
+        mut copies: Vec<Copy>,
+        has_loss: bool,
+    ) {
+        self.journal = Some((Arc::clone(journal), partition));
+        // The epochs of this process must come after those in the copies.
+        let epochs = copies.iter().flat_map(Copy::known);
+        let epochs = epochs.flat_map(|branch| &branch.history.0);
+        self.promised.round = epochs.map(|epoch| epoch.id.round).max().unwrap_or(0);
+        let rounds = self.promised.round.max(1)..;
+        for (copy, round) in copies.iter_mut().filter(|_| has_loss).zip(rounds) {
+            // No higher than necessary: a live replica that has everything must win.
+            self.promised.round = round;
+            copy.mark_loss(self.promised);
+        }
+        self.copy = best(&copies).map(|place| Box::new(copies.swap_remove(place)));
+        self.aside = copies;
+    }
+
+    /// Returns the next position that this owner waits for until it is on disk, once.
+    pub fn next_awaited(&mut self) -> Option<Position> {
+        let owner = self.as_owner_mut()?;
+        let disk = owner.disk.as_mut()?;
+        let end = disk.is_strict.then(|| owner.copy.end());
+        let next = end.or(owner.barrier).filter(|next| *next > disk.awaited)?;
+        disk.awaited = next;
+        Some(owner.copy.history().position(next))
+    }
+
+    /// Handles that everything up to a position of [`Self::next_awaited`] is on disk.
+    pub fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
+        if let Some(owner) = self.as_owner_mut()
+            && let Some(disk) = &mut owner.disk
+            && owner.copy.history().position(through.offset) == through
+        {
+            disk.written = disk.written.max(through.offset);
+            owner.commit(step);
+        }
+    }
+
+    /// Writes the partition's copies to the journal again, so that their older records are not needed.
+    pub fn record_again(&mut self, now: Millis) {
+        let Some((journal, id)) = &self.journal else {
+            return;
+        };
+        let copy = match &mut self.role {
+            Role::Owner(owner) => Some(&mut owner.copy),
+            _ => self.copy.as_deref_mut(),
+        };
+        let copies = copy.into_iter().chain(&mut self.aside);
+        copies.for_each(|copy| copy.record(now, journal, *id));
+    }
+
+    // ---- state ---------------------------------------------------------------------------------
+
+    pub fn copy(&self) -> Option<&Copy> {
+        let owned = self.as_owner().map(|owner| &owner.copy);
+        owned.or(self.copy.as_deref())
+    }
+
+    /// Returns all copies of this node, including those with other histories that are kept until `copy` is complete.
+    pub fn all_copies(&self) -> impl Iterator<Item = &Copy> {
+        self.copy().into_iter().chain(&self.aside)
+    }
+
+    /// Returns the branches of all copies that this node has or has fetched.
+    fn known(&self) -> Vec<Branch> {
+        let fetched = match &self.role {
+            Role::Asking(asking) => asking.copies.as_slice(),
+            _ => &[],
+        };
+        let copies = self.all_copies().chain(fetched);
+        copies.flat_map(Copy::known).cloned().collect()
+    }
+
+    fn as_owner(&self) -> Option<&Owner<T>> {
+        match &self.role {
+            Role::Owner(owner) => Some(owner),
+            _ => None,
+        }
+    }
+
+    fn as_owner_mut(&mut self) -> Option<&mut Owner<T>> {
+        match &mut self.role {
+            Role::Owner(owner) => Some(owner),
+            _ => None,
+        }
+    }
+
+    /// Returns the copy and the last offset that readers may see, if this node serves readers.
+    pub fn served(&self) -> Option<(&Copy, Offset)> {
+        let owner = self.as_owner().filter(|owner| owner.is_serving())?;
+        Some((&owner.copy, owner.committed.unwrap_or_default()))
+    }
+
+    pub fn is_owner(&self) -> bool {
+        self.as_owner().is_some()
+    }
+
+    /// Returns true if this node is the owner and has a report from every live member. Members register their readers
+    /// before they report, so the owner then knows all readers. Silent members are waited for only a few seconds.
+    pub fn has_heard_all(&self) -> bool {
+        self.as_owner().is_some_and(|owner| owner.has_heard_all)
+    }
+
+    pub fn config(&self) -> Option<&Config> {
+        self.newest.as_ref()
+    }
+
+    /// Returns the owner to which requests are sent.
+    pub fn owner(&self) -> Option<Process> {
+        match self.role {
+            Role::Owner(_) => Some(self.me),
+            Role::Asking(_) => None,
+            Role::Follower => self.newest.as_ref().map(|newest| newest.number.owner),
+        }
+    }
+
+    /// Returns true if this node owns the partition, or asks for it, and complete copies are missing.
+    pub fn lacks_copies(&self, members: &Members<'_>) -> bool {
+        match &self.role {
+            Role::Owner(owner) => !owner.has_copies(members),
+            Role::Asking(_) => true,
+            Role::Follower => false,
+        }
+    }
+
+    /// Returns true if nothing is due until a message, a connection or a change of members arrives.
+    pub fn is_settled(&self, members: &Members<'_>) -> bool {
+        match &self.role {
+            Role::Owner(owner) => owner.is_settled(members),
+            Role::Asking(_) => false,
+            Role::Follower => {
+                let newest = self.newest.as_ref().map(|newest| newest.number);
+                newest == Some(self.promised)
+                    && members.live.contains(&self.promised.owner)
+                    && self.is_at_home(members)
+            }
+        }
+    }
+
+    /// Returns true if this node has the role that the ring gives it: owner, complete replica, or no copy.
+    pub fn is_at_home(&self, members: &Members<'_>) -> bool {
+        let mut wanted = members.wanted().iter();
+        match wanted.position(|node| *node == self.me) {
+            None => self.copy().is_none(),
+            Some(0) => self.is_owner(),
+            Some(_) => self.copy().is_some_and(Copy::is_complete),
+        }
+    }
+
+    // ---- clients -------------------------------------------------------------------------------
+
+    /// Returns the place from which a client reads on; see [`Copy::resume`].
+    ///
+    /// # Errors
+    /// [`Outcome::NotOwner`], and [`Outcome::Busy`] while a merge of other copies may make the position known.
+    pub fn subscribe(
+        &self,
+        stream: &StreamKey,
+        from: Resume,
+        is_reader: bool,
+    ) -> Result<Resumed, Outcome> {
+        let owner = self.as_owner().ok_or(Outcome::NotOwner)?;
+        let copy = &owner.copy;
+        // The client may have read further at another owner. An older position would bring these messages again.
+        let is_ahead = |at: Position| Some(at.offset) > owner.committed && copy.history().knows(at);
+        if !owner.is_serving() || matches!(from, Resume::After(at) if is_ahead(at)) {
+            return Err(Outcome::Busy);
+        }
+        let committed = owner.committed.unwrap_or_default();
+        let resumed = copy.resume(stream, from, committed, is_reader);
+        // No other copy can make the position known any more, so the client gets everything.
+        let unknown = owner.has_heard_all.then_some(Resume::Unknown);
+        let resumed = resumed.or_else(|| copy.resume(stream, unknown?, committed, false));
+        resumed.ok_or(Outcome::Busy)
+    }
+
+    /// Returns the copy and the number of copies that a new message will have, if this node accepts messages now.
+    pub fn accepting(&self) -> Option<(&Copy, usize)> {
+        let owner = self.as_owner().filter(|owner| !owner.is_handing_over)?;
+        Some((&owner.copy, 1 + owner.counted().count()))
+    }
+
+    /// Applies an operation and sends it to the replicas. Returns its offset, or `None` if this node is not the owner.
+    pub fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Option<Offset> {
+        let owner = self.as_owner_mut()?;
+        let offset = owner.append(step, operation);
+        owner.commit(step);
+        Some(offset)
+    }
+
+    /// Tells a sender the outcomes of its messages once the accepted ones are committed. Each comes with the offset of the
+    /// message, or with 0 if it was refused.
+    pub fn wait(&mut self, step: &mut Step<'_, T>, to: T, outcomes: Vec<(Offset, Outcome)>) {
+        let last = outcomes.iter().map(|(offset, _)| *offset).max();
+        let last = last.unwrap_or_default();
+        let waiter = Waiter { last, to, outcomes };
+        match self.as_owner_mut() {
+            Some(owner) if last > 0 => {
+                owner.waiters.push_back(waiter);
+                owner.commit(step);
+            }
+            _ => step.out.push(waiter.settle((1, 1), |_| 0)),
+        }
+    }
+
+    /// Records that every node with members of this room has its messages up to `through`. Returns true if this is new.
+    pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
+        let owner = self.as_owner_mut();
+        owner.is_some_and(|owner| owner.copy.mark_delivered(room, through))
+    }
+
+    // ---- time and members ----------------------------------------------------------------------
+
+    /// Does the work that is due. Call it every 250 ms, and when the members or the ring have changed.
+    pub fn tick(&mut self, step: &mut Step<'_, T>) {
+        let is_live = |node: &Process| step.live.contains(node);
+        self.lending.retain(|to, _| is_live(to));
+        let is_late = |(_, at)| step.now >= at + FETCH_MS;
+        (self.fetches).retain(|from, fetch| is_live(from) && !fetch.asked.is_some_and(is_late));
+        if self.is_settled(step) {
+            return;
+        }
+        if matches!(self.role, Role::Follower) {
+            self.look_for_owner(step);
+            // A transfer may have been dropped. A replica outside the configuration waits for the next `Follow` instead.
+            let mut newest = self.newest.iter();
+            if newest.any(|newest| newest.includes(self.me)) {
+                self.fetch_missing(step);
+            }
+        }
+        if let Role::Asking(asking) = &mut self.role {
+            for member in std::mem::take(&mut asking.refusals) {
+                self.ask_member(step, member);
+            }
+        }
+        self.advance(step);
+    }
+
+    /// Handles a new connection to a node. Messages on the old connection may be lost.
+    pub fn connected(&mut self, step: &mut Step<'_, T>, node: Process) {
+        self.fetches.remove(&node);
+        self.lending.remove(&node);
+        self.passed = None;
+        self.ask_again(step, node);
+    }
+
+    pub fn transfers(&self) -> impl Iterator<Item = Process> {
+        let fetches = self.fetches.iter();
+        let waiting = fetches.filter(|(_, fetch)| fetch.asked.is_none());
+        waiting.map(|(from, _)| *from)
+    }
+
+    /// Requests the next part of another node's copies, now that the connection may carry it.
+    pub fn next_part(&mut self, step: &mut Step<'_, T>, from: Process) {
+        let fetch = self.fetches.get(&from);
+        let Some(fetch) = fetch.filter(|fetch| fetch.asked.is_none()) else {
+            return;
+        };
+        let known = match &self.role {
+            _ if fetch.has_begun => Vec::new(),
+            Role::Follower => self.copy.iter().map(|copy| copy.branch.clone()).collect(),
+            // This node may open with one of the copies, and then needs all its streams.
+            Role::Asking(_) => [vec![Branch::default()], self.known()].concat(),
+            Role::Owner(_) => self.known(),
+        };
+        self.last_fetch = self.last_fetch.wrapping_add(1);
+        let id = self.last_fetch;
+        if let Some(fetch) = self.fetches.get_mut(&from) {
+            (fetch.has_begun, fetch.asked) = (true, Some((id, step.now)));
+        }
+        if let Role::Asking(asking) = &mut self.role {
+            asking.since = step.now;
+        }
+        step.send(from, ReplicaMessage::Fetch { id, known });
+    }
+
+    // ---- other nodes ---------------------------------------------------------------------------
+
+    pub fn receive(&mut self, step: &mut Step<'_, T>, from: Process, message: ReplicaMessage) {
+        match message {
+            ReplicaMessage::Append {
+                attempt,
+                offset,
+                operations,
+            } => {
+                return match self.followed(from, attempt) {
+                    Some(copy) if copy.end() + 1 == offset => {
+                        for operation in &operations {
+                            copy.apply(step.now, operation);
+                        }
+                        self.acknowledge(step, from, false);
+                    }
+                    _ => self.report(step, from, &[], true),
+                };
+            }
+            ReplicaMessage::Acked {
+                attempt,
+                offset,
+                is_complete,
+            } => {
+                if let Role::Owner(owner) = &mut self.role
+                    && !owner.acked(step.now, from, (attempt, offset, is_complete))
+                    && !owner.is_handing_over
+                {
+                    return owner.commit(step);
+                }
+            }
+            ReplicaMessage::Fetch { id, known } => return self.lend(step, from, id, &known),
+            ReplicaMessage::Part(part) => self.take_part(step, from, part),
+            ReplicaMessage::Owner { config, known } => {
+                self.heard_of_owner(step, from, &config, &known);
+                if config.number.owner != from {
+                    // The sender knows by now that the owner is dead, so it no longer refuses.
+                    self.ask_member(step, from);
+                    if self.promised.owner == from {
+                        // The sender has stopped asking, so this node no longer leaves the take-over to it.
+                        self.yielded = None;
+                    }
+                }
+            }
+            ReplicaMessage::Ask {
+                number,
+                newest,
+                known,
+            } => self.asked(step, from, (number, newest, &known)),
+            ReplicaMessage::Report(report) => self.reported(step, from, report),
+            ReplicaMessage::Follow {
+                number,
+                known,
+                whole,
+                at_once,
+            } => {
+                if self.obeys(number) && self.follow(step.now, number, (&known, whole)) {
+                    let is_complete = self.copy().is_some_and(Copy::is_complete);
+                    self.acknowledge(step, from, is_complete);
+                    self.fetch_missing(step);
+                    if at_once {
+                        self.next_part(step, from);
+                    }
+                } else {
+                    self.report(step, from, &[], true);
+                }
+            }
+            ReplicaMessage::Remove { number, known } => {
+                if self.obeys(number) && !self.has_news_for(&known) {
+                    self.copy = None;
+                    self.aside.clear();
+                    self.fetches.clear();
+                    self.lending.clear();
+                } else {
+                    self.report(step, from, &[], true);
+                }
+            }
+        }
+        self.advance(step);
+    }
+
+    /// Returns the copy if this owner may write to it under this attempt.
+    fn followed(&mut self, from: Process, attempt: u32) -> Option<&mut Copy> {
+        // A promise to another node seals the copy.
+        let obeys = matches!(self.role, Role::Follower) && self.promised.owner == from;
+        let copy = self.copy.as_deref_mut()?;
+        (obeys && self.attempt == attempt && copy.owner == from).then_some(copy)
+    }
+
+    /// Promises this number. Returns false if the node has promised a higher one or is not a follower.
+    fn obeys(&mut self, number: Number) -> bool {
+        let obeys = number >= self.promised && matches!(self.role, Role::Follower);
+        if obeys {
+            self.promised = number;
+        }
+        obeys
+    }
+
+    /// Acknowledges the operations of the owner. A complete copy replaces the earlier ones.
+    fn acknowledge(&mut self, step: &mut Step<'_, T>, to: Process, is_complete: bool) {
+        if is_complete {
+            self.aside.clear();
+            // The ids have arrived. A transfer that began before would have them without all of their messages.
+            self.lending.clear();
+        }
+        // This acknowledgement covers the one before, if this step has several operations.
+        step.out.pop_if(|last| {
+            matches!(last, Output::Send { to: node, message: ReplicaMessage::Acked { is_complete: false, .. } }
+                if *node == to)
+        });
+        let message = ReplicaMessage::Acked {
+            attempt: self.attempt,
+            offset: self.copy().map_or(0, Copy::end),
+            is_complete,
+        };
+        step.send(to, message);
+    }
+
+    /// Begins to follow an owner. Refuses if this node has operations that the owner lacks, or not all up to `whole`.
+    fn follow(&mut self, now: Millis, number: Number, (known, whole): (&[Branch], Offset)) -> bool {
+        let is_open = |branch: &&Branch| !branch.history.0.is_empty();
+        let first = known.first().filter(is_open);
+        let Some(Branch { history, .. }) = first.filter(|_| !self.has_news_for(known)) else {
+            return false;
+        };
+        let is_continued =
+            |copy: &Copy| copy.branch.is_continued_by(history) && whole <= copy.branch.whole;
+        if !self.copy().is_some_and(is_continued) {
+            if whole > 0 {
+                // The owner may have chosen `whole` before it removed this copy.
+                return false;
+            }
+            // Keep the old copy until the new one is complete: some messages may exist nowhere else.
+            let mut new = Box::new(Copy::new(number.owner, &self.budget));
+            if let Some((journal, id)) = &self.journal {
+                new.record(now, journal, *id);
+            }
+            let old = self.copy.replace(new).filter(|old| !old.is_empty());
+            self.aside.extend(old.map(|old| *old));
+        }
+        let copy = self.copy.as_mut().expect("made above");
+        copy.follow(number.owner, history.clone(), whole);
+        self.attempt = number.round;
+        self.fetches.clear();
+        self.lending.clear();
+        true
+    }
+
+    /// Returns true if this node's copies have operations that are not in `known`.
+    fn has_news_for(&self, known: &[Branch]) -> bool {
+        let mut branches = self.all_copies().flat_map(Copy::known);
+        branches.any(|branch| !branch.is_covered_by(known))
+    }
+
+    fn report(&self, step: &mut Step<'_, T>, to: Process, known: &[Branch], is_refusal: bool) {
+        let report = Report {
+            promised: self.promised,
+            newest: self.newest.clone(),
+            branch: self.copy().map(|copy| copy.branch.clone()),
+            has_more: !is_refusal && self.has_news_for(known),
+            is_refusal,
+        };
+        step.send(to, ReplicaMessage::Report(report));
+    }
+
+    // ---- transfers of copies -------------------------------------------------------------------
+
+    /// Fetches what a replica's copy lacks, from its owner.
+    fn fetch_missing(&mut self, step: &mut Step<'_, T>) {
+        let owner = self.promised.owner;
+        let copy = self.followed(owner, self.attempt);
+        if copy.is_some_and(|copy| !copy.is_complete()) {
+            self.fetch(step, owner);
+        }
+    }
+
+    /// Queues a transfer of another node's copies to this one, unless it is under way.
+    fn fetch(&mut self, step: &mut Step<'_, T>, from: Process) {
+        if let btree_map::Entry::Vacant(fetch) = self.fetches.entry(from) {
+            fetch.insert(Fetching::default());
+            step.out.push(Output::WantsPart(from));
+        }
+    }
+
+    /// Sends the next part of the copies that `to` lacks.
+    fn lend(&mut self, step: &mut Step<'_, T>, to: Process, id: u32, known: &[Branch]) {
+        if !known.is_empty() {
+            let copies = self.all_copies().enumerate();
+            let left = copies.filter_map(|(place, copy)| Some((place, copy.new_after(known)?)));
+            let (left, streams) = (left.collect(), None);
+            self.lending.insert(to, Lending { left, streams });
+        }
+        let Some(mut lending) = self.lending.remove(&to) else {
+            return self.report(step, to, &[], true);
+        };
+        let mut part = Part {
+            id,
+            ..Part::default()
+        };
+        if let Some((place, since)) = lending.left.pop()
+            && let Some(copy) = self.all_copies().nth(place)
+        {
+            let is_first = lending.streams.is_none();
+            let keys = (lending.streams).get_or_insert_with(|| copy.changed_after(since));
+            let mut bytes = 0;
+            keys.retain(|key| {
+                if bytes >= step.part_bytes {
+                    return true;
+                }
+                let Some(state) = copy.state_of(step.now, key) else {
+                    // The stream is empty now, but may get messages before the end.
+                    return true;
+                };
+                bytes += state.size();
+                part.streams.push(state);
+                false
+            });
+            let is_done = bytes < step.part_bytes;
+            let ids_after = if is_done { since } else { Offset::MAX };
+            part.branch = is_first.then(|| copy.branch.clone());
+            part.rest = (is_first || is_done).then(|| copy.rest(ids_after));
+            part.end = copy.end();
+            if is_done {
+                lending.streams = None;
+            } else {
+                lending.left.push((place, since));
+            }
+        }
+        part.is_last = lending.left.is_empty();
+        if !part.is_last {
+            self.lending.insert(to, lending);
+        }
+        step.send(to, ReplicaMessage::Part(part));
+    }
+
+    fn take_part(&mut self, step: &mut Step<'_, T>, from: Process, part: Part) {
+        let asked = self.fetches.get(&from).and_then(|fetch| fetch.asked);
+        let asked = asked.filter(|(id, _)| *id == part.id);
+        let Some(mut fetch) = asked.and_then(|_| self.fetches.remove(&from)) else {
+            return;
+        };
+        if matches!(self.role, Role::Follower) {
+            let copy = self.followed(from, self.attempt);
+            // Otherwise the copy is sealed, or the owner has left this replica out or is no longer the owner.
+            let history = part.branch.as_ref().map(|branch| &branch.history);
+            let fits = |copy: &&mut Copy| {
+                copy.end() == part.end && history.is_none_or(|history| history == copy.history())
+            };
+            let Some(copy) = copy.filter(fits) else {
+                return;
+            };
+            copy.add(step.now, part.streams, part.rest, part.is_last);
+            if part.is_last {
+                copy.fill();
+                return self.acknowledge(step, from, true);
+            }
+        } else {
+            if let Some(branch) = part.branch {
+                let mut copy = Copy::new(from, &self.budget);
+                copy.branch = branch;
+                fetch.copies.push(copy);
+            }
+            if let Some(copy) = fetch.copies.last_mut() {
+                if copy.end() != part.end {
+                    // The member's copy has changed since the first part.
+                    return self.ask_again(step, from);
+                }
+                copy.add(step.now, part.streams, part.rest, true);
+            }
+        }
+        // The member still sends its copies, so the wait starts again.
+        match &mut self.role {
+            Role::Follower => {}
+            Role::Asking(asking) => asking.since = step.now,
+            Role::Owner(owner) => {
+                let state = owner.peer(from).map(|peer| &mut peer.state);
+                if let Some(State::Unheard { since, .. }) = state {
+                    *since = step.now;
+                }
+            }
+        }
+        if !part.is_last {
+            fetch.asked = None;
+            self.fetches.insert(from, fetch);
+            return step.out.push(Output::WantsPart(from));
+        }
+        match &mut self.role {
+            Role::Follower => {}
+            Role::Asking(asking) => {
+                asking.copies.append(&mut fetch.copies);
+                self.ask_member(step, from);
+            }
+            Role::Owner(owner) => {
+                let root = Some(owner.config.root);
+                let began_earlier =
+                    |other: &mut Copy| other.branch.whole > 0 && other.history().root() < root;
+                let earlier: Vec<Copy> = fetch.copies.extract_if(.., began_earlier).collect();
+                if !earlier.is_empty() {
+                    // This owner began without the partition's past. It asks, to continue the older history.
+                    self.newest = Some(owner.config.clone());
+                    self.stop(step);
+                    self.aside.extend(earlier);
+                    return self.ask(step);
+                }
+                owner.merge(step, &fetch.copies);
+                owner.ask_again(step.now, from);
+            }
+        }
+    }
+
+    // ---- owners and askers ---------------------------------------------------------------------
+
+    fn heard_of_owner(
+        &mut self,
+        step: &mut Step<'_, T>,
+        from: Process,
+        config: &Config,
+        known: &[Branch],
+    ) {
+        let number = config.number;
+        let is_live = step.live.contains(&number.owner) && number.owner != self.me;
+        let was_owner = self.is_owner();
+        if let Role::Owner(owner) = &mut self.role {
+            if !is_live || !config.beats(&owner.config) {
+                if number > owner.announced {
+                    owner.outbid(step, number.round);
+                } else {
+                    owner.announce_to(step, from);
+                }
+                return;
+            }
+            self.newest = None;
+        }
+        match &self.newest {
+            Some(newest) if number < newest.number && from != number.owner => {
+                // Otherwise two nodes could each wait for the other one to take over.
+                let (config, known) = (newest.clone(), Vec::new());
+                return step.send(from, ReplicaMessage::Owner { config, known });
+            }
+            Some(newest) if number <= newest.number => {}
+            _ => self.newest = Some(config.clone()),
+        }
+        if is_live {
+            self.stop(step);
+        } else if number.owner == self.me && matches!(self.role, Role::Follower) {
+            self.take_office(step, number, known);
+        }
+        if from != number.owner {
+            return;
+        }
+        self.yielded = None;
+        // An owner that stops reports its own number, which others may follow.
+        if number >= self.promised && !was_owner {
+            self.promised = number;
+            let follows = self.copy().is_some_and(|copy| copy.owner == from);
+            if follows && config.includes(self.me) {
+                return;
+            }
+        }
+        self.report(step, from, known, false);
+    }
+
+    /// Takes over because another node names this one as the owner. The old owner hands over now, or did so earlier.
+    fn take_office(&mut self, step: &mut Step<'_, T>, number: Number, known: &[Branch]) {
+        let owners = known.first().map(|branch| &branch.history);
+        let has_everything =
+            |copy: &Copy| copy.is_complete() && owners == Some(&copy.branch.history);
+        if number >= self.promised && self.copy().is_some_and(has_everything) {
+            // The number that was sent already stands for a configuration with the old owner's replicas.
+            self.promised = Number::after(number.round, self.me);
+            self.open(step);
+        } else {
+            self.ask(step);
+        }
+    }
+
+    /// Becomes a follower. The outcome of messages that are not committed is unknown.
+    fn stop(&mut self, step: &mut Step<'_, T>) {
+        match std::mem::replace(&mut self.role, Role::Follower) {
+            // The transfer from the owner goes on.
+            Role::Follower => return,
+            Role::Asking(_) => {}
+            Role::Owner(owner) => {
+                // Other members know this number, so the next owner has to exceed it.
+                self.promised = self.promised.max(owner.config.number);
+                self.copy = Some(Box::new(owner.copy));
+                let waiters = owner.waiters.into_iter();
+                (step.out).extend(waiters.map(|waiter| waiter.settle((1, 1), |_| 0)));
+            }
+        }
+        self.fetches.clear();
+    }
+
+    fn asked(
+        &mut self,
+        step: &mut Step<'_, T>,
+        from: Process,
+        (number, newest, known): (Number, Option<Config>, &[Branch]),
+    ) {
+        let own = self.newest.as_ref().map(|newest| newest.number);
+        if let Some(newest) = newest.filter(|newest| Some(newest.number) > own) {
+            self.heard_of_owner(step, from, &newest, &[]);
+        }
+        if let Role::Owner(owner) = &self.role {
+            return owner.announce_to(step, from);
+        }
+        let owner = self.newest.as_ref().map(|newest| newest.number.owner);
+        let follows = owner
+            .is_some_and(|owner| owner != from && owner != self.me && step.live.contains(&owner));
+        if number >= self.promised && !follows {
+            self.promised = number;
+            let is_owner = owner == Some(from);
+            if !is_owner && step.live.contains(&from) && self.has_more_than(known) {
+                // This node can take over without a transfer. Members that follow the asker would refuse it.
+                return self.ask(step);
+            }
+            self.yielded = Some(step.now);
+            self.stop(step);
+        }
+        self.report(step, from, known, false);
+    }
+
+    /// Returns true if this node's copy is complete, and `known` covers only a part of it.
+    fn has_more_than(&self, known: &[Branch]) -> bool {
+        self.copy().is_some_and(|copy| {
+            let mine: Vec<Branch> = copy.known().cloned().collect();
+            copy.is_complete()
+                && known.iter().all(|branch| branch.is_covered_by(&mine))
+                && !mine.iter().all(|branch| branch.is_covered_by(known))
+        })
+    }
+
+    fn reported(&mut self, step: &mut Step<'_, T>, from: Process, report: Report) {
+        if report.is_refusal {
+            self.fetches.remove(&from);
+        }
+        let own = self.newest.as_ref().map(|newest| newest.number);
+        let is_asking = matches!(self.role, Role::Asking(_));
+        let is_news = |newest: &&Config| is_asking || Some(newest.number) > own;
+        if let Some(newest) = report.newest.as_ref().filter(is_news) {
+            self.heard_of_owner(step, from, newest, &[]);
+        }
+        match &mut self.role {
+            Role::Follower => {}
+            Role::Asking(asking) => {
+                if report.promised > self.promised {
+                    self.promised = report.promised;
+                    if self.newest.is_none() && report.promised.owner == from {
+                        // After a restart of all nodes: the member knows the number from its disk, and does not ask.
+                        return self.ask(step);
+                    }
+                    self.yielded = Some(step.now);
+                    self.stop(step);
+                } else if report.promised < self.promised {
+                    asking.refusals.insert(from);
+                } else if report.has_more {
+                    self.fetch(step, from);
+                } else if report.is_refusal {
+                    self.ask_member(step, from);
+                } else {
+                    asking.reports.entry(from).or_insert(report);
+                }
+            }
+            Role::Owner(owner) => {
+                // Members that have not heard of the present number may follow a rival.
+                if report.promised > owner.announced && report.promised.owner != self.me {
+                    owner.outbid(step, report.promised.round);
+                }
+                if report.has_more {
+                    self.fetch(step, from);
+                } else {
+                    owner.reported(step.now, from, report);
+                }
+            }
+        }
+    }
+
+    /// Asks all live members for permission to take over.
+    fn ask(&mut self, step: &mut Step<'_, T>) {
+        let newest = self.newest.as_ref().map_or(0, |newest| newest.number.round);
+        self.promised = Number::after(self.promised.round.max(newest), self.me);
+        self.yielded = None;
+        self.fetches.clear();
+        self.role = Role::Asking(Box::new(Asking {
+            since: step.now,
+            ..Asking::default()
+        }));
+        for &node in step.live.iter().filter(|&&node| node != self.me) {
+            self.ask_member(step, node);
+        }
+    }
+
+    /// Asks a member again for its report, as owner or asker.
+    fn ask_again(&mut self, step: &mut Step<'_, T>, node: Process) {
+        match &mut self.role {
+            Role::Owner(owner) => owner.ask_again(step.now, node),
+            _ => self.ask_member(step, node),
+        }
+    }
+
+    /// Asks a member for permission to take over, unless it has answered.
+    fn ask_member(&self, step: &mut Step<'_, T>, to: Process) {
+        if let Role::Asking(asking) = &self.role
+            && !asking.reports.contains_key(&to)
+            && !self.fetches.contains_key(&to)
+        {
+            let message = ReplicaMessage::Ask {
+                number: self.promised,
+                newest: self.newest.clone(),
+                known: self.known(),
+            };
+            step.send(to, message);
+        }
+    }
+
+    /// Returns true if the copies here together have everything that a member of the newest configuration had, so that no
+    /// message is lost. `None` if neither this node nor a member that has reported knows a configuration.
+    fn has_newest(&self) -> Option<bool> {
+        let reports = match &self.role {
+            Role::Asking(asking) => Some(&asking.reports),
+            _ => None,
+        };
+        let reports = reports.into_iter().flatten();
+        let configs = reports.clone().map(|(_, report)| &report.newest);
+        let configs = configs.flatten().chain(&self.newest);
+        let newest = configs.max_by_key(|config| config.number)?;
+        let known = self.known();
+        let own = self.copy().map(|copy| (self.me, &copy.branch));
+        let reported = reports.filter_map(|(node, report)| Some((*node, report.branch.as_ref()?)));
+        let mut branches = own.into_iter().chain(reported);
+        Some(branches.any(|(node, branch)| {
+            newest.covers(node, branch) && branch.history.is_in(&known, 0, Offset::MAX)
+        }))
+    }
+
+    /// Becomes the owner with the best copy, and merges the other copies into it. `promised` is the epoch's number.
+    fn open(&mut self, step: &mut Step<'_, T>) {
+        let has_newest = self.has_newest();
+        let is_handed_over = matches!(self.role, Role::Follower);
+        let asking = match std::mem::replace(&mut self.role, Role::Follower) {
+            Role::Asking(asking) => *asking,
+            _ => Asking::default(),
+        };
+        let own = self.copy.take().map(|copy| *copy);
+        let mut copies: Vec<Copy> = own.into_iter().chain(self.aside.drain(..)).collect();
+        copies.extend(asking.copies);
+        self.lending.clear();
+        let lossy = !has_newest.unwrap_or_else(|| {
+            // After a restart of all nodes nobody knows a configuration.
+            let known: Vec<Branch> = copies.iter().flat_map(Copy::known).cloned().collect();
+            let mut histories = copies.iter().map(Copy::history);
+            histories.all(|history| history.is_in(&known, 0, Offset::MAX))
+        });
+        let mut copy = match best(&copies) {
+            Some(place) if copies[place].is_complete() => copies.swap_remove(place),
+            // The part after the gap is merged like a separate copy.
+            Some(place) => copies[place].before_gap(),
+            None => Copy::new(self.me, &self.budget),
+        };
+        if let (None, Some((journal, id))) = (&copy.log, &self.journal) {
+            copy.record(step.now, journal, *id);
+        }
+        copy.open(self.promised, lossy);
+        let is_strict = self.journal.as_ref().map(|(journal, _)| journal.is_strict);
+        let mut owner = Owner::new(self.promised, copy, is_strict);
+        if let Some(before) = self.newest.take_if(|_| is_handed_over) {
+            // The old owner's replicas have everything until this owner commits something without them.
+            owner.config.replicas = before.replicas;
+        }
+        owner.merge(step, &copies);
+        owner.announce(step);
+        self.newest = Some(owner.config.clone());
+        self.role = Role::Owner(Box::new(owner));
+    }
+
+    fn look_for_owner(&mut self, step: &mut Step<'_, T>) {
+        let newest = self.newest.as_ref();
+        let owner = newest.map(|newest| newest.number.owner);
+        let owner = owner.filter(|owner| step.live.contains(owner));
+        let has_promised_itself = self.promised.owner == self.me;
+        let is_late = |since| step.now >= since + YIELD_MS;
+        if has_promised_itself && self.yielded.is_some_and(is_late) {
+            // The next owner cannot be reached after the hand-over. Members that hear its name would refuse this node.
+            self.newest = None;
+            return self.ask(step);
+        }
+        let has_yielded = !has_promised_itself && self.yielded.is_some_and(|since| !is_late(since));
+        let waits = has_yielded && step.live.contains(&self.promised.owner);
+        let to = match owner {
+            Some(owner) if owner != self.me => Some(owner),
+            _ if waits => None,
+            // Other nodes take this one for the owner, so none of them will ask.
+            Some(_) => Some(self.me),
+            None => self.successor(step),
+        };
+        match (to, newest) {
+            (Some(to), _) if to == self.me => self.ask(step),
+            (Some(to), Some(newest)) if newest.number != self.promised || owner.is_none() => {
+                let passed = self.passed.filter(|it| (it.0, it.1) == (to, newest.number));
+                let is_due = match passed {
+                    Some((_, _, at)) => step.is_silent(to, at, PASS_MS),
+                    // A live owner is probably about to announce itself.
+                    None => owner.is_none(),
+                };
+                if is_due || passed.is_none() {
+                    self.passed = Some((to, newest.number, step.now));
+                }
+                if is_due {
+                    let (config, known) = (newest.clone(), Vec::new());
+                    step.send(to, ReplicaMessage::Owner { config, known });
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Returns the node that should replace a dead owner: a live complete replica, else the ring's first node.
+    fn successor(&self, members: &Members<'_>) -> Option<Process> {
+        let replicas = self.newest.iter().flat_map(|newest| &newest.replicas);
+        let mut complete = replicas.filter(|replica| replica.is_complete);
+        let live = complete.find(|replica| members.live.contains(&replica.node));
+        let first = members.preference.first().copied();
+        live.map(|replica| replica.node).or(first)
+    }
+
+    /// Does what has become possible: opens the partition, or continues the owner's work.
+    fn advance(&mut self, step: &mut Step<'_, T>) {
+        if let Role::Asking(asking) = &self.role {
+            let mut others = step.live.iter().filter(|node| **node != self.me);
+            let has_all = others.all(|node| asking.reports.contains_key(node));
+            // This node schedules its fetches itself, so a fetch that has not begun is no sign of a silent member.
+            let is_waiting = self.transfers().next().is_some();
+            let waited = step.now.saturating_sub(asking.since);
+            let is_late = !is_waiting
+                && (waited >= ASK_MAX_MS || (waited >= ASK_MS && self.has_newest() == Some(true)));
+            if self.newest.as_ref().map(|newest| newest.number) >= Some(self.promised) {
+                self.ask(step);
+            } else if has_all || is_late {
+                self.open(step);
+            }
+        }
+        let Role::Owner(owner) = &mut self.role else {
+            return;
+        };
+        let successor = owner.advance(step);
+        let mut config = owner.config.clone();
+        if let Some(to) = successor {
+            config.number = Number::after(config.number.round, to);
+            config.replicas.retain(|replica| replica.node != to);
+            let (node, is_complete) = (self.me, true);
+            config.replicas.push(Replica { node, is_complete });
+            let config = config.clone();
+            let known = owner.copy.known().cloned().collect();
+            step.send(to, ReplicaMessage::Owner { config, known });
+            self.stop(step);
+            self.yielded = Some(step.now);
+        }
+        self.newest = Some(config);
+    }
+}
+
+// ---- the owner ----------------------------------------------------------------------------------
+
+/// Another member, as the owner knows it.
+#[derive(Debug)]
+struct Peer {
+    node: Process,
+    state: State,
+    /// The member cannot become a replica before this time, because it did not acknowledge.
+    retry_at: Millis,
+}
+
+#[derive(Debug)]
+enum State {
+    /// The member has not reported its copies since `since`. The owner last asked at `asked`.
+    Unheard {
+        since: Millis,
+        asked: Option<Millis>,
+    },
+    /// The owner has merged everything that the member holds. Once `merged` is committed, that copy is redundant.
+    Idle {
+        copy: Option<Branch>,
+        merged: Offset,
+    },
+    Following(Progress),
+}
+
+impl State {
+    fn unheard(since: Millis) -> Self {
+        let asked = None;
+        Self::Unheard { since, asked }
+    }
+}
+
+#[derive(Debug)]
+struct Progress {
+    /// Round of the last `Follow`.
+    attempt: u32,
+    /// Last acknowledged operation. `None` until the replica confirms `Follow` and counts for commits.
+    acked: Option<Offset>,
+    /// An incomplete replica lacks the operations after `whole` up to `start`.
+    whole: Offset,
+    start: Offset,
+    is_complete: bool,
+    /// Last time when the replica acknowledged something or had nothing to acknowledge.
+    heard_ms: Millis,
+}
+
+impl Progress {
+    fn holds(&self, offset: Offset) -> bool {
+        let is_copied = self.is_complete || offset <= self.whole || offset > self.start;
+        is_copied && self.acked >= Some(offset)
+    }
+}
+
+/// A sender that waits until its messages are committed.
+#[derive(Debug)]
+struct Waiter<T> {
+    /// Offset of the last accepted one.
+    last: Offset,
+    to: T,
+    /// The outcome of each message, with its offset, or with 0 if the message was refused.
+    outcomes: Vec<(Offset, Outcome)>,
+}
+
+impl<T> Waiter<T> {
+    /// Tells the sender the outcomes. Accepted messages that fewer than `min` nodes hold have an unknown outcome. Counts at
+    /// most `max` copies, because there may be more while a partition moves.
+    fn settle(self, (min, max): (usize, usize), holders: impl Fn(Offset) -> usize) -> Output<T> {
+        let mut copies = max;
+        let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
+            if offset > 0 {
+                let held = holders(offset);
+                if held < min {
+                    return Outcome::Unknown;
+                }
+                copies = copies.min(held);
+            }
+            outcome
+        });
+        Output::Settled {
+            outcomes: outcomes.collect(),
+            copies,
+            to: self.to,
+        }
+    }
+}
+
+/// The disk of the owner's node.
+#[derive(Debug)]
+struct OwnDisk {
+    /// True if operations are committed only when they are on it. Else only the removal of other copies waits for it.
+    is_strict: bool,
+    /// Last operation that is on it.
+    written: Offset,
+    /// Last operation that the owner waits for.
+    awaited: Offset,
+}
+
+/// The owner's work: orders operations, commits them, and brings replicas up to date.
+#[derive(Debug)]
+struct Owner<T> {
+    config: Config,
+    /// The last number that was announced to all members. [`Self::follow`] takes a higher one without an announcement.
+    announced: Number,
+    copy: Copy,
+    /// Last operation that readers may see. `None` until the first commit of this owner.
+    committed: Option<Offset>,
+    /// Last operation that came from another copy. Readers wait until it is committed. Otherwise a reader that has seen
+    /// some of these messages elsewhere would get a position before them, and later all of them again.
+    merged: Offset,
+    peers: Vec<Peer>,
+    /// True if every live member has reported its copies or has had [`PATIENCE_MS`] to do so.
+    has_heard_all: bool,
+    waiters: VecDeque<Waiter<T>>,
+    changed: VecDeque<(Offset, StreamKey)>,
+    /// Number of replicas that an operation waits for.
+    wanted: usize,
+    short_since: Option<Millis>,
+    /// Operation by which all wanted replicas must prove that they live, before the owner removes other copies.
+    barrier: Option<Offset>,
+    /// Time since which another node could take over as the ring's first one, with all wanted replicas complete.
+    ready_since: Option<Millis>,
+    /// The owner accepts nothing new, so that the replicas get everything.
+    is_handing_over: bool,
+    disk: Option<OwnDisk>,
+}
+
+impl<T> Owner<T> {
+    /// Opens the partition. If its copies are also kept on disk, `is_strict` says what waits for that; see [`OwnDisk`].
+    fn new(number: Number, copy: Copy, is_strict: Option<bool>) -> Self {
+        let root = copy.history().root().unwrap_or(number);
+        let disk = is_strict.map(|is_strict| OwnDisk {
+            is_strict,
+            written: 0,
+            awaited: 0,
+        });
+        Self {
+            config: Config {
+                number,
+                root,
+                replicas: Vec::new(),
+            },
+            announced: Number::ZERO,
+            committed: None,
+            merged: copy.end(),
+            copy,
+            peers: Vec::new(),
+            has_heard_all: false,
+            waiters: VecDeque::new(),
+            changed: VecDeque::new(),
+            wanted: usize::MAX,
+            short_since: None,
+            barrier: None,
+            ready_since: None,
+            is_handing_over: false,
+            disk,
+        }
+    }
+
+    fn me(&self) -> Process {
+        self.config.number.owner
+    }
+
+    fn peer(&mut self, node: Process) -> Option<&mut Peer> {
+        self.peers.iter_mut().find(|peer| peer.node == node)
+    }
+
+    /// Returns true if readers are served: everything that was merged is committed.
+    fn is_serving(&self) -> bool {
+        self.committed >= Some(self.merged)
+    }
+
+    fn following(&self) -> impl Iterator<Item = (Process, &Progress)> {
+        self.peers.iter().filter_map(|peer| match &peer.state {
+            State::Following(progress) => Some((peer.node, progress)),
+            _ => None,
+        })
+    }
+
+    /// Returns the last acknowledged operation of each replica that counts for commits.
+    fn counted(&self) -> impl Iterator<Item = Offset> {
+        self.following().filter_map(|(_, progress)| progress.acked)
+    }
+
+    fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
+        let offset = self.copy.apply(step.now, operation);
+        if let Some(stream) = operation.stream() {
+            self.changed.push_back((offset, stream.clone()));
+        }
+        for peer in &mut self.peers {
+            let State::Following(progress) = &mut peer.state else {
+                continue;
+            };
+            if progress.acked == Some(offset - 1) {
+                progress.heard_ms = step.now;
+            }
+            let (attempt, operation) = (progress.attempt, operation.clone());
+            // The operations of one step travel in one message.
+            if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
+                .rfind(|output| matches!(output, Output::Send { to, .. } if *to == peer.node))
+                && let ReplicaMessage::Append { operations, .. } = message
+                && operations.len() < TOGETHER_MAX
+                && operation.size() < TOGETHER_BYTES
+            {
+                operations.push(operation);
+                continue;
+            }
+            let message = ReplicaMessage::Append {
+                attempt,
+                offset,
+                operations: vec![operation],
+            };
+            step.send(peer.node, message);
+        }
+        offset
+    }
+
+    /// Asks a member for its copies: it had more than this copy, or messages on the old connection may be lost.
+    fn ask_again(&mut self, now: Millis, node: Process) {
+        if let Some(peer) = self.peer(node) {
+            peer.state = State::unheard(now);
+        }
+    }
+
+    /// Takes a number above `round`, so that all members follow this owner again.
+    fn outbid(&mut self, step: &mut Step<'_, T>, round: u32) {
+        let round = self.config.number.round.max(round);
+        self.config.number = Number::after(round, self.me());
+        self.announce(step);
+    }
+
+    fn announce(&mut self, step: &mut Step<'_, T>) {
+        self.announced = self.config.number;
+        for &to in step.live.iter().filter(|&&node| node != self.me()) {
+            self.announce_to(step, to);
+        }
+    }
+
+    fn announce_to(&self, step: &mut Step<'_, T>, to: Process) {
+        let config = self.config.clone();
+        let known = self.copy.known().cloned().collect();
+        step.send(to, ReplicaMessage::Owner { config, known });
+    }
+
+    fn merge(&mut self, step: &mut Step<'_, T>, others: &[Copy]) {
+        let known: Vec<Branch> = self.copy.known().cloned().collect();
+        for operation in self.copy.missing_messages(others) {
+            self.merged = self.append(step, &operation);
+        }
+        for other in others {
+            for operation in self.copy.missing_rest(&known, other) {
+                self.merged = self.append(step, &operation);
+            }
+        }
+    }
+
+    /// Handles the report of a member that has no more than this owner.
+    fn reported(&mut self, now: Millis, from: Process, report: Report) {
+        if report.is_refusal {
+            return self.ask_again(now, from);
+        }
+        let newest = report.newest.map(|newest| newest.number.owner);
+        // Otherwise this is a late answer to `Ask`. The member reports again when it hears of this owner.
+        let knows_owner = newest == Some(self.me());
+        let (copy, merged) = (report.branch, self.copy.end());
+        let epoch = |history: &History| history.0.last().map(|epoch| epoch.id);
+        let theirs = copy.as_ref().and_then(|branch| epoch(&branch.history));
+        let is_of_owner = theirs == epoch(self.copy.history());
+        let Some(peer) = self.peer(from).filter(|_| knows_owner) else {
+            return;
+        };
+        if let State::Following(progress) = &peer.state {
+            if report.promised.round >= progress.attempt && !is_of_owner {
+                // The member has followed another owner since. Without new operations nothing else would show it.
+                peer.state = State::unheard(now);
+            }
+        } else {
+            peer.state = State::Idle { copy, merged };
+        }
+    }
+
+    /// Handles an acknowledgement. Returns true if the replica counts from now on, or is complete from now on.
+    fn acked(
+        &mut self,
+        now: Millis,
+        from: Process,
+        (attempt, offset, is_complete): (u32, Offset, bool),
+    ) -> bool {
+        let progress = match self.peer(from).map(|peer| &mut peer.state) {
+            Some(State::Following(progress)) if progress.attempt == attempt => progress,
+            _ => return false,
+        };
+        let is_new = progress.acked.is_none() || is_complete;
+        progress.acked = progress.acked.max(Some(offset));
+        progress.is_complete |= is_complete;
+        progress.heard_ms = now;
+        is_new
+    }
+
+    /// Makes a member a replica if its copy is merged.
+    fn follow(&mut self, step: &mut Step<'_, T>, node: Process) {
+        let mut peers = self.peers.iter_mut();
+        let Some(peer) = peers.find(|peer| peer.node == node) else {
+            return;
+        };
+        let State::Idle { copy: branch, .. } = &peer.state else {
+            return;
+        };
+        // A replica with operations of its own starts from zero, because they may have changed any stream.
+        let history = self.copy.history();
+        let continued = branch.as_ref().filter(|b| b.is_continued_by(history));
+        let whole = continued.map_or(0, |branch| branch.whole);
+        let changed = self.copy.streams().filter(|(_, s)| s.last > whole);
+        let bytes: usize = changed.map(|(_, stream)| stream.taken()).sum();
+        let Number { round, owner } = self.config.number;
+        self.config.number = Number::after(round, owner);
+        peer.state = State::Following(Progress {
+            attempt: self.config.number.round,
+            acked: None,
+            whole,
+            start: self.copy.end(),
+            is_complete: false,
+            heard_ms: step.now,
+        });
+        let message = ReplicaMessage::Follow {
+            number: self.config.number,
+            known: self.copy.known().cloned().collect(),
+            whole,
+            at_once: bytes <= AT_ONCE_BYTES,
+        };
+        step.send(node, message);
+    }
+
+    /// Does the work that is due. Returns the node that takes over, once that node has everything.
+    fn advance(&mut self, step: &mut Step<'_, T>) -> Option<Process> {
+        let (me, now) = (self.me(), step.now);
+        self.peers.retain(|peer| step.live.contains(&peer.node));
+        for &node in step.live.iter().filter(|&&node| node != me) {
+            if self.peer(node).is_none() {
+                self.peers.reserve_exact(1);
+                self.peers.push(Peer {
+                    node,
+                    state: State::unheard(now),
+                    retry_at: 0,
+                });
+            }
+        }
+        for peer in &mut self.peers {
+            let State::Following(progress) = &mut peer.state else {
+                continue;
+            };
+            if progress.acked == Some(self.copy.end()) {
+                progress.heard_ms = now;
+            } else if step.is_silent(peer.node, progress.heard_ms, SILENT_MS) {
+                step.out.push(Output::Silent(peer.node));
+                peer.state = State::unheard(now);
+                peer.retry_at = now + RETRY_MS;
+            }
+        }
+        let is_silent = |peer: &Peer, time| matches!(peer.state, State::Unheard { since, .. } if step.is_silent(peer.node, since, time));
+        let is_unheard = |peer: &Peer| matches!(peer.state, State::Unheard { .. });
+        let mut peers = self.peers.iter();
+        self.has_heard_all = peers.all(|peer| !is_unheard(peer) || is_silent(peer, PATIENCE_MS));
+        // The ring's next node replaces one that does not answer.
+        let is_out = |peer: &&Peer| now < peer.retry_at || is_silent(peer, SILENT_MS);
+        let silent = self.peers.iter().filter(is_out);
+        let silent: Vec<Process> = silent.map(|peer| peer.node).collect();
+        let home = step.preference.iter().filter(|node| !silent.contains(node));
+        let home: Vec<Process> = home.take(step.replicas).copied().collect();
+        let wanted: Vec<Process> = home.iter().copied().filter(|&node| node != me).collect();
+        for &node in &wanted {
+            self.follow(step, node);
+        }
+        self.update_config(step);
+        for index in 0..self.peers.len() {
+            let peer = &mut self.peers[index];
+            if let State::Unheard { asked, .. } = &mut peer.state
+                && asked.is_none_or(|asked| now >= asked + REPEAT_MS)
+            {
+                *asked = Some(now);
+                let node = peer.node;
+                self.announce_to(step, node);
+            }
+        }
+        self.wanted = wanted.len().min(step.replicas - 1);
+        self.commit(step);
+        let complete = self.following().filter(|(_, p)| p.is_complete);
+        let complete = complete.filter(|(node, _)| wanted.contains(node));
+        let has_all = complete.count() == wanted.len();
+        if !has_all {
+            self.barrier = None;
+        } else if home.len() == step.wanted().len() {
+            // While a wanted node is silent, the other copies may still be needed.
+            self.remove_others(step, &wanted);
+        }
+        let first = home.first().copied();
+        self.hand_over(now, first.filter(|&first| has_all && first != me))
+    }
+
+    fn is_settled(&self, members: &Members<'_>) -> bool {
+        let end = Some(self.copy.end());
+        let home = members.wanted();
+        let is_settled = |peer: &Peer| {
+            let is_right = match &peer.state {
+                State::Unheard { .. } => false,
+                State::Idle { copy, .. } => copy.is_none() && !home.contains(&peer.node),
+                State::Following(progress) => {
+                    progress.is_complete && progress.acked == end && home.contains(&peer.node)
+                }
+            };
+            is_right && members.now >= peer.retry_at && members.live.contains(&peer.node)
+        };
+        self.committed == end
+            && home.first().is_none_or(|first| *first == self.me())
+            && self.peers.len() + 1 == members.live.len()
+            && self.peers.iter().all(is_settled)
+    }
+
+    fn has_copies(&self, members: &Members<'_>) -> bool {
+        let complete = self.following().filter(|(_, p)| p.is_complete);
+        1 + complete.count() >= members.wanted().len()
+    }
+
+    fn update_config(&mut self, step: &mut Step<'_, T>) {
+        let counted = self.following().filter(|(_, p)| p.acked.is_some());
+        let replicas = counted.map(|(node, progress)| Replica {
+            node,
+            is_complete: progress.is_complete,
+        });
+        let replicas: Vec<Replica> = replicas.collect();
+        let has_news = self.committed.is_some() || !replicas.is_empty();
+        if has_news && self.config.replicas != replicas {
+            self.config.replicas = replicas;
+            self.outbid(step, 0);
+        }
+    }
+
+    /// Commits operations that all replicas have acknowledged, and answers their senders.
+    fn commit(&mut self, step: &mut Step<'_, T>) {
+        let now = step.now;
+        if self.counted().count() >= self.wanted {
+            self.short_since = None;
+        } else if now < *self.short_since.get_or_insert(now) + SHORT_MS {
+            return;
+        }
+        let (is_first, was_serving) = (self.committed.is_none(), self.is_serving());
+        let disk = self.disk.iter().filter(|disk| disk.is_strict);
+        let acked = self.counted().chain(disk.map(|disk| disk.written));
+        let acked = acked.min().unwrap_or(self.copy.end());
+        let committed = acked.max(self.committed.unwrap_or_default());
+        self.committed = Some(committed);
+        if is_first {
+            self.update_config(step);
+        }
+        if !was_serving && self.is_serving() {
+            step.out.push(Output::Serving);
+        }
+        let done = self.changed.iter().take_while(|(at, _)| *at <= committed);
+        let done = self.changed.drain(..done.count());
+        let mut streams: Vec<StreamKey> = done.map(|(_, stream)| stream).collect();
+        streams.dedup();
+        step.out.extend(streams.into_iter().map(Output::Committed));
+        let is_done = |waiter: &Waiter<T>| waiter.last <= committed;
+        while self.waiters.front().is_some_and(is_done) {
+            let waiter = self.waiters.pop_front().expect("there is one");
+            let replicas = |offset| self.following().filter(move |(_, p)| p.holds(offset));
+            let holders = |offset| 1 + replicas(offset).count();
+            (step.out).push(waiter.settle((step.min_copies, step.replicas), holders));
+        }
+        if self.waiters.is_empty() {
+            self.waiters = VecDeque::new();
+        }
+    }
+
+    /// Removes copies on nodes that are not wanted. All wanted replicas are complete.
+    fn remove_others(&mut self, step: &mut Step<'_, T>, wanted: &[Process]) {
+        let is_left = |peer: &&Peer| match &peer.state {
+            _ if wanted.contains(&peer.node) => false,
+            State::Unheard { .. } | State::Idle { copy: None, .. } => false,
+            State::Idle { merged, .. } => Some(*merged) <= self.committed,
+            State::Following(_) => true,
+        };
+        let left = self.peers.iter().filter(is_left);
+        let left: Vec<Process> = left.map(|peer| peer.node).collect();
+        if left.is_empty() {
+            return;
+        }
+        let Some(barrier) = self.barrier else {
+            self.barrier = Some(self.append(step, &Operation::Barrier));
+            return;
+        };
+        let has_passed = |(node, progress): (Process, &Progress)| {
+            !wanted.contains(&node) || progress.acked >= Some(barrier)
+        };
+        // A node that loses its memory with its power must not have had the only copy.
+        let is_on_disk = self.disk.iter().all(|disk| disk.written >= barrier);
+        if !is_on_disk || !self.following().all(has_passed) {
+            return;
+        }
+        self.barrier = None;
+        for &node in &left {
+            if let Some(peer) = self.peer(node) {
+                let (copy, merged) = (None, 0);
+                peer.state = State::Idle { copy, merged };
+            }
+        }
+        self.update_config(step);
+        let number = self.config.number;
+        for to in left {
+            let known = self.copy.known().cloned().collect();
+            step.send(to, ReplicaMessage::Remove { number, known });
+        }
+    }
+
+    /// Hands over to `to`, if there is one. Stops accepting messages. Returns `to` when all replicas have everything.
+    fn hand_over(&mut self, now: Millis, to: Option<Process>) -> Option<Process> {
+        let Some(to) = to else {
+            self.ready_since = None;
+            self.is_handing_over = false;
+            return None;
+        };
+        let start = *self.ready_since.get_or_insert(now) + SETTLED_MS;
+        let end = self.copy.end();
+        let has_all = self.committed == Some(end) && self.counted().all(|acked| acked == end);
+        if !has_all && now > start + HAND_OVER_MS {
+            // The replicas are too slow. Messages are accepted again for a while.
+            self.ready_since = None;
+        }
+        self.is_handing_over = self.ready_since.is_some() && now >= start;
+        (self.is_handing_over && has_all).then_some(to)
+    }
+}
+
+/// Returns the place of the copy with which an owner opens: the oldest root, then the greatest `whole`.
+fn best(copies: &[Copy]) -> Option<usize> {
+    let best = copies.iter().enumerate().max_by_key(|(_, copy)| {
+        let whole = copy.branch.whole;
+        (whole > 0, Reverse(copy.history().root()), whole)
+    });
+    best.map(|(place, _)| place)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,738 @@
+//! Event sequences that once broke a guarantee. Messages arrive at once, and each test sets which nodes see each other.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use super::*;
+use crate::id::UserId;
+use crate::partition::Message;
+
+/// Number by which a sender identifies a message.
+type Id = u64;
+
+struct Cluster {
+    now: Millis,
+    nodes: BTreeMap<u32, (Process, Partition<Id>)>,
+    /// Live members that each node sees. The ring prefers the nodes in the order of their ids.
+    views: BTreeMap<u32, Vec<Process>>,
+    under_way: VecDeque<(Process, Process, ReplicaMessage)>,
+    blocked: BTreeSet<(u32, u32)>,
+    /// True if parts of copies are lost.
+    copies_nothing: bool,
+    min_copies: usize,
+    part_bytes: usize,
+    /// Accepted messages, each with the number of copies in its receipt and the time.
+    accepted: Vec<(Id, usize, Millis)>,
+}
+
+fn inbox() -> StreamKey {
+    StreamKey::Inbox(UserId::new("zoe").unwrap())
+}
+
+impl Cluster {
+    /// Starts a cluster that keeps two copies.
+    fn new(nodes: u32) -> Self {
+        let mut cluster = Self {
+            now: 0,
+            nodes: BTreeMap::new(),
+            views: BTreeMap::new(),
+            under_way: VecDeque::new(),
+            blocked: BTreeSet::new(),
+            copies_nothing: false,
+            min_copies: 1,
+            part_bytes: 64 * 1024,
+            accepted: Vec::new(),
+        };
+        (1..=nodes).for_each(|id| cluster.start(id));
+        cluster.see_all();
+        cluster.run(5000);
+        assert_eq!(cluster.owners(), [1]);
+        cluster
+    }
+
+    /// Splits a cluster of two nodes that has the messages 1 to 3. Then both nodes get message 4.
+    fn split() -> Self {
+        let mut cluster = Self::new(2);
+        (1..=3).for_each(|id| cluster.send(id));
+        cluster.run(100);
+        cluster.block(1, 2);
+        for id in [1, 2] {
+            cluster.views.insert(id, vec![cluster.nodes[&id].0]);
+        }
+        cluster.run(3000);
+        assert_eq!(cluster.owners(), [1, 2]);
+        cluster.send(4);
+        cluster
+    }
+
+    fn start(&mut self, id: u32) {
+        let me = Process {
+            started_ms: self.now,
+            id,
+        };
+        self.nodes
+            .insert(id, (me, Partition::new(me, Arc::default())));
+    }
+
+    fn kill(&mut self, id: u32) {
+        self.nodes.remove(&id);
+        self.see_all();
+    }
+
+    fn see_all(&mut self) {
+        let live: Vec<Process> = self.nodes.values().map(|(node, _)| *node).collect();
+        let views = self.nodes.keys().map(|id| (*id, live.clone()));
+        self.views = views.collect();
+    }
+
+    fn change(&mut self, id: u32, change: impl FnOnce(&mut Partition<Id>, &mut Step<'_, Id>)) {
+        let Some((me, partition)) = self.nodes.get_mut(&id) else {
+            return;
+        };
+        let members = Members {
+            delays: &[],
+            now: self.now,
+            live: &self.views[&id],
+            preference: &self.views[&id],
+            replicas: 2,
+            min_copies: self.min_copies,
+            part_bytes: self.part_bytes,
+        };
+        let (mut step, mut parts) = (Step::new(members), Step::new(members));
+        change(partition, &mut step);
+        for output in &step.out {
+            if let Output::WantsPart(from) = output {
+                partition.next_part(&mut parts, *from);
+            }
+        }
+        for output in step.out.into_iter().chain(parts.out) {
+            match output {
+                Output::Settled {
+                    to,
+                    copies,
+                    outcomes,
+                } if outcomes == [Outcome::Done] => self.accepted.push((to, copies, self.now)),
+                Output::Send { message, .. }
+                    if self.copies_nothing && matches!(message, ReplicaMessage::Part(_)) => {}
+                Output::Send { to, message } => self.under_way.push_back((*me, to, message)),
+                _ => {}
+            }
+        }
+    }
+
+    fn run(&mut self, length: Millis) {
+        for _ in 0..length / 10 {
+            self.now += 10;
+            if self.now.is_multiple_of(250) {
+                for id in self.nodes.keys().copied().collect::<Vec<_>>() {
+                    self.change(id, Partition::tick);
+                }
+            }
+            for (from, to, message) in std::mem::take(&mut self.under_way) {
+                let is_there = self.nodes.get(&to.id).is_some_and(|(node, _)| *node == to);
+                if is_there && !self.blocked.contains(&(from.id, to.id)) {
+                    self.change(to.id, |p, step| {
+                        p.receive(step, from, message);
+                    });
+                }
+            }
+        }
+    }
+
+    fn block(&mut self, a: u32, b: u32) {
+        self.blocked.extend([(a, b), (b, a)]);
+    }
+
+    fn owners(&self) -> Vec<u32> {
+        let owners = self.nodes.iter().filter(|(_, (_, p))| p.is_owner());
+        owners.map(|(id, _)| *id).collect()
+    }
+
+    /// Sends a message to every owner.
+    fn send(&mut self, id: Id) {
+        self.owners()
+            .into_iter()
+            .for_each(|owner| self.send_to(owner, id));
+    }
+
+    fn send_to(&mut self, owner: u32, id: Id) {
+        let from = UserId::new("ann").unwrap();
+        let message = Message::new(&from, &id.to_string(), "1", 0, false);
+        let operation = Operation::Append {
+            stream: inbox(),
+            key: message.key(&inbox()),
+            message,
+            earlier: Vec::new(),
+        };
+        self.change(owner, |partition, step| {
+            let offset = partition.append(step, &operation).unwrap();
+            partition.wait(step, id, vec![(offset, Outcome::Done)]);
+        });
+    }
+
+    fn copy(&self, id: u32) -> &Copy {
+        self.nodes[&id].1.copy().unwrap()
+    }
+
+    /// Returns the messages that a reader with the position `at` gets, and its `recovered`.
+    fn read(&self, at: Position) -> (Vec<Id>, Option<bool>) {
+        let partition = &self.nodes[&self.owners()[0]].1;
+        let resumed = partition
+            .subscribe(&inbox(), Resume::After(at), false)
+            .unwrap();
+        let (copy, committed) = partition.served().unwrap();
+        let entries = copy.stream(&inbox()).into_iter();
+        let entries = entries.flat_map(|stream| stream.after(resumed.cursor));
+        let entries = entries.filter(|entry| entry.offset <= committed && !resumed.has_seen(entry));
+        let ids = entries.map(|entry| entry.message.id().parse().unwrap());
+        (ids.collect(), resumed.recovered)
+    }
+
+    /// Sends every 50 ms and returns the longest time without an accepted message.
+    fn longest_wait(&mut self, length: Millis, mut each: impl FnMut(&mut Self)) -> Millis {
+        let (start, mut last, mut longest) = (self.now, self.now, 0);
+        while self.now < start + length {
+            each(self);
+            self.send(self.now);
+            self.run(50);
+            let accepted = self.accepted.last().map_or(start, |(_, _, at)| *at);
+            last = last.max(accepted);
+            longest = longest.max(self.now - last);
+        }
+        longest
+    }
+}
+
+#[test]
+fn an_older_complete_copy_and_a_newer_incomplete_one_are_merged() {
+    let mut cluster = Cluster::new(3);
+    (1..=3).for_each(|id| cluster.send(id));
+    cluster.run(100);
+    // The replica n2 is silent. n3 takes its place, but gets no earlier messages.
+    cluster.copies_nothing = true;
+    cluster.block(1, 2);
+    let silent = cluster.nodes[&2].0;
+    cluster.change(1, |p, step| p.connected(step, silent));
+    cluster.run(4000);
+    (4..=6).for_each(|id| cluster.send(id));
+    cluster.run(1000);
+    assert_eq!(cluster.accepted.len(), 6);
+    assert!(cluster.accepted.iter().all(|(_, copies, _)| *copies == 2));
+    cluster.copies_nothing = false;
+    cluster.kill(1);
+    cluster.run(3000);
+    let all = (vec![1, 2, 3, 4, 5, 6], Some(true));
+    assert_eq!(cluster.read(Position::START), all);
+}
+
+#[test]
+fn a_partition_recovers_if_the_node_that_takes_over_dies() {
+    let mut cluster = Cluster::new(4);
+    cluster.send(1);
+    cluster.run(100);
+    // n4 does not answer, so n2 asks and waits.
+    cluster.blocked.insert((4, 2));
+    cluster.kill(1);
+    cluster.run(500);
+    assert!(cluster.owners().is_empty());
+    // n2 has the last copy. Another one must exist before n2 dies, too.
+    cluster.run(9000);
+    cluster.kill(2);
+    cluster.run(3000);
+    assert_eq!(cluster.read(Position::START), (vec![1], Some(true)));
+}
+
+#[test]
+fn a_new_node_waits_for_existing_copies_before_it_becomes_owner() {
+    let mut cluster = Cluster::new(3);
+    cluster.send(1);
+    cluster.run(100);
+    // A new node asks before the others notice that the owner is dead.
+    cluster.nodes.remove(&1);
+    cluster.start(1);
+    let live: Vec<Process> = cluster.nodes.values().map(|(node, _)| *node).collect();
+    cluster.views.insert(1, live);
+    cluster.run(1000);
+    assert!(cluster.owners().is_empty());
+    cluster.see_all();
+    cluster.run(1000);
+    assert_eq!(cluster.read(Position::START), (vec![1], Some(true)));
+}
+
+#[test]
+fn a_member_that_notices_the_death_of_the_owner_later_is_asked_again() {
+    let mut cluster = Cluster::new(3);
+    cluster.send(1);
+    cluster.run(100);
+    // n3 has no copy. It asks while n2, which has one, still takes the owner for alive.
+    cluster.nodes.remove(&1);
+    let live = cluster.nodes.values().map(|(node, _)| *node).collect();
+    cluster.views.insert(3, live);
+    cluster.change(3, Partition::ask);
+    cluster.run(100);
+    cluster.see_all();
+    cluster.run(1000);
+    assert_eq!(cluster.owners(), [2]);
+    assert_eq!(cluster.read(Position::START), (vec![1], Some(true)));
+}
+
+#[test]
+fn readers_miss_nothing_if_a_new_owner_dies_right_after_the_hand_over() {
+    let mut cluster = Cluster::new(3);
+    cluster.kill(1);
+    cluster.run(3000);
+    cluster.send(1);
+    cluster.start(1);
+    cluster.see_all();
+    while cluster.owners() != [1] {
+        assert!(cluster.now < 60_000, "n1 should get the partition back");
+        cluster.run(10);
+    }
+    cluster.kill(1);
+    cluster.run(1000);
+    assert_eq!(cluster.read(Position::START), (vec![1], Some(true)));
+}
+
+#[test]
+fn a_new_node_does_not_start_an_empty_partition_while_it_connects() {
+    let mut cluster = Cluster::new(3);
+    cluster.send(1);
+    cluster.run(100);
+    cluster.start(1);
+    cluster.see_all();
+    cluster.block(1, 2);
+    cluster.block(1, 3);
+    cluster.run(4000);
+    assert_eq!(cluster.owners(), [2]);
+}
+
+#[test]
+fn a_higher_number_on_one_disk_does_not_delay_a_restart_of_all_nodes() {
+    let mut cluster = Cluster::new(3);
+    (1..=3).for_each(|id| cluster.start(id));
+    cluster.see_all();
+    let (member, partition) = cluster.nodes.get_mut(&3).unwrap();
+    partition.promised = Number::after(50, *member);
+    cluster.run(1000);
+    assert_eq!(cluster.owners(), [1]);
+}
+
+#[test]
+fn a_replica_that_followed_another_owner_starts_over() {
+    let mut cluster = Cluster::new(3);
+    let [owner, other] = [1, 3].map(|id| cluster.nodes[&id].0);
+    let replica = &mut cluster.nodes.get_mut(&2).unwrap().1;
+    replica.copy = Some(Box::new(Copy::new(other, &Arc::default())));
+    // The owner learns of a higher number and announces itself again.
+    cluster.nodes.get_mut(&3).unwrap().1.promised = Number::after(50, other);
+    cluster.change(1, |partition, step| partition.connected(step, other));
+    cluster.run(1000);
+    assert_eq!(cluster.copy(2).owner, owner);
+    assert!(cluster.copy(2).is_complete());
+}
+
+#[test]
+fn one_broken_connection_does_not_stop_a_partition() {
+    let mut cluster = Cluster::new(4);
+    cluster.block(1, 2);
+    let wait = cluster.longest_wait(60_000, |_| ());
+    assert!(wait <= 2500, "nothing was accepted for {wait} ms");
+    let alone = cluster.accepted.iter().filter(|(_, copies, _)| *copies < 2);
+    let alone = alone.count();
+    assert!(alone <= 60, "{alone} messages had no second copy");
+}
+
+#[test]
+fn a_node_that_restarts_again_and_again_does_not_stop_a_partition() {
+    let mut cluster = Cluster::new(3);
+    cluster.kill(2);
+    cluster.run(5000);
+    cluster.block(1, 2);
+    cluster.block(3, 2);
+    let wait = cluster.longest_wait(60_000, |cluster| {
+        if cluster.now.is_multiple_of(3000) {
+            cluster.start(2);
+            cluster.see_all();
+        }
+    });
+    assert!(wait <= 1000, "nothing was accepted for {wait} ms");
+}
+
+#[test]
+fn a_transfer_of_ownership_to_an_unreachable_node_is_reverted() {
+    let mut cluster = Cluster::new(3);
+    cluster.send(1);
+    cluster.kill(1);
+    cluster.run(3000);
+    assert_eq!(cluster.owners(), [2]);
+    cluster.start(1);
+    cluster.see_all();
+    while cluster.owners() == [2] {
+        cluster.run(10);
+        cluster.change(2, Partition::tick);
+    }
+    assert!(
+        cluster.owners().is_empty(),
+        "n1 does not know that it is the owner"
+    );
+    cluster.block(1, 2);
+    assert!(cluster.longest_wait(10_000, |_| {}) < 9000);
+    assert_eq!(cluster.owners(), [2]);
+    cluster.blocked.clear();
+    cluster.run(10_000);
+    assert_eq!(cluster.owners(), [1]);
+}
+
+#[test]
+fn both_sides_of_a_network_split_continue_and_are_merged() {
+    let mut cluster = Cluster::split();
+    cluster.run(1000);
+    let position = |id| {
+        let (copy, committed) = cluster.nodes[&id].1.served().unwrap();
+        copy.history().position(committed)
+    };
+    let positions = [1, 2].map(position);
+    // Only the losing side learns that the user has read everything.
+    let config = |id| cluster.nodes[&id].1.config().unwrap();
+    let loser = if config(1).beats(config(2)) { 2 } else { 1 };
+    let through = cluster.copy(loser).end();
+    cluster.change(loser, |partition, step| {
+        let stream = inbox();
+        let _ = partition.append(step, &Operation::Read { stream, through });
+    });
+    cluster.run(100);
+    cluster.blocked.clear();
+    cluster.see_all();
+    cluster.run(8000);
+    assert_eq!(cluster.owners(), [1]);
+    assert_eq!(
+        cluster.read(Position::START),
+        (vec![1, 2, 3, 4], Some(true))
+    );
+    for position in positions {
+        assert_eq!(cluster.read(position), (vec![], Some(true)));
+        // The same holds for the new position that the reader gets.
+        let partition = &cluster.nodes[&1].1;
+        let resumed = partition.subscribe(&inbox(), Resume::After(position), false);
+        let next = partition.copy().unwrap().history();
+        let next = next.position(resumed.unwrap().cursor);
+        assert_eq!(cluster.read(next), (vec![], Some(true)));
+    }
+    for id in [1, 2] {
+        let stream = cluster.copy(id).stream(&inbox()).unwrap();
+        assert_eq!(stream.waiting().messages, 0, "{stream:?}");
+    }
+}
+
+#[test]
+fn a_replica_keeps_its_earlier_copy_until_the_new_one_is_complete() {
+    let mut cluster = Cluster::split();
+    cluster.run(100);
+    cluster.blocked.clear();
+    cluster.see_all();
+    // The loser has a history of its own, so it begins with an empty copy.
+    let loser = loop {
+        cluster.run(10);
+        assert!(cluster.now < 60_000, "no replica begins anew");
+        let mut nodes = [1, 2].into_iter();
+        if let Some(loser) = nodes.find(|id| !cluster.copy(*id).is_complete()) {
+            break loser;
+        }
+    };
+    cluster.kill(3 - loser);
+    cluster.run(5000);
+    assert_eq!(cluster.read(Position::START).0, [1, 2, 3, 4]);
+}
+
+#[test]
+fn a_merge_that_a_replica_has_only_partly_is_repeated() {
+    let mut cluster = Cluster::new(4);
+    for (a, b) in [(1, 3), (1, 4), (2, 3), (2, 4)] {
+        cluster.block(a, b);
+    }
+    let sides = [[1, 2], [3, 4]].map(|side| side.map(|id| cluster.nodes[&id].0).to_vec());
+    for id in 1..=4 {
+        let side = usize::from(id > 2);
+        cluster.views.insert(id, sides[side].clone());
+    }
+    cluster.run(5000);
+    assert_eq!(cluster.owners(), [1, 3]);
+    let sent: Vec<Id> = (1..=100).collect();
+    for id in &sent {
+        cluster.send_to(3, *id);
+    }
+    cluster.run(100);
+    assert_eq!(cluster.accepted.len(), sent.len());
+    assert!(cluster.accepted.iter().all(|(_, copies, _)| *copies == 2));
+    cluster.blocked.clear();
+    cluster.kill(4);
+    // The owner merges the copy of n3 and dies when its replica has only the first operations.
+    let is_merged = |(from, to, message): &(Process, Process, ReplicaMessage)| {
+        let is_new = match message {
+            ReplicaMessage::Append { operations, .. } => operations[0].stream().is_some(),
+            _ => false,
+        };
+        is_new && (from.id, to.id) == (1, 2)
+    };
+    let first = loop {
+        cluster.run(10);
+        assert!(cluster.now < 60_000, "no operation was merged");
+        if let Some(first) = cluster.under_way.iter().position(is_merged) {
+            break first;
+        }
+    };
+    cluster.under_way.truncate(first + 1);
+    cluster.kill(1);
+    cluster.run(5000);
+    assert_eq!(cluster.read(Position::START).0, sent);
+}
+
+#[test]
+fn each_message_of_a_group_has_its_own_outcome() {
+    let replica = Progress {
+        attempt: 1,
+        acked: Some(9),
+        whole: 3,
+        start: 7,
+        is_complete: false,
+        heard_ms: 0,
+    };
+    let settled = |outcomes: Vec<(Offset, Outcome)>, min_copies| {
+        let (last, to) = (9, ());
+        let waiter = Waiter { last, to, outcomes };
+        let holders = |offset| 1 + usize::from(replica.holds(offset));
+        match waiter.settle((min_copies, 2), holders) {
+            Output::Settled {
+                copies, outcomes, ..
+            } => (copies, outcomes),
+            other => panic!("{other:?}"),
+        }
+    };
+    let (new, old, refused) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
+    assert_eq!(
+        settled(vec![(2, old), (0, refused), (9, new)], 2),
+        (2, vec![old, refused, new])
+    );
+    // The replica still lacks the operations from 4 to 7.
+    let with_gap = vec![(5, old), (0, refused), (9, new)];
+    assert_eq!(settled(with_gap.clone(), 1), (1, vec![old, refused, new]));
+    let unknown = Outcome::Unknown;
+    assert_eq!(settled(with_gap, 2), (2, vec![unknown, refused, new]));
+}
+
+/// Returns the messages `Remove` and `Follow` of an owner with these branches.
+fn remove_and_follow(number: Number, known: Vec<Branch>, whole: Offset) -> [ReplicaMessage; 2] {
+    let remove = ReplicaMessage::Remove {
+        number,
+        known: known.clone(),
+    };
+    let follow = ReplicaMessage::Follow {
+        number,
+        known,
+        whole,
+        at_once: false,
+    };
+    [remove, follow]
+}
+
+#[test]
+fn a_replica_refuses_to_continue_a_copy_that_was_removed() {
+    let mut cluster = Cluster::new(2);
+    cluster.send(1);
+    cluster.run(100);
+    let (owner, number) = (
+        cluster.nodes[&1].0,
+        cluster.nodes[&1].1.config().unwrap().number,
+    );
+    let known: Vec<Branch> = cluster.copy(1).known().cloned().collect();
+    for message in remove_and_follow(number, known, 1) {
+        cluster.change(2, |partition, step| {
+            partition.receive(step, owner, message);
+        });
+        assert!(cluster.nodes[&2].1.copy().is_none());
+    }
+    cluster.run(3000);
+    assert!(cluster.copy(2).is_complete());
+}
+
+#[test]
+fn a_replica_acknowledges_several_operations_at_once() {
+    let mut cluster = Cluster::new(2);
+    (1..=3).for_each(|id| cluster.send(id));
+    let operations = std::mem::take(&mut cluster.under_way);
+    assert_eq!(operations.len(), 3);
+    cluster.change(2, |partition, step| {
+        for (owner, _, operation) in operations {
+            partition.receive(step, owner, operation);
+        }
+    });
+    let answers = cluster.under_way.make_contiguous();
+    let [(.., ReplicaMessage::Acked { offset, .. })] = answers else {
+        panic!("not a single acknowledgement: {answers:?}");
+    };
+    let offset = *offset;
+    assert_eq!(offset, cluster.copy(1).end());
+    cluster.run(100);
+    assert_eq!(cluster.accepted.len(), 3);
+}
+
+#[test]
+fn a_transfer_restarts_if_its_source_becomes_complete() {
+    let mut cluster = Cluster::new(1);
+    cluster.part_bytes = 1;
+    cluster.send(1);
+    cluster.run(100);
+    (2..=3).for_each(|id| cluster.start(id));
+    cluster.see_all();
+    let copy = |cluster: &Cluster| {
+        cluster.nodes[&2]
+            .1
+            .copy()
+            .map(|copy| (copy.is_complete(), copy.streams().len()))
+    };
+    while copy(&cluster) != Some((false, 1)) {
+        cluster.run(10);
+    }
+    cluster.copies_nothing = true;
+    cluster.send(2);
+    cluster.run(50);
+    cluster.copies_nothing = false;
+    let other = cluster.nodes[&3].0;
+    let fetch = |cluster: &mut Cluster, known| {
+        let message = ReplicaMessage::Fetch { id: 1, known };
+        cluster.change(2, |p, step| p.receive(step, other, message));
+        cluster.under_way.pop_back().unwrap().2
+    };
+    let first = fetch(&mut cluster, vec![Branch::default()]);
+    assert!(matches!(first, ReplicaMessage::Part(part) if !part.is_last));
+    while copy(&cluster) != Some((true, 1)) {
+        cluster.run(10);
+    }
+    let second = fetch(&mut cluster, Vec::new());
+    assert!(matches!(second, ReplicaMessage::Report(report) if report.is_refusal));
+}
+
+#[test]
+fn a_replica_keeps_its_copy_if_the_owner_lacks_its_messages() {
+    let mut cluster = Cluster::new(2);
+    cluster.send(1);
+    cluster.run(100);
+    let rival = Process {
+        started_ms: 0,
+        id: 3,
+    };
+    let mut known = Branch::default();
+    known.history.open(Number::after(0, rival), true);
+    let (number, known) = (Number::after(100, rival), vec![known]);
+    for message in remove_and_follow(number, known, 0) {
+        cluster.change(2, |partition, step| {
+            partition.receive(step, rival, message);
+        });
+        assert!(cluster.copy(2).stream(&inbox()).is_some());
+    }
+}
+
+#[test]
+fn messages_need_min_copies_but_reads_do_not() {
+    let mut cluster = Cluster::new(2);
+    cluster.min_copies = 2;
+    cluster.send(1);
+    cluster.run(100);
+    cluster.kill(1);
+    cluster.run(3000);
+    assert_eq!(cluster.read(Position::START), (vec![1], Some(true)));
+    cluster.send(2);
+    cluster.run(3000);
+    assert_eq!(cluster.accepted.len(), 1);
+    cluster.start(1);
+    cluster.see_all();
+    cluster.run(3000);
+    cluster.send(3);
+    cluster.run(100);
+    assert_eq!(
+        cluster
+            .accepted
+            .last()
+            .map(|(id, copies, _)| (*id, *copies)),
+        Some((3, 2))
+    );
+}
+
+#[test]
+fn a_replica_becomes_complete_even_if_messages_are_replaced_meanwhile() {
+    let mut cluster = Cluster::new(2);
+    cluster.part_bytes = 1;
+    cluster.kill(2);
+    cluster.send(1);
+    cluster.start(2);
+    cluster.see_all();
+    for id in 2..300 {
+        cluster.send(id);
+        let through = cluster.copy(1).end() - 1;
+        cluster.change(1, |partition, step| {
+            let (stream, from) = (inbox(), None);
+            let drop = Operation::Drop {
+                stream,
+                from,
+                through,
+            };
+            partition.append(step, &drop);
+        });
+        cluster.run(10);
+    }
+    assert!(cluster.copy(2).is_complete());
+}
+
+#[test]
+fn an_owner_outbids_a_rival_that_members_may_know() {
+    outbids_after(|config| {
+        let known = Vec::new();
+        ReplicaMessage::Owner { config, known }
+    });
+    // The rival has stopped, and reports its last number.
+    outbids_after(|config| {
+        ReplicaMessage::Report(Report {
+            promised: config.number,
+            newest: None,
+            branch: None,
+            has_more: false,
+            is_refusal: false,
+        })
+    });
+}
+
+/// Checks that the owner announces itself again after this news of a rival that another member follows.
+fn outbids_after(news: impl Fn(Config) -> ReplicaMessage) {
+    let mut cluster = Cluster::new(5);
+    let number = |cluster: &Cluster, id| cluster.nodes[&id].1.config().unwrap().number;
+    cluster.block(1, 3);
+    cluster.block(1, 4);
+    cluster.kill(2);
+    // The owner raises its number for the next replica, which does not answer, and does not announce that number.
+    while number(&cluster, 5) == number(&cluster, 1) {
+        cluster.run(10);
+        assert!(cluster.now < 20_000);
+    }
+    let own = number(&cluster, 1);
+    let rival = Process {
+        started_ms: 0,
+        id: 0,
+    };
+    let rival = Config {
+        number: Number {
+            round: own.round,
+            owner: rival,
+        },
+        root: own,
+        replicas: Vec::new(),
+    };
+    assert!(number(&cluster, 5) < rival.number && rival.number < own);
+    let (config, known) = (rival.clone(), Vec::new());
+    let announcement = ReplicaMessage::Owner { config, known };
+    let (from, member) = (rival.number.owner, cluster.nodes[&3].0);
+    cluster.change(5, |it, step| it.receive(step, from, announcement));
+    cluster.change(1, |it, step| it.receive(step, member, news(rival.clone())));
+    cluster.run(50);
+    assert!(number(&cluster, 5) > rival.number);
+    assert_eq!(cluster.owners(), [1]);
+}

@@ -1,0 +1,1377 @@
+//! The settings of partitions and the table of their owners, and then the partitions of one shard: requests of clients, periodic
+//! work, and transfers. Each call gets a [`Context`] and queues [`Effect`]s.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::budget::Budget;
+use super::copy::{Copy, Message, MessageKey, Operation, Resume, Resumed, Stream};
+use super::eviction::Eviction;
+use super::history::{Offset, Position, Process};
+use super::journal::Journal;
+use super::limits::{FLOOR_BYTES, Millis, StreamLimits};
+use super::machine::{Members, Output, Partition, ReplicaMessage, Step};
+use crate::auth::access::Rules;
+use crate::config::{Shares, millis};
+use crate::id::{StreamKey, UserId};
+use crate::link::{Answer, Outcome};
+use crate::ring::view::{Member, MemberState, View};
+use crate::ring::{PartitionId, Partitions};
+
+/// Each partition has its turn in every fifth tick, so every 250 ms.
+const TURNS: usize = 5;
+/// Time for which an unanswered transfer blocks the next one.
+const TRANSFER_MS: Millis = 2000;
+/// Time after which an unanswered question no longer measures how slow a node is.
+const PROBE_MS: Millis = 10_000;
+const PART_BYTES: usize = 64 * 1024;
+const UPKEEP_MAX_MS: Millis = 30_000;
+/// Minimum interval between two searches for expired messages.
+const UPKEEP_MIN_MS: Millis = 100;
+/// Floors of empty streams may take this fraction of a node's memory, spread evenly over all partitions, once half of the
+/// memory is used. Each evicted stream leaves a floor, so they would otherwise fill the node in place of the history.
+const FLOORS_FRACTION: usize = 8;
+
+#[derive(Debug, Clone, Copy)]
+pub struct PartitionConfig {
+    /// Number of copies below which new messages are refused.
+    pub min_copies: usize,
+    pub inboxes: StreamLimits,
+    /// Limits of a room. Its unread messages are those on their way to a node with members.
+    pub rooms: StreamLimits,
+    /// Time for which repeats of a message are recognised.
+    pub ids_ms: Millis,
+    /// Memory for all partitions of the node, in bytes. See [`super::Budget`].
+    pub node_bytes_max: usize,
+    /// Shares of these limits that the messages of one user may fill.
+    pub shares: Shares,
+}
+
+/// The owners of all partitions, as this node knows them. Every message reads the table without a lock.
+#[derive(Debug)]
+pub struct Owners {
+    pub partitions: Partitions,
+    table: Box<[AtomicU64]>,
+}
+
+/// Packs a process into one number. The lowest bit stays free.
+fn fingerprint(process: Process) -> u64 {
+    (process.started_ms.rotate_left(22) ^ u64::from(process.id)) << 1
+}
+
+impl Owners {
+    pub fn new(partitions: Partitions) -> Self {
+        Self {
+            partitions,
+            table: partitions.all().map(|_| AtomicU64::new(0)).collect(),
+        }
+    }
+
+    /// Sets the owner of a partition. `is_ready` means that the owner is this node and knows all readers.
+    pub(super) fn set(&self, partition: PartitionId, owner: Option<Process>, is_ready: bool) {
+        let owner = owner.map_or(0, fingerprint);
+        self.table[partition.get()].store(owner | u64::from(is_ready), Ordering::Relaxed);
+    }
+
+    /// Returns true if this node owns the partition and knows all readers.
+    pub fn is_ready(&self, partition: PartitionId) -> bool {
+        self.table[partition.get()].load(Ordering::Relaxed) & 1 == 1
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Placement {
+    /// Processes in the order of the view's members.
+    processes: Vec<Process>,
+    /// Live members, this node included.
+    pub(super) live: Vec<Process>,
+    /// Live members that are about to stop, and still keep their copies.
+    draining: Vec<Process>,
+    /// Number of nodes that should hold a partition, its owner included.
+    pub(super) replicas: usize,
+    /// Fingerprints of live processes with their indexes among the members.
+    sorted: Vec<(u64, usize)>,
+}
+
+impl Placement {
+    pub fn new(view: &View) -> Self {
+        let mut all = Self {
+            replicas: 1,
+            ..Self::default()
+        };
+        for (place, member) in view.members.iter().enumerate() {
+            let process = Process::from(member);
+            all.processes.push(process);
+            if member.state == MemberState::Down {
+                continue;
+            }
+            all.live.push(process);
+            all.sorted.push((fingerprint(process), place));
+            // While nodes are restarted with another number, the highest one counts.
+            all.replicas = all.replicas.max(member.replicas.into());
+            if member.draining && !member.leaving {
+                all.draining.push(process);
+            }
+        }
+        all.sorted.sort_unstable();
+        all
+    }
+
+    pub fn member<'a>(&self, view: &'a View, process: Process) -> Option<&'a Member> {
+        let place = self.processes.iter().position(|known| *known == process)?;
+        view.members.get(place)
+    }
+
+    /// Returns the owner of a partition, or the node that should own it while no owner is known.
+    pub fn owner<'a>(
+        &self,
+        view: &'a View,
+        owners: &Owners,
+        partition: PartitionId,
+    ) -> Option<&'a Member> {
+        view.members.get(self.place(view, owners, partition)?)
+    }
+
+    /// Like [`Self::owner`], as an index of the view's members.
+    pub fn place(&self, view: &View, owners: &Owners, partition: PartitionId) -> Option<usize> {
+        let owner = owners.table[partition.get()].load(Ordering::Relaxed) & !1;
+        match self.sorted.binary_search_by_key(&owner, |(key, _)| *key) {
+            Ok(known) => Some(self.sorted[known].1),
+            Err(_) => view.home(partition).next(),
+        }
+    }
+}
+
+/// State of the node that partitions depend on, at one moment.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub now: Duration,
+    pub view: &'a View,
+    pub placement: &'a Placement,
+    pub owners: &'a Owners,
+    pub config: &'a PartitionConfig,
+    /// Access rules, which give some rooms other limits.
+    pub rules: &'a Rules,
+}
+
+impl<'a> Context<'a> {
+    pub fn partition(&self, key: &StreamKey) -> PartitionId {
+        self.view.partition(key.as_str())
+    }
+
+    /// Returns the ring's order of preference for a partition. Draining nodes come last, so that they keep a copy while
+    /// too few other nodes live. The first `replicas` nodes should hold the partition.
+    pub(super) fn preference(&self, partition: PartitionId) -> Vec<Process> {
+        let all = self.placement;
+        let on_ring = self.view.home(partition).map(|place| &all.processes[place]);
+        on_ring.chain(&all.draining).copied().collect()
+    }
+
+    pub fn limits(&self, key: &StreamKey) -> StreamLimits {
+        let room = match key {
+            StreamKey::Room(room) => room,
+            StreamKey::Inbox(user) => {
+                return StreamLimits {
+                    when_full: self.rules.when_full(user.as_str()),
+                    ..self.config.inboxes
+                };
+            }
+        };
+        let mut limits = self.config.rooms;
+        if let Some(options) = self.rules.options_of(room.as_str()) {
+            limits.read_max = options.messages.unwrap_or(limits.read_max);
+            limits.read_bytes_max = options.bytes.unwrap_or(limits.read_bytes_max);
+            limits.age_max_ms = options.age.map_or(limits.age_max_ms, millis);
+        }
+        limits
+    }
+
+    pub fn owner_elsewhere(&self, partition: PartitionId) -> Option<&'a Member> {
+        let owner = self.placement.owner(self.view, self.owners, partition);
+        owner.filter(|owner| owner.id != self.view.me)
+    }
+
+    /// Returns the nodes that know the members of a room: its owner, and the next nodes on the ring.
+    pub fn holders(&self, name: &str) -> impl Iterator<Item = &'a Member> {
+        let partition = self.view.partition(name);
+        let owner = (self.placement).owner(self.view, self.owners, partition);
+        let others = self.view.preference(name);
+        let others = others.filter(move |other| owner.is_none_or(|owner| owner.id != other.id));
+        let all = owner.into_iter().chain(others);
+        all.take(self.placement.replicas)
+    }
+
+    /// Returns true if this node owns the stream, or should own it while no owner is known.
+    pub fn is_mine(&self, key: &StreamKey) -> bool {
+        self.owner_elsewhere(self.partition(key)).is_none()
+    }
+
+    /// Returns true if this node owns the stream and knows its readers on all other nodes.
+    pub fn may_serve(&self, key: &StreamKey) -> bool {
+        self.owners.is_ready(self.partition(key))
+    }
+}
+
+/// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
+#[derive(Debug)]
+pub enum Effect<T> {
+    Send(Process, PartitionId, ReplicaMessage),
+    Answer(T, Outcome, Answer),
+    Committed(StreamKey),
+    /// Tell a sender that its message with this id was read in this inbox. Only messages with `notify` cause this.
+    Read(UserId, Box<str>, StreamKey),
+    /// Count messages that expired unread.
+    Expired(usize),
+    /// Count messages of the history that were evicted because memory was short.
+    Evicted(usize),
+    /// Count unread messages that a full inbox has dropped for newer ones.
+    Displaced(usize),
+    Silent(Process),
+}
+
+/// A stream that this node serves to readers.
+#[derive(Debug, Clone, Copy)]
+pub struct Served<'a> {
+    pub copy: &'a Copy,
+    pub stream: Option<&'a Stream>,
+    /// Last offset that readers may see.
+    pub committed: Offset,
+}
+
+impl Served<'_> {
+    pub fn position(&self, offset: Offset) -> Position {
+        self.copy.history().position(offset)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamHistory {
+    /// The requested position in the current history.
+    pub position: Position,
+    /// True if no message after the position is missing.
+    pub recovered: bool,
+    pub messages: Vec<(Offset, Message)>,
+    /// Position from which to read on.
+    pub upto: Position,
+}
+
+/// Transfers from one node to this shard. Only one part is under way at a time, so that copying does not delay messages.
+#[derive(Debug, Default)]
+struct Transfers {
+    waiting: VecDeque<PartitionId>,
+    under_way: Option<(PartitionId, Millis)>,
+}
+
+/// Times of operations in an owned partition, to find the operations that are older than some age.
+#[derive(Debug, Default)]
+struct Marks(VecDeque<(Millis, Offset)>);
+
+impl Marks {
+    /// Returns the times of the messages in a copy that another node has owned so far.
+    fn of(copy: &Copy, age: Millis) -> Self {
+        let entries = copy.streams().flat_map(|(_, stream)| stream.after(0));
+        let mut marks: Vec<_> = entries.map(|entry| (entry.offset, entry.at_ms)).collect();
+        marks.sort_unstable();
+        marks.dedup_by(|(_, next), (_, kept)| *next < *kept + age / 4);
+        Self(marks.into_iter().map(|(offset, at)| (at, offset)).collect())
+    }
+
+    /// Returns the last operation older than `age`. Four marks for each age are exact enough.
+    fn older_than(&mut self, age: Millis, now: Millis, end: Offset) -> Option<Offset> {
+        let newest = self.0.back();
+        if newest.is_none_or(|(at, last)| *at + age / 4 <= now && *last < end) {
+            self.0.push_back((now, end));
+        }
+        let old = self.0.iter().take_while(|(at, _)| *at + age <= now).count();
+        self.0.drain(..old).next_back().map(|(_, offset)| offset)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Upkeep {
+    ids: Marks,
+    floors: Marks,
+    due: Millis,
+}
+
+/// A step that waits for the disk.
+#[derive(Debug)]
+enum Unwritten<T> {
+    /// An acknowledgement to another node.
+    Output(Output<T>),
+    /// An owner that commits up to this position.
+    Own(Position),
+}
+
+#[derive(Debug)]
+pub struct PartitionSet<T> {
+    me: Process,
+    partitions: Partitions,
+    first: usize,
+    step: usize,
+    all: Vec<Partition<T>>,
+    active: BTreeSet<PartitionId>,
+    upkeep: BTreeMap<PartitionId, Upkeep>,
+    effects: VecDeque<Effect<T>>,
+    transfers: BTreeMap<Process, Transfers>,
+    /// Partitions that this node newly serves, or serves from another copy than before. The caller takes these, and makes
+    /// their readers subscribe again.
+    pub opened: BTreeSet<PartitionId>,
+    /// Partitions whose owner has changed. True if their readers are being registered at the new owner.
+    moved: BTreeMap<PartitionId, bool>,
+    journal: Option<Arc<Journal>>,
+    /// Steps that wait for the disk, each with the number of changes that must be written first.
+    unwritten: VecDeque<(u64, PartitionId, Unwritten<T>)>,
+    /// Messages to new owners that wait until this node has registered its readers there. An owner that has reports
+    /// from all members takes a user without readers for offline.
+    held: BTreeMap<(PartitionId, Process), Vec<ReplicaMessage>>,
+    /// Time that each live node has taken for its latest answer.
+    delays: Vec<(Process, Millis)>,
+    /// The question to each node by which the next such time is measured.
+    probes: BTreeMap<Process, (PartitionId, Millis)>,
+    turn: usize,
+}
+
+impl<T> PartitionSet<T> {
+    /// Creates the partitions of shard `first` of `step` shards.
+    pub fn new(
+        me: Process,
+        (first, step): (usize, usize),
+        budget: &Arc<Budget>,
+        partitions: Partitions,
+    ) -> Self {
+        let ids = partitions.all().skip(first).step_by(step);
+        let all = ids.map(|_| Partition::new(me, Arc::clone(budget)));
+        Self {
+            me,
+            partitions,
+            first,
+            step,
+            all: all.collect(),
+            active: BTreeSet::new(),
+            upkeep: BTreeMap::new(),
+            effects: VecDeque::new(),
+            transfers: BTreeMap::new(),
+            opened: BTreeSet::new(),
+            moved: BTreeMap::new(),
+            journal: None,
+            unwritten: VecDeque::new(),
+            held: BTreeMap::new(),
+            delays: Vec::new(),
+            probes: BTreeMap::new(),
+            turn: 0,
+        }
+    }
+
+    pub fn next_effect(&mut self) -> Option<Effect<T>> {
+        self.effects.pop_front()
+    }
+
+    /// Returns true if partitions have changed their owner since the last call. The caller then registers their readers
+    /// at the new owners, and calls [`Self::readers_registered`].
+    pub fn take_moved(&mut self) -> bool {
+        let moved = self.moved.values_mut();
+        moved.for_each(|is_taken| *is_taken = true);
+        !self.moved.is_empty()
+    }
+
+    /// Sends the messages that waited for the registration of readers.
+    pub fn readers_registered(&mut self) {
+        self.moved.retain(|_, is_taken| !*is_taken);
+        self.held.retain(|&(partition, to), messages| {
+            let waits = self.moved.contains_key(&partition);
+            if !waits {
+                let messages = messages.drain(..);
+                (self.effects).extend(messages.map(|message| Effect::Send(to, partition, message)));
+            }
+            waits
+        });
+    }
+
+    fn place(&self, partition: PartitionId) -> usize {
+        // `first` is less than `step`.
+        partition.get() / self.step
+    }
+
+    fn ids(&self) -> impl Iterator<Item = PartitionId> + use<T> {
+        self.partitions.all().skip(self.first).step_by(self.step)
+    }
+
+    pub fn of(&self, partition: PartitionId) -> &Partition<T> {
+        &self.all[self.place(partition)]
+    }
+
+    /// Changes a partition and handles the outputs.
+    fn change<R>(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        change: impl FnOnce(&mut Partition<T>, &mut Step<'_, T>) -> R,
+    ) -> R {
+        let preference = ctx.preference(partition);
+        let mut step = Step::new(members(ctx, &preference, &self.delays));
+        let place = self.place(partition);
+        let machine = &mut self.all[place];
+        let before = machine.owner();
+        let result = change(machine, &mut step);
+        let owner = machine.owner();
+        if owner != before {
+            ctx.owners.set(partition, owner, false);
+            self.moved.insert(partition, false);
+        }
+        let has_work = !machine.is_settled(&step)
+            || (owner == Some(self.me) && !ctx.owners.is_ready(partition));
+        if has_work {
+            self.active.insert(partition);
+        } else {
+            self.active.remove(&partition);
+        }
+        if machine.served().is_some_and(|(copy, _)| !copy.is_empty()) {
+            self.upkeep.entry(partition).or_default();
+        }
+        if let (Some(journal), Some(position)) = (&self.journal, machine.next_awaited()) {
+            journal.hurry();
+            let own = Unwritten::Own(position);
+            (self.unwritten).push_back((journal.count(), partition, own));
+        }
+        for output in step.out {
+            // An owner relies on an acknowledgement, and would be wrong if this node lost its memory now.
+            if let Output::Send { message, .. } = &output
+                && let ReplicaMessage::Acked { is_complete, .. } = message
+                && let Some(journal) = self.journal.as_ref().filter(|it| it.is_strict)
+                && (journal.count() > journal.written() || !self.unwritten.is_empty())
+            {
+                if journal.refuses() {
+                    // A failed disk confirms nothing. But a copy becomes complete only once, so that must not get lost.
+                    if !is_complete {
+                        continue;
+                    }
+                    let is_own = |it: &Unwritten<T>| matches!(it, Unwritten::Own(_));
+                    (self.unwritten).retain(|(_, id, it)| *id != partition || is_own(it));
+                }
+                let waiting = Unwritten::Output(output);
+                (self.unwritten).push_back((journal.count(), partition, waiting));
+            } else {
+                self.take_output(ctx, partition, output);
+            }
+        }
+        result
+    }
+
+    /// Continues with what has waited for the disk.
+    pub fn changes_written(&mut self, ctx: &Context<'_>) {
+        let written = self.journal.as_ref().map_or(0, |journal| journal.written());
+        let done = self.unwritten.iter();
+        let done = done.take_while(|(count, ..)| *count <= written).count();
+        let mut owned = BTreeMap::new();
+        for (_, partition, waiting) in self.unwritten.drain(..done).collect::<Vec<_>>() {
+            match waiting {
+                Unwritten::Output(output) => self.take_output(ctx, partition, output),
+                Unwritten::Own(position) => _ = owned.insert(partition, position),
+            }
+        }
+        for (partition, through) in owned {
+            self.change(ctx, partition, |it, step| it.written(step, through));
+        }
+    }
+
+    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see [`Partition::keep`].
+    pub fn keep(
+        &mut self,
+        journal: &Arc<Journal>,
+        copies: &mut BTreeMap<PartitionId, Vec<Copy>>,
+        has_loss: bool,
+    ) {
+        for (id, partition) in self.ids().zip(&mut self.all) {
+            let copies = copies.remove(&id).unwrap_or_default();
+            partition.keep(journal, id, copies, has_loss);
+        }
+        self.journal = Some(Arc::clone(journal));
+    }
+
+    pub fn record_again(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        let place = self.place(partition);
+        self.all[place].record_again(millis(ctx.now));
+    }
+
+    fn take_output(&mut self, ctx: &Context<'_>, partition: PartitionId, output: Output<T>) {
+        use ReplicaMessage::{Append, Ask, Follow};
+        let effect = match output {
+            Output::Send { to, message } => {
+                let is_report = matches!(message, ReplicaMessage::Report(_));
+                let waits = is_report && self.moved.contains_key(&partition);
+                // Later messages to the same node wait, too, because the order matters.
+                if waits || self.held.contains_key(&(partition, to)) {
+                    return self.held.entry((partition, to)).or_default().push(message);
+                }
+                // The receiver always answers these.
+                if matches!(message, Ask { .. } | Follow { .. } | Append { .. }) {
+                    let probe = (partition, millis(ctx.now));
+                    let last = self.probes.entry(to).or_insert(probe);
+                    if probe.1 > last.1 + PROBE_MS {
+                        // The partition has another owner by now, so the node will not answer the old question.
+                        *last = probe;
+                    }
+                }
+                Effect::Send(to, partition, message)
+            }
+            Output::WantsPart(node) => {
+                self.want_transfer(node, partition);
+                return self.next_transfer(ctx, node);
+            }
+            Output::Settled {
+                to,
+                copies,
+                outcomes,
+            } => {
+                let copies = u8::try_from(copies).unwrap_or(u8::MAX);
+                let first = outcomes.first().copied().unwrap_or(Outcome::Done);
+                Effect::Answer(to, first, Answer::Appended { copies, outcomes })
+            }
+            Output::Committed(stream) => Effect::Committed(stream),
+            Output::Serving => {
+                self.opened.insert(partition);
+                return;
+            }
+            Output::Silent(node) => Effect::Silent(node),
+        };
+        self.effects.push_back(effect);
+    }
+
+    // ---- transfers -----------------------------------------------------------------------------
+
+    fn want_transfer(&mut self, node: Process, partition: PartitionId) {
+        let has_owner = self.of(partition).owner().is_some();
+        let waiting = &mut self.transfers.entry(node).or_default().waiting;
+        if !waiting.contains(&partition) {
+            waiting.insert(if has_owner { waiting.len() } else { 0 }, partition);
+        }
+    }
+
+    fn next_transfer(&mut self, ctx: &Context<'_>, node: Process) {
+        let now = millis(ctx.now);
+        while let Some(transfers) = self.transfers.get_mut(&node) {
+            let is_recent = |(_, since): (PartitionId, Millis)| now < since + TRANSFER_MS;
+            if transfers.under_way.is_some_and(is_recent) {
+                return;
+            }
+            let next = transfers.waiting.pop_front();
+            transfers.under_way = next.map(|next| (next, now));
+            let Some(next) = next else {
+                return;
+            };
+            let has_begun = self.change(ctx, next, |partition, step| {
+                partition.next_part(step, node);
+                !step.out.is_empty()
+            });
+            if !has_begun {
+                self.transfers.entry(node).or_default().under_way = None;
+            }
+        }
+    }
+
+    // ---- other nodes, members and time -----------------------------------------------------------
+
+    /// Handles messages from another node about one partition.
+    pub fn receive(
+        &mut self,
+        ctx: &Context<'_>,
+        from: Process,
+        partition: PartitionId,
+        messages: Vec<ReplicaMessage>,
+    ) {
+        use ReplicaMessage::{Acked, Part, Report};
+        let is_answer = |it: &ReplicaMessage| matches!(it, Report(_) | Part(_) | Acked { .. });
+        let is_answer = messages.iter().any(is_answer);
+        let is_refusal = |it: &ReplicaMessage| matches!(it, Report(report) if report.is_refusal);
+        let ends_transfer = |it: &ReplicaMessage| matches!(it, Part(_)) || is_refusal(it);
+        let ends_transfer = messages.iter().any(ends_transfer);
+        let probe = self.probes.get(&from);
+        let probe = probe.filter(|(of, _)| is_answer && *of == partition);
+        if let Some((_, asked)) = probe.copied() {
+            self.probes.remove(&from);
+            let delay = millis(ctx.now).saturating_sub(asked);
+            // A later answer probably belongs to another question about the same partition.
+            if delay <= PROBE_MS {
+                self.delays.retain(|(node, _)| *node != from);
+                self.delays.push((from, delay));
+            }
+        }
+        self.change(ctx, partition, |it, step| {
+            for message in messages {
+                it.receive(step, from, message);
+            }
+        });
+        let transfers = self.transfers.get_mut(&from).filter(|_| ends_transfer);
+        let under_way = transfers.map(|transfers| &mut transfers.under_way);
+        if under_way.is_some_and(|it| it.take_if(|(id, _)| *id == partition).is_some()) {
+            self.next_transfer(ctx, from);
+        }
+    }
+
+    /// Handles a new connection to a node, in either direction.
+    pub fn connected(&mut self, ctx: &Context<'_>, node: Process) {
+        self.transfers.remove(&node);
+        self.probes.remove(&node);
+        for id in self.ids() {
+            self.change(ctx, id, |it, step| it.connected(step, node));
+        }
+    }
+
+    pub fn on_view(&mut self, ctx: &Context<'_>) {
+        let is_live = |node: &Process| ctx.placement.live.contains(node);
+        self.transfers.retain(|node, _| is_live(node));
+        self.delays.retain(|(node, _)| is_live(node));
+        self.probes.retain(|node, _| is_live(node));
+        for id in self.ids() {
+            self.change(ctx, id, Partition::tick);
+        }
+    }
+
+    /// Does the work that is due. Call it every 50 ms.
+    pub fn tick(&mut self, ctx: &Context<'_>) {
+        self.turn = (self.turn + 1) % TURNS;
+        let now = millis(ctx.now);
+        for partition in self.active.iter().copied().collect::<Vec<_>>() {
+            if self.of(partition).has_heard_all() {
+                // Members register their readers before they report their copies, so all readers are known now.
+                ctx.owners.set(partition, Some(self.me), true);
+            }
+            if self.place(partition) % TURNS != self.turn {
+                continue;
+            }
+            self.change(ctx, partition, Partition::tick);
+            // A transfer that got no answer may have left the queue.
+            for node in self.of(partition).transfers().collect::<Vec<_>>() {
+                self.want_transfer(node, partition);
+            }
+        }
+        let due = self.upkeep.iter().filter(|(_, upkeep)| now >= upkeep.due);
+        for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.clean(ctx, partition);
+        }
+        for node in self.transfers.keys().copied().collect::<Vec<_>>() {
+            self.next_transfer(ctx, node);
+        }
+    }
+
+    /// Drops messages, ids and floors that are too old.
+    fn clean(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        let (now, ids_ms) = (millis(ctx.now), ctx.config.ids_ms);
+        let (inbox_ms, room_ms) = (ctx.config.inboxes.age_max_ms, ctx.config.rooms.age_max_ms);
+        let (shortest, oldest_ms) = (ids_ms.min(inbox_ms).min(room_ms), inbox_ms.max(room_ms));
+        let served = self.all[self.place(partition)].served();
+        let Some((copy, committed)) = served.filter(|(copy, _)| !copy.is_empty()) else {
+            self.upkeep.remove(&partition);
+            return;
+        };
+        let upkeep = self.upkeep.entry(partition).or_default();
+        if upkeep.due == 0 {
+            // This is the first search. Another node may have owned the partition until now.
+            upkeep.floors = Marks::of(copy, oldest_ms);
+        }
+        upkeep.due = now + (shortest / 16).clamp(UPKEEP_MIN_MS, UPKEEP_MAX_MS);
+        let (mut operations, mut expired) = (Vec::new(), 0);
+        for (key, stream) in copy.streams() {
+            if let Some(through) = stream.expired(now, &ctx.limits(key)) {
+                let unread = stream.read_by(through);
+                expired += if key.is_room() { 0 } else { unread.count() };
+                operations.push(Operation::Drop {
+                    stream: key.clone(),
+                    from: None,
+                    through,
+                });
+            }
+        }
+        operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
+        let ids = upkeep.ids.older_than(ids_ms, now, committed);
+        operations.extend(ids.map(Operation::ForgetIds));
+        let mut floors = upkeep.floors.older_than(oldest_ms, now, committed);
+        let bytes_max = ctx.config.node_bytes_max;
+        if copy.budget.usage().total() > bytes_max / 2 {
+            let floors_max = bytes_max / FLOORS_FRACTION / FLOOR_BYTES;
+            let surplus = copy.surplus_floors(floors_max / usize::from(self.partitions.count()));
+            floors = floors.max(surplus.map(|through| through.min(committed)));
+        }
+        operations.extend(floors.map(Operation::ForgetFloors));
+        self.apply(ctx, partition, operations);
+        if expired > 0 {
+            self.effects.push_back(Effect::Expired(expired));
+        }
+    }
+
+    /// Removes history as a node asks, if this node owns the partition. `is_empty` is true for a room that has no members
+    /// on any node. A new owner has not seen the deliveries of such a room, and there will be none.
+    pub fn evict(
+        &mut self,
+        ctx: &Context<'_>,
+        eviction: &Eviction,
+        is_empty: impl Fn(&StreamKey) -> bool,
+    ) {
+        let Some((copy, committed)) = self.of(eviction.partition).served() else {
+            return;
+        };
+        let operations = eviction.operations(copy, |key, stream| {
+            if key.is_room() && is_empty(key) {
+                committed
+            } else {
+                stream.read
+            }
+        });
+        let count = operations.iter().map(|operation| match operation {
+            Operation::Evict { offsets, .. } => offsets.len(),
+            _ => 0,
+        });
+        self.effects.push_back(Effect::Evicted(count.sum()));
+        self.apply(ctx, eviction.partition, operations);
+    }
+
+    fn apply(&mut self, ctx: &Context<'_>, partition: PartitionId, operations: Vec<Operation>) {
+        if !operations.is_empty() {
+            self.change(ctx, partition, |machine, step| {
+                for operation in operations {
+                    machine.append(step, &operation);
+                }
+            });
+        }
+    }
+
+    // ---- clients ---------------------------------------------------------------------------------
+
+    /// Appends messages of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
+    /// `previous` is the sender's message before these, if that had no outcome yet.
+    pub fn append(
+        &mut self,
+        ctx: &Context<'_>,
+        stream: &StreamKey,
+        messages: Vec<Message>,
+        mut previous: Option<MessageKey>,
+        sender: T,
+    ) {
+        let lacks_disk = self.journal.iter().any(|journal| journal.refuses());
+        let mut displaced_count = 0;
+        self.change(ctx, ctx.partition(stream), |machine, step| {
+            let mut outcomes = Vec::with_capacity(messages.len());
+            for message in messages {
+                let key = message.key(stream);
+                let checked = check(ctx, machine, lacks_disk, (stream, key), &message, previous);
+                outcomes.push(match checked {
+                    Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
+                    Ok(Admission::New { displaced: offsets }) => {
+                        if !offsets.is_empty() {
+                            displaced_count += offsets.len();
+                            let stream = stream.clone();
+                            machine.append(step, &Operation::Evict { stream, offsets });
+                        }
+                        let operation = Operation::Append {
+                            stream: stream.clone(),
+                            key,
+                            message,
+                            earlier: Vec::new(),
+                        };
+                        let offset = machine.append(step, &operation);
+                        offset.map_or((0, Outcome::Unknown), |offset| (offset, Outcome::Done))
+                    }
+                    Err(outcome) => {
+                        // No new message may overtake this one, which the sender may repeat.
+                        previous = Some(key);
+                        (0, outcome)
+                    }
+                });
+            }
+            machine.wait(step, sender, outcomes);
+        });
+        if displaced_count > 0 {
+            self.effects.push_back(Effect::Displaced(displaced_count));
+        }
+    }
+
+    /// Marks an inbox as read up to a position.
+    pub fn ack(&mut self, ctx: &Context<'_>, inbox: &StreamKey, position: Position) {
+        let partition = ctx.partition(inbox);
+        let Some((copy, committed)) = self.of(partition).served() else {
+            return;
+        };
+        let through = copy.read_at(inbox, position, committed);
+        let (Some(through), Some(stream)) = (through, copy.stream(inbox)) else {
+            return;
+        };
+        if stream.read_by(through).next().is_none() {
+            return;
+        }
+        let noticed = stream.read_by(through).filter(|entry| entry.message.notify);
+        let noticed = noticed.map(|entry| {
+            let (sender, id) = (entry.message.sender(), entry.message.id().into());
+            Effect::Read(sender, id, inbox.clone())
+        });
+        self.effects.extend(noticed.collect::<Vec<_>>());
+        let stream = inbox.clone();
+        self.apply(ctx, partition, vec![Operation::Read { stream, through }]);
+        self.trim(ctx, partition, inbox);
+    }
+
+    /// Records that every node with members has a room's messages up to `through`. From now on they are history.
+    pub fn delivered(&mut self, ctx: &Context<'_>, room: &StreamKey, through: Offset) {
+        let partition = ctx.partition(room);
+        let place = self.place(partition);
+        if self.all[place].mark_delivered(room, through) {
+            self.trim(ctx, partition, room);
+        }
+    }
+
+    /// Drops the oldest read messages if there are too many.
+    fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
+        let served = self.of(partition).served();
+        let stream = served.and_then(|(copy, _)| copy.stream(key));
+        if let Some(through) = stream.and_then(|stream| stream.surplus(&ctx.limits(key))) {
+            let operation = Operation::Drop {
+                stream: key.clone(),
+                from: None,
+                through,
+            };
+            self.apply(ctx, partition, vec![operation]);
+        }
+    }
+
+    /// Removes all committed messages from a stream, or only those of one user. If there are any, `waiter` gets their
+    /// number, and the sender that it returns is answered once all replicas have removed them. An error removes none.
+    pub fn remove_messages(
+        &mut self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        from: Option<&UserId>,
+        waiter: impl FnOnce(u64) -> T,
+    ) -> Result<(), Outcome> {
+        let partition = ctx.partition(key);
+        let served = self.of(partition).served();
+        let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
+        let stream = copy.stream(key).into_iter();
+        let entries = stream.flat_map(|stream| stream.after(0));
+        // Uncommitted messages stay. No reader has seen them, so their removal would be a gap for all readers.
+        let committed_ones = entries.take_while(|entry| entry.offset <= committed);
+        let theirs =
+            committed_ones.filter(|e| from.is_none_or(|from| e.message.from() == from.as_str()));
+        let count = theirs.count() as u64;
+        if count > 0 {
+            let operation = Operation::Drop {
+                stream: key.clone(),
+                from: from.cloned(),
+                through: committed,
+            };
+            self.change(ctx, partition, |machine, step| {
+                let offset = machine.append(step, &operation).unwrap_or_default();
+                machine.wait(step, waiter(count), vec![(offset, Outcome::Done)]);
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the place from which a reader of this stream starts; see [`Copy::resume`].
+    pub fn subscribe(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        resume: Resume,
+        is_reader: bool,
+    ) -> Result<Resumed, Outcome> {
+        let partition = ctx.partition(key);
+        let resumed = self.of(partition).subscribe(key, resume, is_reader);
+        resumed.map_err(|outcome| match outcome {
+            Outcome::NotOwner => refusal(ctx, partition),
+            outcome => outcome,
+        })
+    }
+
+    /// Returns the messages after a position: about `bytes_max` bytes, and at least one message if there is any.
+    pub fn history(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        resume: Resume,
+        bytes_max: usize,
+    ) -> Result<StreamHistory, Outcome> {
+        let resumed = self.subscribe(ctx, key, resume, false)?;
+        let served = self.served(ctx, key).ok_or(Outcome::Busy)?;
+        let (messages, cursor) = next_messages(&served, &resumed, resumed.cursor, bytes_max);
+        Ok(StreamHistory {
+            position: served.position(resumed.cursor),
+            recovered: resumed.recovered.unwrap_or(true),
+            upto: served.position(cursor),
+            messages,
+        })
+    }
+
+    /// Returns the last messages before a position, or of all if the position is unknown: at most `count`, and about
+    /// `bytes_max` bytes. The offset of the result's position is 0 if there are no older messages.
+    pub fn latest(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        before: Option<Position>,
+        (count, bytes_max): (usize, usize),
+    ) -> Result<StreamHistory, Outcome> {
+        let served = self.served(ctx, key);
+        let served = served.ok_or_else(|| refusal(ctx, ctx.partition(key)))?;
+        let before = before.filter(|at| served.copy.history().knows(*at));
+        let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
+        let end = end.min(served.committed);
+        let entries = served.stream.into_iter().flat_map(|stream| stream.after(0));
+        let mut older = entries.rev().skip_while(|entry| entry.offset > end);
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let next = older.find(|entry| {
+            let is_full = messages.len() >= count || bytes >= bytes_max;
+            if !is_full {
+                bytes += entry.message.size();
+                messages.push((entry.offset, entry.message.clone()));
+            }
+            is_full
+        });
+        messages.reverse();
+        Ok(StreamHistory {
+            position: next.map_or(Position::START, |entry| served.position(entry.offset)),
+            recovered: true,
+            messages,
+            upto: served.position(end),
+        })
+    }
+
+    /// Returns a stream that this node serves, or `None` while its readers have to subscribe again.
+    pub fn served(&self, ctx: &Context<'_>, key: &StreamKey) -> Option<Served<'_>> {
+        let partition = ctx.partition(key);
+        let (copy, committed) = self.of(partition).served()?;
+        let is_open = !self.opened.contains(&partition);
+        is_open.then(|| Served {
+            copy,
+            stream: copy.stream(key),
+            committed,
+        })
+    }
+
+    // ---- state -------------------------------------------------------------------------------------
+
+    /// Returns the number of inboxes and rooms of which this node has a copy, and the number of those that it owns.
+    pub fn counts(&self) -> (usize, usize) {
+        let streams = |it: &Partition<T>| it.copy().map_or(0, |copy| copy.streams().len());
+        let owned = self.all.iter().filter(|partition| partition.is_owner());
+        (self.all.iter().map(streams).sum(), owned.map(streams).sum())
+    }
+
+    /// Returns this node's copies, without those that are set aside.
+    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, &Copy)> {
+        let all = self.ids().zip(&self.all);
+        all.filter_map(|(id, partition)| Some((id, partition.copy()?)))
+    }
+
+    /// Returns the number of streams with too few copies, and true if all partitions have their owner and copies.
+    pub fn lacking(&self, ctx: &Context<'_>) -> (usize, bool) {
+        let (mut lacking, mut is_settled) = (0, true);
+        for &id in &self.active {
+            let (partition, preference) = (self.of(id), ctx.preference(id));
+            let members = members(ctx, &preference, &self.delays);
+            let owner = partition.owner();
+            let has_owner = owner.is_some_and(|owner| members.live.contains(&owner));
+            let is_ready = !partition.is_owner() || ctx.owners.is_ready(id);
+            is_settled &= partition.is_at_home(&members) && is_ready;
+            if partition.lacks_copies(&members) || !has_owner {
+                lacking += partition.copy().map_or(0, |copy| copy.streams().len());
+                is_settled = false;
+            }
+        }
+        (lacking, is_settled)
+    }
+
+    /// Returns true if this node owns a partition or has a copy that others may need.
+    pub fn has_any(&self) -> bool {
+        let needed = |partition: &Partition<T>| {
+            partition.is_owner() || partition.all_copies().any(|copy| !copy.is_empty())
+        };
+        self.all.iter().any(needed)
+    }
+}
+
+/// Returns the next messages for a reader, about `bytes_max` bytes, and the offset up to which it then has everything.
+pub(crate) fn next_messages(
+    served: &Served<'_>,
+    resumed: &Resumed,
+    cursor: Offset,
+    bytes_max: usize,
+) -> (Vec<(Offset, Message)>, Offset) {
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let stream = served.stream.into_iter();
+    for entry in stream.flat_map(|stream| stream.after(cursor)) {
+        if entry.offset > served.committed {
+            break;
+        }
+        if resumed.has_seen(entry) {
+            if let Some((offset, _)) = messages.last_mut() {
+                // The position of the message before covers this one.
+                *offset = entry.offset;
+            }
+            continue;
+        }
+        if bytes >= bytes_max {
+            let last = messages.last().map_or(cursor, |(offset, _)| *offset);
+            return (messages, last);
+        }
+        bytes += entry.message.size();
+        messages.push((entry.offset, entry.message.clone()));
+    }
+    (messages, cursor.max(served.committed))
+}
+
+fn members<'a>(
+    ctx: &Context<'a>,
+    preference: &'a [Process],
+    delays: &'a [(Process, Millis)],
+) -> Members<'a> {
+    Members {
+        now: millis(ctx.now),
+        live: &ctx.placement.live,
+        preference,
+        replicas: ctx.placement.replicas,
+        min_copies: ctx.config.min_copies,
+        part_bytes: PART_BYTES,
+        delays,
+    }
+}
+
+/// The way in which a message is accepted.
+enum Admission {
+    /// The message was accepted before, at this offset.
+    Repeat(Offset),
+    /// The message is stored in place of the unread ones at these offsets, which are mostly none.
+    New { displaced: Vec<Offset> },
+}
+
+/// Checks whether a message can be accepted.
+fn check<T>(
+    ctx: &Context<'_>,
+    machine: &Partition<T>,
+    lacks_disk: bool,
+    (stream, key): (&StreamKey, MessageKey),
+    message: &Message,
+    previous: Option<MessageKey>,
+) -> Result<Admission, Outcome> {
+    let accepting = machine.accepting();
+    let (copy, copies) = accepting.ok_or_else(|| refusal(ctx, ctx.partition(stream)))?;
+    if let Some(offset) = copy.accepted(&key) {
+        return Ok(Admission::Repeat(offset));
+    }
+    // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
+    // and not only the first one. A refused message breaks no order.
+    if lacks_disk || copies < ctx.config.min_copies {
+        return Err(Outcome::Unreachable);
+    }
+    copy.budget.takes(message.charge())?;
+    let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
+    if let Some(there) = copy.stream(stream) {
+        displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
+    }
+    let committed = machine.served().map(|(_, committed)| committed);
+    if displaced.last().copied() > committed {
+        // Not even a connected reader has had the chance to get that message.
+        return Err(Outcome::Busy);
+    }
+    if previous.is_some_and(|previous| copy.accepted(&previous).is_none()) {
+        return Err(Outcome::OutOfOrder);
+    }
+    Ok(Admission::New { displaced })
+}
+
+/// Returns the outcome of a request that this node does not serve now.
+fn refusal(ctx: &Context<'_>, partition: PartitionId) -> Outcome {
+    match ctx.owner_elsewhere(partition) {
+        Some(_) => Outcome::NotOwner,
+        None => Outcome::Busy,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::machine::{Part, Report};
+    use super::*;
+    use crate::auth::access::WhenFull;
+    use crate::id::{Generation, NodeId};
+    use crate::ring::Seed;
+    use crate::ring::view::MemberState::{Alive, Down};
+
+    const LIMITS: StreamLimits = StreamLimits {
+        waiting_max: 100,
+        waiting_bytes_max: 1 << 20,
+        read_max: 100,
+        read_bytes_max: 1 << 20,
+        age_max_ms: 20_000,
+        ids_max: 100,
+        when_full: WhenFull::Refuse,
+    };
+
+    /// Returns the view of `n1`.
+    fn view(members: &[(&str, MemberState)]) -> View {
+        let members = members.iter().map(|(name, state)| Member {
+            id: NodeId::new(name).unwrap(),
+            generation: Generation(1),
+            revision: 0,
+            peer: Arc::from("127.0.0.1:1"),
+            url: Arc::from("ws://127.0.0.1:2"),
+            weight: 1,
+            replicas: 2,
+            draining: false,
+            leaving: false,
+            state: *state,
+        });
+        View::new(
+            NodeId::new("n1").unwrap(),
+            Seed(7),
+            Partitions(10),
+            members.collect(),
+        )
+    }
+
+    /// Everything that a [`Context`] refers to.
+    struct World {
+        now: Duration,
+        view: View,
+        placement: Placement,
+        owners: Arc<Owners>,
+        budget: Arc<Budget>,
+        config: PartitionConfig,
+        rules: Rules,
+    }
+
+    impl World {
+        fn new(members: &[&str]) -> Self {
+            let members: Vec<_> = members.iter().map(|name| (*name, Alive)).collect();
+            let view = view(&members);
+            Self {
+                now: Duration::from_secs(1000),
+                placement: Placement::new(&view),
+                owners: Arc::new(Owners::new(view.partitions)),
+                view,
+                budget: Arc::new(Budget::new(1 << 20, 100)),
+                config: PartitionConfig {
+                    min_copies: 1,
+                    inboxes: LIMITS,
+                    rooms: LIMITS,
+                    ids_ms: 40_000,
+                    node_bytes_max: 1 << 20,
+                    shares: Shares {
+                        user_of_node: 100,
+                        user_of_inbox: 100,
+                    },
+                },
+                rules: Rules::default(),
+            }
+        }
+
+        fn partitions(&self) -> PartitionSet<()> {
+            let me = Process::from(&self.view.members[0]);
+            let mut partitions = PartitionSet::new(me, (0, 1), &self.budget, self.view.partitions);
+            partitions.on_view(&self.context());
+            partitions
+        }
+
+        fn context(&self) -> Context<'_> {
+            Context {
+                now: self.now,
+                view: &self.view,
+                placement: &self.placement,
+                owners: &self.owners,
+                config: &self.config,
+                rules: &self.rules,
+            }
+        }
+    }
+
+    fn effects(partitions: &mut PartitionSet<()>) -> Vec<Effect<()>> {
+        std::iter::from_fn(|| partitions.next_effect()).collect()
+    }
+
+    #[test]
+    fn a_message_its_id_and_its_floor_are_forgotten_in_time() {
+        let mut world = World::new(&["n1"]);
+        let mut partitions = world.partitions();
+        let user = UserId::new("alice").unwrap();
+        let inbox = StreamKey::from(&user);
+        let message = Message::new(&user, "m", "1", 0, false);
+        let key = message.key(&inbox);
+        partitions.append(&world.context(), &inbox, vec![message], None, ());
+        let partition = world.context().partition(&inbox);
+        // For each second: whether the message is still stored, and whether its id is still known.
+        let mut seconds = Vec::new();
+        let mut expired = 0;
+        for _ in 0..150 {
+            world.now += Duration::from_secs(1);
+            partitions.tick(&world.context());
+            let counts = effects(&mut partitions)
+                .into_iter()
+                .map(|effect| match effect {
+                    Effect::Expired(count) => count,
+                    _ => 0,
+                });
+            expired += counts.sum::<usize>();
+            let copy = partitions.of(partition).copy().unwrap();
+            seconds.push((copy.stream(&inbox).is_some(), copy.accepted(&key).is_some()));
+        }
+        let last =
+            |is_there: fn(&(bool, bool)) -> bool| seconds.iter().rposition(is_there).unwrap();
+        assert_eq!(expired, 1);
+        assert!((19..23).contains(&last(|(message, _)| *message)));
+        assert!((39..55).contains(&last(|(_, id)| *id)));
+        assert!(partitions.of(partition).copy().unwrap().is_empty());
+        assert_eq!(world.budget.usage().total(), 0);
+    }
+
+    #[test]
+    fn a_refused_message_stops_the_new_ones_behind_it() {
+        let world = World::new(&["n1"]);
+        let mut partitions = world.partitions();
+        let user = UserId::new("alice").unwrap();
+        let inbox = StreamKey::from(&user);
+        let mut append = |ids: &[&str]| {
+            let body = |id: &str| "1".repeat(if id == "large" { 2 << 20 } else { 1 });
+            let new = |id: &&str| Message::new(&user, id, &body(id), 0, false);
+            let messages = ids.iter().map(new).collect();
+            partitions.append(&world.context(), &inbox, messages, None, ());
+            let answers = effects(&mut partitions)
+                .into_iter()
+                .filter_map(|it| match it {
+                    Effect::Answer((), _, Answer::Appended { outcomes, .. }) => Some(outcomes),
+                    _ => None,
+                });
+            answers.flatten().collect::<Vec<_>>()
+        };
+        assert_eq!(append(&["old"]), [Outcome::Done]);
+        assert_eq!(
+            append(&["first", "large", "second", "old", "third"]),
+            [
+                Outcome::Done,
+                Outcome::OverNodeShare,
+                Outcome::OutOfOrder,
+                Outcome::Repeated,
+                Outcome::OutOfOrder,
+            ]
+        );
+        assert_eq!(append(&["second", "third"]), [Outcome::Done; 2]);
+    }
+
+    #[test]
+    fn a_new_owner_knows_the_age_of_the_messages() {
+        let mut world = World::new(&["n1"]);
+        let mut partitions = world.partitions();
+        let user = UserId::new("alice").unwrap();
+        let inbox = StreamKey::from(&user);
+        for id in 1..=10 {
+            world.now += Duration::from_secs(1);
+            let message = Message::new(&user, &id.to_string(), "1", 0, false);
+            partitions.append(&world.context(), &inbox, vec![message], None, ());
+        }
+        let partition = world.context().partition(&inbox);
+        let copy = partitions.of(partition).copy().unwrap();
+        let entries = &copy.stream(&inbox).unwrap().entries;
+        let (first, third, end) = (entries[0].offset, entries[2].offset, copy.end());
+        let mut marks = Marks::of(copy, 8000);
+        assert_eq!(
+            marks.older_than(8000, millis(world.now) + 1500, end),
+            Some(third)
+        );
+        partitions.tick(&world.context());
+        let floors = &mut partitions.upkeep.get_mut(&partition).unwrap().floors;
+        assert_eq!(
+            floors.older_than(20_000, millis(world.now) + 11_500, end),
+            Some(first)
+        );
+    }
+
+    #[test]
+    fn only_one_transfer_at_a_time_runs_with_each_node() {
+        let mut world = World::new(&["n1", "n2", "n3"]);
+        let mut partitions = world.partitions();
+        let [_, n2, n3] = [0, 1, 2].map(|place| Process::from(&world.view.members[place]));
+        let fetched = |partitions: &mut PartitionSet<()>, node| {
+            let fetched = effects(partitions)
+                .into_iter()
+                .filter_map(|effect| match effect {
+                    Effect::Send(to, partition, ReplicaMessage::Fetch { .. }) if to == node => {
+                        Some(partition)
+                    }
+                    _ => None,
+                });
+            fetched.collect::<Vec<_>>()
+        };
+        // Both other nodes have copies of all partitions that this node wants to own.
+        let asked: Vec<_> = effects(&mut partitions)
+            .into_iter()
+            .filter_map(|effect| match effect {
+                Effect::Send(to, partition, ReplicaMessage::Ask { number, .. }) => {
+                    Some((to, partition, number))
+                }
+                _ => None,
+            })
+            .collect();
+        assert!(asked.len() > 100);
+        let has_more = |number| {
+            ReplicaMessage::Report(Report {
+                promised: number,
+                newest: None,
+                branch: None,
+                has_more: true,
+                is_refusal: false,
+            })
+        };
+        for node in [n2, n3] {
+            for (_, partition, number) in asked.iter().filter(|(to, ..)| *to == node) {
+                partitions.receive(&world.context(), node, *partition, vec![has_more(*number)]);
+            }
+            let first = fetched(&mut partitions, node);
+            assert_eq!(first.len(), 1);
+            let part = ReplicaMessage::Part(Part {
+                id: 1,
+                branch: None,
+                end: 0,
+                streams: Vec::new(),
+                rest: None,
+                is_last: true,
+            });
+            partitions.receive(&world.context(), node, first[0], vec![part]);
+            let second = fetched(&mut partitions, node);
+            assert!(second.len() == 1 && second != first);
+        }
+        // The second fetches get no answer.
+        world.now += Duration::from_millis(TRANSFER_MS);
+        partitions.tick(&world.context());
+        assert_eq!(fetched(&mut partitions, n2).len(), 1);
+    }
+
+    #[test]
+    fn the_highest_replica_count_of_all_live_nodes_applies() {
+        let mut view = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
+        view.members[1].replicas = 3;
+        view.members[2].replicas = 5;
+        assert_eq!(Placement::new(&view).replicas, 3);
+    }
+
+    #[test]
+    fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
+        let all = view(&[("n1", Alive), ("n2", Alive), ("n3", Alive)]);
+        let without_n3 = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
+        let owners = Owners::new(all.partitions);
+        let owner = |view: &View, partition| {
+            let owner = Placement::new(view).owner(view, &owners, partition);
+            owner.unwrap().id.clone()
+        };
+        let first = |view: &View, partition| {
+            let place = view.home(partition).next().unwrap();
+            view.members[place].id.clone()
+        };
+        let n3 = Process::from(&all.members[2]);
+        for partition in all.partitions.all().take(20) {
+            assert_eq!(owner(&all, partition), first(&all, partition));
+            owners.set(partition, Some(n3), true);
+            assert_eq!(owner(&all, partition).as_str(), "n3");
+            assert!(owners.is_ready(partition));
+            assert_eq!(owner(&without_n3, partition), first(&without_n3, partition));
+        }
+    }
+}

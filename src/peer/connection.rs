@@ -1,0 +1,233 @@
+//! The socket of a connection between nodes, plain or encrypted, and the connector that opens one.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use hyper::Uri;
+use hyper_util::rt::TokioIo;
+use rustls::pki_types::ServerName;
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_util::sync::WaitForCancellationFutureOwned;
+use tower_service::Service;
+
+use super::Gate;
+use crate::credentials::Admitted;
+use crate::id::NodeId;
+use crate::membership::is_in;
+use crate::net::tls::{Socket, poll_write_parts};
+use crate::util::lock::locked;
+
+/// Maximum time for an outgoing connection with its TLS handshake. An attempt would go on after its caller has given up.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time until the other host acknowledges bytes of gossip. Other systems than Linux notice a broken path later.
+#[cfg(target_os = "linux")]
+const SILENCE_MAX: Duration = Duration::from_millis(1500);
+
+/// A connection to or from another node, after the TLS handshake if there is one.
+pub(super) struct PeerStream {
+    io: Socket,
+    gate: Arc<Gate>,
+    pub info: PeerInfo,
+    /// Bytes that were read during the handshake, returned by the next reads.
+    pub head: &'static [u8],
+    /// Completes when the peer's certificate is no longer accepted.
+    withdrawn: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    /// Names the runtime that the connection moves to; see [`Self::movable`].
+    destination: Option<oneshot::Receiver<Handle>>,
+}
+
+/// What is known about the other end of a connection.
+#[derive(Clone)]
+pub(super) struct PeerInfo {
+    pub remote: SocketAddr,
+    /// `None` if peers are not authenticated.
+    pub admitted: Option<Arc<Admitted>>,
+}
+
+impl PeerStream {
+    /// Wraps a socket. Reads fail as soon as the certificate in `info` is no longer accepted.
+    pub fn new(io: Socket, gate: Arc<Gate>, info: PeerInfo) -> Self {
+        let admitted = info.admitted.as_ref();
+        let withdrawn = admitted.map(|it| Box::pin(it.withdrawn.clone().cancelled_owned()));
+        Self {
+            io,
+            gate,
+            info,
+            head: &[],
+            withdrawn,
+            destination: None,
+        }
+    }
+
+    /// Returns a handle that moves the socket to another runtime, even after hyper has taken this stream. Otherwise the
+    /// first runtime would go on waiting for its bytes, and wake the second one for each read.
+    pub fn movable(&mut self) -> oneshot::Sender<Handle> {
+        let (mover, destination) = oneshot::channel();
+        self.destination = Some(destination);
+        mover
+    }
+
+    /// Returns the socket, after moving it if that was asked for.
+    fn socket(&mut self) -> io::Result<&mut Socket> {
+        if let Some(Ok(runtime)) = self.destination.as_mut().map(oneshot::Receiver::try_recv) {
+            self.destination = None;
+            let stream = match &mut self.io {
+                Socket::Left(stream) => stream,
+                Socket::Right(stream) => stream.get_mut().0,
+            };
+            let same = SockRef::from(&*stream).try_clone()?;
+            let _inside = runtime.enter();
+            *stream = TcpStream::from_std(same.into())?;
+        }
+        Ok(&mut self.io)
+    }
+}
+
+type Polled<T> = Poll<io::Result<T>>;
+
+impl AsyncRead for PeerStream {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Polled<()> {
+        let this = self.get_mut();
+        if let Some(withdrawn) = &mut this.withdrawn
+            && withdrawn.as_mut().poll(cx).is_ready()
+        {
+            return Poll::Ready(Err(ErrorKind::ConnectionAborted.into()));
+        }
+        if !this.head.is_empty() {
+            return Pin::new(&mut this.head).poll_read(cx, buf);
+        }
+        let polled = Pin::new(this.socket()?).poll_read(cx, buf);
+        // In TLS 1.3 a client learns only here that the server refuses its certificate.
+        if let Poll::Ready(Err(error)) = &polled
+            && let Some(cause) = error.get_ref()
+            && cause.is::<rustls::Error>()
+        {
+            this.gate.tls_failed(this.info.remote, error);
+        }
+        polled
+    }
+}
+
+impl AsyncWrite for PeerStream {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Polled<usize> {
+        Pin::new(self.get_mut().socket()?).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Polled<usize> {
+        poll_write_parts(self.get_mut().socket()?, cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(self.get_mut().socket()?).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled<()> {
+        Pin::new(self.get_mut().socket()?).poll_shutdown(cx)
+    }
+}
+
+/// Opens the connections to one address.
+#[derive(Clone)]
+pub(super) struct Connector {
+    gate: Arc<Gate>,
+    /// Node at the other end of a link, which the certificate must name. `None` for gossip, which accepts any node.
+    wanted: Option<NodeId>,
+    /// Certificate names of the last peer that answered.
+    met: Arc<Mutex<Option<Arc<Admitted>>>>,
+}
+
+impl Connector {
+    pub fn new(gate: &Arc<Gate>, wanted: Option<NodeId>) -> Self {
+        let (gate, met) = (Arc::clone(gate), Arc::default());
+        Self { gate, wanted, met }
+    }
+
+    /// Returns true if the last peer's certificate names `node`, or if peers use no TLS.
+    pub fn has_met(&self, node: &str) -> bool {
+        let met = locked(&self.met);
+        self.gate.tls.is_none() || met.as_ref().is_some_and(|it| it.names.has(node))
+    }
+
+    async fn dial(self, uri: &Uri) -> io::Result<PeerStream> {
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        let port = uri.port_u16().unwrap_or_default();
+        let found = tokio::net::lookup_host((host, port)).await?;
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            found.partition(|address: &SocketAddr| is_in(&self.gate.networks, address.ip()));
+        if inside.is_empty()
+            && let Some(outside) = outside.first()
+        {
+            let reason = "it is not in --peer-networks, and not called";
+            self.gate.refuse(outside, reason);
+            return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
+        }
+        let stream = TcpStream::connect(inside.as_slice()).await?;
+        // Small batches are sent at once.
+        stream.set_nodelay(true)?;
+        #[cfg(target_os = "linux")]
+        if self.wanted.is_none() {
+            SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX))?;
+        }
+        let remote = stream.peer_addr()?;
+        let (io, admitted) = match &self.gate.tls {
+            None => (Socket::Left(stream), None),
+            Some(tls) => {
+                let credentials = tls.load_full();
+                // TLS needs a name here. It is neither sent nor verified: certificates name node ids, not addresses.
+                let name = ServerName::IpAddress(remote.ip().into());
+                let connector = TlsConnector::from(Arc::clone(&credentials.client));
+                let connected = connector.connect(name, stream).await;
+                let stream = connected.map_err(|error| self.gate.tls_failed(remote, &error))?;
+                let admitted = credentials.admit(stream.get_ref().1.peer_certificates());
+                let admitted = admitted
+                    .map_err(|reason| io::Error::new(ErrorKind::PermissionDenied, reason))?;
+                let names = &admitted.names;
+                if let Some(wanted) = &self.wanted
+                    && !names.has(wanted.as_str())
+                {
+                    let reason = format!("its certificate is for {names}, and {wanted} was called");
+                    self.gate.refuse(remote, &reason);
+                    return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
+                }
+                *locked(&self.met) = Some(Arc::clone(&admitted));
+                (Socket::Right(Box::new(stream.into())), Some(admitted))
+            }
+        };
+        let info = PeerInfo { remote, admitted };
+        Ok(PeerStream::new(io, self.gate, info))
+    }
+}
+
+impl Service<Uri> for Connector {
+    type Response = TokioIo<PeerStream>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<PeerStream>>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Polled<()> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connector = self.clone();
+        let dialling = async move { connector.dial(&uri).await.map(TokioIo::new) };
+        Box::pin(async move { timeout(CONNECT_TIMEOUT, dialling).await? })
+    }
+}

@@ -1,0 +1,408 @@
+//! Drives the membership state machine: passes packets, exchanges and time to it, and carries out its outputs.
+//!
+//! Gossip has a connection to each peer, separate from the links. An exchange without an answer costs the connection, since
+//! after a network partition an old TCP connection can stay silent for seconds. The next packet opens a new one.
+
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt as _};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::connection::Connector;
+use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
+use crate::error::RunError;
+use crate::id::NodeId;
+use crate::link::wire::GossipCodec;
+use crate::link::wire::proto::peer_client::PeerClient;
+use crate::link::wire::proto::{GossipPacket, MemberList};
+use crate::membership::seeds::Failure;
+use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
+use crate::ring::view::{MemberState, View};
+use crate::router::{Clock as _, SystemClock};
+use crate::util::lock::locked;
+use crate::util::log_throttle::Seldom;
+
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a node that ends to send its last packets.
+pub(crate) const LAST_WORDS: Duration = Duration::from_millis(100);
+/// The status of an exchange that is refused because the nodes' clocks differ.
+pub(super) const CLOCKS_DIFFER: Code = Code::OutOfRange;
+/// Most packets that wait to be sent to one peer. More are dropped, and the failure detector treats them as lost.
+const PACKETS_MAX: usize = 64;
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest time until a silent node notices that it is healthy again.
+const SILENCE_STEP: Duration = Duration::from_millis(100);
+/// Connections that were not used for this time are closed.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+pub(crate) enum Command {
+    Input(Input),
+    Exchange {
+        asked: Box<MemberList>,
+        reply: oneshot::Sender<Result<MemberList, Status>>,
+    },
+}
+
+/// The task that owns the membership.
+pub(crate) struct Driver {
+    membership: Membership<GossipCodec>,
+    pool: Arc<GossipPool>,
+    pub commands: mpsc::Sender<Command>,
+    queue: mpsc::Receiver<Command>,
+    pub views: watch::Sender<Arc<View>>,
+    /// The reason when the node must end.
+    pub ended: watch::Sender<Option<RunError>>,
+    /// Limits how often the log names other processes with this node's id.
+    namesakes: Seldom,
+}
+
+impl Driver {
+    pub fn new(membership: Membership<GossipCodec>, seeds: Vec<String>, gate: Arc<Gate>) -> Self {
+        // Packets are dropped at this limit.
+        let (commands, queue) = mpsc::channel(1024);
+        Self {
+            views: watch::Sender::new(membership.view()),
+            membership,
+            pool: Arc::new(GossipPool {
+                gate,
+                seeds,
+                peers: Mutex::default(),
+            }),
+            commands,
+            queue,
+            ended: watch::Sender::default(),
+            namesakes: Seldom::default(),
+        }
+    }
+
+    /// Never returns.
+    pub async fn run(mut self) {
+        let started = Instant::now();
+        loop {
+            self.carry_out();
+            if self.pool.gate.dispatch.why_not_healthy().is_some() {
+                self.keep_silent(started).await;
+                continue;
+            }
+            let deadline = self.membership.next_deadline();
+            let timer = started + deadline.unwrap_or_default();
+            tokio::select! {
+                // Packets come before timers, so that a refutation is seen before the suspicion times out.
+                biased;
+                Some(command) = self.queue.recv() => self.take(started.elapsed(), command),
+                () = tokio::time::sleep_until(timer.into()), if deadline.is_some() => self.membership.on_timeout(started.elapsed()),
+            }
+        }
+    }
+
+    /// Waits for a moment without probing or answering, so that the other nodes find this one down. Later the
+    /// membership goes on as after a pause of the process. The node can still drain.
+    async fn keep_silent(&mut self, started: Instant) {
+        let command = timeout(SILENCE_STEP, self.queue.recv()).await;
+        if let Ok(Some(command @ Command::Input(Input::Drain { .. } | Input::Leave))) = command {
+            self.take(started.elapsed(), command);
+        }
+    }
+
+    fn take(&mut self, now: Duration, command: Command) {
+        self.membership.set_wall_clock(SystemClock.unix_ms());
+        match command {
+            Command::Input(input) => {
+                if let Input::ExchangeAnswered(answer) = &input {
+                    self.note_namesake(answer.from.id());
+                }
+                self.membership.handle(now, input);
+            }
+            Command::Exchange { asked, reply } => {
+                let answer = self.answer(now, *asked);
+                // The caller may have given up by now.
+                let _ = reply.send(answer);
+            }
+        }
+    }
+
+    /// Returns this node's side of an exchange, or the reason why the caller cannot be a member.
+    fn answer(&mut self, now: Duration, asked: MemberList) -> Result<MemberList, Status> {
+        let caller_ms = asked.unix_ms;
+        let asked = decode(&self.pool.gate, asked)?;
+        let caller = asked.from.id();
+        self.note_namesake(caller);
+        let view = self.membership.view();
+        let known = view.member(&caller.id).is_some_and(|member| {
+            member.state != MemberState::Down && member.generation == caller.generation
+        });
+        let (me, own_ms) = (&view.me, SystemClock.unix_ms());
+        // A running member is not refused when its clock is changed.
+        if caller_ms > 0
+            && !known
+            && let Some(reason) = clocks_differ(&caller.id, caller_ms, me, own_ms)
+        {
+            self.pool.gate.refuse(&caller.peer, &reason);
+            return Err(Status::new(CLOCKS_DIFFER, reason));
+        }
+        Ok(self.membership.exchange_asked(now, asked).into())
+    }
+
+    /// Logs that another process with this node's id was started earlier. It ends as soon as it learns of this one.
+    fn note_namesake(&mut self, other: &Identity) {
+        let own = self.membership.identity();
+        let is_older = other.id == own.id && other.peer != own.peer && own.supersedes(other);
+        if is_older && self.namesakes.due().is_some() {
+            tracing::warn!(node = %own.id, peer = &*other.peer,
+                "another process has the same --id: it was started earlier, and ends");
+        }
+    }
+
+    fn carry_out(&mut self) {
+        let gate = &self.pool.gate;
+        if let Some(refused) = self.membership.take_refused() {
+            gate.doubt(refused.count, refused.node, refused.reason);
+        }
+        while let Some(output) = self.membership.poll_output() {
+            match output {
+                Output::Send(to, packet) => self.pool.send(&to, packet),
+                Output::Exchange(target, exchange) => self.exchange(target, exchange),
+                Output::ViewChanged(view) => {
+                    // Compiles the ring now, so that the first message does not have to wait for it.
+                    LazyLock::force(&view.ring);
+                    let before = self.views.send_replace(Arc::clone(&view));
+                    log_changes(&before, &view);
+                }
+                Output::Replaced { by, peer } => {
+                    let (id, peer) = (gate.dispatch.me().clone(), peer.to_string());
+                    let replaced = RunError::Replaced { id, by, peer };
+                    let ended = self.ended.clone();
+                    tokio::spawn(async move {
+                        // The other process gets an answer first, and so learns of this node.
+                        tokio::time::sleep(LAST_WORDS).await;
+                        ended.send_replace(Some(replaced));
+                    });
+                }
+            }
+        }
+    }
+
+    fn exchange(&self, target: Target, exchange: Exchange) {
+        let mut request = MemberList::from(exchange);
+        request.unix_ms = SystemClock.unix_ms();
+        request.caller = Some(self.pool.gate.caller());
+        let (pool, commands) = (Arc::clone(&self.pool), self.commands.clone());
+        tokio::spawn(async move {
+            // Returns the node that has answered.
+            let ask = async |address: String| {
+                let answer = pool.exchange(&address, request.clone()).await?;
+                let answer = decode(&pool.gate, answer)?;
+                let node = answer.from.id().id.clone();
+                let answered = Command::Input(Input::ExchangeAnswered(answer));
+                // Fails only if the node has ended.
+                let _ = commands.send(answered).await;
+                Ok(node)
+            };
+            match target {
+                Target::Peer(address) => {
+                    if let Err(error) = ask(address.to_string()).await {
+                        let error = super::short(&error);
+                        tracing::debug!(%address, error, "cannot exchange members with a peer");
+                    }
+                }
+                Target::Seed(index) => {
+                    let seed = &pool.seeds[index];
+                    let (is_one_host, answers) = match resolve(seed).await {
+                        Err(reason) => (false, vec![Err(Status::unavailable(reason))]),
+                        Ok(addresses) => {
+                            let is_one_host = is_one_host(&addresses);
+                            // Asked concurrently, so that an address that does not answer delays no others.
+                            let answers = stream::iter(addresses).map(|it| ask(it.to_string()));
+                            let answers = answers.buffer_unordered(32);
+                            (is_one_host, answers.collect().await)
+                        }
+                    };
+                    pool.seed_asked(seed, is_one_host, &answers);
+                }
+            }
+        });
+    }
+}
+
+/// Decodes the member list of a peer. Skips and counts members with invalid values.
+fn decode(gate: &Gate, list: MemberList) -> Result<Exchange, Status> {
+    let count = list.members.len();
+    let exchange = Exchange::try_from(list);
+    let exchange = exchange.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let skipped = count - exchange.members.len();
+    if skipped > 0 {
+        gate.doubt(skipped as u64, "?", "a value is out of bounds");
+    }
+    Ok(exchange)
+}
+
+fn log_changes(before: &View, now: &View) {
+    use tracing::{info, warn};
+    for member in now.members.iter().filter(|member| member.id != now.me) {
+        let was = before.member(&member.id);
+        let was = was.filter(|was| was.state != MemberState::Down);
+        let is_new = was.is_none_or(|was| was.generation != member.generation);
+        let (node, id, peer) = (&now.me, &member.id, &*member.peer);
+        match (was, member.state == MemberState::Down) {
+            (Some(_), true) if member.draining => info!(%node, peer, "{id} has left the cluster"),
+            (Some(_), true) => warn!(%node, peer, "{id} is down"),
+            (Some(_), false) if is_new => info!(%node, peer, "{id} was started again"),
+            (None, false) => info!(%node, peer, "{id} is a member"),
+            _ => {}
+        }
+    }
+}
+
+/// Returns whether the addresses of a seed lead to one host. The loopback addresses of IPv4 and IPv6 count as one.
+fn is_one_host(addresses: &[SocketAddr]) -> bool {
+    let host = |address: &SocketAddr| match address.ip().to_canonical() {
+        ip if ip == Ipv6Addr::LOCALHOST => Ipv4Addr::LOCALHOST.into(),
+        ip => ip,
+    };
+    let mut pairs = addresses.windows(2);
+    pairs.all(|two| host(&two[0]) == host(&two[1]))
+}
+
+async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, String> {
+    let limit = RESOLVE_TIMEOUT;
+    match tokio::time::timeout(limit, tokio::net::lookup_host(seed)).await {
+        Ok(Ok(addresses)) => Ok(addresses.collect()),
+        Ok(Err(error)) => Err(format!("its name cannot be resolved: {error}")),
+        Err(_) => Err(format!("its name cannot be resolved within {limit:?}")),
+    }
+}
+
+// ---- connections --------------------------------------------------------------------------------
+
+struct GossipPool {
+    gate: Arc<Gate>,
+    /// The configured seeds, as `host:port`.
+    seeds: Vec<String>,
+    /// The peers by their `host:port`.
+    peers: Mutex<HashMap<String, Peer>>,
+}
+
+#[derive(Clone)]
+struct Peer {
+    /// Connects at the first call, and again after an error.
+    client: PeerClient<Channel>,
+    connector: Connector,
+    /// The queue for packets. It is closed while no call carries them.
+    packets: mpsc::Sender<GossipPacket>,
+    used: Instant,
+}
+
+impl GossipPool {
+    /// Handles the answers of a seed, from all addresses of its name: nodes, and errors.
+    fn seed_asked(&self, seed: &str, is_one_host: bool, answers: &[Result<NodeId, Status>]) {
+        let dispatch = &self.gate.dispatch;
+        let mut nodes = answers.iter().flatten();
+        let is_us = is_one_host && nodes.clone().any(|node| node == dispatch.me());
+        if is_us && self.seeds.len() == 1 {
+            // There are no other nodes to ask.
+            dispatch.join();
+        }
+        let has_answered = is_us || nodes.any(|node| node != dispatch.me());
+        let failures = || answers.iter().filter_map(|answer| answer.as_ref().err());
+        // A refusal says more than an address where nobody listens.
+        let failure = failures().min_by_key(|status| !super::is_refusal(status));
+        let failure = failure.filter(|_| !has_answered).map(|status| Failure {
+            reason: super::reason(status, self.gate.tls.is_none()),
+            clocks: failures().filter(|it| it.code() == CLOCKS_DIFFER).count(),
+        });
+        let is_alone = dispatch.topology().links().next().is_none();
+        // Readiness checks take this lock, too, so it is released before the log is written.
+        let due = locked(&dispatch.failed_seeds)
+            .asked(Instant::now(), seed, failure, is_alone)
+            .cloned();
+        if let Some(Failure { reason, .. }) = due {
+            tracing::warn!(node = %dispatch.me(), seed, reason, "cannot reach a seed");
+        }
+    }
+
+    /// Sends a packet, which may get lost.
+    pub fn send(&self, address: &str, packet: Bytes) {
+        let caller = Some(self.gate.caller());
+        let packet = GossipPacket { caller, packet };
+        let sent = self.peer(address, |peer| {
+            if peer.packets.is_closed() {
+                peer.packets = carry(peer.client.clone());
+            }
+            peer.packets.try_send(packet)
+        });
+        if !matches!(sent, Ok(Ok(()))) {
+            self.gate.dispatch.counters().gossip_dropped.add();
+        }
+    }
+
+    /// Sends this node's member list to a peer, and returns the peer's list.
+    pub async fn exchange(&self, address: &str, request: MemberList) -> Result<MemberList, Status> {
+        let mut peer = self.peer(address, |peer| peer.clone())?;
+        let Ok(answer) = timeout(EXCHANGE_TIMEOUT, peer.client.exchange(request)).await else {
+            locked(&self.peers).remove(address);
+            return Err(Status::deadline_exceeded("no answer"));
+        };
+        let answer = answer?.into_inner();
+        if (answer.sender()).is_ok_and(|sender| peer.connector.has_met(sender.as_str())) {
+            return Ok(answer);
+        }
+        let reason = "its certificate is not for the node that it says it is";
+        self.gate.refuse(address, reason);
+        Err(Status::permission_denied(reason))
+    }
+
+    fn peer<R>(&self, address: &str, take: impl FnOnce(&mut Peer) -> R) -> Result<R, Status> {
+        let (mut peers, now) = (locked(&self.peers), Instant::now());
+        if let Some(peer) = peers.get_mut(address) {
+            peer.used = now;
+            return Ok(take(peer));
+        }
+        peers.retain(|_, peer| now < peer.used + IDLE_MAX);
+        let connector = Connector::new(&self.gate, None);
+        let channel = endpoint(address)?.connect_with_connector_lazy(connector.clone());
+        let new = Peer {
+            client: PeerClient::new(channel)
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+            connector,
+            packets: mpsc::channel(1).0,
+            used: now,
+        };
+        Ok(take(peers.entry(address.to_owned()).or_insert(new)))
+    }
+}
+
+/// Begins a call that carries packets until the connection ends. Returns their queue.
+fn carry(mut client: PeerClient<Channel>) -> mpsc::Sender<GossipPacket> {
+    let (packets, queue) = mpsc::channel(PACKETS_MAX);
+    tokio::spawn(async move {
+        if let Err(status) = client.gossip(ReceiverStream::new(queue)).await {
+            tracing::trace!(error = %super::short(&status), "gossip packets are lost");
+        }
+    });
+    packets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_two_loopback_addresses_belong_to_one_host() {
+        let is_one = |addresses: &[&str]| {
+            let addresses = addresses.iter().map(|address| address.parse().unwrap());
+            is_one_host(&addresses.collect::<Vec<_>>())
+        };
+        assert!(is_one(&["[::1]:7101", "127.0.0.1:7101"]));
+        assert!(!is_one(&["10.0.0.1:7101", "10.0.0.2:7101"]));
+        assert!(!is_one(&["127.0.0.1:7101", "127.0.0.2:7101"]));
+    }
+}

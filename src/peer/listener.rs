@@ -1,0 +1,166 @@
+//! Accepts the connections of other nodes: limits them, authenticates them, and passes them to the [`Server`].
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt as _;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::connection::{PeerInfo, PeerStream};
+use super::server::Server;
+use crate::limits::admission::customer;
+use crate::membership::is_in;
+use crate::net::accept::accept_all;
+use crate::net::tls::Socket;
+
+/// Time from an accepted connection to the end of its HTTP/2 preface.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most handshakes at the same time; more are refused at once. A handshake takes milliseconds and some kilobytes.
+const HANDSHAKES_MAX: usize = 256;
+/// Most handshakes of one address, so that a single host cannot keep the nodes out.
+const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
+/// Most connections after their handshake. A peer has two, or up to four while connections are replaced, and a
+/// cluster has a few hundred nodes at most.
+const CONNECTIONS_MAX: usize = 1024;
+/// Every HTTP/2 connection begins with these bytes (RFC 9113, section 3.4).
+const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// First byte of a TLS connection: the type of a handshake record.
+const TLS_RECORD: u8 = 22;
+
+/// Serves the peers of a node until it stops. Handshakes run on the present runtime.
+pub(crate) fn serve(socket: TcpListener, server: Server) {
+    let tasks = server.tasks.clone();
+    let listener = Arc::new(Listener {
+        server,
+        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+    });
+    let mut turns = Turns::new();
+    tasks.spawn_essential("peer listener", async move {
+        let Server { gate, tasks, .. } = &listener.server;
+        let take = |stream, remote: SocketAddr| {
+            if !is_in(&gate.networks, remote.ip()) {
+                gate.refuse(remote, "it is not in --peer-networks");
+            } else if let Some(turn) = take_turn(&mut turns, remote.ip()) {
+                tasks.spawn(Arc::clone(&listener).admit(stream, remote, turn));
+            } else {
+                gate.refuse(remote, "there are too many handshakes under way");
+            }
+        };
+        accept_all(socket, gate.dispatch.counters(), &tasks.stop, take).await;
+    });
+}
+
+struct Listener {
+    server: Server,
+    /// Has a permit for each connection after its handshake.
+    connections: Arc<Semaphore>,
+}
+
+impl Listener {
+    /// Passes a connection to the server after its handshake.
+    async fn admit(self: Arc<Self>, stream: TcpStream, remote: SocketAddr, turn: Turn) {
+        let gate = &self.server.gate;
+        let stream = match timeout(HANDSHAKE_TIMEOUT, self.handshake(stream, remote)).await {
+            Ok(Some(stream)) => stream,
+            // `handshake` has logged the reason, if there is one.
+            Ok(None) => return,
+            Err(_) => {
+                let limit = HANDSHAKE_TIMEOUT;
+                let reason = format!("it has not completed its handshake within {limit:?}");
+                return gate.refuse(remote, reason);
+            }
+        };
+        drop(turn);
+        match Arc::clone(&self.connections).try_acquire_owned() {
+            Ok(permit) => self.server.serve(stream, permit).await,
+            Err(_) => gate.refuse(remote, "there are too many connections of peers"),
+        }
+    }
+
+    /// Authenticates the other end, and reads the HTTP/2 preface. Returns `None` if the other end is not a peer.
+    async fn handshake(&self, stream: TcpStream, remote: SocketAddr) -> Option<PeerStream> {
+        let gate = &self.server.gate;
+        let (io, admitted) = match &gate.tls {
+            None => (Socket::Left(stream), None),
+            Some(tls) => {
+                let credentials = tls.load_full();
+                let acceptor = TlsAcceptor::from(Arc::clone(&credentials.server));
+                let accepted = acceptor.accept(stream).await;
+                let stream = accepted.map_err(|error| gate.tls_failed(remote, &error));
+                let stream = stream.ok()?;
+                let admitted = credentials.admit(stream.get_ref().1.peer_certificates());
+                let admitted = admitted.map_err(|reason| gate.refuse(remote, reason));
+                (Socket::Right(Box::new(stream.into())), Some(admitted.ok()?))
+            }
+        };
+        let info = PeerInfo { remote, admitted };
+        let mut stream = PeerStream::new(io, Arc::clone(gate), info);
+        // Port scans and health checks close the connection here, which is not worth a warning.
+        let mut preface = [0; PREFACE.len()];
+        stream.read_exact(&mut preface).await.ok()?;
+        if preface != *PREFACE {
+            let reason = if preface[0] == TLS_RECORD {
+                "it speaks TLS: it has a cluster secret or certificates, and this node has neither --cluster-secret-file nor \
+             --peer-ca"
+            } else {
+                "it does not speak HTTP/2"
+            };
+            gate.refuse(remote, reason);
+            return None;
+        }
+        stream.head = PREFACE;
+        Some(stream)
+    }
+}
+
+/// A handshake under way, until this is dropped.
+type Turn = Arc<()>;
+/// The handshakes under way, each with its address.
+type Turns = Vec<(IpAddr, Turn)>;
+
+/// Returns `None` if there are too many handshakes, or too many of this address.
+fn take_turn(turns: &mut Turns, ip: IpAddr) -> Option<Turn> {
+    turns.retain(|(_, turn)| Arc::strong_count(turn) > 1);
+    // An IPv6 host has a whole /64 network.
+    let ip = customer(ip);
+    let of_address = turns.iter().filter(|(other, _)| *other == ip).count();
+    if turns.len() >= HANDSHAKES_MAX || of_address >= HANDSHAKES_PER_ADDRESS_MAX {
+        return None;
+    }
+    let turn = Turn::default();
+    turns.push((ip, Arc::clone(&turn)));
+    Some(turn)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_address_has_a_bounded_number_of_handshakes() {
+        let mut turns = Turns::new();
+        let ip = IpAddr::from([10, 0, 0, 1]);
+        let mut taken: Vec<_> = std::iter::from_fn(|| take_turn(&mut turns, ip)).collect();
+        assert_eq!(taken.len(), HANDSHAKES_PER_ADDRESS_MAX);
+        assert!(take_turn(&mut turns, IpAddr::from([10, 0, 0, 2])).is_some());
+        taken.pop();
+        assert!(
+            take_turn(&mut turns, ip).is_some(),
+            "one place is free again"
+        );
+        let hosts = (0..u16::MAX).map(|n| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n]));
+        let of_one: Vec<_> = hosts.map_while(|ip| take_turn(&mut turns, ip)).collect();
+        assert_eq!(
+            of_one.len(),
+            HANDSHAKES_PER_ADDRESS_MAX,
+            "all addresses are in one /64"
+        );
+        drop((of_one, taken));
+        let _last = take_turn(&mut turns, ip);
+        assert_eq!(turns.len(), 1, "addresses without a handshake are removed");
+    }
+}

@@ -1,0 +1,227 @@
+//! Communication with other nodes: gossip and links over gRPC.
+//!
+//! Gossip has its own connections, so that a full link never makes a healthy node look dead.
+
+mod connection;
+mod gossip;
+mod links;
+mod listener;
+mod server;
+mod subtasks;
+
+use std::fmt::Display;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tonic::Status;
+use tonic::transport::Endpoint;
+
+use self::connection::PeerInfo;
+pub(crate) use self::gossip::{Command, Driver, LAST_WORDS};
+use self::links::Newest;
+pub(crate) use self::links::spawn_links;
+pub(crate) use self::listener::serve;
+pub(crate) use self::server::Server;
+use crate::config::Config;
+use crate::credentials::PeerTls;
+use crate::id::{Generation, NodeId, Shown};
+use crate::link::PeerId;
+use crate::link::wire::proto::Caller;
+use crate::link::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS};
+use crate::ring::Partitions;
+use crate::router::Dispatch;
+use crate::util::lock::locked;
+use crate::util::log_throttle::Seldom;
+
+/// Most characters of a peer's text in the log.
+const REASON_CHARS_MAX: usize = 300;
+/// The largest message is a whole inbox. With the largest settings it has 96 MiB after a split: from each side 16 MiB
+/// of users' messages, 16 MiB of backends' and 16 MiB of acknowledged ones.
+const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The windows are wide and never adaptive: h2 treats many small unread DATA frames as an attack, and allows half of the
+/// connection's window for them.
+const STREAM_WINDOW: u32 = 1024 * 1024;
+const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
+/// Each frame takes a system call at both ends. The default is 16 KiB.
+const FRAME_BYTES_MAX: u32 = 64 * 1024;
+const HEADERS_BYTES_MAX: u32 = 16 * 1024;
+/// Interval of pings on a connection without traffic. A broken network path reports no error.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// A connection is closed if a ping is not answered within this time.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Decides which peers this node talks to.
+pub(crate) struct Gate {
+    cluster: String,
+    tls: Option<Arc<PeerTls>>,
+    networks: Vec<IpNet>,
+    dispatch: Arc<Dispatch>,
+    newest: Newest,
+    refused: Mutex<Seldom>,
+    failed: Mutex<Seldom>,
+    doubted: Mutex<Seldom>,
+}
+
+impl Gate {
+    /// Without `tls` peers are not authenticated; without `networks` any address is allowed.
+    pub fn new(config: &Config, tls: Option<Arc<PeerTls>>, dispatch: Arc<Dispatch>) -> Self {
+        Self {
+            cluster: config.cluster.clone(),
+            tls,
+            networks: config.peer_networks(),
+            dispatch,
+            newest: Newest::default(),
+            refused: Mutex::default(),
+            failed: Mutex::default(),
+            doubted: Mutex::default(),
+        }
+    }
+
+    /// Returns the description of this node that each call has.
+    fn caller(&self) -> Caller {
+        Caller {
+            cluster: self.cluster.clone(),
+            protocol_version: PROTOCOL_VERSION,
+            node: self.dispatch.me().as_str().to_owned(),
+            generation: self.dispatch.generation().0,
+            partitions: Partitions::DEFAULT.count().into(),
+        }
+    }
+
+    /// Refuses callers of another cluster, with an unsupported protocol version or another number of partitions, and
+    /// those whose certificate does not name their id, or who speak for another node.
+    fn check(
+        &self,
+        info: &PeerInfo,
+        caller: Option<&Caller>,
+        author: Option<&NodeId>,
+    ) -> Result<PeerId, Status> {
+        let caller = caller.ok_or_else(|| Status::invalid_argument("no caller"))?;
+        let node = Shown::new(&caller.node);
+        let names = info.admitted.as_ref().map(|admitted| &admitted.names);
+        let partitions = u32::from(Partitions::DEFAULT.count());
+        let refused = if !names.map_or(self.tls.is_none(), |it| it.has(&caller.node)) {
+            let names = names.map(ToString::to_string).unwrap_or_default();
+            let reason = format!("it says it is node {node}, and its certificate is for {names}");
+            Status::permission_denied(reason)
+        } else if caller.cluster != self.cluster {
+            let (theirs, ours) = (Shown::new(&caller.cluster), &self.cluster);
+            let reason = format!("node {node} is of cluster {theirs}, this is cluster {ours:?}");
+            Status::failed_precondition(reason)
+        } else if !PROTOCOL_VERSIONS.contains(&caller.protocol_version) {
+            Status::failed_precondition(format!(
+                "node {node} speaks version {} of the protocol, this node {} to {}",
+                caller.protocol_version,
+                PROTOCOL_VERSIONS.start(),
+                PROTOCOL_VERSIONS.end(),
+            ))
+        } else if caller.partitions != partitions {
+            let theirs = caller.partitions;
+            let reason = format!("node {node} has {theirs} partitions, this node {partitions}");
+            Status::failed_precondition(reason)
+        } else if let Some(author) = author.filter(|author| author.as_str() != caller.node) {
+            Status::permission_denied(format!("node {node} speaks as node {author:?}"))
+        } else {
+            let generation = Generation(caller.generation);
+            let node = NodeId::new(&caller.node)
+                .map_err(|error| Status::invalid_argument(format!("the caller's id: {error}")))?;
+            return Ok(PeerId { node, generation });
+        };
+        self.refuse(info.remote, refused.message());
+        Err(refused)
+    }
+
+    /// Counts a peer that was refused or not called, and logs some of them.
+    fn refuse(&self, peer: impl Display, reason: impl Display) {
+        self.dispatch.counters().peers_refused.add();
+        if locked(&self.refused).due().is_some() {
+            tracing::warn!(%peer, %reason, "a peer is refused");
+        }
+    }
+
+    /// Counts a failed TLS handshake. Returns the error with a reason that names the settings.
+    fn tls_failed(&self, peer: impl Display, error: &io::Error) -> io::Error {
+        self.dispatch.counters().peer_tls_errors.add();
+        let reason = crate::credentials::reason(error);
+        if locked(&self.failed).due().is_some() {
+            tracing::warn!(%peer, reason, "a TLS handshake with a peer failed");
+        }
+        io::Error::new(error.kind(), reason)
+    }
+
+    /// Counts `count` implausible records of members, and logs some of them.
+    fn doubt(&self, count: u64, node: impl Display, reason: impl Display) {
+        self.dispatch.counters().records_refused.add_many(count);
+        if locked(&self.doubted).due().is_some() {
+            tracing::warn!(%node, %reason, "ignored invalid information about a member");
+        }
+    }
+}
+
+/// Returns the settings of a connection to the peer at `host:port`.
+fn endpoint(address: &str) -> Result<Endpoint, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    Ok(endpoint
+        .map_err(|error| Status::invalid_argument(error.to_string()))?
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .http2_max_header_list_size(HEADERS_BYTES_MAX)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true))
+}
+
+/// Returns true if a node answered and refuses this one as a member.
+fn is_refusal(status: &Status) -> bool {
+    use tonic::Code::{FailedPrecondition, PermissionDenied};
+    [FailedPrecondition, PermissionDenied, gossip::CLOCKS_DIFFER].contains(&status.code())
+}
+
+/// Returns the reason for a failed call, for people to read. Text of the peer is cut, and the log escapes it.
+/// `is_plain` is true if this node uses no TLS between nodes.
+fn reason(status: &Status, is_plain: bool) -> String {
+    use tonic::Code::{DeadlineExceeded, Unavailable};
+    let message: String = status.message().chars().take(REASON_CHARS_MAX).collect();
+    let is_connected =
+        !matches!(status.code(), Unavailable | DeadlineExceeded) || message == "transport error";
+    if is_refusal(status) {
+        format!("it refuses this node: {message}")
+    } else if is_connected && is_plain {
+        "no node without TLS answers there: either it is not a --peer-listen address, or that node has a cluster \
+         secret (--cluster-secret-file) or certificates, and this one has none"
+            .to_owned()
+    } else {
+        message.trim_start_matches("transport error: ").to_owned()
+    }
+}
+
+/// Returns a peer's error for the log, cut to [`REASON_CHARS_MAX`].
+fn short(status: &Status) -> String {
+    let message = Shown::up_to(REASON_CHARS_MAX, status.message());
+    format!("{:?}: {message}", status.code())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_answer_that_is_not_from_a_node_suggests_settings_to_check() {
+        let refused = Status::unavailable("transport error: refused");
+        assert_eq!(reason(&refused, true), "refused");
+        for answer in [
+            Status::unknown("h2 protocol error: http2 error"),
+            Status::unavailable("transport error"),
+            Status::unimplemented("status 404"),
+        ] {
+            let said = reason(&answer, true);
+            assert!(said.contains("--peer-listen"), "{said}");
+            assert!(said.contains("--cluster-secret-file"), "{said}");
+            let with_tls = reason(&answer, false);
+            assert!(!with_tls.contains("--peer-listen"), "{with_tls}");
+        }
+    }
+}

@@ -1,0 +1,207 @@
+//! Answers the gRPC calls of other nodes, each connection on the threads that its calls belong to.
+//!
+//! A link must run on the network threads, so that a message passes through a node without a change of thread. Gossip must
+//! not, so that a busy link never makes a healthy node look dead. Both arrive at one address. So a connection begins on
+//! the threads that accepted it, and its first call decides its [`Purpose`]. Then it moves, with its socket and its calls.
+
+use std::sync::Arc;
+
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+use tonic::server::NamedService as _;
+use tonic::{Request, Response, Status, Streaming};
+use tower_service::Service as _;
+
+use super::connection::{PeerInfo, PeerStream};
+use super::subtasks::{Spawner, Subtasks};
+use super::{
+    CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, Gate, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
+    KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, STREAM_WINDOW, links,
+};
+use crate::link::wire::proto::links_server::{Links, LinksServer};
+use crate::link::wire::proto::peer_server::{Peer, PeerServer};
+use crate::link::wire::proto::{GossipEnd, GossipPacket, MemberList, RequestBatch};
+use crate::membership::Input;
+use crate::runtime::tasks::Tasks;
+
+/// Most calls on one connection at the same time.
+const CALLS_MAX: u32 = 256;
+/// A connection is closed when it has so many calls that were reset before they began, or reset for an error.
+const RESETS_MAX: usize = 32;
+
+/// Everything that the calls of other nodes need.
+pub(crate) struct Server {
+    pub gate: Arc<Gate>,
+    /// The queue of the gossip's driver.
+    pub commands: mpsc::Sender<Command>,
+    /// The runtime for links.
+    pub network: Handle,
+    /// The runtime for gossip.
+    pub gossip: Handle,
+    pub tasks: Tasks,
+}
+
+/// What a connection is used for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// Any number of calls of the service `Peer`.
+    Gossip,
+    /// One call of the service `Links`.
+    Link,
+}
+
+impl Server {
+    /// Serves a connection until its first call, and then moves it to a task on the runtime for that call. `permit` is
+    /// released when the connection ends.
+    pub(super) async fn serve(&self, mut stream: PeerStream, permit: OwnedSemaphorePermit) {
+        let (subtasks, spawner) = Subtasks::new();
+        let (purpose, mut decided) = watch::channel(None);
+        let socket_mover = stream.movable();
+        let connection = Connection {
+            gate: Arc::clone(&self.gate),
+            commands: self.commands.clone(),
+            info: stream.info.clone(),
+            spawner,
+            purpose,
+        };
+        let mut serving = Box::pin(subtasks.run_until(connection.serve(stream, permit)));
+        let purpose = tokio::select! {
+            biased;
+            Ok(()) = decided.changed() => *decided.borrow(),
+            () = &mut serving => None,
+        };
+        let runtime = match purpose {
+            Some(Purpose::Gossip) => &self.gossip,
+            Some(Purpose::Link) => &self.network,
+            None => return,
+        };
+        // Fails only if the connection has ended.
+        let _ = socket_mover.send(runtime.clone());
+        let _inside = runtime.enter();
+        if purpose == Some(Purpose::Link) {
+            self.tasks.spawn_essential("link", serving);
+        } else {
+            self.tasks.spawn(serving);
+        }
+    }
+}
+
+/// The services of one connection.
+struct Connection {
+    gate: Arc<Gate>,
+    commands: mpsc::Sender<Command>,
+    info: PeerInfo,
+    spawner: Spawner,
+    /// `None` until the first call.
+    purpose: watch::Sender<Option<Purpose>>,
+}
+
+impl Connection {
+    /// Answers calls until the connection ends.
+    async fn serve(self, stream: PeerStream, _permit: OwnedSemaphorePermit) {
+        let mut builder = http2::Builder::new(self.spawner.clone());
+        builder
+            .timer(TokioTimer::new())
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW)
+            .max_frame_size(FRAME_BYTES_MAX)
+            .max_header_list_size(HEADERS_BYTES_MAX)
+            .keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .max_concurrent_streams(CALLS_MAX)
+            .max_pending_accept_reset_streams(RESETS_MAX)
+            .max_local_error_reset_streams(RESETS_MAX);
+        let (remote, connection) = (self.info.remote, Arc::new(self));
+        let gossip = PeerServer::from_arc(Arc::clone(&connection))
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let links = LinksServer::from_arc(connection)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let route = service_fn(move |call: hyper::Request<Incoming>| {
+            if call.uri().path().split('/').nth(1) == Some(LinksServer::<Self>::NAME) {
+                links.clone().call(call)
+            } else {
+                gossip.clone().call(call)
+            }
+        });
+        if let Err(error) = builder.serve_connection(TokioIo::new(stream), route).await {
+            tracing::debug!(%remote, %error, "the connection of a peer has failed");
+        }
+    }
+
+    /// Decides the connection's purpose, or refuses a call that does not fit the earlier ones.
+    fn dedicate(&self, purpose: Purpose) -> Result<(), Status> {
+        // All calls of a connection run in one task, so nothing happens between these two steps.
+        let before = *self.purpose.borrow();
+        match (before, purpose) {
+            (None, _) => self.purpose.send_modify(|it| *it = Some(purpose)),
+            (Some(Purpose::Gossip), Purpose::Gossip) => {}
+            _ => {
+                return Err(Status::unimplemented(
+                    "a link needs a connection of its own",
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+type Answered<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl Peer for Connection {
+    async fn gossip(&self, request: Request<Streaming<GossipPacket>>) -> Answered<GossipEnd> {
+        self.dedicate(Purpose::Gossip)?;
+        let mut packets = request.into_inner();
+        while let Some(packet) = packets.message().await? {
+            let author = packet.sender();
+            let author_id = author.as_ref().ok();
+            let caller = self
+                .gate
+                .check(&self.info, packet.caller.as_ref(), author_id)?;
+            author.map_err(|error| {
+                self.gate.doubt(1, &caller.node, error);
+                Status::invalid_argument(error.to_string())
+            })?;
+            // If the queue is full, the packet is lost as on any network, which the failure detector tolerates.
+            let packet = Command::Input(Input::Packet(packet.packet));
+            if self.commands.try_send(packet).is_err() {
+                self.gate.dispatch.counters().gossip_dropped.add();
+            }
+        }
+        Ok(Response::new(GossipEnd {}))
+    }
+
+    async fn exchange(&self, request: Request<MemberList>) -> Answered<MemberList> {
+        self.dedicate(Purpose::Gossip)?;
+        let asked = request.into_inner();
+        let author = asked.sender().ok();
+        self.gate
+            .check(&self.info, asked.caller.as_ref(), author.as_ref())?;
+        let (reply, answer) = oneshot::channel();
+        let asked = Box::new(asked);
+        let command = Command::Exchange { asked, reply };
+        let stopping = || Status::unavailable("the node stops");
+        self.commands.send(command).await.map_err(|_| stopping())?;
+        answer.await.map_err(|_| stopping())?.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl Links for Connection {
+    type LinkStream = links::ReplyStream;
+
+    async fn link(&self, request: Request<Streaming<RequestBatch>>) -> Answered<Self::LinkStream> {
+        let caller = links::caller(request.metadata());
+        // First, so that a stranger never gets to the network threads.
+        let peer = self.gate.check(&self.info, caller.as_ref(), None)?;
+        self.dedicate(Purpose::Link)?;
+        let requests = request.into_inner();
+        Ok(links::answer(&self.gate, peer, requests, &self.spawner))
+    }
+}

@@ -1,0 +1,315 @@
+//! The body of `POST /v1/send`: one message or a list. A message to several users is short for a list.
+
+use serde_json::value::RawValue;
+
+use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
+use crate::error::ErrorCode;
+use crate::id::UserId;
+use crate::protocol::{BackendMessage, Recipient, Send, parse_of_backend};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Order<'a> {
+    /// A single message. The response is its receipt, with the matching HTTP status.
+    One(Result<Item<'a>, Refused>),
+    /// A list, with one item for each user of a message to several. The response is the list of receipts.
+    Many(Vec<Result<Item<'a>, Refused>>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Item<'a> {
+    pub from: UserId,
+    pub send: Send<'a>,
+}
+
+/// The id of a refused message, if it has a usable one, and the reason.
+pub type Refused = (Option<String>, Fault);
+
+/// Parses a body. `message_bytes_max` bounds the text of each message.
+///
+/// # Errors
+/// [`Fault`] if the body is not JSON or the list is too long. Other errors concern one message only.
+pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> {
+    let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
+    let value: &RawValue = serde_json::from_str(text).map_err(|_| bad("the body is not JSON"))?;
+    let text = value.get();
+    let mut items = Vec::new();
+    if text.starts_with('{') {
+        return Ok(match item(text, message_bytes_max) {
+            (valid @ Ok(_), Some(users)) => {
+                push_for_users(
+                    &mut items,
+                    &valid,
+                    users_in(users)?.into_iter().map(user_in),
+                )?;
+                Order::Many(items)
+            }
+            (item, _) => Order::One(item),
+        });
+    }
+    let Ok(list) = serde_json::from_str::<Vec<&RawValue>>(text) else {
+        return Err(bad("the body must be an object or a list of objects"));
+    };
+    check_count(list.len())?;
+    for raw in list {
+        match item(raw.get(), message_bytes_max) {
+            (item, None) => items.push(item),
+            (item, Some(users)) => {
+                push_for_users(&mut items, &item, users_in(users)?.into_iter().map(user_in))?;
+            }
+        }
+    }
+    check_count(items.len())?;
+    Ok(Order::Many(items))
+}
+
+/// Parses a message. Also returns its JSON list of users, if it has one. That list does not count in its size.
+fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Refused>, Option<&str>) {
+    let BackendMessage { users, message } = parse_of_backend(text);
+    let item = match message {
+        Err(it) => Err((it.id, Fault::new(it.code, it.message))),
+        Ok((_, send)) if text.len() - users.map_or(0, str::len) > message_bytes_max => {
+            Err((Some(send.id.into_owned()), too_large(message_bytes_max)))
+        }
+        Ok((from, send)) => Ok(Item { from, send }),
+    };
+    (item, users)
+}
+
+fn users_in(list: &str) -> Result<Vec<&RawValue>, Fault> {
+    serde_json::from_str(list).map_err(|_| bad("`users` must be a list"))
+}
+
+fn user_in(raw: &RawValue) -> Result<UserId, Fault> {
+    let name = serde_json::from_str::<String>(raw.get());
+    user_id(&name.map_err(|_| bad("each of `users` must be a string"))?)
+}
+
+/// Appends a copy of `message` for each of `users`. An invalid message is refused for each of them, so that the
+/// receipts of later messages keep their places.
+///
+/// # Errors
+/// See [`check_count`]. Nothing is appended then.
+pub fn push_for_users<'a>(
+    items: &mut Vec<Result<Item<'a>, Refused>>,
+    message: &Result<Item<'a>, Refused>,
+    users: impl ExactSizeIterator<Item = Result<UserId, Fault>>,
+) -> Result<(), Fault> {
+    check_count(items.len() + users.len())?;
+    items.extend(users.map(|user| {
+        let mut item = message.clone()?;
+        let user = user.map_err(|fault| (Some(item.send.id.to_string()), fault))?;
+        item.send.to = Recipient::from(&user);
+        Ok(item)
+    }));
+    Ok(())
+}
+
+/// Checks the number of messages in a request.
+///
+/// # Errors
+/// `too_large` above [`BATCH_MESSAGES_MAX`].
+pub fn check_count(messages: usize) -> Result<(), Fault> {
+    if messages > BATCH_MESSAGES_MAX {
+        let message = format!(
+            "at most {BATCH_MESSAGES_MAX} messages in one request; each of `users` counts as one"
+        );
+        return Err(Fault::new(ErrorCode::TooLarge, message));
+    }
+    Ok(())
+}
+
+pub fn too_large(message_bytes_max: usize) -> Fault {
+    let message = format!("a message may have at most {message_bytes_max} bytes");
+    Fault::new(ErrorCode::TooLarge, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::StreamKey;
+    use crate::protocol::Qos;
+
+    fn one(text: &str) -> Result<Item<'_>, Refused> {
+        match parse(text.as_bytes(), 1000) {
+            Ok(Order::One(item)) => item,
+            other => panic!("{text}: {other:?}"),
+        }
+    }
+
+    fn refused(text: &str) -> (Option<String>, ErrorCode) {
+        let (id, fault) = one(text).unwrap_err();
+        (id, fault.code)
+    }
+
+    #[test]
+    fn a_message_is_a_send_with_a_sender() {
+        let text = r#" {"from":"shop","to":{"user":"bob"},"id":"o1","body": {"a": 1.0 } ,"qos":0}
+        "#;
+        let item = one(text).unwrap();
+        assert_eq!(item.from.as_str(), "shop");
+        assert_eq!(
+            (item.send.to.key().map(StreamKey::as_str), &*item.send.id),
+            (Some("bob"), "o1")
+        );
+        assert_eq!(item.send.body, r#"{"a": 1.0 }"#);
+        assert_eq!(item.send.qos, Qos::AtMostOnce);
+        let default = one(r#"{"from":"s","to":{"user":"b"},"id":"1","body":null,"notify":true}"#);
+        let send = default.unwrap().send;
+        assert_eq!((send.qos, send.notify), (Qos::AtLeastOnce, true));
+    }
+
+    #[test]
+    fn errors_in_a_message_have_its_id() {
+        let id = || Some("1".to_owned());
+        for (text, expected) in [
+            (
+                r#"{"to":{"user":"b"},"id":"1","body":1}"#,
+                (id(), ErrorCode::BadRequest),
+            ),
+            (
+                r#"{"from":7,"to":{"user":"b"},"id":"1","body":1}"#,
+                (id(), ErrorCode::BadRequest),
+            ),
+            (
+                r#"{"from":"","to":{"user":"b"},"id":"1","body":1}"#,
+                (id(), ErrorCode::BadRequest),
+            ),
+            (
+                r#"{"from":"a","from":"b","to":{"user":"b"},"id":"1","body":1}"#,
+                (id(), ErrorCode::BadRequest),
+            ),
+            (
+                r#"{"from":"a","to":{"user":"b"},"id":"1"}"#,
+                (id(), ErrorCode::BadRequest),
+            ),
+            (
+                r#"{"from":"a","to":{"user":"b"},"to":{"user":"c"},"id":"1","body":1}"#,
+                (id(), ErrorCode::BadRequest),
+            ),
+            (
+                r#"{"from":"a","to":"everyone","id":"1","body":1,"qos":1}"#,
+                (id(), ErrorCode::BadRequest),
+            ),
+            (
+                r#"{"from":"a","to":{"user":"b"},"body":1}"#,
+                (None, ErrorCode::BadRequest),
+            ),
+            (r"{}", (None, ErrorCode::BadRequest)),
+        ] {
+            assert_eq!(refused(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_field_is_refused_by_name_also_in_the_recipient() {
+        for (fields, name) in [
+            (r#""to":{"user":"b"},"ttl":5"#, "ttl"),
+            (r#""to":{"user":"b"},"Qos":null"#, "Qos"),
+            (r#""to":{"user":"b"},"type":"delete""#, "`type`"),
+            (r#""to":{"user":"b","session":"1"}"#, "session"),
+            (r#""to":{"room":"r","except":["b"]}"#, "except"),
+            (r#""to":{"room":"r","users":["b"]}"#, "`users`"),
+            (r#""to":{"users":"b"}"#, "`users`"),
+            (r#""to":{"users":["b"],"users":["c"]}"#, "`users`"),
+            (r#""to":{"users":["b"]},"ttl":5"#, "ttl"),
+        ] {
+            let text = format!(r#"{{"from":"a","id":"1","body":{{"ttl":1}},{fields}}}"#);
+            let (id, fault) = one(&text).unwrap_err();
+            assert_eq!((id.as_deref(), fault.status), (Some("1"), 400), "{text}");
+            assert!(fault.message.contains(name), "{text}: {fault:?}");
+        }
+        let all = r#"{"type":"send","from":"a","to":{"user":"b"},"id":"1","body":1,"qos":1,"notify":true,"echo":true}"#;
+        assert!(one(all).is_ok());
+    }
+
+    fn to(recipient: &str) -> String {
+        format!(r#"{{"from":"a","to":{recipient},"id":"1","body":1,"notify":true}}"#)
+    }
+
+    #[test]
+    fn a_message_to_several_users_is_short_for_a_list() {
+        let short = to(r#"{"users":["b","","c"]}"#);
+        let long = [r#"{"user":"b"}"#, r#"{"user":""}"#, r#"{"user":"c"}"#].map(to);
+        let long = long.join(",");
+        let list = format!("[{long}]");
+        assert_eq!(parse(short.as_bytes(), 1000), parse(list.as_bytes(), 1000));
+        let (short, long) = (format!("[7,{short},8]"), format!("[7,{long},8]"));
+        assert_eq!(parse(short.as_bytes(), 1000), parse(long.as_bytes(), 1000));
+        let nobody = to(r#"{"users":[]}"#);
+        assert_eq!(parse(nobody.as_bytes(), 1000), Ok(Order::Many(Vec::new())));
+    }
+
+    #[test]
+    fn an_invalid_message_in_a_list_is_refused_for_each_of_its_users() {
+        let list = format!("[{}]", to(r#"{"users":["b","c"]},"ttl":5"#));
+        let Ok(Order::Many(items)) = parse(list.as_bytes(), 1000) else {
+            panic!("not a list");
+        };
+        assert!(matches!(items[..], [Err(_), Err(_)]), "{items:?}");
+    }
+
+    #[test]
+    fn users_count_in_the_length_of_the_list_and_not_in_the_size_of_the_message() {
+        let users = |count| to(&format!(r#"{{"users":{:?}}}"#, vec!["bob"; count]));
+        let valid = |text: String| match parse(text.as_bytes(), 100) {
+            Ok(Order::Many(items)) => Ok(items.iter().flatten().count()),
+            Ok(one) => panic!("{one:?}"),
+            Err(fault) => Err(fault.status),
+        };
+        assert_eq!(valid(users(1000)), Ok(1000));
+        assert_eq!(valid(users(1001)), Err(413));
+        assert_eq!(valid(format!("[{},{}]", users(600), users(400))), Ok(1000));
+        assert_eq!(valid(format!("[{},{}]", users(600), users(401))), Err(413));
+        assert_eq!(valid(format!("[{},7]", users(1000))), Err(413));
+    }
+
+    #[test]
+    fn a_message_is_too_large_only_above_the_limit() {
+        let text = |bytes: usize| {
+            let empty = r#"{"from":"a","to":{"user":"b"},"id":"1","body":""}"#;
+            empty.replace(r#""""#, &format!("\"{}\"", "x".repeat(bytes - empty.len())))
+        };
+        assert!(one(&text(1000)).is_ok());
+        let too_large = (Some("1".to_owned()), ErrorCode::TooLarge);
+        assert_eq!(refused(&text(1001)), too_large);
+    }
+
+    #[test]
+    fn each_message_in_a_list_is_parsed_separately() {
+        let text = r#"[{"from":"a","to":{"user":"b"},"id":"1","body":1}, 7, {"id":"3"}, []]"#;
+        let Ok(Order::Many(items)) = parse(text.as_bytes(), 1000) else {
+            panic!("not a list");
+        };
+        assert!(items[0].is_ok());
+        let refused = items[1..].iter().map(|item| {
+            let (id, fault) = item.as_ref().unwrap_err();
+            (id.as_deref(), fault.code)
+        });
+        let bad = ErrorCode::BadRequest;
+        let refused: Vec<_> = refused.collect();
+        assert_eq!(refused, [(None, bad), (Some("3"), bad), (None, bad)]);
+        assert_eq!(parse(b"[]", 1000), Ok(Order::Many(Vec::new())));
+    }
+
+    #[test]
+    fn a_list_that_is_too_long_and_invalid_json_are_refused_as_a_whole() {
+        let list = |count: usize| format!("[{}]", vec!["1"; count].join(","));
+        assert!(parse(list(BATCH_MESSAGES_MAX).as_bytes(), 1000).is_ok());
+        let longer = list(BATCH_MESSAGES_MAX + 1);
+        let fault = parse(longer.as_bytes(), 1000).unwrap_err();
+        assert_eq!((fault.status, fault.code), (413, ErrorCode::TooLarge));
+        for body in [
+            &b""[..],
+            b"{",
+            b"\"x\"",
+            b"7",
+            b"null",
+            b"{} {}",
+            b"\xff",
+            b"[1,]",
+        ] {
+            let fault = parse(body, 1000).unwrap_err();
+            assert_eq!(fault.status, 400, "{body:?}");
+        }
+    }
+}

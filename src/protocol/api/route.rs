@@ -1,0 +1,277 @@
+//! The routes of the admin address.
+
+use std::borrow::Cow;
+
+use percent_encoding::percent_decode_str;
+
+use super::{Fault, bad, user_id};
+use crate::error::ErrorCode;
+use crate::id::{Shown, UserId};
+use crate::partition::{OFFSET_END, Resume, is_epoch};
+use crate::protocol::{PAGE_MESSAGES_MAX, Page};
+
+/// Maximum number of users in one response.
+pub const ROOM_USERS_MAX: u32 = 1000;
+
+const PATHS: [(&str, &str); 11] = [
+    ("/v1/send", "POST"),
+    ("/v1/users/{user}", READ),
+    ("/v1/users/{user}/sessions", "DELETE"),
+    ("/v1/users/{user}/messages", STREAM),
+    ("/v1/users/{user}/sent", "DELETE"),
+    ("/v1/rooms/{room}", READ),
+    ("/v1/rooms/{room}/messages", STREAM),
+    ("/v1/cluster", READ),
+    ("/healthz", READ),
+    ("/readyz", READ),
+    ("/metrics", READ),
+];
+
+const READ: &str = "GET, HEAD";
+const STREAM: &str = "GET, HEAD, DELETE";
+
+/// Paths of the client address. A client that asks for one of them here has the wrong port.
+pub const CLIENT_PATHS: [&str; 6] = [
+    "/ws",
+    "/locate",
+    "/connection/websocket",
+    "/connection/http_stream",
+    "/connection/sse",
+    "/emulation",
+];
+
+/// Finds the pattern of a path, and the name that stands for its `{…}`.
+///
+/// # Errors
+/// 404 for an unknown path, 405 for a wrong method, 400 for a name that is not UTF-8.
+pub fn route<'a>(method: &str, path: &'a str) -> Result<(&'static str, Cow<'a, str>), Fault> {
+    if CLIENT_PATHS.contains(&path) {
+        let message = "this is the admin address; clients connect to the client address (--listen)";
+        return Err(Fault::with_status(404, ErrorCode::BadRequest, message));
+    }
+    let mut paths = PATHS.into_iter();
+    let known = paths.find_map(|(pattern, allow)| Some((pattern, allow, matches(pattern, path)?)));
+    let Some((pattern, allow, name)) = known else {
+        let paths = PATHS.map(|(pattern, _)| pattern).join(", ");
+        let message = format!("unknown path; the paths are {paths}");
+        return Err(Fault::with_status(404, ErrorCode::BadRequest, message));
+    };
+    if !allow.split(", ").any(|allowed| allowed == method) {
+        let message = format!("{pattern} takes {allow}");
+        let mut fault = Fault::with_status(405, ErrorCode::BadRequest, message);
+        fault.allow = Some(allow);
+        return Err(fault);
+    }
+    Ok((pattern, decoded(name)?))
+}
+
+/// The segment of a path that stands for the `{…}` of a pattern, or `""`. Returns `None` if the path does not match.
+fn matches<'a>(pattern: &str, path: &'a str) -> Option<&'a str> {
+    let Some((start, rest)) = pattern.split_once('{') else {
+        return (pattern == path).then_some("");
+    };
+    let (_, end) = rest.split_once('}')?;
+    let name = path.strip_prefix(start)?.strip_suffix(end)?;
+    (!name.contains('/')).then_some(name)
+}
+
+/// Checks that a query has only parameters of this call, each once and with a value. A parameter that is ignored could
+/// turn the removal of one message into the removal of all.
+///
+/// # Errors
+/// 400, with the name of the parameter.
+pub fn check_query(method: &str, pattern: &str, query: &str) -> Result<(), Fault> {
+    let known: &[&str] = match (method, pattern) {
+        ("GET" | "HEAD", "/v1/rooms/{room}") => &["after", "limit"],
+        ("GET" | "HEAD", "/v1/users/{user}/messages" | "/v1/rooms/{room}/messages") => {
+            &["before", "since", "limit"]
+        }
+        _ => &[],
+    };
+    let mut given = Vec::new();
+    for part in query.split('&').filter(|part| !part.is_empty()) {
+        let name = part.split_once('=').map_or(part, |(name, _)| name);
+        if !known.contains(&name) {
+            let takes = match known {
+                [] => "none".to_owned(),
+                names => names.join(", "),
+            };
+            let name = Shown::new(name);
+            return Err(bad(format!(
+                "unknown parameter {name}; {method} {pattern} takes {takes}"
+            )));
+        }
+        if name == part || given.contains(&name) {
+            return Err(bad(format!("`{name}` must be given once, with a value")));
+        }
+        given.push(name);
+    }
+    Ok(())
+}
+
+/// Reads the query for a page of a room's users: the last user of the page before, and the size of the page.
+pub fn page_of(query: &str) -> Result<(Option<UserId>, u32), Fault> {
+    let (mut after, mut limit) = (None, ROOM_USERS_MAX);
+    for part in query.split('&') {
+        match part.split_once('=') {
+            Some(("after", user)) => after = Some(user_id(&decoded(&user.replace('+', " "))?)?),
+            Some(("limit", number)) => limit = limit_of(number, 1, ROOM_USERS_MAX)?,
+            _ => {}
+        }
+    }
+    Ok((after, limit))
+}
+
+/// Reads the query for a page of stored messages: `before` or `since`, each as `EPOCH:OFFSET`, and `limit`.
+pub(crate) fn messages_of(query: &str) -> Result<Page, Fault> {
+    let (mut page, mut is_given) = (Page::default(), false);
+    for part in query.split('&') {
+        match part.split_once('=') {
+            Some((name @ ("before" | "since"), at)) => {
+                let at = decoded(at)?;
+                let parts = at.split_once(':');
+                let at = parts.and_then(|(epoch, offset)| position(epoch, offset.parse().ok()?));
+                let at = at.ok_or_else(|| bad(format!("`{name}` must be EPOCH:OFFSET")))?;
+                if std::mem::replace(&mut is_given, true) {
+                    return Err(bad("`before` excludes `since`"));
+                }
+                page.at = at.position();
+                page.is_latest = name == "before";
+            }
+            Some(("limit", number)) => page.limit = limit_of(number, 0, PAGE_MESSAGES_MAX)?,
+            _ => {}
+        }
+    }
+    Ok(page)
+}
+
+fn limit_of(number: &str, least: u32, most: u32) -> Result<u32, Fault> {
+    let number = number.parse().ok();
+    let number = number.filter(|number| (least..=most).contains(number));
+    number.ok_or_else(|| bad(format!("`limit` must be {least} to {most}")))
+}
+
+pub fn position(epoch: &str, offset: u64) -> Option<Resume> {
+    (is_epoch(epoch) && offset < OFFSET_END).then(|| Resume::given(epoch, offset))
+}
+
+fn decoded(text: &str) -> Result<Cow<'_, str>, Fault> {
+    let name = percent_decode_str(text).decode_utf8();
+    name.map_err(|_| bad("the name in the path or the query is not UTF-8"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(method: &str, path: &str) -> u16 {
+        route(method, path).unwrap_err().status
+    }
+
+    #[test]
+    fn each_path_has_a_pattern_and_may_contain_a_name() {
+        for (method, path, pattern, name) in [
+            ("POST", "/v1/send", "/v1/send", ""),
+            ("GET", "/v1/users/bob", "/v1/users/{user}", "bob"),
+            ("HEAD", "/v1/users/bob", "/v1/users/{user}", "bob"),
+            (
+                "DELETE",
+                "/v1/users/bob/sent",
+                "/v1/users/{user}/sent",
+                "bob",
+            ),
+            ("GET", "/v1/rooms/lob%20by", "/v1/rooms/{room}", "lob by"),
+            (
+                "DELETE",
+                "/v1/rooms/bob/messages",
+                "/v1/rooms/{room}/messages",
+                "bob",
+            ),
+            ("HEAD", "/readyz", "/readyz", ""),
+        ] {
+            let found = route(method, path);
+            assert_eq!(found, Ok((pattern, name.into())), "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn the_users_of_a_room_are_requested_in_pages() {
+        let page =
+            |after: Option<&str>, limit| Ok((after.map(|user| UserId::new(user).unwrap()), limit));
+        for (text, expected) in [
+            ("", page(None, 1000)),
+            ("limit=7", page(None, 7)),
+            ("after=b%26b&limit=1", page(Some("b&b"), 1)),
+            ("after=b+b", page(Some("b b"), 1000)),
+        ] {
+            assert_eq!(page_of(text), expected, "{text}");
+        }
+        for wrong in ["limit=0", "limit=1001", "limit=x", "after=", "after=%ff"] {
+            assert_eq!(page_of(wrong).unwrap_err().status, 400, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_query_has_only_parameters_of_its_call_and_each_once() {
+        let messages = "/v1/rooms/{room}/messages";
+        for query in ["", "&", "limit=1", "since=0:0&limit=1&"] {
+            assert_eq!(check_query("GET", messages, query), Ok(()), "{query}");
+        }
+        for query in ["id=1", "after=b", "x", "=1", "limit", "limit=1&limit=1"] {
+            assert!(check_query("HEAD", messages, query).is_err(), "{query}");
+        }
+        let fault = check_query("DELETE", messages, "limit=1").unwrap_err();
+        let message = "unknown parameter \"limit\"; DELETE /v1/rooms/{room}/messages takes none";
+        assert_eq!((fault.status, &*fault.message), (400, message));
+    }
+
+    #[test]
+    fn a_page_of_messages_has_one_position() {
+        assert!(messages_of("since=0:0&limit=5").is_ok());
+        let wrong = messages_of("since=0:0&before=0:0").unwrap_err();
+        assert_eq!(wrong.status, 400);
+    }
+
+    #[test]
+    fn a_path_may_contain_any_percent_encoded_user() {
+        for (segment, name) in [
+            ("a%2Fb", "a/b"),
+            ("a+b", "a+b"),
+            ("%F0%9F%A6%80", "🦀"),
+            ("sessions", "sessions"),
+            ("%", "%"),
+        ] {
+            let path = format!("/v1/users/{segment}");
+            let (_, found) = route("GET", &path).unwrap();
+            assert_eq!(user_id(&found).unwrap().as_str(), name, "{segment}");
+        }
+        assert_eq!(status("GET", "/v1/users/%ff"), 400);
+        for name in ["", "\n", &"u".repeat(257)] {
+            assert_eq!(user_id(name).unwrap_err().status, 400, "{name}");
+        }
+    }
+
+    #[test]
+    fn unknown_paths_and_methods_are_refused_with_the_allowed_methods() {
+        for path in [
+            "/",
+            "/v1",
+            "/v1/send/",
+            "/v1/users",
+            "/v1/users/bob/x",
+            "/V1/send",
+        ] {
+            assert_eq!(status("GET", path), 404, "{path}");
+        }
+        for (method, path, allow) in [
+            ("GET", "/v1/send", "POST"),
+            ("POST", "/v1/users/bob", "GET, HEAD"),
+            ("GET", "/v1/users/bob/sessions", "DELETE"),
+            ("POST", "/metrics", "GET, HEAD"),
+            ("get", "/healthz", "GET, HEAD"),
+        ] {
+            let fault = route(method, path).unwrap_err();
+            assert_eq!((fault.status, fault.allow), (405, Some(allow)), "{path}");
+        }
+    }
+}

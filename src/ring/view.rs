@@ -1,0 +1,153 @@
+//! An immutable snapshot of the members, with the ring built from them.
+
+use std::sync::{Arc, LazyLock};
+
+use super::{PartitionId, Partitions, Ring, RingNode, Seed};
+use crate::config::address;
+use crate::id::{Generation, NodeId};
+
+/// The state of a member as this node knows it. A suspect stays on the ring, and has some time to deny that it is down.
+pub use foca::State as MemberState;
+
+/// A node as the others see it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    pub id: NodeId,
+    /// Grows at every start.
+    pub generation: Generation,
+    /// Grows within a generation when a field changes or the node rejoins.
+    pub revision: u32,
+    /// `host:port` for other nodes.
+    pub peer: Arc<str>,
+    pub url: Arc<str>,
+    /// Share of the ring, relative to other members.
+    pub weight: u16,
+    /// The node's `--replicas`. The highest value of all live members counts.
+    pub replicas: u8,
+    /// The node is about to stop: alive, but not on the ring.
+    pub draining: bool,
+    /// The node's clients have moved, so it gives its copies away.
+    pub leaving: bool,
+    pub state: MemberState,
+}
+
+/// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the publisher of a view
+/// builds its ring beforehand ([`LazyLock::force`]).
+pub type LazyRing = LazyLock<Ring, Box<dyn FnOnce() -> Ring + Send>>;
+
+/// The members and the ring at one moment.
+pub struct View {
+    pub me: NodeId,
+    /// All members, sorted by id. Includes this node and members that are down.
+    pub members: Vec<Member>,
+    /// This node has received the member list of another node. Until then `members` may be incomplete.
+    pub accepted: bool,
+    pub seed: Seed,
+    pub partitions: Partitions,
+    pub ring: Arc<LazyRing>,
+    /// The nodes of the ring, sorted by id.
+    nodes: Vec<RingNode>,
+    /// The index in `members` of each of `nodes`.
+    places: Vec<usize>,
+    /// The normalized URL of each of `members`.
+    entrances: Vec<String>,
+}
+
+impl View {
+    pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
+        members.sort_by(|a, b| a.id.cmp(&b.id));
+        let (mut places, mut nodes) = (Vec::new(), Vec::new());
+        for (place, member) in members.iter().enumerate() {
+            if member.state != MemberState::Down && !member.draining {
+                places.push(place);
+                let (id, weight) = (member.id.clone(), member.weight);
+                nodes.push(RingNode { id, weight });
+            }
+        }
+        let distinct = nodes.windows(2).all(|pair| pair[0].id != pair[1].id);
+        assert!(distinct, "two live members have the same id");
+        let ring_nodes = nodes.clone();
+        let build = move || Ring::build(seed, partitions, ring_nodes);
+        let entrances = members.iter().map(|member| address::place_of(&member.url));
+        Self {
+            me,
+            entrances: entrances.collect(),
+            members,
+            accepted: false,
+            seed,
+            partitions,
+            ring: Arc::new(LazyLock::new(Box::new(build))),
+            nodes,
+            places,
+        }
+    }
+
+    /// This node's view of other members. Keeps the ring if it has the same nodes.
+    #[must_use]
+    pub fn with_members(&self, members: Vec<Member>) -> Self {
+        let mut view = Self::new(self.me.clone(), self.seed, self.partitions, members);
+        if view.nodes == self.nodes {
+            view.ring = Arc::clone(&self.ring);
+        }
+        view
+    }
+
+    /// The node that should own a user; `None` on an empty ring.
+    #[inline]
+    pub fn owner(&self, user: &str) -> Option<&Member> {
+        self.preference(user).next()
+    }
+
+    /// The node that should own a user, then its successors.
+    pub fn preference(&self, user: &str) -> impl Iterator<Item = &Member> {
+        let places = self.home(self.partition(user));
+        places.map(|place| &self.members[place])
+    }
+
+    #[inline]
+    pub fn partition(&self, name: &str) -> PartitionId {
+        self.ring.partition(name.as_bytes())
+    }
+
+    /// Returns the ring's order of preference for a partition, as indexes of `members`.
+    pub fn home(&self, partition: PartitionId) -> impl Iterator<Item = usize> {
+        let indexes = self.ring.preference(partition).iter();
+        indexes.map(|index| self.places[usize::from(*index)])
+    }
+
+    pub fn member(&self, id: &NodeId) -> Option<&Member> {
+        let place = self.members.binary_search_by(|m| m.id.cmp(id)).ok()?;
+        self.members.get(place)
+    }
+
+    /// The other live members with the URL of `id`, as behind a load balancer.
+    pub fn at_url_of(&self, id: &NodeId) -> impl Iterator<Item = &Member> {
+        let place = self.members.binary_search_by(|m| m.id.cmp(id));
+        let entrance = place.ok().map(|place| &self.entrances[place]);
+        let members = self.members.iter().zip(&self.entrances);
+        let others = members.filter(move |(member, at)| {
+            Some(*at) == entrance && member.id != *id && member.state != MemberState::Down
+        });
+        others.map(|(member, _)| member)
+    }
+
+    /// This node; `None` once it has left.
+    pub fn me(&self) -> Option<&Member> {
+        self.member(&self.me)
+    }
+
+    /// The share of all users that a member should own, 0 to 1.
+    pub fn share(&self, id: &NodeId) -> f64 {
+        let place = self.nodes.binary_search_by(|node| node.id.cmp(id));
+        place.map_or(0.0, |place| self.ring.share(place))
+    }
+}
+
+impl std::fmt::Debug for View {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("View")
+            .field("me", &self.me)
+            .field("members", &self.members)
+            .finish_non_exhaustive()
+    }
+}

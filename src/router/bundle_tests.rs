@@ -1,0 +1,192 @@
+use super::counting_tests::{link, message, user_elsewhere};
+use super::tests::{doubtful, session, user_of, written};
+use super::*;
+use crate::id::UserId;
+use crate::link::{Answer, Outcome, Reply as Said, Request};
+use crate::protocol::{Qos, Recipient, Send};
+use crate::websocket::frame;
+
+/// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
+fn linked() -> (Dispatch, Arc<PeerLink>, UserId, Arc<Session>) {
+    let (dispatch, _) = doubtful();
+    let link = link(&dispatch);
+    link.lock().connected();
+    let theirs = user_elsewhere(&dispatch);
+    let sender = session(&dispatch, &user_of(&dispatch));
+    (dispatch, link, theirs, sender)
+}
+
+/// Sends messages with these ids in one go, in turn to both recipients.
+fn send_all(dispatch: &Dispatch, from: &Arc<Session>, to: [&UserId; 2], ids: &[&str]) {
+    let mut bundles = Bundles::default();
+    for id in ids {
+        for to in to {
+            let send = message(id, Recipient::from(to), Qos::AtMostOnce);
+            dispatch.send_soon(from, &send, &mut bundles);
+        }
+    }
+    dispatch.send_bundles(from, &mut bundles);
+}
+
+/// Returns the ids of the messages in some frames.
+fn ids(frames: &[u8]) -> Vec<String> {
+    let each = frame::each(frames).map(|frame| frame::parts(frame).1);
+    let parsed = each.map(|json| serde_json::from_slice::<serde_json::Value>(json).unwrap());
+    parsed
+        .map(|it| it["id"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+#[test]
+fn messages_sent_in_one_go_travel_together_in_order() {
+    let (dispatch, _) = doubtful();
+    let link = link(&dispatch);
+    link.lock().connected();
+    let (mine, theirs) = (user_of(&dispatch), user_elsewhere(&dispatch));
+    let sender = session(&dispatch, &mine);
+    sender.outbox().open(None);
+    send_all(&dispatch, &sender, [&mine, &theirs], &["a", "b", "c"]);
+    let batch = link.take_batch(10, 1 << 20);
+    let [(seq, Request::Envelope(envelope))] = &batch[..] else {
+        panic!("{batch:?}");
+    };
+    assert_eq!(ids(&envelope.frames), ["a", "b", "c"]);
+    assert_eq!((envelope.messages(), envelope.body_bytes), (3, 15));
+    let counters = dispatch.counters();
+    assert_eq!(counters.messages_in.get(), 6);
+    assert_eq!(counters.messages_out.get(), 3);
+    assert_eq!(counters.forwarded.get(), 3);
+    // Each message has a receipt.
+    let here = written(&sender);
+    assert_eq!(here.matches(r#""status":"sent""#).count(), 3, "{here}");
+    let (outcome, answer) = (Outcome::Offline, Answer::None);
+    dispatch.link_reply(
+        &link,
+        Said {
+            seq: *seq,
+            outcome,
+            answer,
+        },
+    );
+    let failed = written(&sender);
+    assert_eq!(failed.matches(r#""code":"offline""#).count(), 3, "{failed}");
+    assert_eq!(counters.offline.get(), 3);
+}
+
+#[test]
+fn messages_without_an_id_get_different_ones() {
+    let (dispatch, link, theirs, sender) = linked();
+    let mut bundles = Bundles::default();
+    for body in ["1", "2"] {
+        let send = Send {
+            body,
+            ..message("", Recipient::from(&theirs), Qos::AtMostOnce)
+        };
+        dispatch.send_soon(&sender, &send, &mut bundles);
+    }
+    dispatch.send_bundles(&sender, &mut bundles);
+    let batch = link.take_batch(10, 1 << 20);
+    let [(0, Request::Envelope(envelope))] = &batch[..] else {
+        panic!("{batch:?}");
+    };
+    let (ids, frames) = (
+        ids(&envelope.frames),
+        String::from_utf8_lossy(&envelope.frames),
+    );
+    assert_ne!(ids[0], ids[1]);
+    for (id, body) in ids.iter().zip([1, 2]) {
+        let (to, from) = (&theirs, sender.user());
+        let expected =
+            format!(r#""id":"{id}","from":"{from}","to":{{"user":"{to}"}},"body":{body},"#);
+        assert!(frames.contains(&expected), "{frames}");
+    }
+    assert_eq!(dispatch.counters().messages_in.get(), 2);
+}
+
+#[test]
+fn messages_without_an_id_need_no_answer_but_their_failures_are_counted() {
+    let (dispatch, link, theirs, sender) = linked();
+    send_all(&dispatch, &sender, [&theirs, &theirs], &["", ""]);
+    let batch = link.take_batch(10, 1 << 20);
+    assert!(matches!(&batch[..], [(0, Request::Envelope(it))] if it.messages() == 4));
+    // Without a connection and with a full queue, all of them fail.
+    drop(link.lock().disconnected());
+    let before = dispatch.counters().unreachable.get();
+    let large = "x".repeat(1 << 20);
+    let mut send = message("", Recipient::from(&theirs), Qos::AtMostOnce);
+    send.body = &large;
+    dispatch.send(&sender, &send);
+    send_all(&dispatch, &sender, [&theirs, &theirs], &["", ""]);
+    assert_eq!(dispatch.counters().unreachable.get() - before, 4);
+}
+
+#[test]
+fn messages_to_one_recipient_stay_in_order() {
+    let (dispatch, link, theirs, sender) = linked();
+    let mut bundles = Bundles::default();
+    let to = || Recipient::from(&theirs);
+    for (id, qos, echo) in [
+        ("", Qos::AtMostOnce, true),
+        ("named", Qos::AtMostOnce, true),
+        ("without echo", Qos::AtMostOnce, false),
+        ("named", Qos::AtMostOnce, true),
+        ("kept", Qos::AtLeastOnce, true),
+        ("kept too", Qos::AtLeastOnce, true),
+        ("named", Qos::AtMostOnce, true),
+    ] {
+        let send = Send {
+            echo,
+            ..message(id, to(), qos)
+        };
+        dispatch.send_soon(&sender, &send, &mut bundles);
+    }
+    dispatch.send_bundles(&sender, &mut bundles);
+    let batch = link.take_batch(10, 1 << 20);
+    let kinds = batch.iter().map(|(seq, request)| match request {
+        Request::Envelope(_) if *seq == 0 => "unnamed",
+        Request::Envelope(it) if it.except.is_some() => "without echo",
+        Request::Envelope(_) => "named",
+        Request::Append(it) if it.messages.len() == 2 => "kept",
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(
+        kinds.collect::<Vec<_>>(),
+        ["unnamed", "named", "without echo", "named", "kept", "named"]
+    );
+}
+
+#[test]
+fn a_long_series_of_messages_leaves_in_parts() {
+    let (dispatch, link, theirs, sender) = linked();
+    send_all(&dispatch, &sender, [&theirs, &theirs], &[""; 500]);
+    let batch = link.take_batch(100, 1 << 20);
+    let sizes = batch.iter().map(|(_, request)| request.size());
+    assert!(batch.len() > 1 && sizes.max().unwrap() < 20_000);
+}
+
+#[test]
+fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
+    let (dispatch, _, theirs, sender) = linked();
+    let to = [Recipient::from(&theirs), Recipient::from(sender.user())];
+    for (to, echo) in to.into_iter().zip([true, false]) {
+        let send = Send {
+            echo,
+            ..message("m", to, Qos::AtLeastOnce)
+        };
+        dispatch.send(&sender, &send);
+    }
+    assert!(!sender.is_muted(&StreamKey::from(&theirs), sender.user().as_str(), "m"));
+}
+
+#[test]
+fn a_message_without_echo_does_not_hide_its_id_in_another_stream() {
+    let (dispatch, _, _, sender) = linked();
+    let room = |name| StreamKey::Room(crate::id::RoomName::new(name).unwrap());
+    let send = Send {
+        echo: false,
+        ..message("m", Recipient::Stream(room("a")), Qos::AtLeastOnce)
+    };
+    dispatch.send(&sender, &send);
+    let is_muted = |name| sender.is_muted(&room(name), sender.user().as_str(), "m");
+    assert!(is_muted("a") && !is_muted("b"));
+}

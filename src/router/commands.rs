@@ -1,0 +1,237 @@
+//! Commands of clients without a WebSocket. Any node takes a command and passes it on to the node of the session.
+//!
+//! A client learns the name of its session when it is authenticated. The name is signed with a key that its node makes
+//! at each start and sends to the other nodes. So they refuse a made-up name without asking that node.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use ring::hmac;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+
+use super::Dispatch;
+use super::peers::Origin;
+use crate::id::NodeId;
+use crate::link::{Outcome, Request};
+use crate::util::lock::locked;
+
+/// Size of the commands that wait for one session, in bytes. A single one may be larger.
+const WAITING_BYTES_MAX: u32 = 128 * 1024;
+/// Additional size of each command in memory, in bytes.
+const COMMAND_BYTES: usize = 64;
+
+/// Maximum number of remembered sessions that have ended at other nodes, about 32 bytes each. A full set is emptied.
+const ENDED_MAX: usize = 100_000;
+/// Commands may fill one part in so many of the queue to another node. Further ones are refused.
+const QUEUE_PARTS: usize = 4;
+
+/// Length of the name of a session: 16 bytes of its id and 32 of the signature, in Base64.
+const NAME_CHARS: usize = 64;
+
+/// The secret id of a session for commands that come without its connection.
+pub type CommandKey = [u8; 16];
+
+/// The key with which a node signs the names of its sessions.
+#[derive(Clone)]
+pub struct SessionSigner(pub [u8; 32]);
+
+impl SessionSigner {
+    fn hmac(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, &self.0)
+    }
+
+    /// Returns the name of a session: its id and the signature, in Base64.
+    fn sign(&self, key: &CommandKey) -> String {
+        URL_SAFE_NO_PAD.encode([key, hmac::sign(&self.hmac(), key).as_ref()].concat())
+    }
+
+    /// Returns the id in a name, if this key has signed it.
+    fn verify(&self, name: &str) -> Option<CommandKey> {
+        let mut bytes = [0; NAME_CHARS / 4 * 3];
+        let length = URL_SAFE_NO_PAD.decode_slice(name, &mut bytes).ok()?;
+        let (key, signature) = bytes[..length].split_first_chunk()?;
+        hmac::verify(&self.hmac(), key, signature).ok()?;
+        Some(*key)
+    }
+}
+
+impl fmt::Debug for SessionSigner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SessionSigner")
+    }
+}
+
+/// The commands that this node passes on to other nodes.
+#[derive(Debug, Default)]
+pub(super) struct Forwarded {
+    /// Bytes of the commands without an answer, in all and for each session that has some.
+    bytes: usize,
+    by_session: HashMap<CommandKey, usize>,
+    /// Sessions that their nodes no longer know. Their names are still validly signed.
+    ended: HashSet<CommandKey>,
+}
+
+impl Forwarded {
+    /// Counts a command, unless its session has ended (`Offline`) or too many are under way (`Busy`). A single one may
+    /// exceed the limits.
+    fn begin(&mut self, key: CommandKey, bytes: usize, bytes_max: usize) -> Result<(), Outcome> {
+        let exceeds = |before: usize, max: usize| before > 0 && before + bytes > max;
+        let of_session = self.by_session.get(&key).copied().unwrap_or_default();
+        if self.ended.contains(&key) {
+            return Err(Outcome::Offline);
+        }
+        if exceeds(self.bytes, bytes_max) || exceeds(of_session, WAITING_BYTES_MAX as usize) {
+            return Err(Outcome::Busy);
+        }
+        self.bytes += bytes;
+        self.by_session.insert(key, of_session + bytes);
+        Ok(())
+    }
+
+    /// Stops counting a command that has got its outcome.
+    fn end(&mut self, key: CommandKey, bytes: usize, outcome: Outcome) {
+        self.bytes -= bytes;
+        if let Some(left @ 1..) = self.by_session.remove(&key).map(|all| all - bytes) {
+            self.by_session.insert(key, left);
+        }
+        if outcome == Outcome::Offline {
+            if self.ended.len() >= ENDED_MAX {
+                self.ended.clear();
+            }
+            self.ended.insert(key);
+        }
+    }
+}
+
+/// The commands for one session. They are refused once this value is dropped.
+#[derive(Debug)]
+pub struct Commands {
+    dispatch: Arc<Dispatch>,
+    key: CommandKey,
+    waiting: mpsc::UnboundedReceiver<Command>,
+}
+
+/// A command with its part of the space, which is released on drop.
+type Command = (Bytes, OwnedSemaphorePermit);
+
+#[derive(Debug, Clone)]
+pub struct Inlet {
+    commands: mpsc::UnboundedSender<Command>,
+    /// Free bytes for waiting commands.
+    space: Arc<Semaphore>,
+}
+
+impl Commands {
+    /// Returns the name under which the client sends its commands.
+    pub fn name(&self) -> String {
+        self.dispatch.session_signer.sign(&self.key)
+    }
+
+    pub async fn next(&mut self) -> Option<Bytes> {
+        let (command, _) = self.waiting.recv().await?;
+        Some(command)
+    }
+}
+
+impl Drop for Commands {
+    fn drop(&mut self) {
+        locked(&self.dispatch.commands).remove(&self.key);
+    }
+}
+
+impl Dispatch {
+    /// Takes commands under a new key from now on.
+    pub(crate) fn take_commands(self: &Arc<Self>) -> Commands {
+        let (commands, waiting) = mpsc::unbounded_channel();
+        let key = rand::random();
+        let space = Arc::new(Semaphore::new(WAITING_BYTES_MAX as usize));
+        locked(&self.commands).insert(key, Inlet { commands, space });
+        Commands {
+            dispatch: Arc::clone(self),
+            key,
+            waiting,
+        }
+    }
+
+    /// Gives a command to a session of this node. Returns `Offline` without one, and `Busy` if too many commands wait.
+    pub(super) fn command_here(&self, key: &CommandKey, command: Bytes) -> Outcome {
+        let Some(inlet) = locked(&self.commands).get(key).cloned() else {
+            return Outcome::Offline;
+        };
+        let bytes = u32::try_from(command.len() + COMMAND_BYTES).unwrap_or(u32::MAX);
+        let space = (inlet.space).try_acquire_many_owned(bytes.min(WAITING_BYTES_MAX));
+        let Ok(space) = space else {
+            return Outcome::Busy;
+        };
+        match inlet.commands.send((command, space)) {
+            Ok(()) => Outcome::Done,
+            Err(_) => Outcome::Offline,
+        }
+    }
+
+    /// Gives a command to the session with this name at any node, and returns the outcome.
+    pub async fn pass_command(&self, node: &NodeId, name: &str, command: Bytes) -> Outcome {
+        let signer = match self.topology.load().link(node) {
+            Some(link) => link.session_signer.get().cloned(),
+            None if *node == self.me => Some(self.session_signer.clone()),
+            None => return Outcome::Offline,
+        };
+        // The key arrives with the first connection to the node.
+        let key = match signer.map(|signer| signer.verify(name)) {
+            Some(Some(key)) => key,
+            None if name.len() == NAME_CHARS => return Outcome::Unreachable,
+            Some(None) | None => return Outcome::Offline,
+        };
+        if *node == self.me {
+            return self.command_here(&key, command);
+        }
+        let bytes = command.len() + COMMAND_BYTES;
+        let bytes_max = self.config.node.limits.peer_queue_bytes_max / QUEUE_PARTS;
+        if let Err(outcome) = locked(&self.forwarded).begin(key, bytes, bytes_max) {
+            return outcome;
+        }
+        // The command counts until its outcome, even if the client has stopped waiting.
+        let (reply, answer) = oneshot::channel();
+        let origin = Origin::then(move |dispatch, outcome, _| {
+            locked(&dispatch.forwarded).end(key, bytes, outcome);
+            let _ = reply.send(outcome);
+        });
+        let request = Request::Command(key, Vec::from(command).into());
+        self.request(node, request, origin, self.deadline());
+        answer.await.unwrap_or(Outcome::Unknown)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_signer_of_a_name_accepts_it() {
+        let (signer, other) = (SessionSigner([1; 32]), SessionSigner([2; 32]));
+        let name = signer.sign(&[7; 16]);
+        assert_eq!(signer.verify(&name), Some([7; 16]));
+        assert_eq!(other.verify(&name), None);
+        for made_up in ["", "1", &name[..24], &name.repeat(2)] {
+            assert_eq!(signer.verify(made_up), None, "{made_up}");
+        }
+    }
+
+    #[test]
+    fn forwarded_commands_are_bounded_and_stop_when_their_session_has_ended() {
+        let (mut all, large, max) = (Forwarded::default(), 100_000, 250_000);
+        assert_eq!(all.begin([1; 16], large, max), Ok(()));
+        assert_eq!(all.begin([1; 16], large, max), Err(Outcome::Busy));
+        assert_eq!(all.begin([2; 16], large, max), Ok(()));
+        assert_eq!(all.begin([3; 16], large, max), Err(Outcome::Busy));
+        all.end([1; 16], large, Outcome::Offline);
+        all.end([2; 16], large, Outcome::Done);
+        assert_eq!((all.bytes, all.by_session.len()), (0, 0));
+        assert_eq!(all.begin([1; 16], 1, max), Err(Outcome::Offline));
+        assert_eq!(all.begin([2; 16], 2 * max, max), Ok(()));
+    }
+}

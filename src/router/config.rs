@@ -1,0 +1,86 @@
+//! Settings of the dispatcher, and its clock: the system's, or that of a simulation.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+
+use arc_swap::ArcSwap;
+
+use crate::auth::access::{Access, WhenFull};
+use crate::config::{Config, millis};
+use crate::partition::{PartitionConfig, StreamLimits};
+use crate::subscriptions::rooms::FAN_OUT_WORK;
+
+#[derive(Debug, Clone)]
+pub struct DispatchConfig {
+    pub node: Config,
+    /// Settings for storage and replication of inboxes and rooms, made from those of the node.
+    pub streams: PartitionConfig,
+    /// Maximum work of one turn in which a room's messages go to its members.
+    pub fan_out_work: usize,
+    /// Access rules and options of single rooms. They can change while the node runs.
+    pub access: Arc<ArcSwap<Access>>,
+}
+
+/// Maximum number of a room's messages that a node with members has not received, a guess. At this limit senders wait.
+const ROOM_UNDELIVERED_MAX: usize = 8192;
+/// Maximum size of these messages.
+const ROOM_UNDELIVERED_BYTES_MAX: usize = 8 * 1024 * 1024;
+
+impl DispatchConfig {
+    /// Takes the settings of a node. `access` has its rules.
+    pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
+        let (inbox, room) = (&config.inbox, &config.room);
+        let streams = PartitionConfig {
+            min_copies: usize::from(config.min_copies),
+            inboxes: StreamLimits {
+                waiting_max: inbox.messages_max,
+                waiting_bytes_max: inbox.bytes_max,
+                read_max: inbox.messages_max,
+                read_bytes_max: inbox.bytes_max,
+                age_max_ms: millis(inbox.age_max),
+                ids_max: inbox.dedupe_ids_max,
+                when_full: WhenFull::Refuse,
+            },
+            rooms: StreamLimits {
+                waiting_max: ROOM_UNDELIVERED_MAX,
+                waiting_bytes_max: ROOM_UNDELIVERED_BYTES_MAX,
+                read_max: room.messages_max,
+                read_bytes_max: room.bytes_max,
+                age_max_ms: millis(room.age_max),
+                ids_max: room.dedupe_ids_max,
+                when_full: WhenFull::Refuse,
+            },
+            ids_ms: millis(inbox.dedupe_window),
+            node_bytes_max: inbox.node_bytes_max,
+            shares: inbox.shares,
+        };
+        Self {
+            node: config.clone(),
+            streams,
+            fan_out_work: FAN_OUT_WORK,
+            access,
+        }
+    }
+}
+
+pub trait Clock: Debug + Send + Sync {
+    fn now(&self) -> Instant;
+
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
+    fn unix_ms(&self) -> u64;
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct SystemClock;
+
+impl Clock for SystemClock {
+    fn now(&self) -> Instant {
+        Instant::now()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH);
+        since.map_or(0, millis)
+    }
+}

@@ -1,0 +1,68 @@
+//! Evicts history when memory runs short. [`Evictor`](crate::partition::Evictor) chooses the messages; this module
+//! shows it the shards, and brings its requests to the owners.
+
+use super::{Dispatch, Shard};
+use crate::config::millis;
+use crate::id::StreamKey;
+use crate::link::Request;
+use crate::partition::{Context, Eviction, Plan, Usage};
+use crate::util::lock::locked;
+
+impl Dispatch {
+    /// Returns the memory that the copies on this node take.
+    pub fn memory(&self) -> Usage {
+        self.budget.usage()
+    }
+
+    /// Returns how often a message had to wait until history was evicted.
+    pub(crate) fn eviction_waits(&self) -> u64 {
+        self.budget.waits()
+    }
+
+    /// Asks for the eviction of the oldest history, if the node or a user is short of memory.
+    pub(super) fn evict_history(&self) {
+        let now = millis(self.since_start());
+        let surveys = locked(&self.evictor).begin(now, &self.budget.shortages());
+        for mut survey in surveys {
+            for shard in &self.shards {
+                for (partition, copy) in locked(shard).streams.copies() {
+                    survey.read(partition, copy);
+                }
+            }
+            let plan = locked(&self.evictor).finish(now, survey);
+            self.request_evictions(plan);
+        }
+    }
+
+    fn request_evictions(&self, Plan { through, user }: Plan) {
+        for (partition, offset) in through {
+            self.with_locked(self.mutex_of(partition), |shard, ctx, topology| {
+                let Some(copy) = shard.streams.of(partition).copy() else {
+                    return;
+                };
+                let eviction = Eviction {
+                    partition,
+                    through: copy.history().position(offset),
+                    user: user.clone(),
+                };
+                let Some(owner) = ctx.owner_elsewhere(partition) else {
+                    return Self::evict(shard, ctx, &eviction);
+                };
+                // The next survey makes up for a request that is not sent.
+                if (topology.link(&owner.id)).is_some_and(|link| link.lock().has_room()) {
+                    let _ = self.push_to(&owner.id, Request::Evict(eviction), None);
+                }
+            });
+        }
+    }
+
+    /// Evicts history of a partition, if this node owns it.
+    pub(super) fn evict(shard: &mut Shard, ctx: &Context<'_>, eviction: &Eviction) {
+        let knows_readers = ctx.owners.is_ready(eviction.partition);
+        let (directory, awaited) = (&shard.directory, &shard.awaited);
+        let is_empty = |room: &StreamKey| {
+            knows_readers && directory.subscribers(room).is_empty() && !awaited.contains_key(room)
+        };
+        shard.streams.evict(ctx, eviction, is_empty);
+    }
+}

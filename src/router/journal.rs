@@ -1,0 +1,84 @@
+//! Inboxes and rooms that are also kept on disk.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::Dispatch;
+use crate::config::millis;
+use crate::partition::{Copy, Journal, Replay};
+use crate::ring::PartitionId;
+use crate::util::lock::locked;
+
+impl Dispatch {
+    /// Begins to repeat the changes that an earlier process of this node has written.
+    pub fn replay(&self, journal: &Arc<Journal>) -> Replay {
+        Replay::new(journal, &self.budget, self.wall_clock_at_zero())
+    }
+
+    /// Returns the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
+    pub fn wall_clock_at_zero(&self) -> u64 {
+        self.unix_ms().saturating_sub(millis(self.since_start()))
+    }
+
+    /// Records all changes in a journal from now on. `has_loss` is true if `copies` may lack the last messages.
+    pub(crate) fn with_journal(
+        mut self,
+        journal: Arc<Journal>,
+        mut copies: BTreeMap<PartitionId, Vec<Copy>>,
+        has_loss: bool,
+    ) -> Self {
+        for shard in &self.shards {
+            (locked(shard).streams).keep(&journal, &mut copies, has_loss);
+        }
+        (self.journal, self.has_met) = (Some(journal), AtomicBool::new(false));
+        self
+    }
+
+    /// Waits until something must be written at once.
+    pub async fn has_changes(&self) {
+        self.writer_wakes.notified().await;
+    }
+
+    pub(super) fn wake_writer(&self) {
+        if let Some(journal) = &self.journal
+            && journal.take_urgency()
+        {
+            self.writer_wakes.notify_one();
+        }
+    }
+
+    /// Continues with what has waited for the disk.
+    pub fn changes_written(&self) {
+        self.with_each_shard(|shard, ctx, _| shard.streams.changes_written(ctx));
+    }
+
+    /// Writes the copies of a partition to the journal again.
+    pub fn record_again(&self, id: PartitionId) {
+        self.with_locked(self.mutex_of(id), |shard, ctx, _| {
+            shard.streams.record_again(ctx, id);
+        });
+    }
+
+    /// Returns whether this node can accept no messages because they cannot be written.
+    pub(super) fn lacks_disk(&self) -> bool {
+        self.journal.iter().any(|journal| journal.refuses())
+    }
+
+    pub(super) fn may_take_over(&self) -> bool {
+        self.has_joined() && self.has_met.load(Ordering::Relaxed)
+    }
+
+    /// Returns true once, when this node may begin to take over partitions.
+    pub(super) fn has_just_met(&self) -> bool {
+        // If other members serve messages, there is nothing to wait for.
+        let has_owner = |id| self.look_at(id, |it| it.owner().is_some());
+        let is_formed =
+            || locked(&self.forming_until).is_none_or(|until| self.since_start() >= until);
+        let has_enough = || self.journal.is_none() || self.has_company();
+        self.has_joined()
+            && !self.has_met.load(Ordering::Relaxed)
+            && (is_formed() && has_enough() || self.partitions().any(has_owner))
+            && !self.has_met.swap(true, Ordering::Relaxed)
+    }
+}

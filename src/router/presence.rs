@@ -1,0 +1,336 @@
+//! Presence: who is online or in a room, for questions and for subscriptions. Owners report changes to the nodes of
+//! subscribed sessions, and joins and leaves to the members of a room.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use super::peers::Origin;
+use super::rooms::{Ticket, other_subscriptions};
+use super::{Dispatch, Session, Shard};
+use crate::config::RoomConfig;
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{NodeId, RoomName, StreamKey, UserId};
+use crate::limits::work;
+use crate::link::{Answer, Outcome, Question, Request};
+use crate::partition::Context;
+use crate::protocol::Reply;
+use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::subscriptions::roster::Change;
+use crate::util::lock::locked;
+
+/// Maximum number of presence subscriptions of one session. A guess at the size of a few requests.
+const WATCHED_MAX: usize = 1024;
+
+/// A client's presence request, shared by the questions to all owners. The last one drops it and so answers the client.
+#[derive(Debug)]
+struct Gather {
+    session: Arc<Session>,
+    id: Box<str>,
+    /// Number of users in the request.
+    users: usize,
+    online: Mutex<Vec<(UserId, bool)>>,
+}
+
+impl Drop for Gather {
+    fn drop(&mut self) {
+        let (id, known) = (&self.id, locked(&self.online));
+        if known.len() == self.users {
+            let online = known.iter().map(|(user, online)| (user, *online));
+            let online = &online.collect::<Vec<_>>();
+            (self.session).tell(&Reply::Presence { id, online });
+        } else {
+            (self.session).unanswered(id, "a user's node did not answer");
+        }
+    }
+}
+
+impl Dispatch {
+    /// Answers a client's question who of `users` is online. The answer goes to the client's outbox, now or later.
+    pub fn presence(&self, session: &Arc<Session>, id: &str, users: Vec<UserId>) {
+        let gather = Arc::new(Gather {
+            session: Arc::clone(session),
+            id: Box::from(id),
+            users: users.len(),
+            online: Mutex::default(),
+        });
+        let mut by_owner: BTreeMap<NodeId, Vec<UserId>> = BTreeMap::new();
+        let topology = self.topology.load();
+        for user in users {
+            let part = by_owner.entry(topology.owner(user.as_str()));
+            part.or_default().push(user);
+        }
+        for (owner, users) in by_owner {
+            let (gather, question) = (Arc::clone(&gather), Question::Online(users.clone()));
+            let origin = Origin::then(move |_, _, answer| {
+                if let Answer::Online(online) = answer {
+                    locked(&gather.online).extend(users.into_iter().zip(online));
+                }
+            });
+            self.ask(&owner, question, origin, self.deadline());
+        }
+    }
+
+    /// Answers a client's question about the users in a room. The answer goes to the client's outbox, now or later.
+    pub fn room_presence(
+        &self,
+        session: &Arc<Session>,
+        id: &str,
+        room: RoomName,
+        after: Option<UserId>,
+    ) {
+        let owner = self.topology.load().owner(room.as_str());
+        let question = Question::Roster {
+            room: room.clone(),
+            after,
+            max: ROOM_USERS_MAX,
+        };
+        let (session, id) = (Arc::clone(session), Box::<str>::from(id));
+        let estimate = work::of_roster(ROOM_USERS_MAX as usize);
+        let estimate = self.begin_page(&session, estimate);
+        let origin = Origin::then(move |dispatch, _, answer| {
+            let mut cost = 0;
+            if let Answer::Roster(page) = &answer {
+                let (id, room) = (&id, &room);
+                let frame = Reply::RoomPresence { id, room, page }.frame();
+                cost = work::of_roster(page.users.len()) + work::of_message(frame.len());
+                session.push_paced(&frame);
+            } else {
+                session.unanswered(&id, "the room's node did not answer");
+            }
+            dispatch.end_page(&session, estimate, cost);
+        });
+        self.ask(&owner, question, origin, self.deadline());
+    }
+
+    /// Subscribes a client to changes of presence, or unsubscribes it. Refuses, without any change, if the session or
+    /// its user would have too many subscriptions.
+    pub fn watch(
+        &self,
+        session: &Arc<Session>,
+        keys: &[StreamKey],
+        wanted: bool,
+    ) -> Result<(), Refusal> {
+        if !wanted {
+            for key in keys.iter().filter(|key| session.unwatch(key)) {
+                self.unwatch(session, key);
+            }
+            return Ok(());
+        }
+        (self.add_watched(session, keys)).inspect_err(|_| self.counters.rooms_over_limit.add())?;
+        for key in keys {
+            self.with_shard(key, |shard, ctx, _| {
+                let handle = Arc::clone(session);
+                // Another thread may have ended the subscription meanwhile.
+                if session.is_watching(key) && shard.watches.add(ctx.now, key, session.id(), handle)
+                {
+                    self.ask_owner(shard, ctx, key);
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Adds all keys to the session, or none. They count in the user's share together with the rooms.
+    fn add_watched(&self, session: &Session, keys: &[StreamKey]) -> Result<(), Refusal> {
+        // This lock prevents other sessions of the user from subscribing meanwhile.
+        let shard = self.shard(&session.inbox);
+        let others = other_subscriptions(&shard, session);
+        let rooms = others.rooms + session.subscriptions().rooms;
+        // The limit for a user is never below that for one session.
+        let of_user = self
+            .subscriptions_max()
+            .saturating_sub(rooms)
+            .max(WATCHED_MAX);
+        let left = of_user.saturating_sub(others.watched);
+        if session.watch(keys, WATCHED_MAX.min(left)) {
+            return Ok(());
+        }
+        let message = if left < WATCHED_MAX {
+            format!(
+                "at most {of_user} presence subscriptions in all sessions of one user at a node"
+            )
+        } else {
+            format!("at most {WATCHED_MAX} presence subscriptions")
+        };
+        Err(Refusal::new(ErrorCode::NotAllowed, message))
+    }
+
+    /// Removes a session's subscription to a key, and that of this node if it was the last one.
+    pub(super) fn unwatch(&self, session: &Session, key: &StreamKey) {
+        self.with_shard(key, |shard, _, topology| {
+            // The session may have subscribed again meanwhile.
+            let last = !session.is_watching(key) && shard.watches.remove(key, session.id());
+            if last && let Some(owner) = topology.owner_elsewhere(key.as_str()) {
+                // If this request is lost, the owner sends changes that this node ignores.
+                let (key, ends) = (key.clone(), true);
+                let _ = self.push_to(&owner.id, Request::Watch { key, ends }, None);
+            }
+        });
+    }
+
+    fn ask_owner(&self, shard: &mut Shard, ctx: &Context<'_>, key: &StreamKey) {
+        let Some(owner) = ctx.owner_elsewhere(ctx.partition(key)) else {
+            shard.watches.asking(key, self.me.clone());
+            let count = ctx.may_serve(key).then(|| present(shard, key));
+            return self.tell_answer(shard, ctx, key, count);
+        };
+        shard.watches.asking(key, owner.id.clone());
+        let asked = key.clone();
+        let origin = Origin::then(move |dispatch, _, answer| {
+            let count = match answer {
+                Answer::Count(count) => Some(count),
+                _ => None,
+            };
+            dispatch.with_shard(&asked, |shard, ctx, _| {
+                dispatch.tell_answer(shard, ctx, &asked, count);
+            });
+        });
+        let request = Request::Watch {
+            key: key.clone(),
+            ends: false,
+        };
+        if self.push_to(&owner.id, request, Some(origin)).is_err() {
+            self.tell_answer(shard, ctx, key, None);
+        }
+    }
+
+    /// Subscribes a node to a key that this node owns, or `ends` its subscription.
+    pub(super) fn take_watch(
+        &self,
+        node: &NodeId,
+        key: &StreamKey,
+        ends: bool,
+    ) -> (Outcome, Answer) {
+        self.with_shard(key, |shard, ctx, _| {
+            let watcher = (key.clone(), node.clone());
+            if ends {
+                shard.watchers.swap_remove(&watcher);
+                return (Outcome::Done, Answer::None);
+            }
+            if !ctx.may_serve(key) {
+                return (Outcome::NotOwner, Answer::None);
+            }
+            shard.watchers.insert(watcher);
+            (Outcome::Done, Answer::Count(present(shard, key)))
+        })
+    }
+
+    pub(super) fn announce(&self, shard: &mut Shard, ctx: &Context<'_>, changes: Vec<Change>) {
+        for Change { room, user, joined } in changes {
+            self.report_presence(shard, ctx, &StreamKey::Room(room), Some(&(user, joined)));
+        }
+    }
+
+    /// Reports a changed presence to all subscribed sessions and nodes, if this node owns the key. If a user has joined
+    /// or left a room, `who` names the user, and the members of the room are told, too.
+    fn report_presence(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        who: Option<&(UserId, bool)>,
+    ) {
+        if !ctx.is_mine(key) {
+            return;
+        }
+        let count = present(shard, key);
+        self.take_presence(shard, ctx, (key, count), who);
+        let mut nodes = Vec::new();
+        if who.is_some() && announces(ctx, key, count) {
+            nodes = shard.directory.guest_nodes(key);
+        }
+        for link in self.topology.load().links() {
+            let node = link.node();
+            if nodes.contains(node) || shard.watchers.contains(&(key.clone(), node.clone())) {
+                let (key, who) = (key.clone(), who.cloned());
+                let _ = self.push_to(node, Request::Presence { key, count, who }, None);
+            }
+        }
+    }
+
+    /// Handles a report of a key's owner; see [`Self::report_presence`].
+    pub(super) fn take_presence(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        (key, count): (&StreamKey, u64),
+        who: Option<&(UserId, bool)>,
+    ) {
+        let changed = shard.watches.heard(ctx.now, key, count);
+        let (StreamKey::Room(room), Some((user, joined))) = (key, who) else {
+            return self.tell_count(key, count, &changed);
+        };
+        let (joined, who) = (*joined, Some((user, *joined)));
+        let change = Reply::RoomChanged { room, count, who };
+        self.tell_all(shard.watches.watchers(key), change);
+        if let Some(known) = shard.rooms.by_name.get(room)
+            && announces(ctx, key, count)
+        {
+            let live = known.live().map(|(session, _)| session);
+            let members = live.chain(known.behind(Ticket::let_in));
+            let others = members.filter(|session| session.user() != user);
+            self.tell_all(others, Reply::Member { room, user, joined });
+            self.counters.announcements.add();
+        }
+    }
+
+    /// Reports users and rooms whose presence has changed. Then asks owners about the keys that are due.
+    pub(super) fn tick_watches(&self, shard: &mut Shard, ctx: &Context<'_>) {
+        let wanted = !(shard.watches.is_empty() && shard.watchers.is_empty());
+        let users = std::mem::take(&mut shard.directory.turned);
+        let rooms = std::mem::take(&mut shard.rosters.recounted).into_iter();
+        let changed = users.into_iter().chain(rooms.map(StreamKey::Room));
+        for key in changed.filter(|_| wanted) {
+            self.report_presence(shard, ctx, &key, None);
+        }
+        for key in shard.watches.due(ctx.now) {
+            self.ask_owner(shard, ctx, &key);
+        }
+    }
+}
+
+/// Returns whether members are told who joins and leaves a room with this number of users.
+fn announces(ctx: &Context<'_>, room: &StreamKey, users: u64) -> bool {
+    let options = ctx.rules.options_of(room.as_str());
+    let wanted = options.and_then(|options| options.announce);
+    users <= RoomConfig::ANNOUNCED_USERS_MAX && wanted.unwrap_or(true)
+}
+
+/// Returns the number of users in a room, or 1 for a user who is online. This node must be the owner.
+fn present(shard: &Shard, key: &StreamKey) -> u64 {
+    match key {
+        StreamKey::Inbox(_) => u64::from(shard.directory.is_online(key)),
+        StreamKey::Room(room) => shard.rosters.count(room),
+    }
+}
+
+impl Dispatch {
+    /// Handles an owner's answer; `count` is `None` if the question has failed.
+    fn tell_answer(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        count: Option<u64>,
+    ) {
+        let changed = shard.watches.answered(ctx.now, key, count);
+        self.tell_count(key, count.unwrap_or_default(), &changed);
+    }
+
+    fn tell_count(&self, key: &StreamKey, count: u64, sessions: &[Arc<Session>]) {
+        let (online, who) = (count > 0, None);
+        let change = match key {
+            StreamKey::Inbox(user) => Reply::UserChanged { user, online },
+            StreamKey::Room(room) => Reply::RoomChanged { room, count, who },
+        };
+        self.tell_all(sessions, change);
+    }
+
+    /// Queues an event for several sessions, and encodes it only once. Those that read too slowly miss it.
+    fn tell_all<'a>(&self, sessions: impl IntoIterator<Item = &'a Arc<Session>>, event: Reply<'_>) {
+        let mut encoded = None;
+        for session in sessions {
+            session.offer_event(encoded.get_or_insert_with(|| event.frame()), &self.counters);
+        }
+    }
+}

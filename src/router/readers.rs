@@ -1,0 +1,380 @@
+//! The readers of streams: sessions that read an inbox, and the members of a room on one node together. A reader is
+//! registered at the owner of its stream, which keeps it as a subscriber and sends it the messages. If this node is the
+//! owner, the same requests are handled at once, without a link.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::messages::members_moved;
+use super::peers::Origin;
+use super::{Dispatch, Session, SessionConfig, Shard};
+use crate::config::AtSessionLimit;
+use crate::error::{CloseCode, ErrorCode};
+use crate::id::{NodeId, RoomName, SessionId, StreamKey};
+use crate::limits::work;
+use crate::link::{Answer, Outcome, Question, Registration, Request};
+use crate::partition::{Context, Resume};
+use crate::protocol::{PAGE_MESSAGES_MAX, Page, Reply};
+use crate::subscriptions::directory::{Progress, Subscriber};
+use crate::subscriptions::rooms::PAGE_BYTES;
+
+/// Time in which a node registers its room members again after a lost registration or a new connection. A guess.
+const REGISTER_TIME: Duration = Duration::from_secs(1);
+
+impl Shard {
+    /// Keeps undelivered messages of a room that has lost a subscriber, because its node may register it again.
+    pub fn await_members(&mut self, now: Duration, room: StreamKey) {
+        self.hungry.insert(room.clone());
+        self.awaited.insert(room, now + REGISTER_TIME);
+    }
+
+    /// Closes a session of this node because a newer one of the same user replaces it.
+    pub fn replace_session(&mut self, inbox: &StreamKey, id: SessionId) {
+        let reader = self.directory.reader_mut(inbox, id);
+        if let Some(session) = reader.and_then(|reader| reader.session.as_ref()) {
+            let reason = "replaced by a newer session";
+            session.outbox().finish(CloseCode::Replaced, reason);
+        }
+    }
+}
+
+impl Dispatch {
+    /// Opens a session. This node accepts it once the owner of its user has registered it.
+    pub fn open(&self, config: SessionConfig) -> Arc<Session> {
+        let resume = (!config.is_raw).then_some(config.resume);
+        let outbound_bytes_max = self.config.node.limits.outbound_bytes_max;
+        let id = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
+        let user = &config.principal.user;
+        let budget = (self.shard(&user.into()).user_budgets).open(user);
+        let session = Arc::new(Session::new(id, config, outbound_bytes_max, budget));
+        self.counters.sessions_opened.add();
+        let inbox = &session.inbox;
+        self.with_shard(inbox, |shard, ctx, _| {
+            let reader = (id, self.clock.unix_ms());
+            (shard.directory).open(inbox, reader, Some(Arc::clone(&session)), resume);
+            self.register(shard, ctx, inbox, id);
+            if !ctx.is_mine(inbox) {
+                self.guest_came(&session);
+            }
+        });
+        self.check_token(&session);
+        session
+    }
+
+    /// Removes an ended session. Repeated calls have no effect.
+    pub fn close(&self, session: &Session) {
+        if session.gone.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        self.counters.sessions_closed.add();
+        self.cancel_check(session);
+        self.leave_all(session);
+        let inbox = &session.inbox;
+        self.with_shard(inbox, |shard, _, _| {
+            self.close_reader(shard, inbox, session.id());
+            shard.user_budgets.close(session.user());
+        });
+        self.tell_disconnected(session);
+    }
+
+    /// Removes a reader of this node, here and at the owner of its stream.
+    pub(super) fn close_reader(&self, shard: &mut Shard, key: &StreamKey, id: SessionId) {
+        if let Some(owner) = shard.directory.close(key, id) {
+            self.take_back(shard, &owner, key, id);
+        }
+    }
+
+    /// Registers a reader at the owner of its stream, and removes it at the former owner. The caller holds the shard's
+    /// lock, so each owner gets both requests in the right order.
+    pub(super) fn register(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        id: SessionId,
+    ) {
+        let owner = owner_of(ctx, key);
+        let Some((registration, former)) = shard.directory.registration(key, id, owner) else {
+            return;
+        };
+        if let Some(former) = former {
+            self.take_back(shard, &former, key, id);
+            let reader = shard.directory.reader_mut(key, id);
+            if *owner != self.me
+                && let Some(session) = reader.and_then(|reader| reader.session.as_ref())
+            {
+                // The session has to move to the new owner.
+                self.guest_came(session);
+            }
+        }
+        let nonce = registration.nonce;
+        let (outcome, answer) = if *owner == self.me {
+            self.register_subscriber(shard, ctx, owner, registration)
+        } else {
+            let origin = Origin::Registration {
+                key: key.clone(),
+                id,
+                nonce,
+            };
+            // Queue nothing without a connection, because a new one starts with the registration of all readers.
+            let request = Request::Register(registration);
+            if self.push_to(owner, request, Some(origin)).is_ok() {
+                return;
+            }
+            (Outcome::Unreachable, Answer::None)
+        };
+        self.registered(shard, ctx, key, (id, nonce), outcome, &answer);
+        self.feed(shard, ctx, key);
+    }
+
+    /// Removes a reader at an owner of its stream.
+    fn take_back(&self, shard: &mut Shard, owner: &NodeId, key: &StreamKey, session: SessionId) {
+        let key = key.clone();
+        if *owner == self.me {
+            Self::unregister(shard, owner, key, session);
+        } else {
+            // If the request is lost, the owner keeps the subscriber until the next connection.
+            let _ = self.push_to(owner, Request::Unregister(key, session), None);
+        }
+    }
+
+    /// Removes a subscriber whose reader has ended. A room may have waited for it.
+    pub(super) fn unregister(shard: &mut Shard, node: &NodeId, key: StreamKey, session: SessionId) {
+        shard.directory.unregister(&key, node, session);
+        if key.is_room() {
+            shard.hungry.insert(key);
+        }
+    }
+
+    /// Registers a reader of any node, if this node owns its stream.
+    pub(super) fn register_subscriber(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        node: &NodeId,
+        it: Registration,
+    ) -> (Outcome, Answer) {
+        let (key, session) = (it.key, it.session);
+        if !ctx.is_mine(&key) {
+            return (Outcome::NotOwner, Answer::None);
+        }
+        let mut known = shard.directory.subscribers(&key).iter();
+        let is_known = known.any(|known| known.session == session && known.node == *node);
+        if it.new && !key.is_room() && !is_known {
+            if !ctx.may_serve(&key) {
+                return (Outcome::Busy, Answer::None);
+            }
+            if !self.has_place(shard, ctx, &key) {
+                return (Outcome::TooMany, Answer::None);
+            }
+        }
+        let (mut progress, mut reply) = (None, (Outcome::Done, Answer::None));
+        if let Some(resume) = it.resume {
+            let resumed = shard.streams.subscribe(ctx, &key, resume, !it.new);
+            match (resumed, shard.streams.served(ctx, &key)) {
+                (Ok(resumed), Some(served)) => {
+                    reply.1 = Answer::Registered {
+                        position: served.position(resumed.cursor),
+                        recovered: resumed.recovered,
+                    };
+                    progress = Some(Progress::new(resumed, &served, &key));
+                }
+                // The reader registers again. Until then it gets only messages that are not kept, and its user is online.
+                (Ok(_) | Err(Outcome::Busy), _) if !it.new || is_known && !key.is_room() => {
+                    reply.0 = Outcome::Busy;
+                    if key.is_room() {
+                        shard.await_members(ctx.now, key.clone());
+                    }
+                }
+                (resumed, _) => return (resumed.err().unwrap_or(Outcome::Busy), Answer::None),
+            }
+        }
+        let subscriber = Subscriber {
+            node: node.clone(),
+            session,
+            nonce: it.nonce,
+            since_ms: it.since_ms,
+            leaving_until: ctx.now + Duration::from_millis(it.leaving_ms),
+            progress,
+        };
+        shard.directory.register(&key, subscriber);
+        reply
+    }
+
+    /// Returns whether a user may have one more session. To make that possible, the oldest session may be closed.
+    fn has_place(&self, shard: &mut Shard, ctx: &Context<'_>, inbox: &StreamKey) -> bool {
+        let limits = &self.config.node.limits;
+        let mut sessions = self.open_sessions(shard, inbox);
+        // A session that was told to move may itself be replaced by the new one.
+        sessions.retain(|it| it.leaving_until <= ctx.now);
+        if sessions.len() < limits.sessions_per_user_max {
+            return true;
+        }
+        let first = sessions.into_iter().min_by_key(|it| it.since_ms);
+        let (Some(first), StreamKey::Inbox(user), AtSessionLimit::ReplaceOldest) =
+            (first, inbox, limits.at_session_limit)
+        else {
+            return false;
+        };
+        self.counters.sessions_replaced.add();
+        let (node, session) = (first.node.clone(), first.session);
+        let request = Request::Replace(user.clone(), session);
+        if node == self.me {
+            shard.replace_session(inbox, session);
+        } else if self.push_to(&node, request, None).is_err() {
+            // The user has one session too many until that session ends.
+            return true;
+        }
+        shard.directory.unregister(inbox, &node, session);
+        true
+    }
+
+    /// Returns the sessions of a user on all nodes, without those that are closing here.
+    pub(super) fn open_sessions<'s>(
+        &self,
+        shard: &'s Shard,
+        inbox: &StreamKey,
+    ) -> Vec<&'s Subscriber> {
+        let readers = shard.directory.readers(inbox);
+        let is_open = |it: &&Subscriber| {
+            let reader = readers.iter().find(|reader| reader.id == it.session);
+            let session = reader.and_then(|reader| reader.session.as_ref());
+            it.node != self.me || session.is_some_and(|session| !session.outbox().is_closing())
+        };
+        let all = shard.directory.subscribers(inbox);
+        all.iter().filter(is_open).collect()
+    }
+
+    /// Handles an owner's answer to a registration.
+    pub(super) fn registered(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        (id, nonce): (SessionId, u64),
+        outcome: Outcome,
+        answer: &Answer,
+    ) {
+        let reader = shard.directory.reader_mut(key, id);
+        let Some(reader) = reader.filter(|it| !it.registered && it.nonce == nonce) else {
+            return;
+        };
+        let session = reader.session.clone();
+        match outcome {
+            Outcome::Done => {}
+            Outcome::TooMany => {
+                if let Some(session) = session {
+                    self.counters.sessions_over_limit.add();
+                    self.counters.handshakes_refused.add();
+                    let message = "the user has as many sessions as are allowed";
+                    session.refuse(ErrorCode::NotAllowed, message, CloseCode::TooManySessions);
+                }
+                shard.directory.close(key, id);
+                return;
+            }
+            _ => {
+                shard.directory.unregistered.insert((key.clone(), id));
+                return;
+            }
+        }
+        reader.registered = true;
+        reader.new = false;
+        if let (Some(session), Some(false)) = (&session, reader.leaving) {
+            reader.leaving = Some(self.redirect(session));
+        }
+        let (mut start, before) = (None, reader.resume);
+        if let Answer::Registered {
+            position,
+            recovered,
+        } = *answer
+        {
+            start = Some((position, recovered));
+            reader.resume = Some(Resume::After(position));
+        }
+        let has_gap = matches!(start, Some((_, Some(false))));
+        let limits = &self.config.node.limits;
+        match session {
+            Some(session) if session.welcome(&self.me, limits, start) => {
+                self.tell_connected(&session);
+            }
+            // The client learns of the gap when it reconnects with its position.
+            Some(session) if has_gap => {
+                let reason = "reconnect with your position";
+                session.outbox().finish(CloseCode::Restart, reason);
+            }
+            Some(_) => {}
+            None => {
+                if let (Some(before), Some((position, _))) = (before, start) {
+                    members_moved(&mut shard.rooms, key, before, position);
+                }
+                if has_gap {
+                    self.room_has_gap(&shard.rooms, key);
+                }
+            }
+        }
+        if let StreamKey::Room(room) = key {
+            self.settle_room(shard, ctx, room, None);
+        }
+    }
+
+    /// Makes all readers of the partitions that this node has begun to serve register again. Also registers the readers
+    /// of this node whose registration has failed.
+    pub(super) fn serve_opened(&self, shard: &mut Shard, ctx: &Context<'_>) {
+        let opened = std::mem::take(&mut shard.streams.opened);
+        if !opened.is_empty() {
+            let is_opened = |key: &StreamKey| opened.contains(&ctx.partition(key));
+            for key in shard.directory.subscribed(is_opened) {
+                for subscriber in shard.directory.subscribers_mut(&key) {
+                    if let Some(progress) = &mut subscriber.progress {
+                        progress.is_outdated = true;
+                    }
+                }
+                self.feed(shard, ctx, &key);
+            }
+        }
+        for (key, id) in std::mem::take(&mut shard.directory.unregistered) {
+            let reader = shard.directory.reader_mut(&key, id);
+            if reader.is_some_and(|reader| !reader.registered) {
+                self.register(shard, ctx, &key, id);
+            }
+        }
+    }
+
+    /// Answers a client's question for stored messages of a room or of its user's inbox, now or later.
+    pub fn history(&self, session: &Arc<Session>, id: &str, room: Option<RoomName>, page: Page) {
+        let key = room.map_or_else(|| session.inbox.clone(), StreamKey::Room);
+        let owner = self.topology.load().owner(key.as_str());
+        let question = Question::page(key.clone(), page);
+        let (session, id) = (Arc::clone(session), Box::<str>::from(id));
+        // After a position the owner sends a whole page, whatever the limit is.
+        let messages = if page.is_latest {
+            page.limit
+        } else {
+            PAGE_MESSAGES_MAX
+        };
+        let estimate = work::of_stored(messages as usize, PAGE_BYTES);
+        let estimate = self.begin_page(&session, estimate);
+        let origin = Origin::then(move |dispatch, _, answer| {
+            let mut cost = 0;
+            if let Answer::History(history) = &answer {
+                let (id, key, page) = (&id, &key, &page.of(history));
+                let frame = Reply::History { id, key, page }.frame();
+                // The frame repeats the room's name for each message, and may be much larger than the messages.
+                cost = work::of_history(history)
+                    .max(work::of_stored(page.messages.len(), frame.len()));
+                session.push_paced(&frame);
+            } else {
+                session.unanswered(&id, "the node that owns the messages did not answer");
+            }
+            dispatch.end_page(&session, estimate, cost);
+        });
+        self.ask(&owner, question, origin, self.deadline());
+    }
+}
+
+/// Returns the owner of a stream, which may be this node.
+pub(super) fn owner_of<'a>(ctx: &Context<'a>, key: &StreamKey) -> &'a NodeId {
+    let owner = ctx.owner_elsewhere(ctx.partition(key));
+    owner.map_or(&ctx.view.me, |owner| &owner.id)
+}

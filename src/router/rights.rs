@@ -1,0 +1,247 @@
+//! The end of rights: of a session's token, and of the leases of its rooms and presence subscriptions.
+//!
+//! Nothing here needs the task of the session, which may wait for its client, the backend or a handler for any time.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use super::{Dispatch, Session};
+use crate::auth::access::{Answers, Basis, Change, Lease, Leased, Question, Subject, Verdict};
+use crate::error::{CloseCode, ErrorCode, Refusal};
+use crate::id::SessionId;
+use crate::limits::work;
+use crate::protocol::Reply;
+use crate::subscriptions::roster::Standing;
+use crate::util::lock::locked;
+
+/// Longest time between two checks of a token, because the machine's clock may be changed.
+pub(crate) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
+
+/// The sessions whose rights end or need a renewal, by the time of their next check. A session has at most one entry.
+pub(super) type RightsTimers = BTreeMap<(Instant, SessionId), Weak<Session>>;
+
+/// A question about a lease, ready for the backend.
+#[derive(Debug)]
+pub(crate) struct Renewal {
+    pub question: Question,
+    /// The lease's `ask_at`. If that has changed when the answer arrives, the question is out of date.
+    ask_at: Option<Instant>,
+}
+
+impl Dispatch {
+    /// Calls `f` with the cached answers of the backend and the time.
+    pub(crate) fn with_answers<R>(&self, f: impl FnOnce(&mut Answers, Instant) -> R) -> R {
+        f(&mut locked(&self.answers), self.clock.now())
+    }
+
+    /// Returns the moment of a time in milliseconds since the Unix epoch; `None` if it is too far away.
+    pub(crate) fn instant_of(&self, unix_ms: u64) -> Option<Instant> {
+        let left = Duration::from_millis(unix_ms.saturating_sub(self.unix_ms()));
+        self.clock.now().checked_add(left)
+    }
+
+    /// Closes a session whose token has expired, or plans the next check. Needed after each new token.
+    pub(crate) fn check_token(&self, session: &Arc<Session>) {
+        let Some(expires_at) = session.expires_at() else {
+            return;
+        };
+        let left = Duration::from_millis(expires_at.saturating_sub(self.unix_ms()));
+        if !left.is_zero() {
+            self.check_at(session, self.clock.now() + left.min(TOKEN_CHECK_MAX));
+        } else if !session.outbox().is_closing() {
+            self.counters.tokens_expired.add();
+            let (code, close) = (ErrorCode::NotAllowed, CloseCode::Unauthorized);
+            session.refuse(code, "the token has expired", close);
+        }
+    }
+
+    /// Plans a check of the session's rights, unless an earlier one is planned.
+    fn check_at(&self, session: &Arc<Session>, at: Instant) {
+        let mut planned = locked(&session.rights_due_at);
+        if session.is_gone() || planned.is_some_and(|planned| planned <= at) {
+            return;
+        }
+        let mut timers = locked(&self.rights_timers);
+        if let Some(later) = planned.replace(at) {
+            timers.remove(&(later, session.id()));
+        }
+        timers.insert((at, session.id()), Arc::downgrade(session));
+    }
+
+    /// Removes the planned check of a session.
+    pub(super) fn cancel_check(&self, session: &Session) {
+        let mut planned = locked(&session.rights_due_at);
+        if let Some(at) = planned.take() {
+            locked(&self.rights_timers).remove(&(at, session.id()));
+        }
+    }
+
+    /// Takes a session whose check was planned for `now` or earlier. The caller passes it to [`Self::check_rights`].
+    pub(crate) fn next_due(&self, now: Instant) -> Option<Arc<Session>> {
+        loop {
+            let mut timers = locked(&self.rights_timers);
+            let session = timers
+                .first_entry()
+                .filter(|it| it.key().0 <= now)?
+                .remove();
+            drop(timers);
+            if let Some(session) = session.upgrade() {
+                self.cancel_check(&session);
+                return Some(session);
+            }
+        }
+    }
+
+    /// Ends the rights of a session whose time is over, and plans its next check. Returns the leases to ask the backend
+    /// about, the most urgent first. The caller passes each to [`Self::begin_renewal`].
+    pub(crate) fn check_rights(&self, session: &Arc<Session>) -> Vec<(Leased, Lease)> {
+        self.check_token(session);
+        let now = self.clock.now();
+        let (due, next) = session.leases_due(now);
+        if let Some(next) = next {
+            self.check_at(session, next);
+        }
+        let mut to_ask = Vec::new();
+        for leased in due {
+            self.update_lease(session, &leased, |mut lease| {
+                if lease.ends_at.is_some_and(|at| at <= now) {
+                    return Err(self.expiry(&leased, &lease));
+                }
+                if lease.due_at().is_some_and(|at| at <= now) {
+                    lease.is_asking = true;
+                    to_ask.push((leased.clone(), lease));
+                }
+                Ok(lease)
+            });
+        }
+        to_ask.sort_by_key(|(_, lease)| lease.ends_at);
+        to_ask
+    }
+
+    /// Returns what the client is told when the time of a lease is over.
+    fn expiry(&self, leased: &Leased, lease: &Lease) -> Refusal {
+        if lease.basis == Basis::SubscriptionToken {
+            let message = "the token of the subscription has expired";
+            return Refusal::new(ErrorCode::NotAllowed, message);
+        }
+        self.counters.access_expired.add();
+        leased.action().unanswered()
+    }
+
+    /// Returns the question about a lease, or `None` if it is not needed any more.
+    pub(crate) fn begin_renewal(&self, session: &Arc<Session>, leased: &Leased) -> Option<Renewal> {
+        let mut ask_at = None;
+        self.update_lease(session, leased, |mut lease| {
+            ask_at = lease.ask_at.filter(|_| lease.is_asking);
+            lease.is_asking = ask_at.is_some();
+            Ok(lease)
+        });
+        // Read after the lease: if the token changes from here on, `ask_at` changes, too.
+        let claims = session.claims();
+        let subject = Subject::new(session.user(), claims.as_deref());
+        ask_at.is_some().then(|| Renewal {
+            question: Question::new(&subject, &leased.action()),
+            ask_at,
+        })
+    }
+
+    /// Applies the backend's answer to a lease: a new lease, a refusal, or `unreachable` if there is no answer.
+    pub(crate) fn end_renewal(
+        &self,
+        session: &Arc<Session>,
+        leased: &Leased,
+        renewal: &Renewal,
+        answer: Result<Lease, Refusal>,
+    ) {
+        let now = self.clock.now();
+        self.update_lease(session, leased, |mut lease| match answer {
+            _ if lease.ask_at != renewal.ask_at => {
+                lease.is_asking = false;
+                Ok(lease)
+            }
+            Err(refusal) if refusal.code == ErrorCode::Unreachable => Ok(lease.unanswered(now)),
+            answer => answer.map(|new| new.on(lease.basis)),
+        });
+    }
+
+    /// Replaces the lease of something that the session has just got or asked for again.
+    pub(crate) fn set_lease(&self, session: &Arc<Session>, leased: &Leased, new: Lease) {
+        let now = self.clock.now();
+        self.update_lease(session, leased, |old| Ok(new.replacing(old, now)));
+    }
+
+    /// Checks a lease against the present token and rules. Returns the cost of the check; see [`work`].
+    pub(crate) fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) -> u32 {
+        let mut cost = 0;
+        self.update_lease(session, leased, |lease| {
+            let (access, claims) = (self.config.access.load(), session.claims());
+            let subject = Subject::new(session.user(), claims.as_deref());
+            cost = work::of_check(access.patterns(&subject));
+            let decision = access.decide_on(lease.basis, &subject, leased.action());
+            match decision.verdict {
+                Verdict::Allowed => Ok(lease.allowed()),
+                Verdict::AskBackend => Ok(lease.in_doubt(change, self.clock.now())),
+                Verdict::Refused => {
+                    cost = cost.saturating_add(work::ROOM);
+                    Err(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
+                }
+            }
+        });
+        cost
+    }
+
+    /// Checks the leases of all sessions against new access rules.
+    pub(crate) async fn rules_changed(&self) {
+        for shard in &self.shards {
+            let sessions: Vec<_> = locked(shard).directory.sessions().cloned().collect();
+            for session in sessions {
+                for leased in session.leased() {
+                    self.review(&session, &leased, Change::Rules);
+                    tokio::task::coop::consume_budget().await;
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Changes a lease, if the session still has what it is for. If `change` refuses, the session loses that, and the
+    /// client is told why.
+    fn update_lease(
+        &self,
+        session: &Arc<Session>,
+        leased: &Leased,
+        change: impl FnOnce(Lease) -> Result<Lease, Refusal>,
+    ) {
+        match session.update_lease(leased, change) {
+            Some(Ok(lease)) => {
+                if let Some(at) = lease.due_at() {
+                    self.check_at(session, at);
+                }
+            }
+            Some(Err(refusal)) => self.withdraw(session, leased, &refusal),
+            None => {}
+        }
+    }
+
+    /// Stops delivering what a session has lost, and tells the client why.
+    fn withdraw(&self, session: &Session, leased: &Leased, refusal: &Refusal) {
+        let (code, message) = (refusal.code, &*refusal.message);
+        match leased {
+            Leased::Room(room) => {
+                self.remove_member(session, room, Standing::Left);
+                let (user, joined) = (session.user(), false);
+                session.tell(&Reply::Member { room, user, joined });
+                session.tell(&Reply::RoomError {
+                    room,
+                    code,
+                    message,
+                });
+            }
+            Leased::Presence(key) => {
+                self.unwatch(session, key);
+                session.tell(&Reply::PresenceError { key, code, message });
+            }
+        }
+    }
+}

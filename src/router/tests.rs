@@ -1,0 +1,438 @@
+//! Answers of a new owner, before it knows all sessions and has the streams. Also the requests of a node to
+//! the owner of a room.
+
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use super::*;
+use crate::auth::login::Principal;
+use crate::config::{Config, Shares};
+use crate::id::{RoomName, SessionId, UserId};
+use crate::link::{Answer, Outcome, Question, Registration, Reply as Said, Request};
+use crate::partition::{Number, PartitionConfig, Position, Resume, StreamHistory, StreamLimits};
+use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
+use crate::ring::view::{Member, MemberState};
+use crate::ring::{Partitions, Seed};
+use crate::util::lock::locked;
+
+const LIMITS: StreamLimits = StreamLimits {
+    waiting_max: 100,
+    waiting_bytes_max: 1 << 20,
+    read_max: 100,
+    read_bytes_max: 1 << 20,
+    age_max_ms: 3_600_000,
+    ids_max: 1000,
+    when_full: crate::auth::access::WhenFull::Refuse,
+};
+
+pub(crate) fn view(names: &[&str]) -> Arc<View> {
+    view_of("n1", names)
+}
+
+/// Returns the view of another node with the same members.
+pub(super) fn view_of(me: &str, names: &[&str]) -> Arc<View> {
+    let members = names.iter().map(|name| Member {
+        id: NodeId::new(name).unwrap(),
+        generation: Generation(1),
+        revision: 0,
+        peer: "127.0.0.1:1".into(),
+        url: format!("ws://{name}:2").into(),
+        weight: 1,
+        replicas: 2,
+        draining: false,
+        leaving: false,
+        state: MemberState::Alive,
+    });
+    let me = NodeId::new(me).unwrap();
+    let mut view = View::new(me, Seed(7), Partitions(10), members.collect());
+    view.accepted = names.len() > 1;
+    Arc::new(view)
+}
+
+/// A clock that the test advances.
+#[derive(Debug)]
+pub(super) struct Hand(Instant, pub(super) Mutex<Duration>);
+
+impl Hand {
+    pub(super) fn new() -> Self {
+        Self(SystemClock.now(), Mutex::default())
+    }
+}
+
+impl Clock for Hand {
+    fn now(&self) -> Instant {
+        self.0 + *locked(&self.1)
+    }
+
+    fn unix_ms(&self) -> u64 {
+        1_732_350_000_000
+    }
+}
+
+/// Returns a node that knows another one, which has not sent anything yet.
+pub(super) fn doubtful() -> (Dispatch, Arc<Hand>) {
+    doubtful_with(1 << 20)
+}
+
+/// Like [`doubtful`], with a limit in bytes for the queue to the other node.
+pub(super) fn doubtful_with(queue_bytes_max: usize) -> (Dispatch, Arc<Hand>) {
+    let (dispatch, clock) = starting_with(queue_bytes_max);
+    dispatch.publish(view(&["n1", "n2"]));
+    (dispatch, clock)
+}
+
+/// Returns a node that knows no other one.
+pub(super) fn starting_with(queue_bytes_max: usize) -> (Dispatch, Arc<Hand>) {
+    let clock = Arc::new(Hand::new());
+    let dispatch = node(&view(&["n1"]), queue_bytes_max, &clock);
+    (dispatch, clock)
+}
+
+/// Returns a node with this view.
+pub(super) fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<Hand>) -> Dispatch {
+    let mut settings = Config::new(view.me.clone());
+    settings.limits.peer_window = 10;
+    settings.limits.peer_queue_bytes_max = queue_bytes_max;
+    settings.limits.sessions_per_user_max = 1;
+    let mut config = DispatchConfig::new(&settings, Arc::default());
+    config.streams = PartitionConfig {
+        min_copies: 1,
+        inboxes: LIMITS,
+        rooms: LIMITS,
+        ids_ms: 600_000,
+        node_bytes_max: 1 << 24,
+        shares: Shares {
+            user_of_node: 100,
+            user_of_inbox: 100,
+        },
+    };
+    Dispatch::new(Arc::clone(view), config, 1, Arc::<Hand>::clone(clock))
+}
+
+/// Advances the time in steps, with ticks.
+pub(super) fn later(dispatch: &Dispatch, clock: &Hand, by: Duration) {
+    let steps = by.as_millis().div_ceil(250).max(1);
+    for _ in 0..steps {
+        *locked(&clock.1) += by / u32::try_from(steps).unwrap();
+        // One tick handles only some of the partitions.
+        (0..5).for_each(|_| dispatch.tick());
+    }
+}
+
+/// Returns a user whom this node owns.
+pub(super) fn user_of(dispatch: &Dispatch) -> UserId {
+    let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
+    let mut mine = users.filter(|user| dispatch.topology().is_mine(user.as_str()));
+    mine.next().unwrap()
+}
+
+pub(super) fn session(dispatch: &Dispatch, user: &UserId) -> Arc<Session> {
+    dispatch.open(SessionConfig {
+        principal: Principal::believed(user.clone()),
+        onward: "user=u".into(),
+        is_raw: false,
+        resume: Resume::Unread,
+        may_move: true,
+    })
+}
+
+/// Takes everything that was written to a session.
+pub(super) fn written(session: &Session) -> String {
+    let taken = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()));
+    let Poll::Ready((frames, _)) = taken else {
+        return String::new();
+    };
+    let texts = frames.iter().map(|frame| String::from_utf8_lossy(frame));
+    texts.collect()
+}
+
+fn other() -> NodeId {
+    NodeId::new("n2").unwrap()
+}
+
+fn online_of(user: &UserId) -> Question {
+    Question::Online(vec![user.clone()])
+}
+
+/// Registers a session of the other node.
+fn registered(
+    dispatch: &Dispatch,
+    user: &UserId,
+    session: u64,
+    new: bool,
+    resume: Option<Resume>,
+) -> (Outcome, Answer) {
+    let key = StreamKey::from(user);
+    let registration = Registration {
+        key: key.clone(),
+        session: SessionId(session),
+        nonce: 1,
+        since_ms: 7,
+        resume,
+        new,
+        leaving_ms: 0,
+    };
+    dispatch.with_shard(&key, |shard, ctx, _| {
+        dispatch.register_subscriber(shard, ctx, &other(), registration)
+    })
+}
+
+fn at(offset: u64) -> Position {
+    let epoch = Number::ZERO;
+    Position { epoch, offset }
+}
+
+#[test]
+fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
+    let (dispatch, _) = doubtful();
+    let user = user_of(&dispatch);
+    let reply_to = session(&dispatch, &user);
+    reply_to.outbox().open(None);
+    dispatch.presence(&reply_to, "p", vec![user.clone()]);
+    let answer = written(&reply_to);
+    assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
+    assert_eq!(dispatch.known_user(&user), None);
+    let online = dispatch.answer(online_of(&user));
+    assert_eq!(online, (Outcome::NotOwner, Answer::None));
+}
+
+#[test]
+fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
+    let (dispatch, clock) = doubtful();
+    let user = user_of(&dispatch);
+    let sessions = [session(&dispatch, &user), session(&dispatch, &user)];
+    assert!(sessions.iter().all(|session| session.outbox().is_held()));
+    dispatch.tick();
+    assert!(sessions.iter().all(|session| session.outbox().is_held()));
+    // The previous owner has accepted this session on the other node.
+    let (outcome, _) = registered(&dispatch, &user, 1 << 40, false, None);
+    assert_eq!(outcome, Outcome::Done);
+    // The other node does not answer, so this node stops waiting for it.
+    later(&dispatch, &clock, Duration::from_secs(10));
+    for session in &sessions {
+        let refused = written(session);
+        assert!(refused.contains("as many sessions"), "{refused}");
+    }
+    assert_eq!(dispatch.counts().1, 1);
+}
+
+#[test]
+fn nodes_that_start_together_take_over_nothing_before_they_have_met() {
+    let (dispatch, clock) = doubtful();
+    let topology = dispatch.topology();
+    let link = topology.links().next().unwrap();
+    link.lock().connected();
+    let asks = || {
+        let sent = link.take_batch(1000, 1 << 20);
+        let is_ask = |(_, request): &(u64, Request)| matches!(request, Request::Replica(..));
+        sent.iter().any(is_ask)
+    };
+    later(&dispatch, &clock, Duration::from_millis(200));
+    assert!(!asks());
+    later(&dispatch, &clock, Duration::from_millis(100));
+    assert!(asks());
+}
+
+#[test]
+fn a_qos_0_message_waits_until_all_readers_are_known() {
+    let (dispatch, clock) = doubtful();
+    let user = user_of(&dispatch);
+    let sender = session(&dispatch, &UserId::new("sender").unwrap());
+    sender.outbox().open(None);
+    let send = |id: &str| {
+        let send = Send {
+            id: id.into(),
+            to: Recipient::Stream(StreamKey::from(&user)),
+            body: "1",
+            qos: Qos::AtMostOnce,
+            notify: false,
+            echo: true,
+        };
+        dispatch.send(&sender, &send);
+    };
+    send("m1");
+    later(&dispatch, &clock, Duration::from_millis(100));
+    assert_eq!(written(&sender), "");
+    let reader = session(&dispatch, &user);
+    reader.outbox().open(None);
+    later(&dispatch, &clock, Duration::from_millis(100));
+    let (receipt, message) = (written(&sender), written(&reader));
+    assert!(receipt.contains(r#""status":"sent""#), "{receipt}");
+    assert!(message.contains(r#""id":"m1""#), "{message}");
+    dispatch.close(&reader);
+    send("m2");
+    assert_eq!(written(&sender), "");
+    // The other node does not answer.
+    later(&dispatch, &clock, Duration::from_secs(10));
+    let receipt = written(&sender);
+    assert!(receipt.contains(r#""code":"unreachable""#), "{receipt}");
+    send("m3");
+    let receipt = written(&sender);
+    assert!(receipt.contains(r#""code":"offline""#), "{receipt}");
+}
+
+#[test]
+fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
+    let (dispatch, clock) = doubtful();
+    let user = user_of(&dispatch);
+    let inbox = StreamKey::from(&user);
+    let watcher = session(&dispatch, &UserId::new("watcher").unwrap());
+    watcher.outbox().open(None);
+    dispatch
+        .watch(&watcher, std::slice::from_ref(&inbox), true)
+        .unwrap();
+    registered(&dispatch, &user, 1 << 40, false, None);
+    let changes = |time| {
+        later(&dispatch, &clock, Duration::from_millis(time));
+        written(&watcher)
+    };
+    let online = changes(100);
+    assert!(online.contains(r#""online":true"#), "{online}");
+    // The other node will report its guests again.
+    dispatch.peer_opened(&other());
+    assert_eq!(changes(100), "");
+    assert_eq!(changes(2000), "");
+    let offline = changes(10_000);
+    assert!(offline.contains(r#""online":false"#), "{offline}");
+}
+
+#[test]
+fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
+    let (dispatch, clock) = doubtful();
+    let user = user_of(&dispatch);
+    let inbox = StreamKey::from(&user);
+    let registered =
+        |session, new| registered(&dispatch, &user, session, new, Some(Resume::Unread));
+    let busy = (Outcome::Busy, Answer::None);
+    let guests = || {
+        let shard = dispatch.shard(&inbox);
+        let guests = shard.directory.subscribers(&inbox).iter();
+        guests.map(|guest| guest.session.0).collect::<Vec<_>>()
+    };
+    assert_eq!(registered(1 << 41, true), busy);
+    assert!(guests().is_empty());
+    for _ in 0..2 {
+        assert_eq!(registered(1 << 40, false), busy);
+        assert_eq!(guests(), [1 << 40]);
+    }
+    later(&dispatch, &clock, Duration::from_secs(10));
+    let online = dispatch.answer(online_of(&user));
+    assert_eq!(online, (Outcome::Done, Answer::Online(vec![true])));
+    let one_more = session(&dispatch, &user);
+    let refused = written(&one_more);
+    assert!(refused.contains("as many sessions"), "{refused}");
+}
+
+#[test]
+fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
+    let (dispatch, clock) = doubtful();
+    let topology = dispatch.topology();
+    let link = topology.links().next().unwrap();
+    link.lock().connected();
+    let rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
+    let mut theirs = rooms.filter(|room| !topology.is_mine(room.as_str()));
+    let room = theirs.next().unwrap();
+    let user = user_of(&dispatch);
+    for id in ["j1", "j2"] {
+        let member = session(&dispatch, &user);
+        let since = Some(Resume::After(at(1)));
+        let join = Join {
+            id: id.into(),
+            rooms: vec![JoinRoom::new(room.clone(), since)],
+            single: true,
+        };
+        let mut joining = dispatch
+            .begin_join(&member, join)
+            .expect("the session may join");
+        while dispatch.join_next(&mut joining) {}
+    }
+    // Answers the requests to the other node, except fetches of history. Returns those.
+    let asked = || {
+        let mut fetches = Vec::new();
+        for (seq, request) in link.take_batch(100, 1 << 20) {
+            let answer = match request {
+                Request::Register(_) => Answer::Registered {
+                    position: at(5),
+                    recovered: None,
+                },
+                Request::Members { .. } => Answer::None,
+                Request::Ask(Question::History { .. }) => {
+                    fetches.push(seq);
+                    continue;
+                }
+                _ => continue,
+            };
+            let outcome = Outcome::Done;
+            dispatch.link_reply(
+                link,
+                Said {
+                    seq,
+                    outcome,
+                    answer,
+                },
+            );
+        }
+        fetches
+    };
+    assert!(asked().is_empty());
+    let fetches = asked();
+    assert_eq!(fetches.len(), 2);
+    dispatch.link_reply(
+        link,
+        Said {
+            seq: fetches[0],
+            outcome: Outcome::Busy,
+            answer: Answer::None,
+        },
+    );
+    let page = StreamHistory {
+        position: at(1),
+        recovered: true,
+        messages: Vec::new(),
+        upto: at(5),
+    };
+    dispatch.link_reply(
+        link,
+        Said {
+            seq: fetches[1],
+            outcome: Outcome::Done,
+            answer: Answer::History(Box::new(page)),
+        },
+    );
+    assert!(
+        asked().is_empty(),
+        "the failed fetch waits for the next tick"
+    );
+    *locked(&clock.1) += Duration::from_millis(100);
+    dispatch.tick();
+    assert_eq!(asked().len(), 1);
+}
+
+#[test]
+fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
+    let (dispatch, _) = doubtful_with(100);
+    dispatch.publish(view(&["n1"]));
+    // Only the first request fits into the queue.
+    for user in ["a", "b", "c"] {
+        let user = UserId::new(user).unwrap();
+        dispatch.remember_disconnect(&user);
+    }
+    dispatch.publish(view(&["n1", "n2"]));
+    let topology = dispatch.topology();
+    let link = topology.link(&other()).unwrap();
+    dispatch.link_connected(link);
+    for (seq, request) in link.take_batch(100, 1 << 20) {
+        if matches!(request, Request::Disconnect { .. }) && seq > 0 {
+            let (outcome, answer) = (Outcome::Done, Answer::Closed(0));
+            dispatch.link_reply(
+                link,
+                Said {
+                    seq,
+                    outcome,
+                    answer,
+                },
+            );
+        }
+    }
+    assert_eq!(locked(&dispatch.missed).by(&link.member).len(), 3);
+}

@@ -1,0 +1,5 @@
+//! What all tasks share: stopping together, the meaning of a panic, and a log that does not block.
+
+pub mod log_queue;
+pub(crate) mod supervisor;
+pub(crate) mod tasks;

@@ -1,0 +1,389 @@
+//! The readers of streams. Each session that reads an inbox, and all members of a room on one node together, are a
+//! *reader* on their node and a *subscriber* at the stream's owner, also if that is the same node.
+//!
+//! Entries are kept by *key*: an inbox or a room. A node has one directory for each shard of the keys, each with its own
+//! lock. `S` is the shell's handle of a session.
+//!
+//! *Invariant:* each reader is a subscriber at the stream's owner, is registering, or in [`Directory::unregistered`].
+
+use std::time::Duration;
+
+use crate::id::{NodeId, SessionId, StreamKey};
+use crate::link::{Delivery, Outcome, Registration};
+use crate::partition::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
+use crate::util::map::{Map, Set};
+
+/// Time that a client has for its move, with a slow handshake and another try.
+const MOVE_TIME_MS: u64 = 11_000;
+/// Maximum size of one delivery, in bytes. With one large message more it still fits into the smallest outbox.
+pub const DELIVERY_BYTES: usize = 32 * 1024;
+/// First delay before a delivery is repeated that a reader's node had no space for. Each further delay is twice as long.
+const BUSY_MIN: Duration = Duration::from_millis(50);
+const BUSY_MAX: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub struct Directory<S> {
+    me: NodeId,
+    by_key: Map<StreamKey, Entry<S>>,
+    /// Readers that have to be registered, or registered again.
+    pub unregistered: Set<(StreamKey, SessionId)>,
+    /// Users who may have come or gone since the last tick.
+    pub turned: Set<StreamKey>,
+    /// Number of sessions on other nodes whose users this node owns.
+    pub guests: usize,
+    nonces: u64,
+}
+
+#[derive(Debug)]
+struct Entry<S> {
+    readers: Vec<Reader<S>>,
+    subscribers: Vec<Subscriber>,
+}
+
+/// A reader on this node: a session, or all members of a room together.
+///
+/// `since_ms` and `new` are as in [`Registration`].
+#[derive(Debug)]
+pub struct Reader<S> {
+    pub id: SessionId,
+    /// The session, or `None` for all members of a room.
+    pub session: Option<S>,
+    /// The owner at which the reader was registered last, which may be this node.
+    pub owner: Option<NodeId>,
+    /// True if the owner has confirmed the registration.
+    pub registered: bool,
+    pub since_ms: u64,
+    pub new: bool,
+    /// Place after which the reader continues. `None` if it only wants messages that are not kept.
+    pub resume: Option<Resume>,
+    /// Set if the session has to move to another node, and true once it was told. The owner has to know of the move
+    /// before: its limit of sessions ignores the session for a while, because the replacement connects before it ends.
+    pub leaving: Option<bool>,
+    pub nonce: u64,
+}
+
+impl<S> Default for Entry<S> {
+    fn default() -> Self {
+        Self {
+            readers: Vec::new(),
+            subscribers: Vec::new(),
+        }
+    }
+}
+
+impl<S> Directory<S> {
+    pub fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            by_key: Map::default(),
+            unregistered: Set::default(),
+            turned: Set::default(),
+            guests: 0,
+            nonces: 0,
+        }
+    }
+
+    // ---- readers on this node -------------------------------------------------------------------
+
+    /// Adds a reader, which has to be registered next. The arguments are as in [`Reader`].
+    pub fn open(
+        &mut self,
+        key: &StreamKey,
+        (id, since_ms): (SessionId, u64),
+        session: Option<S>,
+        resume: Option<Resume>,
+    ) {
+        let readers = &mut self.by_key.entry(key.clone()).or_default().readers;
+        // Nearly every user has one session, and `Vec` would allocate four places.
+        readers.reserve_exact(1);
+        readers.push(Reader {
+            id,
+            session,
+            owner: None,
+            registered: false,
+            since_ms,
+            new: true,
+            resume,
+            leaving: None,
+            nonce: 0,
+        });
+    }
+
+    /// Removes a reader. Returns the owner, where the reader has to be removed, too.
+    pub fn close(&mut self, key: &StreamKey, id: SessionId) -> Option<NodeId> {
+        let entry = self.by_key.get_mut(key)?;
+        let index = entry.readers.iter().position(|reader| reader.id == id)?;
+        let reader = entry.readers.swap_remove(index);
+        self.forget_if_empty(key);
+        reader.owner
+    }
+
+    pub fn reader_mut(&mut self, key: &StreamKey, id: SessionId) -> Option<&mut Reader<S>> {
+        let readers = &mut self.by_key.get_mut(key)?.readers;
+        readers.iter_mut().find(|reader| reader.id == id)
+    }
+
+    pub fn readers(&self, key: &StreamKey) -> &[Reader<S>] {
+        self.by_key.get(key).map_or(&[], |entry| &entry.readers)
+    }
+
+    pub fn sessions(&self) -> impl Iterator<Item = &S> {
+        let readers = self.by_key.values().flat_map(|entry| &entry.readers);
+        readers.filter_map(|reader| reader.session.as_ref())
+    }
+
+    pub fn readers_of(
+        &self,
+        is_wanted: impl Fn(&StreamKey, Option<&NodeId>) -> bool,
+    ) -> Vec<(StreamKey, SessionId)> {
+        let mut found = Vec::new();
+        for (key, entry) in &self.by_key {
+            let readers = entry.readers.iter();
+            let wanted = readers.filter(|reader| is_wanted(key, reader.owner.as_ref()));
+            found.extend(wanted.map(|reader| (key.clone(), reader.id)));
+        }
+        found
+    }
+
+    /// Returns a new registration of a reader at the owner, and the former owner if it was another node.
+    pub fn registration(
+        &mut self,
+        key: &StreamKey,
+        id: SessionId,
+        owner: &NodeId,
+    ) -> Option<(Registration, Option<NodeId>)> {
+        self.nonces += 1;
+        let nonce = self.nonces;
+        let reader = self.reader_mut(key, id)?;
+        let former = reader.owner.replace(owner.clone());
+        reader.registered = false;
+        reader.nonce = nonce;
+        let registration = Registration {
+            key: key.clone(),
+            session: id,
+            nonce,
+            since_ms: reader.since_ms,
+            resume: reader.resume,
+            new: reader.new,
+            leaving_ms: reader.leaving.map_or(0, |_| MOVE_TIME_MS),
+        };
+        Some((registration, former.filter(|former| former != owner)))
+    }
+
+    /// Returns the position of a stream's first reader on this node, if the owner knows it.
+    pub fn live_position(&self, key: &StreamKey) -> Option<Position> {
+        let reader = self.readers(key).first()?;
+        reader.resume?.position().filter(|_| reader.registered)
+    }
+
+    // ---- subscribers of streams that this node owns ---------------------------------------------
+
+    /// Adds a subscriber, or replaces its earlier registration. An outdated registration changes nothing.
+    pub fn register(&mut self, key: &StreamKey, subscriber: Subscriber) {
+        self.turns(key);
+        let subscribers = &mut self.by_key.entry(key.clone()).or_default().subscribers;
+        let is_same =
+            |it: &&mut Subscriber| it.session == subscriber.session && it.node == subscriber.node;
+        match subscribers.iter_mut().find(is_same) {
+            Some(known) if known.nonce <= subscriber.nonce => *known = subscriber,
+            Some(_) => {}
+            None => {
+                self.guests += of_guest(key, &subscriber.node, &self.me);
+                subscribers.reserve_exact(1);
+                subscribers.push(subscriber);
+            }
+        }
+    }
+
+    pub fn unregister(&mut self, key: &StreamKey, node: &NodeId, session: SessionId) {
+        let mut subscribers = self.subscribers(key).iter();
+        let place = subscribers.position(|it| it.session == session && it.node == *node);
+        if let (Some(place), Some(entry)) = (place, self.by_key.get_mut(key)) {
+            entry.subscribers.remove(place);
+            self.guests -= of_guest(key, node, &self.me);
+            self.turns(key);
+            self.forget_if_empty(key);
+        }
+    }
+
+    pub fn subscribers(&self, key: &StreamKey) -> &[Subscriber] {
+        self.by_key.get(key).map_or(&[], |entry| &entry.subscribers)
+    }
+
+    pub fn subscribers_mut(&mut self, key: &StreamKey) -> &mut [Subscriber] {
+        let entry = self.by_key.get_mut(key);
+        entry.map_or(&mut [], |entry| &mut entry.subscribers)
+    }
+
+    /// Returns the other nodes with subscribers of a stream, each once.
+    pub fn guest_nodes(&self, key: &StreamKey) -> Vec<NodeId> {
+        if self.guests == 0 && !key.is_room() {
+            return Vec::new();
+        }
+        let nodes = self.subscribers(key).iter().map(|it| &it.node);
+        let others: Set<&NodeId> = nodes.filter(|node| **node != self.me).collect();
+        others.into_iter().cloned().collect()
+    }
+
+    /// Returns true if this node knows a reader of the stream, here or elsewhere.
+    pub fn is_read(&self, key: &StreamKey) -> bool {
+        !self.readers(key).is_empty() || !self.subscribers(key).is_empty()
+    }
+
+    /// Returns true if the user has a session that this node knows as the owner.
+    pub fn is_online(&self, key: &StreamKey) -> bool {
+        !self.subscribers(key).is_empty()
+    }
+
+    pub fn subscribed(&self, is_wanted: impl Fn(&StreamKey) -> bool) -> Vec<StreamKey> {
+        let entries = self.by_key.iter();
+        let wanted = entries.filter(|(key, it)| !it.subscribers.is_empty() && is_wanted(key));
+        wanted.map(|(key, _)| key.clone()).collect()
+    }
+
+    /// Keeps only subscribers on this node and on nodes for which `keep` returns true. Other nodes have died, or register
+    /// their readers anew. Returns the rooms that have lost a subscriber: they no longer wait for deliveries to it.
+    pub fn retain_nodes(&mut self, keep: impl Fn(&NodeId) -> bool) -> Set<StreamKey> {
+        let Self { me, turned, .. } = self;
+        let (mut guests, mut rooms) = (0, Set::default());
+        self.by_key.retain(|key, entry| {
+            let subscribers = &mut entry.subscribers;
+            let before = subscribers.len();
+            subscribers.retain(|it| it.node == *me || keep(&it.node));
+            let left = subscribers.iter().map(|it| of_guest(key, &it.node, me));
+            guests += left.sum::<usize>();
+            if subscribers.len() < before {
+                let is_room = key.is_room();
+                let changed = if is_room { &mut rooms } else { &mut *turned };
+                changed.insert(key.clone());
+            }
+            !(entry.readers.is_empty() && entry.subscribers.is_empty())
+        });
+        self.guests = guests;
+        rooms
+    }
+
+    fn forget_if_empty(&mut self, key: &StreamKey) {
+        if self.readers(key).is_empty() && self.subscribers(key).is_empty() {
+            self.by_key.swap_remove(key);
+        }
+    }
+
+    fn turns(&mut self, key: &StreamKey) {
+        if !key.is_room() {
+            self.turned.insert(key.clone());
+        }
+    }
+}
+
+/// Returns 1 for a session on another node. Members of rooms do not count.
+fn of_guest(key: &StreamKey, node: &NodeId, me: &NodeId) -> usize {
+    usize::from(!key.is_room() && node != me)
+}
+
+// ---- what a subscriber gets ---------------------------------------------------------------------
+
+/// A reader on any node, known to the owner of its stream from a [`Registration`].
+#[derive(Debug)]
+pub struct Subscriber {
+    pub node: NodeId,
+    pub session: SessionId,
+    pub nonce: u64,
+    pub since_ms: u64,
+    /// Time until which the limit of sessions ignores the session, because it was told to move.
+    pub leaving_until: Duration,
+    /// Progress of the reader. `None` if it only wants messages that are not kept.
+    pub progress: Option<Progress>,
+}
+
+#[derive(Debug)]
+pub struct Progress {
+    /// Offset up to which the reader has everything that it wants, and the messages that it had seen before.
+    resumed: Resumed,
+    /// Position up to which the reader's node has everything.
+    confirmed: Position,
+    /// Last message that the stream had dropped when the reader registered. Older ones that still exist are delivered.
+    floor: Offset,
+    /// True if the reader has to register again: it has missed messages, or the stream comes from another copy.
+    pub is_outdated: bool,
+    /// True while a delivery has no answer. Only one is sent at a time.
+    in_flight: bool,
+    /// Delay of the next delivery if the reader's node has no space.
+    delay: Duration,
+    /// Time before which nothing is sent.
+    pub wait_until: Duration,
+}
+
+impl Progress {
+    pub fn new(resumed: Resumed, served: &Served<'_>, key: &StreamKey) -> Self {
+        Self {
+            confirmed: served.position(resumed.cursor),
+            resumed,
+            floor: served.copy.last_dropped(key),
+            is_outdated: false,
+            in_flight: false,
+            delay: BUSY_MIN,
+            wait_until: Duration::ZERO,
+        }
+    }
+
+    /// Returns the offset up to which the reader has everything. It is 0 if that is unknown.
+    pub fn cursor(&self) -> Offset {
+        if self.is_outdated {
+            0
+        } else {
+            self.resumed.cursor
+        }
+    }
+
+    /// Handles the answer to a delivery up to `position`.
+    pub fn answered(&mut self, now: Duration, position: Position, outcome: Outcome) {
+        self.in_flight = false;
+        match outcome {
+            Outcome::Done => {
+                self.delay = BUSY_MIN;
+                self.confirmed = position;
+                self.resumed.cursor = self.resumed.cursor.max(position.offset);
+            }
+            Outcome::Busy => {
+                self.wait_until = now + self.delay;
+                self.delay = (2 * self.delay).min(BUSY_MAX);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Subscriber {
+    /// Takes the next delivery, if there is something new and no delivery under way.
+    pub fn next_delivery(&mut self, served: &Served<'_>, key: &StreamKey) -> Option<Delivery> {
+        let progress = self.progress.as_mut().filter(|it| !it.in_flight)?;
+        let (cursor, floor) = (progress.resumed.cursor, served.copy.last_dropped(key));
+        progress.is_outdated |= cursor < floor.min(served.committed) && progress.floor < floor;
+        let mut after = progress.confirmed;
+        let (messages, upto) = if progress.is_outdated {
+            // No reader has reached this offset, so the reader's node refuses the delivery and registers the reader
+            // from its real position. Then the reader learns of a gap, and gets all messages that remain.
+            after.offset = OFFSET_END - 1;
+            (Vec::new(), cursor)
+        } else {
+            next_messages(served, &progress.resumed, cursor, DELIVERY_BYTES)
+        };
+        if messages.is_empty() && !progress.is_outdated {
+            progress.resumed.cursor = upto;
+            return None;
+        }
+        progress.in_flight = true;
+        Some(Delivery {
+            key: key.clone(),
+            session: self.session,
+            nonce: self.nonce,
+            after,
+            position: served.position(messages.last().map_or(upto, |(last, _)| *last)),
+            messages,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,6 @@
+//! Who reads what: the readers of streams, the members of rooms, and subscriptions to presence.
+
+pub(crate) mod directory;
+pub(crate) mod rooms;
+pub(crate) mod roster;
+pub(crate) mod watch;

@@ -1,0 +1,648 @@
+//! The sessions of this node that are in rooms, for one shard of the rooms.
+//!
+//! A node subscribes to a room once for all its members, so each message crosses the link once. The directory knows the
+//! position of that subscription.
+//!
+//! A member is first *joining*, until the node is subscribed and the owner knows the user. If the client wants older
+//! messages, it then *catches up* page by page. In the end it is *live*. A member gets no message of the room before
+//! the answer to its `join`. A member that reads too slowly catches up again, from the room's history.
+//!
+//! The owner and the replicas of a room are its *holders*: they know its users ([`super::roster`]). This node reports
+//! each user who comes or goes to them. A holder gets a full report when it becomes or stops being a holder, on each new
+//! connection, and after a report has failed.
+//!
+//! Messages wait in the queue of the room until all members have them (*fan-out*). A round gives the first batch of them
+//! to every member, in small steps. It goes through the map from the end, since the last member takes the place of one
+//! that leaves, so no member is skipped. Members know the number of their next message, so none gets a message twice.
+//!
+//! `H` is the handle by which the shell reaches a session, `J` answers its `join`, and `R` is the receipt of a message.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::roster::Standing;
+use crate::id::{NodeId, RoomName, SessionId, UserId};
+use crate::link::Envelope;
+use crate::partition::{Message, Position, Resume, StreamHistory};
+use crate::util::map::{Map, Set};
+
+/// Maximum size of one page of missed messages, in bytes.
+pub const PAGE_BYTES: usize = 64 * 1024;
+/// Pages for one session that may be under way. Its queue has space for all of them.
+pub const PAGES_MAX: usize = 8;
+/// Pages for one session while its `join` is not answered. Most of them are empty, and a client may return to 1,000 rooms.
+pub const JOINING_PAGES_MAX: usize = 64;
+/// The work of one turn, about 0.1 ms. Then the lock is released.
+pub const FAN_OUT_WORK: usize = 1024;
+/// Maximum number of messages in a batch, which is the number of frames that a session writes at once.
+const BATCH: usize = 64;
+/// Maximum size of a batch without its last message, in bytes.
+const BATCH_BYTES: usize = 64 * 1024;
+/// Maximum size of the queue, in bytes. Messages that are not kept may use half of it, so that kept ones always have
+/// space. A guess: a burst of one sender.
+const WAITING_BYTES: usize = 1024 * 1024;
+/// Maximum number of kept messages in the queue. For the owner they count as delivered, so the stream may drop them.
+/// It must be far below `--max-room-messages`, or a member that reconnects would miss some.
+const WAITING_KEPT: usize = 256;
+/// The work to wake up a member, in addition to 1 for each message.
+const MEMBER: usize = 16;
+
+/// The position after which a client gets the messages of a stream. True if nothing behind the client's own position is
+/// missing; `None` if the client gave none.
+pub type Joined = (Position, Option<bool>);
+
+#[derive(Debug)]
+pub struct Rooms<H, J, R = ()> {
+    pub by_name: Map<RoomName, Room<H, J, R>>,
+    /// Rooms with members that are not live. The caller takes these, advances each, and calls [`Self::settled`].
+    pub restless: Set<RoomName>,
+    /// Nodes that need a full report about a room.
+    outdated: Set<(RoomName, NodeId)>,
+}
+
+#[derive(Debug)]
+pub struct Room<H, J, R = ()> {
+    members: Map<SessionId, Member<H, J>>,
+    /// Members that are not live.
+    waiting: Set<SessionId>,
+    seats: Map<UserId, Seat>,
+    /// The nodes that know the users in the room, the owner first.
+    pub holders: Vec<NodeId>,
+    fetches: u64,
+    /// Messages that some members still need.
+    queue: VecDeque<Posted<R>>,
+    fan_out: FanOut,
+}
+
+#[derive(Debug, Default)]
+struct Seat {
+    sessions: u32,
+    /// [`Standing::There`] once an owner knows the user.
+    standing: Standing,
+}
+
+#[derive(Debug)]
+struct Member<H, J> {
+    handle: H,
+    user: UserId,
+    stage: Stage,
+    /// The `join`, until it is answered.
+    join: Option<J>,
+    /// Number of the fetch in flight, or 0.
+    fetch: u64,
+    /// The position of the node when the client asked for earlier messages, until the member is live.
+    replay_until: Option<Position>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Stage {
+    /// The `join` has no outcome for this room. The client wants all messages after `since`.
+    Joining { since: Option<Resume> },
+    /// The member has all messages up to this position. It gets the others once its `join` is answered for all rooms.
+    CatchingUp { at: Position },
+    Live {
+        /// The member already has the waiting messages up to this position.
+        after: Option<Position>,
+        /// Number of the next message for the member.
+        next: u64,
+    },
+}
+
+#[derive(Debug)]
+pub struct Posted<R> {
+    pub content: Content,
+    pub at: Option<Position>,
+    number: u64,
+    /// Returned when all members have the message.
+    receipt: Option<R>,
+}
+
+#[derive(Debug)]
+pub enum Content {
+    /// A kept message, and its frame, which is encoded on first use.
+    Kept(Message, Option<Bytes>),
+    /// Messages that are not kept, and their number.
+    Unkept(Envelope, u64),
+}
+
+/// The state of a room's queue.
+#[derive(Debug, Default)]
+struct FanOut {
+    bytes: usize,
+    kept: usize,
+    next: u64,
+    batch: usize,
+    /// The members before this index still need the batch.
+    left: usize,
+}
+
+/// A task for the shell: fetch messages that a member has missed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Fetch {
+    pub session: SessionId,
+    /// Unique among the fetches of the room.
+    pub number: u64,
+    pub from: Resume,
+    /// The position of this node in the stream at the start of the fetch.
+    pub live: Position,
+    pub purpose: Purpose,
+}
+
+/// Why a member needs a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Purpose {
+    /// The first page after the client's position, which decides the outcome of its `join`.
+    Join,
+    /// More of the messages that were sent before the `join`.
+    Replay,
+    /// Messages that were sent after the `join`, while the member was not live.
+    Lag,
+}
+
+/// A full report for a node about the users of this node in a room.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Report {
+    pub to: NodeId,
+    pub room: RoomName,
+    /// All users. Empty if the node is no longer a holder, because it would not hear when they leave.
+    pub users: Vec<(UserId, Standing)>,
+}
+
+impl<H, J, R> Default for Rooms<H, J, R> {
+    fn default() -> Self {
+        Self {
+            by_name: Map::default(),
+            restless: Set::default(),
+            outdated: Set::default(),
+        }
+    }
+}
+
+impl<H: Clone, J, R> Rooms<H, J, R> {
+    /// Adds a session to a room, or lets a member join again. The member gets all messages after `since`, if given. If
+    /// an earlier `join` has no outcome yet, and wants no other position, `join` takes it over.
+    pub fn join(
+        &mut self,
+        name: &RoomName,
+        (id, handle, user): (SessionId, H, &UserId),
+        since: Option<Resume>,
+        join: impl FnOnce(Option<J>) -> J,
+    ) {
+        let room = (self.by_name.entry(name.clone())).or_insert_with(|| Room {
+            members: Map::default(),
+            waiting: Set::default(),
+            seats: Map::default(),
+            holders: Vec::new(),
+            fetches: 0,
+            queue: VecDeque::new(),
+            fan_out: FanOut::default(),
+        });
+        if let Some(member) = room.members.get_mut(&id)
+            && let Stage::Joining { since: wanted } = &mut member.stage
+            && (wanted.is_none() || since.is_none() || since == *wanted)
+        {
+            *wanted = wanted.or(since);
+            member.join = Some(join(member.join.take()));
+            return;
+        }
+        // A member that joins again still needs the messages that it has not got.
+        let since = since.or_else(|| room.had_by(id).map(Resume::After));
+        let member = Member {
+            handle,
+            user: user.clone(),
+            stage: Stage::Joining { since },
+            join: Some(join(None)),
+            fetch: 0,
+            replay_until: None,
+        };
+        if room.members.insert(id, member).is_none() {
+            room.seats.entry(user.clone()).or_default().sessions += 1;
+        }
+        room.waiting.insert(id);
+    }
+
+    /// Removes a session. Returns whether it was the last one of its user in the room, or `None` if it was no member.
+    pub fn leave(&mut self, name: &RoomName, id: SessionId) -> Option<bool> {
+        let room = self.by_name.get_mut(name)?;
+        let member = room.members.swap_remove(&id)?;
+        room.waiting.swap_remove(&id);
+        let seat = room.seats.get_mut(&member.user)?;
+        seat.sessions -= 1;
+        let is_last = seat.sessions == 0;
+        if is_last {
+            room.seats.swap_remove(&member.user);
+        }
+        Some(is_last)
+    }
+
+    /// The members of a room were advanced. If some are still not live, the room is remembered.
+    pub fn settled(&mut self, name: &RoomName) {
+        if (self.by_name.get(name)).is_some_and(|room| !room.waiting.is_empty()) {
+            self.restless.insert(name.clone());
+        }
+    }
+
+    /// The node has left the epoch of the stream in which it was at `from`. A member that was further must fetch from
+    /// its own position, since only the owner can compare positions of different epochs.
+    pub fn node_moved(&mut self, name: &RoomName, from: Position) {
+        let Some(room) = self.by_name.get_mut(name) else {
+            return;
+        };
+        // All members have the messages before the queue.
+        let from = room.before_first(|_| true).unwrap_or(from);
+        for (id, member) in &mut room.members {
+            if let Stage::Live { after, .. } = &mut member.stage
+                && let Some(at) = after.take()
+                && (at.epoch != from.epoch || at.offset > from.offset)
+            {
+                member.stage = Stage::CatchingUp { at };
+                room.waiting.insert(*id);
+            }
+        }
+        self.settled(name);
+    }
+
+    // ---- reports to the holders -----------------------------------------------------------------
+
+    /// Sets the holders of a room, the owner first. After a change, the former and the new ones need full reports.
+    pub fn set_holders(&mut self, name: &RoomName, holders: Vec<NodeId>) {
+        if let Some(room) = self.by_name.get_mut(name)
+            && room.holders != holders
+        {
+            let former = std::mem::replace(&mut room.holders, holders);
+            let all = former.iter().chain(&room.holders);
+            (self.outdated).extend(all.map(|node| (name.clone(), node.clone())));
+        }
+    }
+
+    pub fn outdate(&mut self, name: &RoomName, node: &NodeId) {
+        self.outdated.insert((name.clone(), node.clone()));
+    }
+
+    /// A node may have forgotten all reports.
+    pub fn forgotten_by(&mut self, node: &NodeId) {
+        let rooms = self.by_name.iter();
+        let rooms = rooms.filter(|(_, room)| room.holders.contains(node));
+        (self.outdated).extend(rooms.map(|(name, _)| (name.clone(), node.clone())));
+    }
+
+    pub fn take_reports(&mut self) -> Vec<Report> {
+        let outdated = std::mem::take(&mut self.outdated).into_iter();
+        let reports = outdated.map(|(room, to)| {
+            let known = self.by_name.get(&room);
+            let seats = known.filter(|known| known.holders.contains(&to));
+            let users = seats.into_iter().flat_map(|known| &known.seats);
+            let users = users.map(|(user, seat)| (user.clone(), seat.standing));
+            let users = users.collect();
+            Report { to, room, users }
+        });
+        reports.collect()
+    }
+}
+
+impl<H: Clone, J, R> Room<H, J, R> {
+    pub fn has(&self, user: &UserId) -> bool {
+        self.seats.contains_key(user)
+    }
+
+    /// The owner has taken the report about this user, or a full report.
+    pub fn told(&mut self, user: Option<&UserId>) {
+        let told = |seat: &mut Seat| seat.standing = Standing::There;
+        match user {
+            None => self.seats.values_mut().for_each(told),
+            Some(user) => self.seats.get_mut(user).into_iter().for_each(told),
+        }
+    }
+
+    /// The members whose `join` has waited too long, as `give_up` decides.
+    pub fn late(&self, give_up: impl Fn(&J) -> bool) -> Vec<H> {
+        let waiting = self.waiting.iter().filter_map(|id| self.members.get(id));
+        let joining = waiting.filter(|member| matches!(member.stage, Stage::Joining { .. }));
+        let late = joining.filter(|member| member.join.as_ref().is_some_and(&give_up));
+        late.map(|member| member.handle.clone()).collect()
+    }
+
+    /// Returns whether all members are live and have all messages.
+    pub fn is_settled(&self) -> bool {
+        self.waiting.is_empty() && self.is_quiet()
+    }
+
+    pub fn sessions(&self) -> impl ExactSizeIterator<Item = SessionId> {
+        self.members.keys().copied()
+    }
+
+    pub fn member(&self, id: SessionId) -> Option<&H> {
+        self.members.get(&id).map(|member| &member.handle)
+    }
+
+    pub fn live(&self) -> impl Iterator<Item = (&H, &UserId)> {
+        let members = self.members.values();
+        let live = members.filter(|member| matches!(member.stage, Stage::Live { .. }));
+        live.map(|member| (&member.handle, &member.user))
+    }
+
+    /// Returns the members whose `join` is answered, and that still catch up. They get no messages from the queue.
+    pub fn behind(&self, let_in: impl Fn(&J, Option<Joined>) -> bool) -> impl Iterator<Item = &H> {
+        let waiting = self.waiting.iter().filter_map(|id| self.members.get(id));
+        let behind =
+            waiting.filter(move |it| it.join.as_ref().is_none_or(|join| let_in(join, None)));
+        behind.map(|member| &member.handle)
+    }
+
+    /// Returns the members that are not live.
+    pub fn waiting(&self) -> impl Iterator<Item = SessionId> {
+        self.waiting.iter().copied()
+    }
+
+    /// Returns the number of members that are not live.
+    pub fn behind_count(&self) -> usize {
+        self.waiting.len()
+    }
+
+    // ---- from `join` to live --------------------------------------------------------------------
+
+    /// Advances all members that are not live, or only `one`, and returns the necessary fetches.
+    ///
+    /// `live` is the position of this node in the stream. `has_room` returns whether a session may fetch a page now.
+    /// `let_in` gives a `join` its outcome for this room, and returns whether the `join` is answered.
+    pub fn advance(
+        &mut self,
+        (live, one): (Position, Option<SessionId>),
+        has_room: impl Fn(&H, Purpose) -> bool,
+        let_in: impl Fn(&J, Option<Joined>) -> bool,
+    ) -> Vec<Fetch> {
+        let waiting = self.waiting.iter().copied();
+        let waiting: Vec<_> = one.map_or_else(|| waiting.collect(), |id| vec![id]);
+        let advance = |id| self.advance_one(id, live, &has_room, &let_in);
+        waiting.into_iter().filter_map(advance).collect()
+    }
+
+    fn advance_one(
+        &mut self,
+        id: SessionId,
+        live: Position,
+        has_room: impl Fn(&H, Purpose) -> bool,
+        let_in: impl Fn(&J, Option<Joined>) -> bool,
+    ) -> Option<Fetch> {
+        let member = self.members.get_mut(&id)?;
+        if member.fetch > 0 || self.seats.get(&member.user)?.standing != Standing::There {
+            return None;
+        }
+        let (from, purpose) = match member.stage {
+            Stage::Joining { since: Some(since) } => {
+                member.replay_until = Some(live);
+                (since, Purpose::Join)
+            }
+            Stage::Joining { since: None } => {
+                if member.is_answered(Some((live, None)), let_in) {
+                    // The queued messages are older than `live`.
+                    let (after, next) = (None, self.fan_out.next);
+                    member.stage = Stage::Live { after, next };
+                    self.waiting.swap_remove(&id);
+                } else {
+                    member.stage = Stage::CatchingUp { at: live };
+                }
+                return None;
+            }
+            Stage::CatchingUp { at } => {
+                if !member.is_answered(None, let_in) {
+                    return None;
+                }
+                let is_ahead = |it: Position| it.epoch != at.epoch || it.offset > at.offset;
+                if member.replay_until.is_some_and(is_ahead) {
+                    (Resume::After(at), Purpose::Replay)
+                } else {
+                    (Resume::After(at), Purpose::Lag)
+                }
+            }
+            Stage::Live { .. } => return None,
+        };
+        if !has_room(&member.handle, purpose) {
+            return None;
+        }
+        self.fetches += 1;
+        member.fetch = self.fetches;
+        Some(Fetch {
+            session: id,
+            number: member.fetch,
+            from,
+            live,
+            purpose,
+        })
+    }
+
+    /// Handles the result of a fetch: a page, or `None` if the fetch has failed and has to be repeated. Returns the
+    /// member's handle if the member takes the page, and whether to report a gap. `let_in` is as in [`Self::advance`].
+    ///
+    /// The member is live once the owner has no more messages for it, and the last page reaches the position of the
+    /// node. If their epochs differ, the positions cannot be compared. Then an empty page is enough if the node has not
+    /// moved since the start of the fetch.
+    pub fn fetched(
+        &mut self,
+        fetch: &Fetch,
+        page: Option<&StreamHistory>,
+        live: Option<Position>,
+        let_in: impl Fn(&J, Option<Joined>) -> bool,
+    ) -> Option<(H, bool)> {
+        let member = self.members.get_mut(&fetch.session)?;
+        if member.fetch != fetch.number {
+            return None;
+        }
+        member.fetch = 0;
+        let page = page?;
+        let is_joining = matches!(member.stage, Stage::Joining { .. });
+        let joined = (page.position, Some(page.recovered));
+        if is_joining && !member.is_answered(Some(joined), let_in) {
+            member.stage = Stage::CatchingUp { at: page.position };
+            return None;
+        }
+        let upto = page.upto;
+        let sizes = page.messages.iter().map(|(_, message)| message.size());
+        // The owner ends a page early only at this size.
+        let is_last = sizes.sum::<usize>() < PAGE_BYTES;
+        let reaches = |live: Position| {
+            is_last && live.epoch == upto.epoch && live.offset <= upto.offset
+                || live == fetch.live && page.messages.is_empty()
+        };
+        member.stage = if live.is_some_and(reaches) {
+            self.waiting.swap_remove(&fetch.session);
+            member.replay_until = None;
+            let (after, next) = (Some(upto), self.fan_out.next);
+            Stage::Live { after, next }
+        } else {
+            Stage::CatchingUp { at: upto }
+        };
+        Some((member.handle.clone(), !is_joining && !page.recovered))
+    }
+
+    // ---- fan-out --------------------------------------------------------------------------------
+
+    pub fn is_quiet(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// The position before the first of these kept messages in the queue.
+    fn before_first(&self, which: impl Fn(&Posted<R>) -> bool) -> Option<Position> {
+        position_before(self.queue.iter().filter(|posted| which(posted)))
+    }
+
+    /// The last position that a member has, if it still needs kept messages.
+    fn had_by(&self, id: SessionId) -> Option<Position> {
+        match self.members.get(&id)?.stage {
+            Stage::Joining { .. } => None,
+            Stage::CatchingUp { at } => Some(at),
+            Stage::Live { after, next } => self.before_first(|it| it.is_for(after, next)),
+        }
+    }
+
+    /// Returns whether the queue has space for kept messages.
+    pub fn takes_more(&self) -> bool {
+        self.fan_out.bytes < WAITING_BYTES && self.fan_out.kept < WAITING_KEPT
+    }
+
+    /// Returns whether the queue has space for messages that are not kept.
+    pub fn takes_more_unkept(&self) -> bool {
+        self.fan_out.bytes < WAITING_BYTES / 2
+    }
+
+    /// Queues a message for the present members. [`Self::fan_out`] returns `receipt` when all have it.
+    pub fn post(&mut self, content: Content, at: Option<Position>, receipt: Option<R>) {
+        let posted = Posted {
+            content,
+            at,
+            number: self.fan_out.next,
+            receipt,
+        };
+        self.fan_out.next += 1;
+        self.fan_out.bytes += posted.bytes();
+        self.fan_out.kept += usize::from(at.is_some());
+        self.queue.push_back(posted);
+    }
+
+    /// Gives queued messages to members until this amount of `work` is done, where a message is 1. `sent` takes the
+    /// receipts. Returns whether the queue still has messages, which it never has without members.
+    ///
+    /// A member that `is_lagging` gets no kept messages, and has to catch up. The caller then calls [`Rooms::settled`].
+    pub fn fan_out(
+        &mut self,
+        work: usize,
+        is_lagging: impl Fn(&H) -> bool,
+        mut give: impl FnMut(&H, &mut Posted<R>),
+        mut sent: impl FnMut(R),
+    ) -> bool {
+        let mut done = 0;
+        while done < work || self.members.is_empty() {
+            done += 1;
+            let Some(index) = self.fan_out.left.checked_sub(1) else {
+                self.next_round(&mut sent);
+                if self.queue.is_empty() {
+                    return false;
+                }
+                continue;
+            };
+            self.fan_out.left = index;
+            let Some((id, member)) = self.members.get_index_mut(index) else {
+                continue;
+            };
+            let Stage::Live { after, next } = &mut member.stage else {
+                continue;
+            };
+            if self.fan_out.kept > 0 && is_lagging(&member.handle) {
+                let wanted = self.queue.iter().filter(|it| it.is_for(*after, *next));
+                if let Some(at) = position_before(wanted) {
+                    // It gets nothing from the queue from now on, and cannot fetch messages that are not kept.
+                    let unkept = self.queue.iter_mut().filter(|it| it.at.is_none());
+                    for posted in unkept.filter(|it| it.is_for(*after, *next)) {
+                        give(&member.handle, posted);
+                        done += 1;
+                    }
+                    member.stage = Stage::CatchingUp { at };
+                    self.waiting.insert(*id);
+                    continue;
+                }
+            }
+            for posted in self.queue.iter_mut().take(self.fan_out.batch) {
+                if posted.is_for(*after, *next) {
+                    give(&member.handle, posted);
+                    done += 1;
+                    if posted.at.is_some() {
+                        // The member has passed this position, so it must not fetch from there later.
+                        *after = None;
+                    }
+                }
+                *next = (*next).max(posted.number + 1);
+            }
+            done += MEMBER;
+        }
+        true
+    }
+
+    /// Removes the messages that all members have, and begins the next batch.
+    fn next_round(&mut self, sent: &mut impl FnMut(R)) {
+        let round = &mut self.fan_out;
+        for posted in self.queue.drain(..round.batch) {
+            round.bytes -= posted.bytes();
+            round.kept -= usize::from(posted.at.is_some());
+            if let Some(receipt) = posted.receipt {
+                sent(receipt);
+            }
+        }
+        let mut bytes = 0;
+        let fits = |posted: &&Posted<R>| {
+            let fits = bytes < BATCH_BYTES;
+            bytes += posted.size();
+            fits
+        };
+        round.batch = self.queue.iter().take(BATCH).take_while(fits).count();
+        round.left = self.members.len();
+        if self.queue.is_empty() {
+            // Free the memory of a quiet room.
+            self.queue = VecDeque::new();
+        }
+    }
+}
+
+/// The position before the first kept one of these messages.
+fn position_before<'a, R: 'a>(
+    mut messages: impl Iterator<Item = &'a Posted<R>>,
+) -> Option<Position> {
+    let mut at = messages.find_map(|posted| posted.at)?;
+    at.offset = at.offset.saturating_sub(1);
+    Some(at)
+}
+
+impl<R> Posted<R> {
+    fn bytes(&self) -> usize {
+        size_of::<Self>() + self.size()
+    }
+
+    fn size(&self) -> usize {
+        match &self.content {
+            Content::Kept(message, _) => message.size(),
+            Content::Unkept(envelope, _) => envelope.frames.len(),
+        }
+    }
+
+    /// Returns whether a live member needs the message. The arguments are as in [`Stage::Live`].
+    fn is_for(&self, after: Option<Position>, next: u64) -> bool {
+        let had =
+            |at: Position| after.is_some_and(|it| it.epoch == at.epoch && it.offset >= at.offset);
+        self.number >= next && !self.at.is_some_and(had)
+    }
+}
+
+impl<H, J> Member<H, J> {
+    /// Gives the `join` its outcome for this room, if there is one. Returns whether the `join` is answered.
+    fn is_answered(
+        &mut self,
+        outcome: Option<Joined>,
+        let_in: impl Fn(&J, Option<Joined>) -> bool,
+    ) -> bool {
+        self.join.take_if(|join| let_in(join, outcome));
+        self.join.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests;
