@@ -5,7 +5,7 @@
 //! cargo bench --bench ring_change
 //! ```
 //!
-//! Runs the dispatcher of one node without sockets. The other nodes never answer, so the time for their answers is not
+//! Runs the router of one node without sockets. The other nodes never answer, so the time for their answers is not
 //! included. Fails above 200 ms. With `--test` there are 10,000 users, and no limit is checked.
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,7 +18,7 @@ use ringpost::partition::Resume;
 use ringpost::protocol::{Qos, Recipient, Send};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
-use ringpost::router::{Clock, Dispatch, DispatchConfig, SessionConfig, TICK};
+use ringpost::router::{Clock, Router, RouterConfig, SessionConfig, TICK};
 
 const NODES: usize = 100;
 const USERS: usize = 10_000_000;
@@ -68,31 +68,31 @@ fn main() {
     let is_test = std::env::args().any(|argument| argument == "--test");
     let users = if is_test { IN_TEST } else { USERS };
     let clock = Arc::new(Hand(Instant::now(), Mutex::default()));
-    let later = |dispatch: &Dispatch, by: Duration| {
+    let later = |router: &Router, by: Duration| {
         for _ in 0..by.as_millis() / TICK.as_millis() {
             *clock.1.lock().unwrap_or_else(PoisonError::into_inner) += TICK;
-            dispatch.tick();
+            router.tick();
         }
     };
     let mut config = Config::new(NodeId::new("node-0").expect("a valid id"));
     config.replicas = 1;
-    let config = DispatchConfig::new(&config, Arc::default());
-    let dispatch = Dispatch::new(
+    let config = RouterConfig::new(&config, Arc::default());
+    let router = Router::new(
         view(MemberState::Alive),
         config,
         1,
         Arc::<Hand>::clone(&clock),
     );
-    dispatch.publish(view(MemberState::Alive));
+    router.publish(view(MemberState::Alive));
     // The other nodes never answer. After this time, the node no longer waits for them.
-    later(&dispatch, Duration::from_secs(20));
+    later(&router, Duration::from_secs(20));
 
     let names =
         (0..users).map(|number| UserId::new(&format!("user-{number:08}")).expect("a valid id"));
-    let mine = names.filter(|user| dispatch.topology().is_mine(user.as_str()));
+    let mine = names.filter(|user| router.topology().is_mine(user.as_str()));
     let sessions: Vec<_> = mine
         .map(|user| {
-            let session = dispatch.open(SessionConfig {
+            let session = router.open(SessionConfig {
                 principal: Principal::believed(user.clone()),
                 onward: "".into(),
                 is_raw: false,
@@ -107,20 +107,20 @@ fn main() {
                 notify: false,
                 echo: true,
             };
-            dispatch.send(&session, &send);
+            router.send(&session, &send);
             session
         })
         .collect();
     assert!(sessions.iter().all(|session| !session.outbox().is_held()));
-    later(&dispatch, Duration::from_secs(2));
+    later(&router, Duration::from_secs(2));
 
     let quiet = Instant::now();
-    later(&dispatch, Duration::from_secs(1));
+    later(&router, Duration::from_secs(1));
     let quiet = quiet.elapsed();
     let change = Instant::now();
-    dispatch.publish(view(MemberState::Down));
+    router.publish(view(MemberState::Down));
     let published = change.elapsed();
-    later(&dispatch, Duration::from_secs(1));
+    later(&router, Duration::from_secs(1));
     let change = change.elapsed().saturating_sub(quiet);
     println!(
         "{} sessions and inboxes on this node: {change:.1?} for the loss of a node, {published:.1?} of it at once; \

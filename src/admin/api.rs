@@ -46,8 +46,8 @@ impl Admin {
     }
 
     pub(super) async fn sessions(&self, user: &UserId) -> Answer {
-        let known = self.dispatch.user(user).await?;
-        let topology = self.dispatch.topology();
+        let known = self.router.user(user).await?;
+        let topology = self.router.topology();
         let preference = topology.view.preference(user.as_str());
         let preference = preference.map(|member| member.id.as_str());
         Ok(json(200, reply::user(user, &known, preference)))
@@ -55,14 +55,14 @@ impl Admin {
 
     pub(super) async fn disconnect(&self, user: &UserId) -> Result<u64, Fault> {
         let message = "a node has not answered; the sessions on all others are closed";
-        let closed = self.dispatch.disconnect(user).await;
+        let closed = self.router.disconnect(user).await;
         closed.map_err(|code| Fault::new(code, message))
     }
 
     /// Removes kept messages and returns their number.
     pub(super) async fn remove(&self, removal: &Removal) -> Result<u64, Fault> {
         let message = "a node has not answered; its messages may still be there, those of all others are removed";
-        let removed = self.dispatch.remove(removal).await;
+        let removed = self.router.remove(removal).await;
         removed.map_err(|code| Fault::new(code, message))
     }
 
@@ -74,7 +74,7 @@ impl Admin {
     ) -> impl Future<Output = Outcome> + use<> {
         let sent = item.map(|Item { from, send }| {
             let id = send.id.clone().into_owned();
-            (id, self.dispatch.send_of_backend(&from, &send, trace))
+            (id, self.router.send_of_backend(&from, &send, trace))
         });
         async move {
             match sent {
@@ -92,8 +92,8 @@ impl Admin {
 
     /// `GET /v1/cluster`: the members as this node sees them.
     pub(super) fn cluster(&self) -> Vec<u8> {
-        let dispatch = &self.dispatch;
-        let topology = dispatch.topology();
+        let router = &self.router;
+        let topology = router.topology();
         let members = topology.view.members.iter().map(|member| {
             let state = match member.state {
                 MemberState::Alive => "alive",
@@ -109,17 +109,17 @@ impl Admin {
                 .text("peer", &member.peer)
                 .field("weight", member.weight)
                 .field("share", Value::from(topology.view.share(&member.id)))
-                .field("under_replicated", dispatch.under_replicated_at(&member.id))
+                .field("under_replicated", router.under_replicated_at(&member.id))
                 .end()
         });
-        let (sessions, guests) = dispatch.counts();
+        let (sessions, guests) = router.counts();
         let cluster = Object::empty()
             .text("node", topology.view.me.as_str())
             .text("digest", &topology.view.ring.digest.to_string())
             .field("sessions", sessions)
             .field("guests", guests)
             .list("members", members);
-        let failed = locked(&dispatch.failed_seeds);
+        let failed = locked(&router.failed_seeds);
         if failed.list().len() == 0 {
             return cluster.end();
         }

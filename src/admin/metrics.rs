@@ -7,15 +7,15 @@ use std::fs;
 use std::time::Duration;
 
 use crate::ring::view::{Member, MemberState};
-use crate::router::{BOUNDS, Dispatch, Durations};
+use crate::router::{BOUNDS, Durations, Router};
 use crate::runtime::log_queue::dropped_lines;
 
-pub(super) fn render(dispatch: &Dispatch) -> String {
+pub(super) fn render(router: &Router) -> String {
     let mut text = Exposition::default();
     let (info, version) = ("ringpost_build_info", env!("CARGO_PKG_VERSION"));
     text.family("gauge", info, "The version that runs.");
     text.sample(info, &format!("version=\"{version}\""), 1);
-    for (name, help, value) in dispatch.counters().all() {
+    for (name, help, value) in router.counters().all() {
         text.single("counter", &format!("ringpost_{name}_total"), help, value);
     }
     let help =
@@ -26,15 +26,15 @@ pub(super) fn render(dispatch: &Dispatch) -> String {
         help,
         dropped_lines(),
     );
-    durations(&mut text, dispatch);
-    streams_and_sessions(&mut text, dispatch);
-    cluster(&mut text, dispatch);
-    process(&mut text, dispatch.generation().0);
+    durations(&mut text, router);
+    streams_and_sessions(&mut text, router);
+    cluster(&mut text, router);
+    process(&mut text, router.generation().0);
     text.0
 }
 
-fn durations(text: &mut Exposition, dispatch: &Dispatch) {
-    let timings = &dispatch.timings;
+fn durations(text: &mut Exposition, router: &Router) {
+    let timings = &router.timings;
     let paths = [
         (r#"path="local""#, &timings.local.get()),
         (r#"path="hop""#, &timings.hop.get()),
@@ -53,37 +53,37 @@ fn durations(text: &mut Exposition, dispatch: &Dispatch) {
     text.histogram("ringpost_replication_seconds", help, &[("", &copies)]);
 }
 
-fn streams_and_sessions(text: &mut Exposition, dispatch: &Dispatch) {
-    let (sessions, guests) = dispatch.counts();
+fn streams_and_sessions(text: &mut Exposition, router: &Router) {
+    let (sessions, guests) = router.counts();
     text.gauge("sessions", "Sessions on this node.", sessions);
     let help = "Sessions on other nodes of users that this node owns.";
     text.gauge("guests", help, guests);
-    let (copies, owned, bytes) = dispatch.stream_counts();
+    let (copies, owned, bytes) = router.stream_counts();
     text.gauge("streams_held", "Streams with a copy on this node.", copies);
     text.gauge("streams_owned", "Streams that this node owns.", owned);
     let help = "Bytes of kept messages on this node, copies included, as of seconds ago.";
     text.gauge("inbox_bytes", help, bytes);
     let help =
         "The part of ringpost_inbox_bytes that cannot be evicted: unread messages, remembered ids.";
-    text.gauge("promised_bytes", help, dispatch.memory().promised);
+    text.gauge("promised_bytes", help, router.memory().promised);
     let help = "Tries to store a message that had to wait until history was evicted.";
-    let waits = dispatch.eviction_waits();
+    let waits = router.eviction_waits();
     text.single("counter", "ringpost_eviction_waits_total", help, waits);
     let help = "Streams of this node that lack copies or are being taken over.";
-    let lacking = dispatch.under_replicated();
+    let lacking = router.under_replicated();
     text.gauge("streams_under_replicated", help, lacking);
     let help = "Messages to be kept, from senders at this node, that have no receipt yet.";
-    text.gauge("messages_pending", help, dispatch.unresolved());
+    text.gauge("messages_pending", help, router.unresolved());
     let help = "Keys, secrets and certificates in use whose files have changed and are invalid.";
-    text.gauge("key_files_unusable", help, dispatch.stale_keys());
+    text.gauge("key_files_unusable", help, router.stale_keys());
     let help = "Webhook events that the receiver does not have yet.";
-    text.gauge("webhook_queued", help, dispatch.webhooks_queued());
+    text.gauge("webhook_queued", help, router.webhooks_queued());
 }
 
-fn cluster(text: &mut Exposition, dispatch: &Dispatch) {
+fn cluster(text: &mut Exposition, router: &Router) {
     let help = "1 if load balancers should send clients to this node, like /readyz, otherwise 0.";
-    text.gauge("ready", help, u8::from(dispatch.why_not_ready().is_none()));
-    let topology = dispatch.topology();
+    text.gauge("ready", help, u8::from(router.why_not_ready().is_none()));
+    let topology = router.topology();
     let members = |which: fn(&&Member) -> bool| topology.view.members.iter().filter(which).count();
     let alive = members(|member| member.state == MemberState::Alive);
     text.gauge("members_alive", "Live members, including this node.", alive);

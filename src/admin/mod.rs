@@ -37,7 +37,7 @@ use crate::net::tls::Socket;
 use crate::protocol::Object;
 use crate::protocol::api::route::{CLIENT_PATHS, check_query, messages_of, page_of, route};
 use crate::protocol::api::{Fault, bad, reply, room_name, user_id};
-use crate::router::Dispatch;
+use crate::router::Router;
 use crate::runtime::tasks::Tasks;
 use crate::websocket::handshake::origin::host_and_port;
 use crate::websocket::handshake::{headers_of, set_headers, single};
@@ -59,7 +59,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECTIONS_MAX: usize = 1024;
 
 pub(crate) struct Admin {
-    pub dispatch: Arc<Dispatch>,
+    pub router: Arc<Router>,
     /// Keys of backends; `None`: every request is accepted.
     pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
     /// `None`: plain HTTP.
@@ -71,7 +71,7 @@ pub(crate) struct Admin {
 
 impl Admin {
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
-        let counters = self.dispatch.counters();
+        let counters = self.router.counters();
         let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let address = listener.local_addr();
         let connection = Connection {
@@ -129,7 +129,7 @@ impl Connection {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("not done in {TIMEOUT:?}"),
         };
-        self.admin.dispatch.counters().admin_tls_errors.add();
+        self.admin.router.counters().admin_tls_errors.add();
         tracing::debug!(%remote, error, "a TLS handshake at the admin address ended badly");
     }
 
@@ -219,7 +219,7 @@ impl Connection {
         }
         let is_grpc = grpc::is_grpc(&request);
         if !is_open(&request) && !has_key {
-            admin.dispatch.counters().api_unauthorized.add();
+            admin.router.counters().api_unauthorized.add();
             if is_grpc {
                 return Ok(grpc::unauthorized());
             }
@@ -252,18 +252,18 @@ impl Admin {
             }
         }
         Ok(match pattern {
-            "/healthz" => match self.dispatch.why_not_healthy() {
+            "/healthz" => match self.router.why_not_healthy() {
                 None => text(200, "ok\n"),
                 Some(why) => text(503, format!("{why}\n")),
             },
-            "/readyz" => match self.dispatch.why_not_ready() {
-                None if self.dispatch.is_alone_in_spite_of_seeds() => text(200, ALONE),
+            "/readyz" => match self.router.why_not_ready() {
+                None if self.router.is_alone_in_spite_of_seeds() => text(200, ALONE),
                 None => text(200, "ready\n"),
                 Some(why) => text(503, format!("{why}\n")),
             },
             "/metrics" => {
                 let kind = "text/plain; version=0.0.4; charset=utf-8";
-                respond(200, kind, metrics::render(&self.dispatch).into())
+                respond(200, kind, metrics::render(&self.router).into())
             }
             "/v1/cluster" => json(200, self.cluster()),
             "/v1/send" => self.send(&request, &mut body).await?,
@@ -279,7 +279,7 @@ impl Admin {
             "/v1/rooms/{room}" => {
                 let room = room_name(&name)?;
                 let (after, limit) = page_of(request.uri().query().unwrap_or_default())?;
-                let page = self.dispatch.room(&room, after.as_ref(), limit).await?;
+                let page = self.router.room(&room, after.as_ref(), limit).await?;
                 json(200, Object::empty().members(&room, &page).end())
             }
             _ => unreachable!("a path without an answer: {pattern}"),
@@ -291,7 +291,7 @@ impl Admin {
             return self.removed(Removal::AllIn(key)).await;
         }
         let page = messages_of(request.uri().query().unwrap_or_default())?;
-        let page = self.dispatch.messages(&key, page).await?;
+        let page = self.router.messages(&key, page).await?;
         Ok(json(200, Object::empty().messages(&key, &page).end()))
     }
 
@@ -303,13 +303,13 @@ impl Admin {
     /// Fails before the node has joined: without a view of the cluster it would be the owner of every user.
     /// Fails while it is stalled, too: it would accept messages that it cannot copy.
     fn has_cluster(&self) -> Result<(), Fault> {
-        if let Some(why) = self.dispatch.why_not_healthy() {
+        if let Some(why) = self.router.why_not_healthy() {
             return Err(Fault::new(
                 ErrorCode::Unreachable,
                 format!("{why}: try another node"),
             ));
         }
-        if self.dispatch.has_joined() {
+        if self.router.has_joined() {
             return Ok(());
         }
         let message = "this node has not found its cluster yet: try another, or again in a second";

@@ -20,9 +20,9 @@ use crate::credentials::Trust;
 use crate::error::{ErrorCode, Refusal};
 use crate::handler::Body;
 use crate::id::UserId;
-use crate::router::{Counters, Dispatch};
+use crate::router::{Counters, Router};
 use crate::util::lock::locked;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 
 /// Most questions of a node at the backend at a time, and as many calls and renewals; more wait. A guess: enough for 6,000 a second at 10 ms each.
 const UNDER_WAY_MAX: usize = 64;
@@ -70,7 +70,7 @@ pub(crate) struct AccessBackend {
     renewals_of_users: Vec<Semaphore>,
     hasher: RandomState,
     idle: Mutex<Vec<Connection>>,
-    complaints: Mutex<Seldom>,
+    complaints: Mutex<LogThrottle>,
 }
 
 impl AccessBackend {
@@ -98,15 +98,15 @@ impl AccessBackend {
 
     /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
     /// or gives no valid answer in time.
-    pub async fn ask(&self, question: &Question, dispatch: &Dispatch) -> Result<Lease, Refusal> {
+    pub async fn ask(&self, question: &Question, router: &Router) -> Result<Lease, Refusal> {
         let answered = async {
-            if let Some(cached) = dispatch.with_answers(|all, now| all.get(now, question)) {
+            if let Some(cached) = router.with_answers(|all, now| all.get(now, question)) {
                 return Ok(cached);
             }
             let _turn = self.client_turn(&question.user, &self.turns).await?;
-            self.answer(question, dispatch).await
+            self.answer(question, router).await
         };
-        self.lease(question, answered.await, dispatch)
+        self.lease(question, answered.await, router)
     }
 
     /// Waits for a turn to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
@@ -121,14 +121,10 @@ impl AccessBackend {
     }
 
     /// Returns the result of a renewal from the cache, unless that answer is due for a renewal itself.
-    pub fn fresh(
-        &self,
-        question: &Question,
-        dispatch: &Dispatch,
-    ) -> Option<Result<Lease, Refusal>> {
+    pub fn fresh(&self, question: &Question, router: &Router) -> Option<Result<Lease, Refusal>> {
         let fresh =
-            dispatch.with_answers(|all, now| all.get(now, question).filter(|it| it.is_fresh(now)));
-        fresh.map(|cached| self.lease(question, Ok(cached), dispatch))
+            router.with_answers(|all, now| all.get(now, question).filter(|it| it.is_fresh(now)));
+        fresh.map(|cached| self.lease(question, Ok(cached), router))
     }
 
     /// Like [`Self::ask`], but always asks the backend.
@@ -136,19 +132,19 @@ impl AccessBackend {
         &self,
         question: &Question,
         _turn: Turn<'_>,
-        dispatch: &Dispatch,
+        router: &Router,
     ) -> Result<Lease, Refusal> {
-        self.lease(question, self.answer(question, dispatch).await, dispatch)
+        self.lease(question, self.answer(question, router).await, router)
     }
 
     fn lease(
         &self,
         question: &Question,
         answered: Result<Answered, BackendError>,
-        dispatch: &Dispatch,
+        router: &Router,
     ) -> Result<Lease, Refusal> {
         let answered = answered.map_err(|reason| {
-            self.complain(&reason, dispatch.counters());
+            self.complain(&reason, router.counters());
             question.unanswered()
         })?;
         let lease = answered.lease(Instant::now().into());
@@ -185,17 +181,13 @@ impl AccessBackend {
 
     fn complain(&self, reason: &BackendError, counters: &Counters) {
         counters.access_unanswered.add();
-        if let Some(times) = locked(&self.complaints).due() {
+        if let Some(times) = locked(&self.complaints).allow() {
             tracing::warn!(%reason, times, "the backend at --access-url gives no answer");
         }
     }
 
     /// Asks the backend, and caches its answer. The caller has a turn.
-    async fn answer(
-        &self,
-        question: &Question,
-        dispatch: &Dispatch,
-    ) -> Result<Answered, BackendError> {
+    async fn answer(&self, question: &Question, router: &Router) -> Result<Answered, BackendError> {
         let asked_at = Instant::now().into();
         let body = self.post(question, true).await?;
         let answer: Result<Answer, _> = serde_json::from_slice(&body);
@@ -204,7 +196,7 @@ impl AccessBackend {
             asked_at,
             answered_at: Instant::now().into(),
         };
-        dispatch.with_answers(|all, _| all.keep(question, answered));
+        router.with_answers(|all, _| all.keep(question, answered));
         Ok(answered)
     }
 

@@ -9,13 +9,13 @@ use tokio::time::MissedTickBehavior;
 
 use super::access::{AccessBackend, OF_USER_MAX};
 use crate::auth::access::{Lease, Leased};
-use crate::router::{Dispatch, Session, TICK};
+use crate::router::{Router, Session, TICK};
 use crate::runtime::tasks::Tasks;
 
 /// Checks the sessions that are due, until the node stops. It never waits for the backend: renewals have their own
 /// tasks. A lease has one question at a time, but the question about a lease that has ended still waits for its turn.
 pub(crate) async fn enforce(
-    dispatch: Arc<Dispatch>,
+    router: Arc<Router>,
     backend: Option<Arc<AccessBackend>>,
     tasks: Tasks,
 ) {
@@ -24,11 +24,11 @@ pub(crate) async fn enforce(
     loop {
         ticks.tick().await;
         let now = Instant::now();
-        while let Some(session) = dispatch.next_due(now) {
-            let to_ask = dispatch.check_rights(&session);
+        while let Some(session) = router.next_due(now) {
+            let to_ask = router.check_rights(&session);
             if let Some(backend) = backend.as_ref().filter(|_| !to_ask.is_empty()) {
-                let (dispatch, backend) = (Arc::clone(&dispatch), Arc::clone(backend));
-                tasks.spawn(async move { renew(&dispatch, &backend, &session, to_ask).await });
+                let (router, backend) = (Arc::clone(&router), Arc::clone(backend));
+                tasks.spawn(async move { renew(&router, &backend, &session, to_ask).await });
             }
             tokio::task::coop::consume_budget().await;
         }
@@ -37,31 +37,31 @@ pub(crate) async fn enforce(
 
 /// Asks about the leases of one session. Those that wait for clients' turns do not hold up the others.
 async fn renew(
-    dispatch: &Dispatch,
+    router: &Router,
     backend: &AccessBackend,
     session: &Arc<Session>,
     to_ask: Vec<(Leased, Lease)>,
 ) {
     let (confirmed, in_doubt) = to_ask.into_iter().partition(|(_, it)| it.is_confirmed);
-    let confirmed = renew_all(dispatch, backend, session, confirmed);
-    join(confirmed, renew_all(dispatch, backend, session, in_doubt)).await;
+    let confirmed = renew_all(router, backend, session, confirmed);
+    join(confirmed, renew_all(router, backend, session, in_doubt)).await;
 }
 
 async fn renew_all(
-    dispatch: &Dispatch,
+    router: &Router,
     backend: &AccessBackend,
     session: &Arc<Session>,
     leases: Vec<(Leased, Lease)>,
 ) {
     let renew = |(leased, lease)| async move {
-        renew_one(dispatch, backend, session, &leased, &lease).await;
+        renew_one(router, backend, session, &leased, &lease).await;
     };
     let leases = stream::iter(leases);
     leases.for_each_concurrent(OF_USER_MAX, renew).await;
 }
 
 async fn renew_one(
-    dispatch: &Dispatch,
+    router: &Router,
     backend: &AccessBackend,
     session: &Arc<Session>,
     leased: &Leased,
@@ -71,16 +71,16 @@ async fn renew_one(
     tokio::task::coop::consume_budget().await;
     let mut turn = None;
     // The question is built again after the wait: the claims may change meanwhile, and a copy of them takes memory.
-    while let Some(renewal) = dispatch.begin_renewal(session, leased) {
-        let answer = match (backend.fresh(&renewal.question, dispatch), turn) {
+    while let Some(renewal) = router.begin_renewal(session, leased) {
+        let answer = match (backend.fresh(&renewal.question, router), turn) {
             (Some(cached), _) => cached,
-            (None, Some(turn)) => backend.renew(&renewal.question, turn, dispatch).await,
+            (None, Some(turn)) => backend.renew(&renewal.question, turn, router).await,
             (None, None) => {
                 drop(renewal);
                 turn = Some(backend.renewal_turn(session.user(), lease).await);
                 continue;
             }
         };
-        return dispatch.end_renewal(session, leased, &renewal, answer);
+        return router.end_renewal(session, leased, &renewal, answer);
     }
 }

@@ -13,7 +13,7 @@ use crate::config::Config;
 use crate::credentials::Trust;
 use crate::events::{LANES, LaneConfig, Verdict};
 use crate::id::Generation;
-use crate::router::{Dispatch, Webhooks};
+use crate::router::{Router, Webhooks};
 
 /// The webhooks of a node before their start.
 pub(crate) struct Webhook {
@@ -41,10 +41,10 @@ impl Webhook {
     }
 
     /// Sends the events of a lane, one request at a time. Never returns.
-    pub async fn send(self: Arc<Self>, dispatch: Arc<Dispatch>, lane: usize) {
+    pub async fn send(self: Arc<Self>, router: Arc<Router>, lane: usize) {
         let mut idle = None;
-        let (hooks, timeout) = (&self.webhooks, dispatch.config.node.webhook.timeout);
-        let settle = |verdict, why: &str| dispatch.webhook_settled(hooks, lane, verdict, why);
+        let (hooks, timeout) = (&self.webhooks, router.config.node.webhook.timeout);
+        let settle = |verdict, why: &str| router.webhook_settled(hooks, lane, verdict, why);
         loop {
             let body = Bytes::from(hooks.next_body(lane).await);
             let deadline = Instant::now() + timeout;

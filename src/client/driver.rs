@@ -16,7 +16,7 @@ use super::address::Target;
 use super::error::Error;
 use super::http;
 use super::machine::{Attempt, ConnectionId, Input, Machine};
-use super::messages::{Said, parse};
+use super::messages::{ServerMessage, parse};
 use super::options::{Options, Token};
 use crate::net::tls::Socket;
 use crate::runtime::tasks::Tasks;
@@ -118,7 +118,9 @@ impl Shared {
         };
         let (socket, received) = match handshake {
             Ok(Ok(open)) => open,
-            Ok(Err(to)) => return tell(Input::Text(Ok(Said::Redirect(to)), String::new())),
+            Ok(Err(to)) => {
+                return tell(Input::Text(Ok(ServerMessage::Redirect(to)), String::new()));
+            }
             Err(error) => {
                 tracing::debug!(%error, "a client could not connect");
                 return tell(Input::Ended(error));

@@ -227,7 +227,7 @@ pub(super) fn join(object: Object, room: &str, since: Option<&Position>) -> Obje
 /// A message of a node.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-pub(super) enum Said {
+pub(super) enum ServerMessage {
     Welcome(Welcome),
     #[serde(skip)]
     Message(Message),
@@ -320,7 +320,7 @@ impl Reply {
     }
 }
 
-pub(super) fn parse(text: &str) -> serde_json::Result<Said> {
+pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
     #[derive(Deserialize)]
     struct Typed {
         r#type: String,
@@ -332,11 +332,11 @@ pub(super) fn parse(text: &str) -> serde_json::Result<Said> {
         None => serde_json::from_str::<Typed>(text)?.r#type,
     };
     match r#type.as_str() {
-        "message" => serde_json::from_str(text).map(Said::Message),
+        "message" => serde_json::from_str(text).map(ServerMessage::Message),
         "receipt" | "presence" | "history" | "result" => {
             let mut reply: Box<Reply> = serde_json::from_str(text)?;
             reply.json = text.into();
-            Ok(Said::Reply(reply))
+            Ok(ServerMessage::Reply(reply))
         }
         _ => serde_json::from_str(text),
     }
@@ -347,7 +347,7 @@ mod tests {
 
     fn reply(text: &str) -> Reply {
         match parse(text) {
-            Ok(Said::Reply(reply)) => *reply,
+            Ok(ServerMessage::Reply(reply)) => *reply,
             other => panic!("{text}: {other:?}"),
         }
     }
@@ -381,7 +381,7 @@ mod tests {
     fn a_body_keeps_the_text_of_the_sender() {
         let text = r#"{"type":"message","stream":"inbox","epoch":"e","offset":3,"id":"m","from":"a",
             "to":{"room":"r"},"body":{"n": 1.0e2,  "x":[]},"ts":5}"#;
-        let Ok(Said::Message(message)) = parse(text) else {
+        let Ok(ServerMessage::Message(message)) = parse(text) else {
             panic!("{text}");
         };
         assert_eq!(message.body, r#"{"n": 1.0e2,  "x":[]}"#);
@@ -389,13 +389,15 @@ mod tests {
         assert_eq!(message.to, Recipient::Room("r".to_owned()));
         let fleeting = text.replace(r#""epoch":"e","offset":3,"#, "");
         let fleeting = parse(&fleeting);
-        assert!(matches!(fleeting, Ok(Said::Message(message)) if message.position.is_none()));
+        assert!(
+            matches!(fleeting, Ok(ServerMessage::Message(message)) if message.position.is_none())
+        );
     }
 
     #[test]
     fn unknown_messages_are_accepted_and_malformed_ones_are_errors() {
         let news = parse(r#"{"type":"news","id":7}"#);
-        assert!(matches!(news, Ok(Said::Other)), "{news:?}");
+        assert!(matches!(news, Ok(ServerMessage::Other)), "{news:?}");
         for text in ["", "[]", "{}", r#"{"type":"welcome"}"#, "not json"] {
             assert!(parse(text).is_err(), "{text}");
         }
@@ -443,7 +445,7 @@ mod tests {
     fn leaving_members_and_presence_pages_are_parsed() {
         let left = parse(r#"{"type":"left","room":"r","user":"bob"}"#);
         assert!(
-            matches!(&left, Ok(Said::Left { room, user }) if room == "r" && user == "bob"),
+            matches!(&left, Ok(ServerMessage::Left { room, user }) if room == "r" && user == "bob"),
             "{left:?}"
         );
         let page =
@@ -463,12 +465,12 @@ mod tests {
     fn a_redirect_and_an_error_may_lack_fields() {
         let redirect = parse(r#"{"type":"redirect","url":"/ws"}"#);
         assert!(
-            matches!(&redirect, Ok(Said::Redirect(to)) if to.url == "/ws" && to.after_ms == 0),
+            matches!(&redirect, Ok(ServerMessage::Redirect(to)) if to.url == "/ws" && to.after_ms == 0),
             "{redirect:?}"
         );
         let error = parse(r#"{"type":"error","code":"x"}"#);
         assert!(
-            matches!(&error, Ok(Said::Error { room: None, failure }) if failure.code == "x"),
+            matches!(&error, Ok(ServerMessage::Error { room: None, failure }) if failure.code == "x"),
             "{error:?}"
         );
     }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::{ConfigError, read_file};
-use crate::router::Dispatch;
+use crate::router::Router;
 use crate::runtime::supervisor::propagate_panic;
 
 /// The setting with the rules for clients. When they change, the rights of all sessions are checked again.
@@ -89,14 +89,14 @@ impl Files {
 
     /// Reads the files again whenever they change. A file that cannot be read for long delays no others.
     /// A change of `reloads` makes it look at once.
-    pub async fn follow(self, dispatch: Arc<Dispatch>, reloads: watch::Receiver<()>) {
+    pub async fn follow(self, router: Arc<Router>, reloads: watch::Receiver<()>) {
         let all = self.0.into_iter();
-        join_all(all.map(|files| files.follow(Arc::clone(&dispatch), reloads.clone()))).await;
+        join_all(all.map(|files| files.follow(Arc::clone(&router), reloads.clone()))).await;
     }
 }
 
 impl Followed {
-    async fn follow(mut self, dispatch: Arc<Dispatch>, mut reloads: watch::Receiver<()>) {
+    async fn follow(mut self, router: Arc<Router>, mut reloads: watch::Receiver<()>) {
         let are_rules = self.seen.iter().any(|file| file.key == RULES);
         let mut ticks = tokio::time::interval(Duration::from_secs(2));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -105,7 +105,7 @@ impl Followed {
                 _ = ticks.tick() => false,
                 Ok(()) = reloads.changed() => true,
             };
-            let counted = Arc::clone(&dispatch);
+            let counted = Arc::clone(&router);
             let checked = tokio::task::spawn_blocking(move || {
                 let is_renewed = self.check(&counted, is_requested);
                 (self, is_renewed)
@@ -115,7 +115,7 @@ impl Followed {
             };
             self = files;
             if is_renewed && are_rules {
-                dispatch.rules_changed().await;
+                router.rules_changed().await;
             }
         }
     }
@@ -123,7 +123,7 @@ impl Followed {
     /// Makes a new value if the files have changed. Returns whether it is in use. If a file is unreadable or invalid, the
     /// error is logged and counted, the old value stays, and counts as stale until the files are valid again.
     /// If an operator has requested the check, an error is logged again.
-    fn check(&mut self, dispatch: &Dispatch, is_requested: bool) -> bool {
+    fn check(&mut self, router: &Router, is_requested: bool) -> bool {
         let read = self.seen.iter().map(|it| File::read((it.key, &it.path)));
         let read: Vec<_> = read.collect();
         if read == self.seen && !(is_requested && self.is_stale) {
@@ -132,12 +132,12 @@ impl Followed {
         self.seen = read;
         let renewed = (self.renew)(&self.seen);
         let was_stale = std::mem::replace(&mut self.is_stale, renewed.is_err());
-        dispatch.count_stale_keys(was_stale, self.is_stale);
+        router.count_stale_keys(was_stale, self.is_stale);
         if let Err(error) = &renewed {
-            dispatch.counters().key_reload_errors.add();
+            router.counters().key_reload_errors.add();
             tracing::error!(%error, "a changed file cannot be used; its old content stays in use");
         } else {
-            dispatch.counters().key_reloads.add();
+            router.counters().key_reloads.add();
             let files = self.seen.iter().map(|file| &file.path);
             tracing::info!(files = ?files.collect::<Vec<_>>(), "changed files are in use");
         }

@@ -125,7 +125,7 @@ impl Admitted {
         let Some(tls) = &server.tls else {
             return http::serve(self, stream, deadline).await;
         };
-        let tls_errors = &server.dispatch.counters().tls_errors;
+        let tls_errors = &server.router.counters().tls_errors;
         if timeout_at(deadline, speaks_plain_http(&stream)).await == Ok(true) {
             tls_errors.add();
             return refuse(stream, PLAIN_HTTP).await;
@@ -164,7 +164,7 @@ impl Server {
 
     /// Counts a refusal, logs some of them, and returns the answer.
     fn refuse(&self, remote: SocketAddr, limit: Limit) -> Rejection {
-        let (counters, limits) = (self.dispatch.counters(), &self.config.limits);
+        let (counters, limits) = (self.router.counters(), &self.config.limits);
         let per_address = limits.connections_per_address_max;
         let (counter, setting, status, message) = match limit {
             Limit::Node => (
@@ -187,7 +187,7 @@ impl Server {
             ),
         };
         counter.add();
-        if let Some(refused) = locked(&self.refusals).due() {
+        if let Some(refused) = locked(&self.refusals).allow() {
             let address = remote.ip().to_canonical();
             tracing::warn!(%address, limit = setting, refused,
                 "clients are refused because of a limit; if this is a proxy's address, add it to --trusted-proxies, \
@@ -198,8 +198,8 @@ impl Server {
 
     /// Counts a refused PROXY header, and logs some of them.
     fn refuse_proxy_header(&self, remote: SocketAddr, reason: &dyn Display) {
-        self.dispatch.counters().proxy_headers_refused.add();
-        if let Some(refused) = locked(&self.proxy_headers).due() {
+        self.router.counters().proxy_headers_refused.add();
+        if let Some(refused) = locked(&self.proxy_headers).allow() {
             let address = remote.ip().to_canonical();
             tracing::warn!(%address, %reason, refused, "a PROXY header is refused");
         }

@@ -157,7 +157,7 @@ async fn shake_hands<S: Stream>(
     let ended = ended.inspect_err(|error| {
         // An idle connection may time out after an answer.
         if error.is_parse() || error.is_timeout() && !is_answered.load(Ordering::Relaxed) {
-            client.server.dispatch.counters().handshakes_refused.add();
+            client.server.router.counters().handshakes_refused.add();
         }
         tracing::debug!(%error, "a handshake failed");
     });
@@ -188,11 +188,11 @@ impl Admitted {
             "/locate" | "/connection/sse" | "/connection/http_stream" | "/emulation" => {
                 self.cors(path, head, body).await
             }
-            "/healthz" => match self.server.dispatch.why_not_healthy() {
+            "/healthz" => match self.server.router.why_not_healthy() {
                 None => Ok(response(200, &[TEXT], "ok\n")),
                 Some(why) => Err(Rejection::new(503, why)),
             },
-            "/readyz" => match self.server.dispatch.why_not_ready() {
+            "/readyz" => match self.server.router.why_not_ready() {
                 None => Ok(response(200, &[TEXT], "ready\n")),
                 Some(why) => Err(Rejection::new(503, why)),
             },
@@ -219,7 +219,7 @@ impl Admitted {
 
     /// Counts a refused handshake, and logs it.
     fn counted(&self, rejection: Rejection) -> Rejection {
-        self.server.dispatch.counters().handshakes_refused.add();
+        self.server.router.counters().handshakes_refused.add();
         tracing::debug!(status = rejection.status, reason = %rejection.message, "refused");
         rejection
     }
@@ -333,8 +333,8 @@ impl Admitted {
             self.check_serving()?;
         }
         let principal = self.principal(&head.headers, query)?;
-        let dispatch = &self.server.dispatch;
-        let topology = dispatch.topology();
+        let router = &self.server.router;
+        let topology = router.topology();
         let owner = topology.destination(principal.user.as_str());
         // If the client has used the owner's URL, a load balancer has sent it here. A redirect to the same URL could
         // reach any node. `redirects_to` covers this when all members share a URL, but not while the URL changes.
@@ -345,11 +345,11 @@ impl Admitted {
         if may_redirect
             && may_move
             && let Some(owner) = owner
-            && dispatch.redirects_to(&owner.id)
+            && router.redirects_to(&owner.id)
             && topology.is_reachable(&owner.id)
-            && let Some(url) = dispatch.onward_url(&principal, owner, &Query::onward(raw_query), 0)
+            && let Some(url) = router.onward_url(&principal, owner, &Query::onward(raw_query), 0)
         {
-            dispatch.counters().redirects.add();
+            router.counters().redirects.add();
             let node = owner.id.clone();
             return Ok(Place::Elsewhere { node, url });
         }
@@ -369,8 +369,8 @@ impl Admitted {
     }
 
     fn check_serving(&self) -> Result<(), Rejection> {
-        let dispatch = &self.server.dispatch;
-        let why_not = match (dispatch.is_draining(), dispatch.has_joined()) {
+        let router = &self.server.router;
+        let why_not = match (router.is_draining(), router.has_joined()) {
             (true, _) => STOPPING,
             (_, false) => STARTING,
             _ => return Ok(()),
@@ -380,17 +380,17 @@ impl Admitted {
 
     /// Authenticates the client. A ticket can be redeemed only once.
     fn principal(&self, headers: &HeaderMap, query: &Query) -> Result<Principal, Rejection> {
-        let dispatch = &self.server.dispatch;
+        let router = &self.server.router;
         let prove = || -> Result<Principal, String> {
             let Some(tokens) = &self.server.tokens else {
                 return Ok(Principal::believed(query.user.clone().ok_or(NO_USER)?));
             };
             if let Some(ticket) = &query.ticket {
-                let redeemed = dispatch.redeem_ticket(ticket.reveal());
+                let redeemed = router.redeem_ticket(ticket.reveal());
                 return redeemed.map_err(|error| error.to_string());
             }
             let token = handshake::token(headers, query.token.as_ref())?.ok_or(NO_TOKEN)?;
-            let (wanted, now) = (&self.server.config.users, dispatch.unix_ms());
+            let (wanted, now) = (&self.server.config.users, router.unix_ms());
             let verified = tokens.load().verify(token, wanted, now);
             verified.map_err(|error| error.to_string())
         };
@@ -401,17 +401,17 @@ impl Admitted {
             }
             Ok(principal) => Ok(principal),
         };
-        proved.inspect_err(|_| dispatch.counters().unauthorized.add())
+        proved.inspect_err(|_| router.counters().unauthorized.add())
     }
 
     fn check_origin(&self, headers: &HeaderMap) -> Result<Option<String>, Rejection> {
-        let topology = self.server.dispatch.topology();
+        let topology = self.server.router.topology();
         let urls = topology.view.members.iter().map(|member| &*member.url);
         let allowed = &self.server.allowed_origins;
         let checked = origin::allowed(allowed, handshake::host(headers), urls, headers);
         checked.inspect_err(|reason| {
             // Browsers do not tell the page's developer why the connection failed, so the log does.
-            if let Some(pages) = locked(&self.server.foreign_pages).due() {
+            if let Some(pages) = locked(&self.server.foreign_pages).allow() {
                 let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
                 let origin = Shown::up_to(ORIGIN_CHARS_MAX, origin.unwrap_or_default());
                 tracing::warn!(%origin, %reason, pages, "a page is refused");
@@ -426,11 +426,11 @@ impl Admitted {
             "GET" | "HEAD" => {}
             _ => return Err(Rejection::new(405, "only GET is allowed here")),
         }
-        let (dispatch, config) = (&self.server.dispatch, &self.server.config);
+        let (router, config) = (&self.server.router, &self.server.config);
         let rate = Rate::new(config.limits.locate_rate, config.limits.locate_rate);
         let now = self.server.started.elapsed();
         if !rate.take(&mut locked(&self.server.locates), now) {
-            dispatch.counters().locates_over_rate.add();
+            router.counters().locates_over_rate.add();
             return Err(Rejection::new(429, "too many lookups"));
         }
         let raw_query = head.uri.query().unwrap_or_default();
@@ -439,18 +439,18 @@ impl Admitted {
         query.ticket = None;
         let principal = self.principal(&head.headers, &query)?;
         let user = &principal.user;
-        let topology = dispatch.topology();
+        let topology = router.topology();
         let view = &topology.view;
         let owner = topology.destination(user.as_str()).or_else(|| view.me());
-        let Some(owner) = owner.filter(|_| dispatch.has_joined()) else {
+        let Some(owner) = owner.filter(|_| router.has_joined()) else {
             return Err(Rejection::new(503, STARTING));
         };
         // Without a ticket the client stays at the node that it connects to.
         let has_url = principal.fits_into_ticket()
             && (config.redirect == Redirect::Auto || config.advertise_url.is_some());
-        let entrance = dispatch.entrance_to(owner, view).filter(|_| has_url);
+        let entrance = router.entrance_to(owner, view).filter(|_| has_url);
         let url = entrance.map(|member| {
-            let url = dispatch.onward_url(&principal, member, &Query::onward(raw_query), 0);
+            let url = router.onward_url(&principal, member, &Query::onward(raw_query), 0);
             url.ok_or_else(|| Rejection::new(503, NO_TICKET))
         });
         let digest = view.ring.digest.to_string();

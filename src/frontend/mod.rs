@@ -22,15 +22,15 @@ use crate::limits::admission::Admission;
 use crate::limits::rate::{Rate, Used};
 use crate::net::accept::accept_all;
 use crate::net::strangers::Strangers;
-use crate::router::Dispatch;
+use crate::router::Router;
 use crate::runtime::tasks::Tasks;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::origin::AllowedOrigin;
 
 /// State shared by all client connections of a node.
 pub(crate) struct Server {
-    pub dispatch: Arc<Dispatch>,
+    pub router: Arc<Router>,
     pub config: Arc<Config>,
     pub program: Option<Program>,
     pub handle: Handle,
@@ -47,11 +47,11 @@ pub(crate) struct Server {
     /// Memory for unfinished requests of clients that are not authenticated yet.
     pub strangers: Strangers,
     /// Limits how often refused origins are logged.
-    pub foreign_pages: Mutex<Seldom>,
+    pub foreign_pages: Mutex<LogThrottle>,
     /// Limits how often clients refused for a limit are logged.
-    pub refusals: Mutex<Seldom>,
+    pub refusals: Mutex<LogThrottle>,
     /// Limits how often refused PROXY headers are logged.
-    pub proxy_headers: Mutex<Seldom>,
+    pub proxy_headers: Mutex<LogThrottle>,
     /// Logs once that a trusted proxy does not name its clients.
     pub said_nameless: Once,
     pub message_rate: Rate,
@@ -67,7 +67,7 @@ pub(crate) struct Server {
 
 impl Server {
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
-        let counters = self.dispatch.counters();
+        let counters = self.router.counters();
         accept_all(listener, counters, &self.tasks.stop, |stream, remote| {
             counters.connections.add();
             limit_unsent_bytes(&stream);

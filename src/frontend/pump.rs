@@ -42,7 +42,7 @@ use crate::protocol::{
     self, Call, Join, Receipt, Reply, Request, RequestLimits, is_message, not_the_protocol,
 };
 use crate::router::{
-    Bundles, FEED_BYTES, Joining, Objection, Session, SessionConfig, TOKEN_CHECK_MAX, Taken, wanted,
+    Batches, Denial, FEED_BYTES, Joining, Session, SessionConfig, TOKEN_CHECK_MAX, Taken, wanted,
 };
 use crate::websocket::frame::{
     self, Decoder, Deflate, Deflated, Event, Events, FrameLimits, Violation,
@@ -77,13 +77,13 @@ pub(super) fn spawn<S: Stream>(
     deflate: Option<Deflate>,
 ) {
     let tasks = client.server.tasks.clone();
-    let session = client.server.dispatch.open(config);
+    let session = client.server.router.open(config);
     tasks.spawn(async move {
         if let Some(pause) = first_pause(&client.server, &session) {
             Box::pin(tokio::time::sleep(pause)).await;
         }
         let now = Instant::now();
-        let mut pump = Pump {
+        let mut pump = ConnectionDriver {
             client: &client,
             server: &client.server,
             session: &session,
@@ -106,7 +106,7 @@ pub(super) fn spawn<S: Stream>(
             token_at: None,
             strange: 0,
             paused: false,
-            bundles: Bundles::default(),
+            batches: Batches::default(),
             read_at: None,
             ack: None,
             work: Work::default(),
@@ -120,13 +120,13 @@ pub(super) fn spawn<S: Stream>(
 /// Charges a new session to its user. Returns how long the session must wait for its `welcome`, if the user has caused too
 /// much work. Otherwise each reconnect would bring a replay of the inbox and a request for free.
 fn first_pause(server: &Server, session: &Session) -> Option<Duration> {
-    let dispatch = &server.dispatch;
-    let pause = dispatch.charge_user(session, work::SESSION);
+    let router = &server.router;
+    let pause = router.charge_user(session, work::SESSION);
     if pause < work::PAUSE_MIN {
         return None;
     }
-    dispatch.counters().reads_put_off.add();
-    let token_left = (session.expires_at()).map(|at| at.saturating_sub(dispatch.unix_ms()));
+    router.counters().reads_put_off.add();
+    let token_left = (session.expires_at()).map(|at| at.saturating_sub(router.unix_ms()));
     Some(pause.min(token_left.map_or(pause, Duration::from_millis)))
 }
 
@@ -143,7 +143,7 @@ enum Stage {
     Closing,
 }
 
-struct Pump<'a, S> {
+struct ConnectionDriver<'a, S> {
     client: &'a Admitted,
     server: &'a Server,
     session: &'a Arc<Session>,
@@ -181,7 +181,7 @@ struct Pump<'a, S> {
     /// Reading is paused: too many sends lack receipts, or too many requests for pages answers.
     paused: bool,
     /// Messages that were read and are not sent yet.
-    bundles: Bundles,
+    batches: Batches,
     /// The socket is not read before this time, because the session has caused more work than it may.
     read_at: Option<Instant>,
     /// The latest acknowledgement in the bytes just read. Acks are cumulative, so only the last one is passed on.
@@ -210,7 +210,7 @@ enum Step {
     Closed,
 }
 
-impl<S: Stream> Pump<'_, S> {
+impl<S: Stream> ConnectionDriver<'_, S> {
     async fn run(&mut self) {
         if self.serve().await.is_ok() {
             let (socket, limits) = (&mut self.socket, &self.server.frames);
@@ -220,17 +220,17 @@ impl<S: Stream> Pump<'_, S> {
                 end(socket, b"").await;
             }
         }
-        (self.server.dispatch).charge_user(self.session, self.work.take_owed_by_user());
+        (self.server.router).charge_user(self.session, self.work.take_owed_by_user());
         let outbox = self.session.outbox();
         let code = outbox.close_code();
-        tracing::debug!(node = %self.server.dispatch.me(), remote = %self.client.address(), ?code,
+        tracing::debug!(node = %self.server.router.me(), remote = %self.client.address(), ?code,
             user = %Shown::new(self.session.user().as_str()), session = %self.session.id(), "session ended");
         if code == Some(CloseCode::TooSlow.number()) {
-            self.server.dispatch.counters().slow_readers.add();
+            self.server.router.counters().slow_readers.add();
         }
         // The session is closed for others before the handler is told, because the handler may take long.
         outbox.answer_close(None);
-        self.server.dispatch.close(self.session);
+        self.server.router.close(self.session);
         if self.connection.is_some() {
             Box::pin(self.tell_close()).await;
         }
@@ -380,7 +380,7 @@ impl<S: Stream> Pump<'_, S> {
                 // The same holds for the translation of a page.
                 let start = (is_answer && frame.len() > BUSY_BYTES).then(Instant::now);
                 let times = Times {
-                    now: self.server.dispatch.unix_ms(),
+                    now: self.server.router.unix_ms(),
                     expires_at: self.session.expires_at(),
                 };
                 translator.replies(frame, times, &mut self.writing);
@@ -433,7 +433,7 @@ impl<S: Stream> Pump<'_, S> {
         };
         let queued = self.session.outbox().written(taken);
         if queued <= FEED_BYTES / 2 && self.session.take_hungry() {
-            self.server.dispatch.feed_session(self.session);
+            self.server.router.feed_session(self.session);
         }
         let has_read = written > 0 && self.stalled_at.take().is_some();
         if has_read || queued > BACKPRESSURE_BYTES {
@@ -447,7 +447,7 @@ impl<S: Stream> Pump<'_, S> {
         // An answer goes through the outbox, which wakes this task.
         let lacks_answers = self.lacks_answers();
         if lacks_answers && !self.paused {
-            self.server.dispatch.counters().sends_paused.add();
+            self.server.router.counters().sends_paused.add();
         }
         self.paused = lacks_answers;
         self.read_at = self.read_at.filter(|at| Instant::now() < *at);
@@ -521,14 +521,14 @@ impl<S: Stream> Pump<'_, S> {
                 }
                 Ok(Event::Pong(_) | Event::Deflated(_)) => {}
                 Ok(Event::Close(reason)) => {
-                    self.send_bundles();
+                    self.flush_batches();
                     self.stage = self.stage.max(Stage::Over);
                     outbox.answer_close(reason.map(|(code, _)| code));
                 }
                 Err(violation) => {
-                    self.send_bundles();
+                    self.flush_batches();
                     self.stage = self.stage.max(Stage::Over);
-                    self.server.dispatch.counters().protocol_errors.add();
+                    self.server.router.counters().protocol_errors.add();
                     outbox.finish(violation.code, violation.reason);
                     break;
                 }
@@ -541,9 +541,9 @@ impl<S: Stream> Pump<'_, S> {
             // Frees the buffer, because an idle session keeps none.
             self.unread = VecDeque::new();
         }
-        self.send_bundles();
+        self.flush_batches();
         if let Some(position) = self.ack.take() {
-            self.server.dispatch.ack(self.session, position);
+            self.server.router.ack(self.session, position);
         }
         self.settle_work();
         self.give_way().await;
@@ -564,26 +564,26 @@ impl<S: Stream> Pump<'_, S> {
     /// before it returns to a task that yields.
     async fn give_way(&mut self) {
         if self.work.ends_turn() {
-            self.send_bundles();
+            self.flush_batches();
             tokio::task::yield_now().await;
         }
     }
 
-    fn send_bundles(&mut self) {
-        (self.server.dispatch).send_bundles(self.session, &mut self.bundles);
+    fn flush_batches(&mut self) {
+        (self.server.router).flush_batches(self.session, &mut self.batches);
     }
 
     /// Postpones the next read if the session or its user has caused more work than it may.
     fn settle_work(&mut self) {
-        let dispatch = &self.server.dispatch;
-        let of_user = dispatch.charge_user(self.session, self.work.take_owed_by_user());
+        let router = &self.server.router;
+        let of_user = router.charge_user(self.session, self.work.take_owed_by_user());
         let of_user = Some(of_user).filter(|pause| *pause >= work::PAUSE_MIN);
         if let Some(pause) = self
             .work
             .pause(&self.server.work_rate, self.now)
             .max(of_user)
         {
-            (dispatch.counters().reads_put_off).add_many(u64::from(self.read_at.is_none()));
+            (router.counters().reads_put_off).add_many(u64::from(self.read_at.is_none()));
             self.read_at = Some(Instant::now() + pause);
         }
     }
@@ -610,7 +610,7 @@ impl<S: Stream> Pump<'_, S> {
     /// Checks the token and the heartbeat. An error means that the Close frame could not be written in time.
     fn on_deadline(&mut self) -> io::Result<()> {
         let now = Instant::now();
-        let counters = self.server.dispatch.counters();
+        let counters = self.server.router.counters();
         match self.close_by {
             Some(close_by) if now >= close_by => return Err(io::ErrorKind::TimedOut.into()),
             Some(_) => return Ok(()),
@@ -646,7 +646,7 @@ impl<S: Stream> Pump<'_, S> {
         let Some(expires_at) = self.session.expires_at() else {
             return;
         };
-        let left = expires_at.saturating_sub(self.server.dispatch.unix_ms());
+        let left = expires_at.saturating_sub(self.server.router.unix_ms());
         let warning = millis(self.server.config.users.expiry_warning);
         if left > warning {
             self.token_at = Some(now + Duration::from_millis(left - warning).min(TOKEN_CHECK_MAX));
@@ -717,7 +717,7 @@ impl<S: Stream> Pump<'_, S> {
                 (Ok(expires_at), None) => {
                     if let Ok(room) = RoomName::new(&room) {
                         let lease = self.subscription_lease(expires_at);
-                        (self.server.dispatch).set_lease(self.session, &Leased::Room(room), lease);
+                        (self.server.router).set_lease(self.session, &Leased::Room(room), lease);
                     }
                     let expires_at = expires_at.map_or(String::new(), |at| at.to_string());
                     let id = format!("{id}.{expires_at}");
@@ -737,7 +737,7 @@ impl<S: Stream> Pump<'_, S> {
         }
         let mut expires_at = None;
         if let Some(tokens) = &self.server.tokens {
-            let (wanted, now) = (&self.server.config.users, self.server.dispatch.unix_ms());
+            let (wanted, now) = (&self.server.config.users, self.server.router.unix_ms());
             let (keys, subscription) = (tokens.load(), (self.session.user(), room));
             let verified = keys.verify_subscription(token.reveal(), subscription, wanted, now);
             expires_at = verified.map_err(|error| not_allowed(&error))?;
@@ -750,13 +750,13 @@ impl<S: Stream> Pump<'_, S> {
 
     /// Returns the lease of a subscription token with this expiry, in milliseconds since the Unix epoch.
     fn subscription_lease(&self, expires_at: Option<u64>) -> Lease {
-        let ends_at = expires_at.and_then(|at| self.server.dispatch.instant_of(at));
+        let ends_at = expires_at.and_then(|at| self.server.router.instant_of(at));
         Lease::new(Basis::SubscriptionToken, ends_at)
     }
 
     /// Joins the rooms that a token names, without asking the handler. They get `lease`, unless the backend gives one.
     async fn join_granted(&mut self, request: Bytes, lease: Lease) {
-        let (session, dispatch) = (self.session, &self.server.dispatch);
+        let (session, router) = (self.session, &self.server.router);
         if session.outbox().is_closing() {
             return;
         }
@@ -764,7 +764,7 @@ impl<S: Stream> Pump<'_, S> {
         let Some(Request::Join(mut join)) = self.read(&message) else {
             return;
         };
-        let rules = dispatch.config.access.load_full();
+        let rules = router.config.access.load_full();
         let actions: Vec<_> = join.rooms.iter().map(|it| Action::Join(&it.room)).collect();
         let Some(checked) = self.check(lease.basis, &actions).await else {
             return;
@@ -789,9 +789,9 @@ impl<S: Stream> Pump<'_, S> {
         let leases = leases.filter(|(it, _)| it.refused.is_none());
         let leases = leases.map(|(it, lease)| (Leased::Room(it.room.clone()), lease));
         let leases: Vec<_> = leases.collect();
-        let joining = self.server.dispatch.begin_join(self.session, join)?;
+        let joining = self.server.router.begin_join(self.session, join)?;
         for (room, lease) in leases {
-            self.server.dispatch.set_lease(self.session, &room, lease);
+            self.server.router.set_lease(self.session, &room, lease);
         }
         Some(joining)
     }
@@ -817,7 +817,7 @@ impl<S: Stream> Pump<'_, S> {
         };
         if !matches!(request, Request::Send(_)) {
             // Requests are carried out in order.
-            self.send_bundles();
+            self.flush_batches();
         }
         if let Request::Call(call) = request {
             return Box::pin(self.answer_call(call)).await;
@@ -826,15 +826,15 @@ impl<S: Stream> Pump<'_, S> {
             request,
             Request::Join(_) | Request::Presence { .. } | Request::RoomPresence { .. }
         );
-        let rules = is_lasting.then(|| server.dispatch.config.access.load_full());
+        let rules = is_lasting.then(|| server.router.config.access.load_full());
         // Lists are checked step by step.
         let is_list = wanted(self.session, &request, 1).is_some();
         let action = wanted(self.session, &request, 0);
-        let is_allowed = !is_list && action.is_none_or(|it| self.objection(it).is_none());
+        let is_allowed = !is_list && action.is_none_or(|it| self.denial(it).is_none());
         let joining = if is_allowed && self.connection.is_none() {
             self.take_request(request)
         } else {
-            self.send_bundles();
+            self.flush_batches();
             Box::pin(self.judge(request)).await
         };
         if let Some(rules) = rules {
@@ -845,7 +845,7 @@ impl<S: Stream> Pump<'_, S> {
         }
         // A new token changes the rights for the requests that follow.
         if self.session.take_recheck() {
-            self.send_bundles();
+            self.flush_batches();
             Box::pin(self.recheck(Change::Token)).await;
         }
     }
@@ -863,7 +863,7 @@ impl<S: Stream> Pump<'_, S> {
             }
             Message::Binary(_) => Err(not_the_protocol("this protocol has no binary messages")),
         };
-        let is_strange = matches!(&parsed, Err(refusal) if refusal.is_strange);
+        let is_malformed = matches!(&parsed, Err(refusal) if refusal.is_malformed);
         let id = (parsed.as_ref()).map_or_else(|it| it.id.as_deref(), Request::id);
         let is_free = parsed.as_ref().is_ok_and(Request::is_free);
         let passes = is_free || self.admit(id);
@@ -886,17 +886,17 @@ impl<S: Stream> Pump<'_, S> {
             }
             Err(refusal) if passes => {
                 if refusal.code == ErrorCode::TooLarge {
-                    self.server.dispatch.counters().requests_too_large.add();
+                    self.server.router.counters().requests_too_large.add();
                 }
                 self.session.tell(&Reply::from(&refusal));
                 None
             }
             _ => None,
         };
-        self.strange = if is_strange { self.strange + 1 } else { 0 };
+        self.strange = if is_malformed { self.strange + 1 } else { 0 };
         if self.strange >= STRANGE_MAX {
             let reason = "ten invalid messages in a row";
-            self.send_bundles();
+            self.flush_batches();
             (self.session.outbox()).finish(CloseCode::NotTheProtocol, reason);
         }
         request
@@ -923,38 +923,38 @@ impl<S: Stream> Pump<'_, S> {
             self.refused = self.refused.saturating_sub(1);
             return true;
         }
-        let counters = self.server.dispatch.counters();
+        let counters = self.server.router.counters();
         counters.rate_limited.add();
         self.refused = self.refused.saturating_add(1);
         let refused_max = self.server.config.limits.message_burst.saturating_mul(2);
         if self.session.is_raw() || self.refused >= refused_max {
             let reason = "the client keeps sending too many messages";
-            self.send_bundles();
+            self.flush_batches();
             let first = self.session.outbox().finish(CloseCode::RateLimited, reason);
             counters.sessions_over_rate.add_many(u64::from(first));
         }
         false
     }
 
-    fn objection(&mut self, action: Action<'_>) -> Option<Objection> {
-        (self.server.dispatch).objection(self.session, Basis::Request, action, &mut self.work)
+    fn denial(&mut self, action: Action<'_>) -> Option<Denial> {
+        (self.server.router).denial(self.session, Basis::Request, action, &mut self.work)
     }
 
     /// Checks up to [`OF_USER_MAX`] actions at the same time, and asks the backend where it decides. Returns `None` if the
     /// session loses its rights meanwhile.
     async fn check(&mut self, basis: Basis, actions: &[Action<'_>]) -> Option<Checked> {
-        let (session, dispatch) = (self.session, &*self.server.dispatch);
+        let (session, router) = (self.session, &*self.server.router);
         let backend = self.server.access_backend.as_ref();
         let deadline = Instant::now() + backend.map_or(Duration::ZERO, |it| it.patience());
         let mut checked = Checked::default();
         for (some, first) in actions.chunks(OF_USER_MAX).zip((0..).step_by(OF_USER_MAX)) {
             self.give_way().await;
-            let objections = (first..).zip(some).filter_map(|(place, action)| {
-                let objection = dispatch.objection(session, basis, *action, &mut self.work)?;
-                Some((place, objection))
+            let denials = (first..).zip(some).filter_map(|(place, action)| {
+                let denial = router.denial(session, basis, *action, &mut self.work)?;
+                Some((place, denial))
             });
-            let objections: Vec<_> = objections.collect();
-            if objections.is_empty() {
+            let denials: Vec<_> = denials.collect();
+            if denials.is_empty() {
                 continue;
             }
             // The client is not read meanwhile. So the backend is not asked about the rest of a long list after it
@@ -964,12 +964,10 @@ impl<S: Stream> Pump<'_, S> {
                     && !session.outbox().is_closing()
                     && !checked.refusals.iter().any(is_unanswered)
             });
-            let answers = objections.into_iter().map(|(place, objection)| async move {
-                let answer = match (objection, backend) {
-                    (Objection::Ask(question), Some(backend)) => {
-                        backend.ask(&question, dispatch).await
-                    }
-                    (objection, _) => Err(objection.unasked()),
+            let answers = denials.into_iter().map(|(place, denial)| async move {
+                let answer = match (denial, backend) {
+                    (Denial::Ask(question), Some(backend)) => backend.ask(&question, router).await,
+                    (denial, _) => Err(denial.unasked()),
                 };
                 (place, answer)
             });
@@ -981,7 +979,7 @@ impl<S: Stream> Pump<'_, S> {
             }
         }
         if !checked.refusals.is_empty() {
-            dispatch.counters().not_allowed.add();
+            router.counters().not_allowed.add();
         }
         Some(checked)
     }
@@ -1020,7 +1018,7 @@ impl<S: Stream> Pump<'_, S> {
                     Verdict::Rewrite { to, body } => {
                         let body = body.as_str();
                         let send = protocol::Send { to, body, ..send };
-                        server.dispatch.send_rewritten(self.session, send);
+                        server.router.send_rewritten(self.session, send);
                     }
                     Verdict::Refuse(refusal) => self.session.fail(&send.id, refusal),
                     Verdict::Taken => self.session.tell_receipt(&send.id, &Receipt::Sent),
@@ -1055,7 +1053,7 @@ impl<S: Stream> Pump<'_, S> {
         self.take_request(request);
         for (place, lease) in leases {
             let key = Leased::Presence(watched[place].clone());
-            self.server.dispatch.set_lease(self.session, &key, lease);
+            self.server.router.set_lease(self.session, &key, lease);
         }
         None
     }
@@ -1079,7 +1077,7 @@ impl<S: Stream> Pump<'_, S> {
                 let subject = Subject::new(session.user(), claims.as_deref());
                 Question::call(&subject, &method, body)
             };
-            let answer = backend.call(&question, server.dispatch.counters());
+            let answer = backend.call(&question, server.router.counters());
             result = self.wait_for_backend(Box::pin(answer)).await;
             if result.is_none() {
                 return;
@@ -1105,19 +1103,19 @@ impl<S: Stream> Pump<'_, S> {
 
     /// Carries out a request. Returns the rooms that are still to be joined.
     fn take_request(&mut self, request: Request<'_>) -> Option<Joining> {
-        let dispatch = &self.server.dispatch;
+        let router = &self.server.router;
         match request {
             // Calls have been answered before.
             Request::Ack { position: None } | Request::Call(_) => {}
             Request::Ack { position: Some(at) } => match self.ack.replace(at) {
                 // Acks may arrive out of order; the highest position counts.
                 Some(before) if before.epoch == at.epoch => self.ack = Some(before.max(at)),
-                Some(before) => dispatch.ack(self.session, before),
+                Some(before) => router.ack(self.session, before),
                 None => {}
             },
-            Request::Send(send) => dispatch.send_soon(self.session, &send, &mut self.bundles),
-            Request::Join(join) => return dispatch.begin_join(self.session, join),
-            Request::Leave { id, room } => dispatch.leave_room(self.session, &id, &room),
+            Request::Send(send) => router.enqueue(self.session, &send, &mut self.batches),
+            Request::Join(join) => return router.begin_join(self.session, join),
+            Request::Leave { id, room } => router.leave_room(self.session, &id, &room),
             Request::Presence {
                 id,
                 users,
@@ -1125,7 +1123,7 @@ impl<S: Stream> Pump<'_, S> {
             } => {
                 let inboxes: Vec<_> = users.iter().map(StreamKey::from).collect();
                 if self.watch(&id, &inboxes, subscribe) {
-                    dispatch.presence(self.session, &id, users);
+                    router.presence(self.session, &id, users);
                 }
             }
             Request::RoomPresence {
@@ -1135,10 +1133,10 @@ impl<S: Stream> Pump<'_, S> {
                 subscribe,
             } => {
                 if self.watch(&id, &[StreamKey::Room(room.clone())], subscribe) {
-                    dispatch.room_presence(self.session, &id, room, after);
+                    router.room_presence(self.session, &id, room, after);
                 }
             }
-            Request::History { id, room, page } => dispatch.history(self.session, &id, room, page),
+            Request::History { id, room, page } => router.history(self.session, &id, room, page),
             Request::Auth { id, token } => self.renew(&id, &token),
             Request::Ping { id } => {
                 self.session.tell(&Reply::Pong { id: id.as_deref() });
@@ -1149,7 +1147,7 @@ impl<S: Stream> Pump<'_, S> {
 
     /// Joins the rooms of a list, and yields after each turn's worth of work.
     async fn join(&mut self, mut joining: Joining) {
-        while self.server.dispatch.join_next(&mut joining) {
+        while self.server.router.join_next(&mut joining) {
             self.work.step(work::ROOM);
             self.give_way().await;
         }
@@ -1157,7 +1155,7 @@ impl<S: Stream> Pump<'_, S> {
 
     /// Subscribes to changes of presence, or unsubscribes, if the request says so. Returns false if that was refused.
     fn watch(&self, id: &str, keys: &[StreamKey], subscribe: Option<bool>) -> bool {
-        let watch = |wanted| self.server.dispatch.watch(self.session, keys, wanted);
+        let watch = |wanted| self.server.router.watch(self.session, keys, wanted);
         let watched = subscribe.map_or(Ok(()), watch);
         watched
             .map_err(|refusal| self.session.fail(id, refusal))
@@ -1167,11 +1165,11 @@ impl<S: Stream> Pump<'_, S> {
     /// Replaces the session's token. If the new token is invalid, the session keeps the old one.
     fn renew(&mut self, id: &str, token: &Hidden) {
         if let Err(refusal) = self.replace_token(token) {
-            self.server.dispatch.counters().unauthorized.add();
+            self.server.router.counters().unauthorized.add();
             return self.session.fail(id, refusal);
         }
         self.token_at = Some(Instant::now());
-        self.server.dispatch.check_token(self.session);
+        self.server.router.check_token(self.session);
         self.session.tell(&Reply::Renewed { id });
     }
 
@@ -1180,7 +1178,7 @@ impl<S: Stream> Pump<'_, S> {
             let message = "this node takes no tokens: it runs with --insecure-users";
             return Err(Refusal::new(ErrorCode::Unsupported, message));
         };
-        let (wanted, now) = (&self.server.config.users, self.server.dispatch.unix_ms());
+        let (wanted, now) = (&self.server.config.users, self.server.router.unix_ms());
         let verified = tokens.load().verify(token.reveal(), wanted, now);
         let principal = verified.map_err(|error| not_allowed(&error))?;
         let refusal = || Refusal::new(ErrorCode::NotAllowed, "the token is another user's");
@@ -1190,7 +1188,7 @@ impl<S: Stream> Pump<'_, S> {
     /// Checks the session's rooms and subscriptions again, and withdraws those that are no longer allowed.
     async fn recheck(&mut self, change: Change) {
         for leased in self.session.leased() {
-            let cost = self.server.dispatch.review(self.session, &leased, change);
+            let cost = self.server.router.review(self.session, &leased, change);
             self.work.add(cost.max(work::FRAME));
             self.give_way().await;
         }
@@ -1199,7 +1197,7 @@ impl<S: Stream> Pump<'_, S> {
     /// Checks the session again if the node no longer has the `rules` of a request. The node's check of all sessions
     /// may have come before the request was carried out.
     async fn recheck_if_changed(&mut self, rules: &Arc<Access>) {
-        if !Arc::ptr_eq(rules, &self.server.dispatch.config.access.load()) {
+        if !Arc::ptr_eq(rules, &self.server.router.config.access.load()) {
             self.recheck(Change::Rules).await;
         }
     }
@@ -1226,9 +1224,9 @@ impl<S: Stream> Pump<'_, S> {
         let answer = self.wait_for(AssertUnwindSafe(call).catch_unwind()).await;
         if answer.is_err() {
             let user = Shown::new(self.session.user().as_str());
-            tracing::error!(node = %self.server.dispatch.me(), %user,
+            tracing::error!(node = %self.server.router.me(), %user,
                 "a handler panicked; its session is closed");
-            self.server.dispatch.counters().handler_panics.add();
+            self.server.router.counters().handler_panics.add();
             let reason = "the program that serves this session failed";
             self.session.outbox().finish(CloseCode::Internal, reason);
         }
@@ -1271,9 +1269,9 @@ impl<S: Stream> Pump<'_, S> {
     }
 }
 
-impl<S> Drop for Pump<'_, S> {
+impl<S> Drop for ConnectionDriver<'_, S> {
     fn drop(&mut self) {
-        self.server.dispatch.close(self.session);
+        self.server.router.close(self.session);
     }
 }
 

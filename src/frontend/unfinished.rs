@@ -52,7 +52,7 @@ impl<'a> Unfinished<'a> {
         reservation.resize(bytes);
         let next = reservation.evicted.run_until_cancelled(next).await;
         if next.is_none() {
-            server.dispatch.counters().unfinished_evicted.add();
+            server.router.counters().unfinished_evicted.add();
         }
         next
     }

@@ -15,14 +15,14 @@ use crate::protocol::api::route::ROOM_USERS_MAX;
 use crate::protocol::{
     Messages, Page, Qos, Receipt, Recipient, Send as Request, check_promise, is_request_id,
 };
-use crate::router::Dispatch;
+use crate::router::Router;
 use crate::subscriptions::roster::RosterPage;
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.
 #[derive(Debug, Clone)]
 pub struct Handle {
-    pub(crate) dispatch: Arc<Dispatch>,
+    pub(crate) router: Arc<Router>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -96,7 +96,7 @@ impl Handle {
         if self.stop.is_cancelled() {
             return Err(ErrorCode::Unreachable.into());
         }
-        if body.as_str().len() > self.dispatch.config.node.limits.message_bytes_max {
+        if body.as_str().len() > self.router.config.node.limits.message_bytes_max {
             return Err(ErrorCode::TooLarge.into());
         }
         let qos = options.qos.unwrap_or_else(|| Qos::default_for(&to));
@@ -113,7 +113,7 @@ impl Handle {
             notify: options.notify,
             echo: true,
         };
-        Ok(self.dispatch.send_of_backend(from, &send, None))
+        Ok(self.router.send_of_backend(from, &send, None))
     }
 
     /// Returns the sessions of a user on all nodes, as known to the user's owner.
@@ -121,7 +121,7 @@ impl Handle {
     /// # Errors
     /// [`ErrorCode::Unreachable`] if no owner has answered in time.
     pub async fn sessions_of(&self, user: &UserId) -> Result<Vec<UserSession>, ErrorCode> {
-        let known = self.unless_stopped(self.dispatch.user(user), ErrorCode::Unreachable);
+        let known = self.unless_stopped(self.router.user(user), ErrorCode::Unreachable);
         known.await.map(|known| known.sessions)
     }
 
@@ -130,7 +130,7 @@ impl Handle {
     /// # Errors
     /// [`ErrorCode::Unknown`] if a node has not answered in time. The sessions on the other nodes are closed.
     pub async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
-        let closed = self.dispatch.disconnect(user);
+        let closed = self.router.disconnect(user);
         self.unless_stopped(closed, ErrorCode::Unknown).await
     }
 
@@ -143,7 +143,7 @@ impl Handle {
     }
 
     async fn messages(&self, stream: &StreamKey, page: Page) -> Result<Messages, ErrorCode> {
-        let messages = self.dispatch.messages(stream, page);
+        let messages = self.router.messages(stream, page);
         self.unless_stopped(messages, ErrorCode::Unreachable).await
     }
 
@@ -167,7 +167,7 @@ impl Handle {
     }
 
     async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
-        let removed = self.dispatch.remove(removal);
+        let removed = self.router.remove(removal);
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
 
@@ -232,7 +232,7 @@ impl Room {
     /// [`ErrorCode::Unreachable`] if no owner has answered in time.
     pub async fn members(&self, after: Option<&UserId>) -> Result<RosterPage, ErrorCode> {
         let handle = &self.handle;
-        let members = handle.dispatch.room(&self.name, after, ROOM_USERS_MAX);
+        let members = handle.router.room(&self.name, after, ROOM_USERS_MAX);
         handle.unless_stopped(members, ErrorCode::Unreachable).await
     }
 }

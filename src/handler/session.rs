@@ -128,8 +128,8 @@ impl Session {
     ///
     /// Returns false if the session is closing, or if the message is dropped because the client reads too slowly.
     pub fn send(&self, from: &UserId, body: impl Into<Body>) -> bool {
-        let (dispatch, body) = (&self.handle().dispatch, body.into());
-        dispatch.say(&self.0.0.session, from, &new_id(), body.as_str())
+        let (router, body) = (&self.handle().router, body.into());
+        router.say(&self.0.0.session, from, &new_id(), body.as_str())
     }
 
     /// Adds the session to a room, as if its client had asked, but without a receipt. Returns when the session is in
@@ -143,14 +143,14 @@ impl Session {
             return Err(ErrorCode::Unknown);
         }
         let handle = self.handle();
-        let joined = (handle.dispatch).join_of_program(&self.0.0.session, room)?;
+        let joined = (handle.router).join_of_program(&self.0.0.session, room)?;
         let joined = async { joined.await.unwrap_or(Err(ErrorCode::Unknown)) };
         handle.unless_stopped(joined, ErrorCode::Unknown).await
     }
 
     /// Removes the session from a room, without a receipt. Returns true if it was in the room.
     pub fn leave(&self, room: &RoomName) -> bool {
-        (self.handle().dispatch).leave(&self.0.0.session, room)
+        (self.handle().router).leave(&self.0.0.session, room)
     }
 }
 

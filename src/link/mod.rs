@@ -1,4 +1,4 @@
-//! The requests between nodes, the queue of requests to one node, and the lanes of messages that wait for an outcome.
+//! The requests between nodes, the queue of requests to one node, and the send queues of messages that wait for an outcome.
 //!
 //! A link has two lines. Messages of clients wait while the window is full. All other requests (replication,
 //! deliveries, registrations) go first and do not count in the window, because nodes need them to answer each other's
@@ -576,9 +576,9 @@ impl<T> Link<T> {
 
 // ---- messages without an outcome ----------------------------------------------------------------
 
-/// Minimum wait before a lane sends again. Lanes wait for a quarter of the time since their first refusal.
+/// Minimum wait before a send queue sends again. SendQueues wait for a quarter of the time since their first refusal.
 const RETRY_MIN: Duration = Duration::from_millis(50);
-/// Maximum wait before a lane sends again. A new view ends the wait.
+/// Maximum wait before a send queue sends again. A new view ends the wait.
 const RETRY_MAX: Duration = Duration::from_millis(500);
 /// No message joins an attempt with so many bytes.
 const ATTEMPT_BYTES: usize = 16 * 1024;
@@ -593,32 +593,32 @@ pub enum Source {
 
 /// The messages of this node's senders to some recipients, until they have an outcome. `S` is the handle of a sender.
 ///
-/// A lane has the messages from one [`Source`] to one recipient, in order. Messages that wait are sent together. They
+/// A send queue has the messages from one [`Source`] to one recipient, in order. Messages that wait are sent together. They
 /// name the message before them if that has no outcome either. The owner accepts them only after it and in their order,
 /// so a new owner keeps the order, too.
 ///
-/// After a refusal that is not final, the lane waits and then sends its first message again, with the same id, as
+/// After a refusal that is not final, the send queue waits and then sends its first message again, with the same id, as
 /// another *attempt*. The others follow in order once the first one has an outcome. So an owner that is busy for some
-/// seconds gets one message at a time from each lane. Repeats are safe, because the owner recognises the id.
+/// seconds gets one message at a time from each send queue. Repeats are safe, because the owner recognises the id.
 #[derive(Debug)]
-pub(crate) struct Lanes<S> {
-    by_key: Map<(StreamKey, Source), Lane<S>>,
-    /// Number of lanes so far.
+pub(crate) struct SendQueues<S> {
+    by_key: Map<(StreamKey, Source), SendQueue<S>>,
+    /// Number of send queues so far.
     begun: u64,
-    /// Lanes that may have a message to send.
+    /// SendQueues that may have a message to send.
     ready: VecDeque<(StreamKey, Source)>,
 }
 
 #[derive(Debug)]
-struct Lane<S> {
+struct SendQueue<S> {
     /// Messages, in the order of their numbers and deadlines.
     items: VecDeque<Item<S>>,
-    /// Number of the next message. No other lane ever uses the same numbers.
+    /// Number of the next message. No other send queue ever uses the same numbers.
     next: u64,
     attempt: u32,
     /// Number of the last message that was sent in this attempt.
     sent: u64,
-    /// Time of the next attempt, if the lane waits for it.
+    /// Time of the next attempt, if the send queue waits for it.
     retry_at: Option<Duration>,
     /// Time of the first refusal since the last success or new view.
     refused_since: Option<Duration>,
@@ -639,13 +639,13 @@ pub struct Item<S> {
 /// Identifies an attempt to send some messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ticket {
-    pub lane: (StreamKey, Source),
+    pub send_queue: (StreamKey, Source),
     /// Numbers of the messages. Their ids are not enough, because the same id may come again.
     numbers: Range<u64>,
     attempt: u32,
 }
 
-impl<S> Default for Lanes<S> {
+impl<S> Default for SendQueues<S> {
     fn default() -> Self {
         Self {
             by_key: Map::default(),
@@ -655,7 +655,7 @@ impl<S> Default for Lanes<S> {
     }
 }
 
-impl<S> Lanes<S> {
+impl<S> SendQueues<S> {
     /// Queues messages. [`Self::next_attempt`] returns them when they are due. `trace` is that of the first one.
     pub fn push(
         &mut self,
@@ -664,9 +664,9 @@ impl<S> Lanes<S> {
         mut trace: Option<Box<TraceContext>>,
         deadline: Duration,
     ) {
-        let lane = self.by_key.entry(key.clone()).or_insert_with(|| {
+        let send_queue = self.by_key.entry(key.clone()).or_insert_with(|| {
             self.begun += 1;
-            Lane {
+            SendQueue {
                 items: VecDeque::new(),
                 // Above 0, because `sent` is 0 until a message is sent.
                 next: self.begun << 32 | 1,
@@ -677,16 +677,16 @@ impl<S> Lanes<S> {
             }
         });
         for (sender, message) in messages {
-            lane.items.push_back(Item {
+            send_queue.items.push_back(Item {
                 sender,
                 message,
                 trace: trace.take(),
                 deadline,
-                number: lane.next,
+                number: send_queue.next,
                 in_flight: 0,
                 maybe: false,
             });
-            lane.next += 1;
+            send_queue.next += 1;
         }
         self.ready.push_back(key);
     }
@@ -694,35 +694,40 @@ impl<S> Lanes<S> {
     /// Returns the next messages to send, with the ticket for [`Self::outcome`].
     pub fn next_attempt(&mut self) -> Option<(Append, Ticket)> {
         while let Some(key) = self.ready.pop_front() {
-            let Some(lane) = self.by_key.get_mut(&key) else {
+            let Some(send_queue) = self.by_key.get_mut(&key) else {
                 continue;
             };
-            let Some(index) = lane.next() else { continue };
-            let previous = index.checked_sub(1).map(|index| &lane.items[index].message);
+            let Some(index) = send_queue.next() else {
+                continue;
+            };
+            let previous = index
+                .checked_sub(1)
+                .map(|index| &send_queue.items[index].message);
             let previous = previous.map(|message| message.key(&key.0));
-            let trace = lane.items[index].trace.clone();
+            let trace = send_queue.items[index].trace.clone();
             let (mut messages, mut bytes) = (Vec::new(), 0);
-            for item in lane.items.range_mut(index..) {
-                let begins_anew = lane.refused_since.is_some() || item.trace.is_some();
-                let fits = !begins_anew && bytes < ATTEMPT_BYTES && item.number == lane.sent + 1;
+            for item in send_queue.items.range_mut(index..) {
+                let begins_anew = send_queue.refused_since.is_some() || item.trace.is_some();
+                let fits =
+                    !begins_anew && bytes < ATTEMPT_BYTES && item.number == send_queue.sent + 1;
                 if !messages.is_empty() && !fits {
                     break;
                 }
                 item.in_flight += 1;
-                lane.sent = item.number;
+                send_queue.sent = item.number;
                 bytes += size_of::<Message>() + item.message.size();
                 messages.push(item.message.clone());
             }
-            if lane.next().is_some() {
+            if send_queue.next().is_some() {
                 self.ready.push_front(key.clone());
             }
             let ticket = Ticket {
-                numbers: lane.sent + 1 - messages.len() as u64..lane.sent + 1,
-                attempt: lane.attempt,
-                lane: key,
+                numbers: send_queue.sent + 1 - messages.len() as u64..send_queue.sent + 1,
+                attempt: send_queue.attempt,
+                send_queue: key,
             };
             let append = Append {
-                to: ticket.lane.0.clone(),
+                to: ticket.send_queue.0.clone(),
                 messages,
                 previous,
                 trace,
@@ -741,20 +746,21 @@ impl<S> Lanes<S> {
         (all, answer): (Outcome, &Answer),
         mut settle: impl FnMut(Item<S>, Outcome),
     ) {
-        let Some((place, _, lane)) = self.by_key.get_full_mut(&ticket.lane) else {
+        let Some((place, _, send_queue)) = self.by_key.get_full_mut(&ticket.send_queue) else {
             return;
         };
-        let is_current = ticket.attempt == lane.attempt;
+        let is_current = ticket.attempt == send_queue.attempt;
         for (position, number) in ticket.numbers.clone().enumerate() {
             let outcome = match answer {
                 Answer::Appended { outcomes, .. } => outcomes.get(position).copied(),
                 _ => Some(all),
             };
             let outcome = outcome.unwrap_or(Outcome::Unknown);
-            let Ok(index) = (lane.items).binary_search_by_key(&number, |item| item.number) else {
+            let Ok(index) = (send_queue.items).binary_search_by_key(&number, |item| item.number)
+            else {
                 continue;
             };
-            let item = &mut lane.items[index];
+            let item = &mut send_queue.items[index];
             item.in_flight = item.in_flight.saturating_sub(1);
             item.maybe |= outcome == Outcome::Unknown;
             let is_final = match outcome {
@@ -769,31 +775,31 @@ impl<S> Lanes<S> {
                 _ => false,
             };
             if is_final {
-                lane.refused_since = None;
-                if let Some(item) = lane.items.remove(index) {
+                send_queue.refused_since = None;
+                if let Some(item) = send_queue.items.remove(index) {
                     settle(item, outcome);
                 }
             } else if is_current
                 && outcome == Outcome::OutOfOrder
-                && (index == 0 || lane.sent < number)
+                && (index == 0 || send_queue.sent < number)
             {
                 // The message before this one has its outcome now, so this one is sent again at once.
-                lane.sent = lane.sent.min(number - 1);
+                send_queue.sent = send_queue.sent.min(number - 1);
             } else if is_current {
-                let since = *lane.refused_since.get_or_insert(now);
+                let since = *send_queue.refused_since.get_or_insert(now);
                 let pause = (now.saturating_sub(since) / 4).clamp(RETRY_MIN, RETRY_MAX);
-                lane.retry_at.get_or_insert(now + pause);
+                send_queue.retry_at.get_or_insert(now + pause);
             }
         }
-        if lane.items.is_empty() {
+        if send_queue.items.is_empty() {
             self.by_key.swap_remove_index(place);
-        } else if lane.next().is_some() {
-            self.ready.push_back(ticket.lane.clone());
+        } else if send_queue.next().is_some() {
+            self.ready.push_back(ticket.send_queue.clone());
         }
     }
 
-    /// Begins the next attempt of each lane that has waited long enough, or of all waiting lanes if there is `news`.
-    /// Drops lanes whose sender `is_gone`, because the client sends the messages again. Returns expired messages.
+    /// Begins the next attempt of each send queue that has waited long enough, or of all waiting send queues if there is `news`.
+    /// Drops send queues whose sender `is_gone`, because the client sends the messages again. Returns expired messages.
     pub fn tick(
         &mut self,
         now: Duration,
@@ -801,13 +807,20 @@ impl<S> Lanes<S> {
         is_gone: impl Fn(&S) -> bool,
     ) -> Vec<(Item<S>, Outcome)> {
         let (mut expired, ready) = (Vec::new(), &mut self.ready);
-        self.by_key.retain(|key, lane| {
-            // All messages of a lane are of the same session, or of backends, which are never gone.
-            if lane.items.front().is_some_and(|item| is_gone(&item.sender)) {
+        self.by_key.retain(|key, send_queue| {
+            // All messages of a send queue are of the same session, or of backends, which are never gone.
+            if send_queue
+                .items
+                .front()
+                .is_some_and(|item| is_gone(&item.sender))
+            {
                 return false;
             }
-            while lane.items.front().is_some_and(|item| item.deadline <= now)
-                && let Some(item) = lane.items.pop_front()
+            while send_queue
+                .items
+                .front()
+                .is_some_and(|item| item.deadline <= now)
+                && let Some(item) = send_queue.items.pop_front()
             {
                 let outcome = if item.maybe || item.in_flight > 0 {
                     Outcome::Unknown
@@ -816,28 +829,31 @@ impl<S> Lanes<S> {
                 };
                 expired.push((item, outcome));
             }
-            if lane.retry_at.is_some_and(|at| at <= now || news) {
-                lane.retry_at = None;
-                lane.attempt += 1;
-                lane.sent = 0;
+            if send_queue.retry_at.is_some_and(|at| at <= now || news) {
+                send_queue.retry_at = None;
+                send_queue.attempt += 1;
+                send_queue.sent = 0;
                 if news {
-                    lane.refused_since = Some(now);
+                    send_queue.refused_since = Some(now);
                 }
             }
-            if lane.next().is_some() {
+            if send_queue.next().is_some() {
                 ready.push_back(key.clone());
             }
-            !lane.items.is_empty()
+            !send_queue.items.is_empty()
         });
         expired
     }
 
     pub fn len(&self) -> usize {
-        self.by_key.values().map(|lane| lane.items.len()).sum()
+        self.by_key
+            .values()
+            .map(|send_queue| send_queue.items.len())
+            .sum()
     }
 }
 
-impl<S> Lane<S> {
+impl<S> SendQueue<S> {
     /// Returns the place of the next message to send. After a refusal, only the first message is sent.
     fn next(&self) -> Option<usize> {
         let index = self.items.partition_point(|item| item.number <= self.sent);
@@ -847,7 +863,7 @@ impl<S> Lane<S> {
 }
 
 #[cfg(test)]
-mod lane_tests;
+mod send_queue_tests;
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::router::Counters;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -18,7 +18,7 @@ pub(crate) async fn accept_all(
     stop: &CancellationToken,
     mut take: impl FnMut(TcpStream, SocketAddr),
 ) {
-    let mut failures = Seldom::default();
+    let mut failures = LogThrottle::default();
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, remote)) => {
@@ -30,7 +30,7 @@ pub(crate) async fn accept_all(
             }
             Err(error) => {
                 counters.accept_errors.add();
-                if let Some(failures) = failures.due() {
+                if let Some(failures) = failures.allow() {
                     let at = listener.local_addr().ok();
                     tracing::warn!(?at, %error, failures, "cannot accept connections");
                 }

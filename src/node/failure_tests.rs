@@ -29,7 +29,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
 }
 
 fn state_at(observer: &Node, of: &Node) -> Option<MemberState> {
-    let topology = observer.handle.dispatch.topology();
+    let topology = observer.handle.router.topology();
     topology.view.member(&of.ready.id).map(|it| it.state)
 }
 
@@ -62,9 +62,9 @@ async fn a_panic_under_the_lock_of_a_shard_stops_only_that_node() {
     let second = start("n2", 1, Some(&first)).await;
     until("n2 is a member", || state_at(&first, &second).is_some()).await;
     // As in a call of a handler, whose panics are caught.
-    let dispatch = &second.handle.dispatch;
-    let id = dispatch.partitions().next().unwrap();
-    let panics = AssertUnwindSafe(|| dispatch.look_at(id, |_| panic!("on purpose")));
+    let router = &second.handle.router;
+    let id = router.partitions().next().unwrap();
+    let panics = AssertUnwindSafe(|| router.look_at(id, |_| panic!("on purpose")));
     assert!(std::panic::catch_unwind(panics).is_err());
     assert_eq!(failure_of(&second).await.1, POISONED);
     let is_down = || state_at(&first, &second) == Some(MemberState::Down);
@@ -85,7 +85,7 @@ async fn a_panic_in_an_essential_task_or_its_helper_stops_the_node() {
 #[tokio::test]
 async fn a_panic_of_a_connection_stops_the_node_only_if_it_has_poisoned_a_lock() {
     let node = start("n1", 1, None).await;
-    let panics = || node.handle.dispatch.counters().connection_panics.get();
+    let panics = || node.handle.router.counters().connection_panics.get();
     node.tasks.spawn(async { panic!("on purpose") });
     until("the panic is counted", || panics() == 1).await;
     assert_eq!(status(&node, "/healthz"), 200);
@@ -129,7 +129,7 @@ async fn a_node_is_unhealthy_and_down_for_as_long_as_a_network_thread_stands_sti
     until("both are members again", || are_all(MemberState::Alive)).await;
     for node in &stalling {
         assert_eq!(status(node, "/healthz"), 200);
-        assert_eq!(node.handle.dispatch.counters().network_stalls.get(), 1);
+        assert_eq!(node.handle.router.counters().network_stalls.get(), 1);
     }
 }
 
@@ -143,5 +143,5 @@ async fn a_network_thread_that_works_for_seconds_is_not_stalled() {
         }
     });
     working.await.unwrap();
-    assert_eq!(node.handle.dispatch.counters().network_stalls.get(), 0);
+    assert_eq!(node.handle.router.counters().network_stalls.get(), 0);
 }

@@ -42,7 +42,7 @@ use crate::link::wire::GossipCodec;
 use crate::membership::{Identity, Input, Membership};
 use crate::peer::{Command, Driver, Gate};
 use crate::ring::view::{Member, MemberState, View};
-use crate::router::{Clock as _, Dispatch, DispatchConfig, SystemClock, TICK};
+use crate::router::{Clock as _, Router, RouterConfig, SystemClock, TICK};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
 use crate::websocket::frame::{Compressor, FrameLimits};
@@ -263,24 +263,24 @@ impl Node {
         let ready = Ready::new(&config, client, peer, admin);
 
         let membership = membership(&config, &ready, generation);
-        let settings = DispatchConfig::new(&config, Arc::clone(&trust.access));
+        let settings = RouterConfig::new(&config, Arc::clone(&trust.access));
         // Session ids start at a random number, so that they do not reveal the load.
         let first_session = rand::random_range(0..1 << 48);
         let clock = Arc::new(SystemClock);
-        let mut dispatch = Dispatch::new(membership.view(), settings, first_session, clock)
+        let mut router = Router::new(membership.view(), settings, first_session, clock)
             .with_webhooks(webhook.as_ref().map(|it| Arc::clone(&it.webhooks)));
         if trust.tokens.is_some() {
-            dispatch = dispatch.with_tickets(TicketKey(rand::random()));
+            router = router.with_tickets(TicketKey(rand::random()));
         }
-        let (dispatch, keeper) = storage::open(dispatch, &config)?;
+        let (router, journal_writer) = storage::open(router, &config)?;
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
-            dispatch.join();
+            router.join();
         }
-        let gate = Arc::new(Gate::new(&config, trust.peers, Arc::clone(&dispatch)));
+        let gate = Arc::new(Gate::new(&config, trust.peers, Arc::clone(&router)));
         let driver = Driver::new(membership, config.seeds.clone(), Arc::clone(&gate));
 
-        let counters = Arc::clone(dispatch.counters());
+        let counters = Arc::clone(router.counters());
         let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
         let node = Self {
@@ -290,7 +290,7 @@ impl Node {
             _end: tasks.stop.clone().drop_guard(),
             ready,
             handle: Handle {
-                dispatch,
+                router,
                 stop: tasks.stop.clone(),
             },
             commands: driver.commands.clone(),
@@ -300,14 +300,14 @@ impl Node {
             reloads: watch::Sender::default(),
             tasks,
         };
-        let (tasks, dispatch) = (&node.tasks, &node.handle.dispatch);
+        let (tasks, router) = (&node.tasks, &node.handle.router);
         let _inside = node.control.handle.enter();
         let backend = prepared.access_backend;
-        node.spawn_background(trust.files, webhook, keeper, backend.clone());
+        node.spawn_background(trust.files, webhook, journal_writer, backend.clone());
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
         let admin = Admin {
-            dispatch: Arc::clone(dispatch),
+            router: Arc::clone(router),
             api_keys: trust.api_keys,
             tls: trust.admin_tls,
             message_bytes_max: config.limits.message_bytes_max,
@@ -316,7 +316,7 @@ impl Node {
         tasks.spawn_essential("admin listener", Arc::new(admin).run(operators));
         let limits = &config.limits;
         let server = frontend::Server {
-            dispatch: Arc::clone(dispatch),
+            router: Arc::clone(router),
             program,
             handle: node.handle.clone(),
             frames: FrameLimits {
@@ -341,10 +341,10 @@ impl Node {
             tasks: tasks.clone(),
             config,
         };
-        let dispatch = Arc::clone(dispatch);
+        let router = Arc::clone(router);
         // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
         let _inside = sessions.enter();
-        tasks.spawn_essential("fan-out", async move { dispatch.keep_fanning_out().await });
+        tasks.spawn_essential("fan-out", async move { router.keep_fanning_out().await });
         tasks.spawn_essential("client listener", Arc::new(server).run(clients));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
             admin = node.ready.admin, "started");
@@ -356,25 +356,26 @@ impl Node {
         &self,
         files: credentials::Files,
         webhook: Option<Arc<Webhook>>,
-        keeper: Option<storage::Keeper>,
+        journal_writer: Option<storage::JournalWriter>,
         backend: Option<Arc<AccessBackend>>,
     ) {
-        let (tasks, dispatch) = (&self.tasks, &self.handle.dispatch);
-        if let Err(error) = credentials::check_certificates(&dispatch.config.node) {
+        let (tasks, router) = (&self.tasks, &self.handle.router);
+        if let Err(error) = credentials::check_certificates(&router.config.node) {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
         }
-        let following = files.follow(Arc::clone(dispatch), self.reloads.subscribe());
+        let following = files.follow(Arc::clone(router), self.reloads.subscribe());
         tasks.spawn_essential("files", following);
-        let enforcing = leases::enforce(Arc::clone(dispatch), backend, tasks.clone());
+        let enforcing = leases::enforce(Arc::clone(router), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         if let Some(webhook) = webhook {
             for lane in 0..LANES {
-                let sending = Arc::clone(&webhook).send(Arc::clone(dispatch), lane);
+                let sending = Arc::clone(&webhook).send(Arc::clone(router), lane);
                 tasks.spawn_essential("webhooks", sending);
             }
         }
         let (written, stop) = (self.written.clone(), tasks.stop.clone());
-        let writing = OptionFuture::from(keeper.map(|keeper| keeper.run(stop)));
+        let writing =
+            OptionFuture::from(journal_writer.map(|journal_writer| journal_writer.run(stop)));
         let writing = writing.map(move |_| written.cancel());
         // After a panic there is no last write: the journal must not count as complete.
         tasks.spawn_essential_until(self.supervisor.halt.clone(), "journal", writing);
@@ -392,14 +393,14 @@ impl Node {
         peer::serve(listener, server);
         let _inside = self.gossip.handle.enter();
         self.tasks.spawn_essential("gossip", driver.run());
-        let dispatch = Arc::clone(&self.handle.dispatch);
+        let router = Arc::clone(&self.handle.router);
         let activity = Arc::clone(&self.network.activity);
-        watchdog::spawn(&self.network.handle, activity, dispatch, &self.tasks);
+        watchdog::spawn(&self.network.handle, activity, router, &self.tasks);
     }
 
     /// Publishes new views, runs the links to new members, and drives the ticks.
     fn follow_views(&self, gate: Arc<Gate>, mut views: watch::Receiver<Arc<View>>) {
-        let dispatch = Arc::clone(&self.handle.dispatch);
+        let router = Arc::clone(&self.handle.router);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
         // Views and ticks share a task, so that they are never handled at the same time.
         self.tasks.spawn_essential("ticks", async move {
@@ -407,29 +408,29 @@ impl Node {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 tokio::select! {
-                    _ = ticks.tick() => dispatch.tick(),
+                    _ = ticks.tick() => router.tick(),
                     Ok(()) = views.changed() => {
                         let view = Arc::clone(&views.borrow_and_update());
-                        let before = dispatch.topology().clone();
-                        let now = dispatch.publish(view);
+                        let before = router.topology().clone();
+                        let now = router.publish(view);
                         let _inside = network.enter();
                         peer::spawn_links(&gate, &before, &now, &tasks);
                     }
                 }
             }
         });
-        let dispatch = Arc::clone(&self.handle.dispatch);
+        let router = Arc::clone(&self.handle.router);
         self.tasks.spawn_essential("bootstrap", async move {
             tokio::time::sleep(BOOTSTRAP_GRACE).await;
             // A node with a wrong clock has reached other nodes, and must join them.
-            while dispatch.has_wrong_clock() {
+            while router.has_wrong_clock() {
                 tokio::time::sleep(TICK).await;
             }
-            if !dispatch.has_joined() && dispatch.is_alone_in_spite_of_seeds() {
-                tracing::warn!(node = %dispatch.me(),
+            if !router.has_joined() && router.is_alone_in_spite_of_seeds() {
+                tracing::warn!(node = %router.me(),
                     "no seed has answered: this node serves clients alone, and goes on trying");
             }
-            dispatch.join();
+            router.join();
         });
     }
 
@@ -447,7 +448,7 @@ impl Node {
     pub fn why_not_ready(&self) -> Option<&'static str> {
         match self.supervisor.failure() {
             Some(_) => Some("the node has failed"),
-            None => self.handle.dispatch.why_not_ready(),
+            None => self.handle.router.why_not_ready(),
         }
     }
 
@@ -484,7 +485,7 @@ impl Node {
     }
 
     async fn hand_over_and_stop(&self) {
-        let config = &self.handle.dispatch.config.node;
+        let config = &self.handle.router.config.node;
         let timeout = config.drain_timeout;
         let webhook_farewell = match config.webhook.url {
             None => Duration::ZERO,
@@ -492,12 +493,12 @@ impl Node {
         };
         let deadline = Instant::now() + timeout;
         tracing::info!(node = %self.ready.id, ?timeout, "draining");
-        let dispatch = &self.handle.dispatch;
-        dispatch.start_draining();
+        let router = &self.handle.router;
+        router.start_draining();
         let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
         let left_the_ring = async {
             tell(Input::Drain { is_leaving: false }).await;
-            let is_on_ring = || (dispatch.topology().view.me()).is_some_and(|me| !me.draining);
+            let is_on_ring = || (router.topology().view.me()).is_some_and(|me| !me.draining);
             while is_on_ring() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -506,12 +507,12 @@ impl Node {
         let farewell = FAREWELL.min(timeout / 4);
         let last = farewell * 2 + webhook_farewell;
         let sessions_until = deadline.checked_sub(last).unwrap_or(deadline);
-        dispatch.drain(sessions_until).await;
+        router.drain(sessions_until).await;
         tell(Input::Drain { is_leaving: true }).await;
-        dispatch.give_copies_away(sessions_until).await;
+        router.give_copies_away(sessions_until).await;
         let webhooks_until = Instant::now() + webhook_farewell;
-        dispatch.end_webhooks(webhooks_until).await;
-        dispatch.abandon();
+        router.end_webhooks(webhooks_until).await;
+        router.abandon();
         tell(Input::Leave).await;
         // Gives the last packets time to leave on open connections.
         tokio::time::sleep(peer::LAST_WORDS.min(farewell)).await;

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::thread_activity::ThreadActivity;
-use crate::router::Dispatch;
+use crate::router::Router;
 use crate::runtime::tasks::Tasks;
 
 /// Time between two samples.
@@ -28,7 +28,7 @@ const LOOPING_AFTER: u32 = 60;
 pub(crate) fn spawn(
     network: &Handle,
     activity: Arc<ThreadActivity>,
-    dispatch: Arc<Dispatch>,
+    router: Arc<Router>,
     tasks: &Tasks,
 ) {
     let beats = Arc::new(AtomicU64::new(0));
@@ -47,10 +47,10 @@ pub(crate) fn spawn(
         loop {
             tokio::time::sleep(INTERVAL).await;
             let is_stalled = detector.observe(sample(), || activity.count_active());
-            let node = dispatch.me();
-            match (dispatch.set_stalled(is_stalled), is_stalled) {
+            let node = router.me();
+            match (router.set_stalled(is_stalled), is_stalled) {
                 (false, true) => {
-                    dispatch.counters().network_stalls.add();
+                    router.counters().network_stalls.add();
                     tracing::error!(%node, "the network threads stand still: this node leaves its users to the others");
                 }
                 (true, false) => tracing::warn!(%node, "the network threads run again"),

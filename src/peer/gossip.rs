@@ -28,7 +28,7 @@ use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, c
 use crate::ring::view::{MemberState, View};
 use crate::router::{Clock as _, SystemClock};
 use crate::util::lock::locked;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a node that ends to send its last packets.
@@ -61,7 +61,7 @@ pub(crate) struct Driver {
     /// The reason when the node must end.
     pub ended: watch::Sender<Option<RunError>>,
     /// Limits how often the log names other processes with this node's id.
-    namesakes: Seldom,
+    namesakes: LogThrottle,
 }
 
 impl Driver {
@@ -79,7 +79,7 @@ impl Driver {
             commands,
             queue,
             ended: watch::Sender::default(),
-            namesakes: Seldom::default(),
+            namesakes: LogThrottle::default(),
         }
     }
 
@@ -88,7 +88,7 @@ impl Driver {
         let started = Instant::now();
         loop {
             self.carry_out();
-            if self.pool.gate.dispatch.why_not_healthy().is_some() {
+            if self.pool.gate.router.why_not_healthy().is_some() {
                 self.keep_silent(started).await;
                 continue;
             }
@@ -155,7 +155,7 @@ impl Driver {
     fn note_namesake(&mut self, other: &Identity) {
         let own = self.membership.identity();
         let is_older = other.id == own.id && other.peer != own.peer && own.supersedes(other);
-        if is_older && self.namesakes.due().is_some() {
+        if is_older && self.namesakes.allow().is_some() {
             tracing::warn!(node = %own.id, peer = &*other.peer,
                 "another process has the same --id: it was started earlier, and ends");
         }
@@ -177,7 +177,7 @@ impl Driver {
                     log_changes(&before, &view);
                 }
                 Output::Replaced { by, peer } => {
-                    let (id, peer) = (gate.dispatch.me().clone(), peer.to_string());
+                    let (id, peer) = (gate.router.me().clone(), peer.to_string());
                     let replaced = RunError::Replaced { id, by, peer };
                     let ended = self.ended.clone();
                     tokio::spawn(async move {
@@ -303,14 +303,14 @@ struct Peer {
 impl GossipPool {
     /// Handles the answers of a seed, from all addresses of its name: nodes, and errors.
     fn seed_asked(&self, seed: &str, is_one_host: bool, answers: &[Result<NodeId, Status>]) {
-        let dispatch = &self.gate.dispatch;
+        let router = &self.gate.router;
         let mut nodes = answers.iter().flatten();
-        let is_us = is_one_host && nodes.clone().any(|node| node == dispatch.me());
+        let is_us = is_one_host && nodes.clone().any(|node| node == router.me());
         if is_us && self.seeds.len() == 1 {
             // There are no other nodes to ask.
-            dispatch.join();
+            router.join();
         }
-        let has_answered = is_us || nodes.any(|node| node != dispatch.me());
+        let has_answered = is_us || nodes.any(|node| node != router.me());
         let failures = || answers.iter().filter_map(|answer| answer.as_ref().err());
         // A refusal says more than an address where nobody listens.
         let failure = failures().min_by_key(|status| !super::is_refusal(status));
@@ -318,13 +318,13 @@ impl GossipPool {
             reason: super::reason(status, self.gate.tls.is_none()),
             clocks: failures().filter(|it| it.code() == CLOCKS_DIFFER).count(),
         });
-        let is_alone = dispatch.topology().links().next().is_none();
+        let is_alone = router.topology().links().next().is_none();
         // Readiness checks take this lock, too, so it is released before the log is written.
-        let due = locked(&dispatch.failed_seeds)
+        let due = locked(&router.failed_seeds)
             .asked(Instant::now(), seed, failure, is_alone)
             .cloned();
         if let Some(Failure { reason, .. }) = due {
-            tracing::warn!(node = %dispatch.me(), seed, reason, "cannot reach a seed");
+            tracing::warn!(node = %router.me(), seed, reason, "cannot reach a seed");
         }
     }
 
@@ -339,7 +339,7 @@ impl GossipPool {
             peer.packets.try_send(packet)
         });
         if !matches!(sent, Ok(Ok(()))) {
-            self.gate.dispatch.counters().gossip_dropped.add();
+            self.gate.router.counters().gossip_dropped.add();
         }
     }
 

@@ -30,7 +30,7 @@ use crate::router::{PeerLink, ReplyQueue, SessionSigner, Topology};
 use crate::runtime::tasks::Tasks;
 use crate::util::backoff::Backoff;
 use crate::util::lock::locked;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 
 /// Metadata of the call: the calling node.
 const CALLER: &str = "caller-bin";
@@ -85,7 +85,7 @@ impl Carrier {
     async fn run(self) {
         let pause_min = Duration::from_millis(20);
         let mut backoff = Backoff::spread(pause_min, pause_min, Duration::from_secs(1));
-        let mut refused = Seldom::default();
+        let mut refused = LogThrottle::default();
         loop {
             // Each attempt has a connection of its own, so that an old call never takes a batch of the next one.
             let (subtasks, spawner) = Subtasks::new();
@@ -96,7 +96,7 @@ impl Carrier {
                     let peer = self.link.node().as_str();
                     if !super::is_refusal(&error) {
                         tracing::debug!(peer, error = %super::short(&error), "cannot reach a peer");
-                    } else if refused.due().is_some() {
+                    } else if refused.allow().is_some() {
                         let reason = Shown::up_to(REASON_CHARS_MAX, error.message());
                         tracing::warn!(peer, %reason, "a peer refuses this node");
                     }
@@ -113,11 +113,11 @@ impl Carrier {
         let too_late = |_| Status::deadline_exceeded("no answer to the link call");
         let replies = opening.await.map_err(too_late)??;
 
-        let (node, peer) = (self.gate.dispatch.me(), self.link.node());
+        let (node, peer) = (self.gate.router.me(), self.link.node());
         tracing::info!(%node, %peer, "link is up");
         self.link.set_reachable(true);
         // Before the first batch: messages that waited must not reach the peer before the readers are registered again.
-        self.gate.dispatch.link_connected(&self.link);
+        self.gate.router.link_connected(&self.link);
         let _connected = Connected(self);
         // Fails only if the call has ended, which the replies report.
         let _ = start_sending.send(());
@@ -174,13 +174,13 @@ impl Carrier {
 
     /// Handles the replies until the call ends, and returns the reason.
     async fn receive(&self, mut replies: Streaming<ReplyBatch>) -> Result<Infallible, Status> {
-        let (dispatch, link) = (&self.gate.dispatch, &self.link);
-        let mut warnings = Seldom::default();
+        let (router, link) = (&self.gate.router, &self.link);
+        let mut warnings = LogThrottle::default();
         loop {
             let batch: Replies = checked(replies.message().await?)?;
             let invalid = batch.refused.into_iter().map(|(seq, error)| {
-                if let Some(count) = warnings.due() {
-                    tracing::warn!(node = %dispatch.me(), peer = %link.node(), %error, count,
+                if let Some(count) = warnings.allow() {
+                    tracing::warn!(node = %router.me(), peer = %link.node(), %error, count,
                         "a peer sent an invalid reply");
                 }
                 Reply {
@@ -190,7 +190,7 @@ impl Carrier {
                 }
             });
             for reply in batch.items.into_iter().chain(invalid) {
-                dispatch.link_reply(link, reply);
+                router.link_reply(link, reply);
             }
         }
     }
@@ -203,7 +203,7 @@ impl Drop for Connected<'_> {
     fn drop(&mut self) {
         let Carrier { gate, link } = self.0;
         link.set_reachable(false);
-        gate.dispatch.link_disconnected(link);
+        gate.router.link_disconnected(link);
     }
 }
 
@@ -244,10 +244,10 @@ pub(super) fn answer(
     });
     spawner.spawn(Arc::clone(&link).run(requests));
     let mut answer = Response::new(link.into_replies());
-    if let Some(key) = gate.dispatch.ticket_key() {
+    if let Some(key) = gate.router.ticket_key() {
         insert(answer.metadata_mut(), TICKET_KEY, &key.0);
     }
-    let signer = &gate.dispatch.session_signer;
+    let signer = &gate.router.session_signer;
     insert(answer.metadata_mut(), SESSION_KEY, &signer.0);
     answer
 }
@@ -269,7 +269,7 @@ impl IncomingLink {
     async fn run(self: Arc<Self>, requests: Streaming<RequestBatch>) {
         let receiving = self.ended.run_until_cancelled(self.receive(requests));
         if let Some(Err(reason)) = receiving.await {
-            let (node, reason) = (self.gate.dispatch.me(), super::short(&reason));
+            let (node, reason) = (self.gate.router.me(), super::short(&reason));
             tracing::debug!(%node, peer = %self.peer.node, reason, "the link of a peer has ended");
         }
         self.ended.cancel();
@@ -277,9 +277,9 @@ impl IncomingLink {
 
     /// Handles the requests until the call ends, and returns the reason.
     async fn receive(&self, mut requests: Streaming<RequestBatch>) -> Result<Infallible, Status> {
-        let (dispatch, peer) = (&self.gate.dispatch, &self.peer);
+        let (router, peer) = (&self.gate.router, &self.peer);
         let mut is_first = true;
-        let mut warnings = Seldom::default();
+        let mut warnings = LogThrottle::default();
         loop {
             while self.replies.len() >= REPLIES_MAX {
                 self.replies_taken.notified().await;
@@ -291,16 +291,16 @@ impl IncomingLink {
             }
             if std::mem::take(&mut is_first) {
                 // Not before: the peer drops its answers until it knows that the stream is open.
-                dispatch.peer_opened(&peer.node);
+                router.peer_opened(&peer.node);
             }
             for (seq, error) in batch.refused {
-                if let Some(count) = warnings.due() {
-                    tracing::warn!(node = %dispatch.me(), peer = %peer.node, %error, count,
+                if let Some(count) = warnings.allow() {
+                    tracing::warn!(node = %router.me(), peer = %peer.node, %error, count,
                         "a peer sent an invalid request");
                 }
                 self.replies.push(seq, Outcome::Unreachable, Answer::None);
             }
-            dispatch.peer_requests(peer, batch.items, &self.replies);
+            router.peer_requests(peer, batch.items, &self.replies);
         }
     }
 

@@ -50,7 +50,7 @@ pub(crate) fn serve(socket: TcpListener, server: Server) {
                 gate.refuse(remote, "there are too many handshakes under way");
             }
         };
-        accept_all(socket, gate.dispatch.counters(), &tasks.stop, take).await;
+        accept_all(socket, gate.router.counters(), &tasks.stop, take).await;
     });
 }
 

@@ -31,9 +31,9 @@ use crate::link::PeerId;
 use crate::link::wire::proto::Caller;
 use crate::link::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS};
 use crate::ring::Partitions;
-use crate::router::Dispatch;
+use crate::router::Router;
 use crate::util::lock::locked;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
@@ -57,21 +57,21 @@ pub(crate) struct Gate {
     cluster: String,
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
-    dispatch: Arc<Dispatch>,
+    router: Arc<Router>,
     newest: Newest,
-    refused: Mutex<Seldom>,
-    failed: Mutex<Seldom>,
-    doubted: Mutex<Seldom>,
+    refused: Mutex<LogThrottle>,
+    failed: Mutex<LogThrottle>,
+    doubted: Mutex<LogThrottle>,
 }
 
 impl Gate {
     /// Without `tls` peers are not authenticated; without `networks` any address is allowed.
-    pub fn new(config: &Config, tls: Option<Arc<PeerTls>>, dispatch: Arc<Dispatch>) -> Self {
+    pub fn new(config: &Config, tls: Option<Arc<PeerTls>>, router: Arc<Router>) -> Self {
         Self {
             cluster: config.cluster.clone(),
             tls,
             networks: config.peer_networks(),
-            dispatch,
+            router,
             newest: Newest::default(),
             refused: Mutex::default(),
             failed: Mutex::default(),
@@ -84,8 +84,8 @@ impl Gate {
         Caller {
             cluster: self.cluster.clone(),
             protocol_version: PROTOCOL_VERSION,
-            node: self.dispatch.me().as_str().to_owned(),
-            generation: self.dispatch.generation().0,
+            node: self.router.me().as_str().to_owned(),
+            generation: self.router.generation().0,
             partitions: Partitions::DEFAULT.count().into(),
         }
     }
@@ -135,17 +135,17 @@ impl Gate {
 
     /// Counts a peer that was refused or not called, and logs some of them.
     fn refuse(&self, peer: impl Display, reason: impl Display) {
-        self.dispatch.counters().peers_refused.add();
-        if locked(&self.refused).due().is_some() {
+        self.router.counters().peers_refused.add();
+        if locked(&self.refused).allow().is_some() {
             tracing::warn!(%peer, %reason, "a peer is refused");
         }
     }
 
     /// Counts a failed TLS handshake. Returns the error with a reason that names the settings.
     fn tls_failed(&self, peer: impl Display, error: &io::Error) -> io::Error {
-        self.dispatch.counters().peer_tls_errors.add();
+        self.router.counters().peer_tls_errors.add();
         let reason = crate::credentials::reason(error);
-        if locked(&self.failed).due().is_some() {
+        if locked(&self.failed).allow().is_some() {
             tracing::warn!(%peer, reason, "a TLS handshake with a peer failed");
         }
         io::Error::new(error.kind(), reason)
@@ -153,8 +153,8 @@ impl Gate {
 
     /// Counts `count` implausible records of members, and logs some of them.
     fn doubt(&self, count: u64, node: impl Display, reason: impl Display) {
-        self.dispatch.counters().records_refused.add_many(count);
-        if locked(&self.doubted).due().is_some() {
+        self.router.counters().records_refused.add_many(count);
+        if locked(&self.doubted).allow().is_some() {
             tracing::warn!(%node, %reason, "ignored invalid information about a member");
         }
     }

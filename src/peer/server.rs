@@ -171,7 +171,7 @@ impl Peer for Connection {
             // If the queue is full, the packet is lost as on any network, which the failure detector tolerates.
             let packet = Command::Input(Input::Packet(packet.packet));
             if self.commands.try_send(packet).is_err() {
-                self.gate.dispatch.counters().gossip_dropped.add();
+                self.gate.router.counters().gossip_dropped.add();
             }
         }
         Ok(Response::new(GossipEnd {}))

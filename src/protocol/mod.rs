@@ -229,7 +229,7 @@ pub struct Refusal {
     pub code: ErrorCode,
     pub message: String,
     /// The text is not even JSON with a `type`. The client may speak another protocol.
-    pub is_strange: bool,
+    pub is_malformed: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -290,7 +290,7 @@ pub fn not_the_protocol(message: &str) -> Refusal {
         id: None,
         code: ErrorCode::BadRequest,
         message: message.to_owned(),
-        is_strange: true,
+        is_malformed: true,
     }
 }
 
@@ -306,7 +306,7 @@ fn refuse(fields: &Fields<'_>, (code, message): Fault) -> Refusal {
         id: id(fields).ok().map(Cow::into_owned),
         code,
         message,
-        is_strange: false,
+        is_malformed: false,
     }
 }
 
@@ -595,7 +595,7 @@ impl<'a> Message<'a> {
         quote(json, &stream);
         if let Some(Position { epoch, offset }) = self.position {
             let written = write!(json, r#","epoch":"{epoch}","offset":{offset}"#);
-            written.expect("memory takes all");
+            written.expect("writing to a Vec cannot fail");
         }
         json.extend_from_slice(br#","id":"#);
         quote(json, self.id);
@@ -1040,7 +1040,7 @@ fn quote(json: &mut Vec<u8>, text: &str) {
     let is_special = |byte| matches!(byte, ..0x20 | b'"' | b'\\');
     // Looks at all bytes, so that the compiler can vectorize the loop.
     if (text.bytes()).fold(false, |any, byte| any | is_special(byte)) {
-        return serde_json::to_writer(json, text).expect("memory takes all");
+        return serde_json::to_writer(json, text).expect("writing to a Vec cannot fail");
     }
     json.push(b'"');
     json.extend_from_slice(text.as_bytes());
@@ -1062,7 +1062,7 @@ impl Object {
     /// Adds a field. Its name needs no escapes.
     pub fn field(self, name: &str, value: impl Serialize) -> Self {
         let mut object = self.name(name);
-        serde_json::to_writer(&mut object.out, &value).expect("memory takes all");
+        serde_json::to_writer(&mut object.out, &value).expect("writing to a Vec cannot fail");
         object
     }
 

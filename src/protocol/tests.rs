@@ -35,7 +35,7 @@ fn nameless(text: &str) -> ErrorCode {
         Err(Refusal {
             id: None,
             code,
-            is_strange: false,
+            is_malformed: false,
             ..
         }) => code,
         other => panic!("{text}: {other:?}"),
@@ -127,7 +127,7 @@ fn a_message_without_a_string_type_is_not_part_of_the_protocol() {
     ] {
         let refusal = read(text);
         assert!(
-            matches!(&refusal, Err(refusal) if refusal.is_strange),
+            matches!(&refusal, Err(refusal) if refusal.is_malformed),
             "{text}: {refusal:?}"
         );
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Dispatch;
+use super::Router;
 use crate::id::NodeId;
 use crate::link::Request;
 use crate::ring::view::MemberState;
@@ -13,7 +13,7 @@ use crate::util::lock::locked;
 /// Interval between reports of the number of under-replicated streams if it has not changed.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
-impl Dispatch {
+impl Router {
     /// Starts a cluster with this node as its first member. [`Self::publish`] joins an existing cluster.
     pub fn join(&self) {
         self.updates.fetch_add(1, Ordering::AcqRel);

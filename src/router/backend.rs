@@ -1,5 +1,5 @@
 //! Requests from backends: to send messages in a user's name, to list and close sessions, and to remove stored
-//! messages. Messages from backends at this node in one user's name to one recipient share a lane, and stay in order.
+//! messages. Messages from backends at this node in one user's name to one recipient share a send queue, and stay in order.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::messages::{Sender, Waiter};
 use super::peers::{Origin, ReplyTo};
-use super::{Dispatch, PeerLink};
+use super::{PeerLink, Router};
 use crate::error::{CloseCode, ErrorCode};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::link::{
@@ -112,7 +112,7 @@ impl Drop for Removing {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.
     /// Only the owner of the stream recognises repeats, so one id may go to several recipients.
     pub(crate) fn send_of_backend(
@@ -141,8 +141,8 @@ impl Dispatch {
             (Recipient::Stream(to), Qos::AtLeastOnce) => {
                 let mut message = self.kept(from, send);
                 message.mark_of_backend();
-                let lane = (to.clone(), Source::Backends(from.clone()));
-                self.send_in_lane(lane, [(Sender::Backend(pending), message)], trace);
+                let send_queue = (to.clone(), Source::Backends(from.clone()));
+                self.send_in_send_queue(send_queue, [(Sender::Backend(pending), message)], trace);
             }
             (Recipient::Stream(to), Qos::AtMostOnce) => {
                 let taken = self.clock.now();
@@ -159,7 +159,7 @@ impl Dispatch {
 
     fn room_for(&self, send: &Send<'_>) -> Result<OwnedSemaphorePermit, ErrorCode> {
         let bytes = u32::try_from(MESSAGE_BYTES + send.body.len()).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.backend_room).try_acquire_many_owned(bytes);
+        let room = Arc::clone(&self.backend_capacity).try_acquire_many_owned(bytes);
         room.map_err(|_| ErrorCode::RateLimited)
     }
 
@@ -449,10 +449,10 @@ mod tests {
 
     #[tokio::test]
     async fn the_messages_of_one_sender_are_removed_in_small_steps() {
-        let (mut dispatch, _) = starting_with(1 << 20);
-        dispatch.join();
+        let (mut router, _) = starting_with(1 << 20);
+        router.join();
         let spammer = UserId::new("spammer").unwrap();
-        let sender = session(&dispatch, &spammer);
+        let sender = session(&router, &spammer);
         for number in 0..INBOXES {
             let to = StreamKey::Inbox(UserId::new(&format!("u{number}")).unwrap());
             let send = Send {
@@ -463,18 +463,18 @@ mod tests {
                 notify: false,
                 echo: true,
             };
-            dispatch.send(&sender, &send);
+            router.send(&sender, &send);
         }
-        dispatch.clock = Arc::new(Looked(SystemClock.now(), AtomicU64::new(0)));
+        router.clock = Arc::new(Looked(SystemClock.now(), AtomicU64::new(0)));
         let removal = Removal::SentBy(spammer);
         let (reply_to, first) = oneshot::channel();
-        dispatch.remove_here(&removal, 0, ReplyTo::Task(reply_to));
+        router.remove_here(&removal, 0, ReplyTo::Task(reply_to));
         let Ok((Outcome::Done, Answer::Removed { messages, next })) = first.await else {
             panic!("the first step has failed");
         };
         assert!(messages < INBOXES && next > 0);
-        assert_eq!(dispatch.remove(&removal).await, Ok(INBOXES - messages));
-        assert_eq!(dispatch.remove(&removal).await, Ok(0));
+        assert_eq!(router.remove(&removal).await, Ok(INBOXES - messages));
+        assert_eq!(router.remove(&removal).await, Ok(0));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{Dispatch, FEED_BYTES, Session};
+use super::{FEED_BYTES, Router, Session};
 use crate::id::{RoomName, SessionId, StreamKey};
 use crate::limits::work;
 use crate::subscriptions::rooms::{Fetch, JOINING_PAGES_MAX, PAGE_BYTES, PAGES_MAX, Purpose};
@@ -58,7 +58,7 @@ impl RoomTurns {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Returns whether a session may fetch a page of a room now. If not, the room waits for its turn.
     pub(super) fn may_fetch(&self, session: &Arc<Session>, room: &RoomName, why: Purpose) -> bool {
         let pages = session.pending().1 / PAGE_BYTES;

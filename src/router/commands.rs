@@ -13,7 +13,7 @@ use bytes::Bytes;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::Dispatch;
+use super::Router;
 use super::peers::Origin;
 use crate::id::NodeId;
 use crate::link::{Outcome, Request};
@@ -110,7 +110,7 @@ impl Forwarded {
 /// The commands for one session. They are refused once this value is dropped.
 #[derive(Debug)]
 pub struct Commands {
-    dispatch: Arc<Dispatch>,
+    router: Arc<Router>,
     key: CommandKey,
     waiting: mpsc::UnboundedReceiver<Command>,
 }
@@ -128,7 +128,7 @@ pub struct Inlet {
 impl Commands {
     /// Returns the name under which the client sends its commands.
     pub fn name(&self) -> String {
-        self.dispatch.session_signer.sign(&self.key)
+        self.router.session_signer.sign(&self.key)
     }
 
     pub async fn next(&mut self) -> Option<Bytes> {
@@ -139,11 +139,11 @@ impl Commands {
 
 impl Drop for Commands {
     fn drop(&mut self) {
-        locked(&self.dispatch.commands).remove(&self.key);
+        locked(&self.router.commands).remove(&self.key);
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Takes commands under a new key from now on.
     pub(crate) fn take_commands(self: &Arc<Self>) -> Commands {
         let (commands, waiting) = mpsc::unbounded_channel();
@@ -151,7 +151,7 @@ impl Dispatch {
         let space = Arc::new(Semaphore::new(WAITING_BYTES_MAX as usize));
         locked(&self.commands).insert(key, Inlet { commands, space });
         Commands {
-            dispatch: Arc::clone(self),
+            router: Arc::clone(self),
             key,
             waiting,
         }
@@ -196,8 +196,8 @@ impl Dispatch {
         }
         // The command counts until its outcome, even if the client has stopped waiting.
         let (reply, answer) = oneshot::channel();
-        let origin = Origin::then(move |dispatch, outcome, _| {
-            locked(&dispatch.forwarded).end(key, bytes, outcome);
+        let origin = Origin::then(move |router, outcome, _| {
+            locked(&router.forwarded).end(key, bytes, outcome);
             let _ = reply.send(outcome);
         });
         let request = Request::Command(key, Vec::from(command).into());

@@ -1,4 +1,4 @@
-//! Settings of the dispatcher, and its clock: the system's, or that of a simulation.
+//! Settings of the router, and its clock: the system's, or that of a simulation.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::partition::{PartitionConfig, StreamLimits};
 use crate::subscriptions::rooms::FAN_OUT_WORK;
 
 #[derive(Debug, Clone)]
-pub struct DispatchConfig {
+pub struct RouterConfig {
     pub node: Config,
     /// Settings for storage and replication of inboxes and rooms, made from those of the node.
     pub streams: PartitionConfig,
@@ -27,7 +27,7 @@ const ROOM_UNDELIVERED_MAX: usize = 8192;
 /// Maximum size of these messages.
 const ROOM_UNDELIVERED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-impl DispatchConfig {
+impl RouterConfig {
     /// Takes the settings of a node. `access` has its rules.
     pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
         let (inbox, room) = (&config.inbox, &config.room);

@@ -16,9 +16,9 @@ use crate::util::lock::locked;
 use crate::websocket::frame;
 
 /// Returns a user whom the other node owns.
-pub(super) fn user_elsewhere(dispatch: &Dispatch) -> UserId {
+pub(super) fn user_elsewhere(router: &Router) -> UserId {
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
-    let mut theirs = users.filter(|user| !dispatch.topology().is_mine(user.as_str()));
+    let mut theirs = users.filter(|user| !router.topology().is_mine(user.as_str()));
     theirs.next().unwrap()
 }
 
@@ -33,23 +33,23 @@ pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> Send<'_> {
     }
 }
 
-pub(super) fn link(dispatch: &Dispatch) -> Arc<PeerLink> {
-    let topology = dispatch.topology();
+pub(super) fn link(router: &Router) -> Arc<PeerLink> {
+    let topology = router.topology();
     Arc::clone(topology.links().next().unwrap())
 }
 
 /// Returns a node with a connection to another one, and a queue for one message.
-fn narrow() -> (Dispatch, Arc<Hand>, Arc<PeerLink>) {
-    let (dispatch, clock) = doubtful_with(1);
-    let link = link(&dispatch);
+fn narrow() -> (Router, Arc<Hand>, Arc<PeerLink>) {
+    let (router, clock) = doubtful_with(1);
+    let link = link(&router);
     // Like `link_connected`, but without reports about guests.
     link.lock().connected();
-    (dispatch, clock, link)
+    (router, clock, link)
 }
 
 /// Returns the forwarded messages, their bytes, and the requests that a full queue has refused.
-fn sent_on(dispatch: &Dispatch) -> (u64, u64, u64) {
-    let counters = dispatch.counters();
+fn sent_on(router: &Router) -> (u64, u64, u64) {
+    let counters = router.counters();
     (
         counters.forwarded.get(),
         counters.forwarded_bytes.get(),
@@ -59,52 +59,52 @@ fn sent_on(dispatch: &Dispatch) -> (u64, u64, u64) {
 
 #[test]
 fn a_stored_message_is_forwarded_once_but_each_refusal_is_counted() {
-    let (dispatch, clock, _link) = narrow();
-    let sender = session(&dispatch, &user_of(&dispatch));
-    let to = StreamKey::from(&user_elsewhere(&dispatch));
+    let (router, clock, _link) = narrow();
+    let sender = session(&router, &user_of(&router));
+    let to = StreamKey::from(&user_elsewhere(&router));
     for id in ["m1", "m2"] {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtLeastOnce);
-        dispatch.send(&sender, &send);
+        router.send(&sender, &send);
     }
-    assert_eq!(sent_on(&dispatch), (1, 5, 1));
+    assert_eq!(sent_on(&router), (1, 5, 1));
     for _ in 0..10 {
-        later(&dispatch, &clock, Duration::from_millis(100));
+        later(&router, &clock, Duration::from_millis(100));
     }
-    let (messages, bytes, full) = sent_on(&dispatch);
+    let (messages, bytes, full) = sent_on(&router);
     assert_eq!((messages, bytes), (1, 5));
     assert!(full > 5, "{full}");
 }
 
 #[test]
 fn a_qos_0_message_refused_by_a_full_queue_does_not_count_as_forwarded() {
-    let (dispatch, _, _link) = narrow();
-    let sender = session(&dispatch, &user_of(&dispatch));
-    let to = StreamKey::from(&user_elsewhere(&dispatch));
+    let (router, _, _link) = narrow();
+    let sender = session(&router, &user_of(&router));
+    let to = StreamKey::from(&user_elsewhere(&router));
     for id in ["m1", "m2", "m3"] {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
-        dispatch.send(&sender, &send);
+        router.send(&sender, &send);
     }
-    assert_eq!(sent_on(&dispatch), (1, 5, 2));
+    assert_eq!(sent_on(&router), (1, 5, 2));
 }
 
 #[test]
 fn a_message_to_everyone_is_not_queued_for_a_disconnected_node() {
-    let (dispatch, _) = doubtful();
-    let from = user_of(&dispatch);
-    dispatch.broadcast(&from, "m1", "12345");
-    assert_eq!(sent_on(&dispatch), (0, 0, 0));
-    link(&dispatch).lock().connected();
-    dispatch.broadcast(&from, "m2", "12345");
-    assert_eq!(sent_on(&dispatch), (1, 5, 0));
+    let (router, _) = doubtful();
+    let from = user_of(&router);
+    router.broadcast(&from, "m1", "12345");
+    assert_eq!(sent_on(&router), (0, 0, 0));
+    link(&router).lock().connected();
+    router.broadcast(&from, "m2", "12345");
+    assert_eq!(sent_on(&router), (1, 5, 0));
 }
 
 #[test]
 fn a_delivery_notice_does_not_count_as_a_message() {
-    let (dispatch, _) = doubtful();
-    link(&dispatch).lock().connected();
-    let mine = user_of(&dispatch);
-    let theirs = user_elsewhere(&dispatch);
-    let here = session(&dispatch, &mine);
+    let (router, _) = doubtful();
+    link(&router).lock().connected();
+    let mine = user_of(&router);
+    let theirs = user_elsewhere(&router);
+    let here = session(&router, &mine);
     here.outbox().open(None);
     let route = |to: &UserId, body_bytes| {
         let envelope = Envelope {
@@ -116,11 +116,11 @@ fn a_delivery_notice_does_not_count_as_a_message() {
             to_guests: false,
             trace: None,
         };
-        dispatch.route(envelope, None);
+        router.route(envelope, None);
     };
     let counted = || {
-        let out = dispatch.counters().messages_out.get();
-        (out, dispatch.counters().forwarded.get())
+        let out = router.counters().messages_out.get();
+        (out, router.counters().forwarded.get())
     };
     route(&mine, 0);
     route(&theirs, 0);
@@ -132,23 +132,23 @@ fn a_delivery_notice_does_not_count_as_a_message() {
 
 #[test]
 fn a_full_window_is_counted_once_until_the_next_answer() {
-    let (dispatch, _) = doubtful();
-    let link = link(&dispatch);
+    let (router, _) = doubtful();
+    let link = link(&router);
     link.lock().connected();
-    let sender = session(&dispatch, &user_of(&dispatch));
-    let to = StreamKey::from(&user_elsewhere(&dispatch));
-    let full = || dispatch.counters().peer_window_full.get();
+    let sender = session(&router, &user_of(&router));
+    let to = StreamKey::from(&user_elsewhere(&router));
+    let full = || router.counters().peer_window_full.get();
     for n in 0..10 {
         let id = format!("m{n}");
         let send = message(&id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
-        dispatch.send(&sender, &send);
+        router.send(&sender, &send);
     }
     // The window allows ten messages in flight.
     assert_eq!(link.take_batch(100, 1 << 20).len(), 10);
     assert_eq!(full(), 0);
     for id in ["over1", "over2"] {
         let send = message(id, Recipient::Stream(to.clone()), Qos::AtMostOnce);
-        dispatch.send(&sender, &send);
+        router.send(&sender, &send);
         assert!(link.take_batch(100, 1 << 20).is_empty());
         assert_eq!(full(), 1);
     }
@@ -157,7 +157,7 @@ fn a_full_window_is_counted_once_until_the_next_answer() {
         outcome: Outcome::Done,
         answer: Answer::None,
     };
-    dispatch.link_reply(&link, answer(1));
+    router.link_reply(&link, answer(1));
     assert_eq!(link.take_batch(100, 1 << 20).len(), 1);
     assert_eq!(full(), 2, "the second message waits again");
 }
@@ -166,15 +166,15 @@ fn a_full_window_is_counted_once_until_the_next_answer() {
 // The durations are whole seconds.
 #[allow(clippy::float_cmp)]
 fn histograms_record_durations_by_path() {
-    let (dispatch, clock) = doubtful();
-    let link = link(&dispatch);
+    let (router, clock) = doubtful();
+    let link = link(&router);
     link.lock().connected();
-    let mine = user_of(&dispatch);
-    let sender = session(&dispatch, &mine);
+    let mine = user_of(&router);
+    let sender = session(&router, &mine);
     sender.outbox().open(None);
-    let to = StreamKey::from(&user_elsewhere(&dispatch));
+    let to = StreamKey::from(&user_elsewhere(&router));
     for (id, qos) in [("kept", Qos::AtLeastOnce), ("passing", Qos::AtMostOnce)] {
-        dispatch.send(&sender, &message(id, Recipient::Stream(to.clone()), qos));
+        router.send(&sender, &message(id, Recipient::Stream(to.clone()), qos));
     }
     let batch = link.take_batch(10, 1 << 20);
     let kinds = batch.iter().map(|(seq, request)| match request {
@@ -192,7 +192,7 @@ fn histograms_record_durations_by_path() {
     for (seq, took, answer) in kinds {
         *locked(&clock.1) += took;
         let outcome = Outcome::Done;
-        dispatch.link_reply(
+        router.link_reply(
             &link,
             Said {
                 seq,
@@ -202,7 +202,7 @@ fn histograms_record_durations_by_path() {
         );
     }
     // A message to a local user, without a delay.
-    dispatch.send(
+    router.send(
         &sender,
         &message(
             "home",
@@ -210,7 +210,7 @@ fn histograms_record_durations_by_path() {
             Qos::AtMostOnce,
         ),
     );
-    let timings = &dispatch.timings;
+    let timings = &router.timings;
     let told = |histogram: &Histogram| {
         let durations = histogram.get();
         let count = durations.buckets.iter().sum::<u64>();
@@ -230,7 +230,7 @@ fn histograms_record_durations_by_path() {
 
 #[test]
 fn a_suspicion_counts_again_only_after_the_member_was_alive() {
-    let (dispatch, _) = doubtful();
+    let (router, _) = doubtful();
     let publish = |state| {
         let known = view(&["n1", "n2", "n3"]);
         let members = known.members.iter().map(|member| Member {
@@ -242,8 +242,8 @@ fn a_suspicion_counts_again_only_after_the_member_was_alive() {
             ..member.clone()
         });
         let next = known.with_members(members.collect());
-        dispatch.publish(Arc::new(next));
-        dispatch.counters().suspicions.get()
+        router.publish(Arc::new(next));
+        router.counters().suspicions.get()
     };
     let states = [Alive, Suspect, Suspect, Alive, Suspect, Down];
     assert_eq!(states.map(publish), [0, 1, 1, 1, 2, 2]);
@@ -251,7 +251,7 @@ fn a_suspicion_counts_again_only_after_the_member_was_alive() {
 
 #[test]
 fn keys_count_as_stale_until_they_are_loaded_again() {
-    let (dispatch, _) = doubtful();
+    let (router, _) = doubtful();
     let steps = [
         (false, false),
         (false, true),
@@ -260,8 +260,8 @@ fn keys_count_as_stale_until_they_are_loaded_again() {
         (true, false),
     ];
     let told = steps.map(|(was, is)| {
-        dispatch.count_stale_keys(was, is);
-        dispatch.stale_keys()
+        router.count_stale_keys(was, is);
+        router.stale_keys()
     });
     assert_eq!(told, [0, 1, 1, 2, 1]);
 }

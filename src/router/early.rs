@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use super::Dispatch;
+use super::Router;
 use super::peers::Origin;
 use crate::link::{Envelope, Outcome};
 use crate::ring::PartitionId;
@@ -20,7 +20,7 @@ pub(super) struct Early {
     bytes: usize,
 }
 
-impl Dispatch {
+impl Router {
     /// Lets a message wait if readers of its stream may be missing. Returns the message if it must not wait. `until` is
     /// the end of its wait if it has waited before.
     pub(super) fn put_off(

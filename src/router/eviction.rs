@@ -1,14 +1,14 @@
 //! Evicts history when memory runs short. [`Evictor`](crate::partition::Evictor) chooses the messages; this module
 //! shows it the shards, and brings its requests to the owners.
 
-use super::{Dispatch, Shard};
+use super::{Router, Shard};
 use crate::config::millis;
 use crate::id::StreamKey;
 use crate::link::Request;
 use crate::partition::{Context, Eviction, Plan, Usage};
 use crate::util::lock::locked;
 
-impl Dispatch {
+impl Router {
     /// Returns the memory that the copies on this node take.
     pub fn memory(&self) -> Usage {
         self.budget.usage()

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::Dispatch;
+use super::Router;
 use crate::config::millis;
 use crate::partition::{Copy, Journal, Replay};
 use crate::ring::PartitionId;
 use crate::util::lock::locked;
 
-impl Dispatch {
+impl Router {
     /// Begins to repeat the changes that an earlier process of this node has written.
     pub fn replay(&self, journal: &Arc<Journal>) -> Replay {
         Replay::new(journal, &self.budget, self.wall_clock_at_zero())

@@ -1,7 +1,7 @@
 //! The way of a message through this node, in its order: from the sender to the owner of the recipient's stream, and
 //! from there to the sessions.
 //!
-//! A kept message (`qos` 1) waits in a lane until the owner has stored it. Then the owner sends it to all readers of
+//! A kept message (`qos` 1) waits in a send queue until the owner has stored it. Then the owner sends it to all readers of
 //! the stream. A message with `qos` 0 is delivered at once or not at all. A message to many members of a room takes
 //! several turns, and others can use the lock and the thread in between.
 //!
@@ -18,7 +18,7 @@ use super::peers::{Origin, ReplyTo};
 use super::rooms::{self, LocalRoom, LocalRooms};
 use super::session::Queued;
 use super::webhooks::Watched;
-use super::{Bundles, Dispatch, Histogram, Locked, PeerLink, Session, Shard, Topology};
+use super::{Batches, Histogram, Locked, PeerLink, Router, Session, Shard, Topology};
 use crate::error::ErrorCode;
 use crate::id::{NodeId, SessionId, Shown, StreamKey, UserId};
 use crate::limits::work;
@@ -49,7 +49,7 @@ pub(super) enum Sender {
 /// The receiver of a stored message's outcome.
 #[derive(Debug)]
 pub enum Waiter {
-    Lane(Ticket),
+    SendQueue(Ticket),
     /// A task of this node, or another node.
     ReplyTo(ReplyTo),
     /// A backend that removes messages.
@@ -58,18 +58,18 @@ pub enum Waiter {
     Watched(Box<Watched>),
 }
 
-impl Dispatch {
+impl Router {
     /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
     pub fn send(&self, session: &Arc<Session>, send: &Send<'_>) {
-        let mut bundles = Bundles::default();
-        self.send_soon(session, send, &mut bundles);
-        self.send_bundles(session, &mut bundles);
+        let mut batches = Batches::default();
+        self.enqueue(session, send, &mut batches);
+        self.flush_batches(session, &mut batches);
     }
 
-    /// Like [`Self::send`], but the message may wait in `bundles` until the next [`Self::send_bundles`].
-    pub fn send_soon(&self, session: &Arc<Session>, send: &Send<'_>, bundles: &mut Bundles) {
+    /// Like [`Self::send`], but the message may wait in `batches` until the next [`Self::flush_batches`].
+    pub fn enqueue(&self, session: &Arc<Session>, send: &Send<'_>, batches: &mut Batches) {
         if let (Recipient::Stream(to), Qos::AtMostOnce) = (&send.to, send.qos) {
-            return self.bundle_unkept(session, to, send, bundles);
+            return self.batch_unkept(session, to, send, batches);
         }
         self.count_received(1, send.body.len());
         match &send.to {
@@ -79,13 +79,13 @@ impl Dispatch {
                         session.mute(to, &send.id);
                     }
                     session.add_pending(send.body.len());
-                    self.bundle_kept(session, to, send, bundles);
+                    self.batch_kept(session, to, send, batches);
                 } else {
                     session.fail(&send.id, ErrorCode::IdReused);
                 }
             }
             Recipient::Everyone => {
-                self.send_bundles(session, bundles);
+                self.flush_batches(session, batches);
                 let id = match &*send.id {
                     "" => &random_id().to_string(),
                     id => id,
@@ -116,16 +116,16 @@ impl Dispatch {
         Message::new(from, &send.id, send.body, self.clock.unix_ms(), send.notify)
     }
 
-    /// Sends kept messages after the earlier ones in their lane. `trace` is that of the first one.
-    pub(super) fn send_in_lane(
+    /// Sends kept messages after the earlier ones in their send queue. `trace` is that of the first one.
+    pub(super) fn send_in_send_queue(
         &self,
-        lane: (StreamKey, Source),
+        send_queue: (StreamKey, Source),
         messages: impl IntoIterator<Item = (Sender, Message)>,
         trace: Option<TraceContext>,
     ) {
-        self.with_shard(&lane.0.clone(), |shard, ctx, _| {
+        self.with_shard(&send_queue.0.clone(), |shard, ctx, _| {
             let deadline = ctx.now + self.config.node.limits.request_timeout;
-            (shard.lanes).push(lane, messages, trace.map(Box::new), deadline);
+            (shard.send_queues).push(send_queue, messages, trace.map(Box::new), deadline);
         });
     }
 
@@ -173,11 +173,11 @@ impl Dispatch {
         result
     }
 
-    /// Carries out the effects of the streams, and sends the messages of the lanes, until nothing is left.
+    /// Carries out the effects of the streams, and sends the messages of the send queues, until nothing is left.
     fn carry_out(&self, shard: &mut Shard, ctx: &Context<'_>, topology: &Topology) {
         loop {
             let Some(effect) = shard.streams.next_effect() else {
-                let Some((append, ticket)) = shard.lanes.next_attempt() else {
+                let Some((append, ticket)) = shard.send_queues.next_attempt() else {
                     return;
                 };
                 self.attempt(shard, ctx, append, ticket);
@@ -227,18 +227,18 @@ impl Dispatch {
         }
     }
 
-    /// Sends messages of a lane to the owner of their stream.
+    /// Sends messages of a send queue to the owner of their stream.
     fn attempt(&self, shard: &mut Shard, ctx: &Context<'_>, append: Append, ticket: Ticket) {
         let Some(owner) = ctx.owner_elsewhere(ctx.partition(&append.to)) else {
-            return self.append(shard, ctx, append, Waiter::Lane(ticket));
+            return self.append(shard, ctx, append, Waiter::SendQueue(ticket));
         };
         let count = append.messages.len() as u64;
         let bytes = append.messages.iter().map(Message::body_len).sum();
         let (request, origin) = (Request::Append(append), Some(Origin::Append(ticket)));
         if let Err(Some(Origin::Append(ticket))) = self.push_to(&owner.id, request, origin) {
-            // The messages have not failed yet: the lane waits and tries again.
+            // The messages have not failed yet: the send queue waits and tries again.
             let busy = (Outcome::Busy, &Answer::None);
-            shard.lanes.outcome(ctx.now, &ticket, busy, |_, _| ());
+            shard.send_queues.outcome(ctx.now, &ticket, busy, |_, _| ());
         } else {
             self.counters.sent_on(count, bytes);
         }
@@ -267,16 +267,16 @@ impl Dispatch {
     ) {
         match waiter {
             Waiter::ReplyTo(reply_to) => reply_to.answer(outcome, answer),
-            Waiter::Lane(ticket) => {
-                self.answer_lane(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
+            Waiter::SendQueue(ticket) => {
+                self.answer_send_queue(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
             }
             Waiter::Removal(part) => part.settle(outcome),
             Waiter::Watched(it) => self.answer_watched(shard, ctx, *it, outcome, answer),
         }
     }
 
-    /// Handles the outcome of a lane's attempt. `deliveries` records the time of accepted messages.
-    pub(super) fn answer_lane(
+    /// Handles the outcome of a send queue's attempt. `deliveries` records the time of accepted messages.
+    pub(super) fn answer_send_queue(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
@@ -287,7 +287,7 @@ impl Dispatch {
     ) {
         // Messages that were sent together and have the same outcome get their receipts together.
         let (mut alike, mut last) = (Vec::<Item<Sender>>::new(), outcome);
-        (shard.lanes).outcome(ctx.now, ticket, (outcome, answer), |item, outcome| {
+        (shard.send_queues).outcome(ctx.now, ticket, (outcome, answer), |item, outcome| {
             if (alike.first()).is_some_and(|it| (it.deadline, last) != (item.deadline, outcome)) {
                 self.tell_sender(std::mem::take(&mut alike), last, answer, deliveries);
             }
@@ -297,7 +297,7 @@ impl Dispatch {
         self.tell_sender(alike, last, answer, deliveries);
     }
 
-    /// Sends the receipts of messages that have the same lane, deadline and outcome.
+    /// Sends the receipts of messages that have the same send queue, deadline and outcome.
     pub(super) fn tell_sender(
         &self,
         items: Vec<Item<Sender>>,
@@ -326,7 +326,7 @@ impl Dispatch {
             let code = code.unwrap_or(ErrorCode::Unknown);
             is_refused = code != ErrorCode::Unknown;
             if outcome == Outcome::OverNodeShare
-                && let Some(refused) = locked(&self.over_share).due()
+                && let Some(refused) = locked(&self.over_share).allow()
             {
                 tracing::warn!(node = %self.me, user = %Shown::new(first.message.from()), refused,
                     "a user's messages have filled its share of a node's memory; more are refused");
@@ -596,7 +596,7 @@ impl GuestCopies {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Makes the envelope of a `qos` 0 message.
     pub(super) fn envelope(
         &self,
@@ -1004,25 +1004,25 @@ mod tests {
 
     #[test]
     fn a_message_to_a_large_room_is_distributed_in_small_turns() {
-        let (dispatch, clock) = starting_with(1 << 20);
-        dispatch.join();
-        later(&dispatch, &clock, Duration::from_millis(250));
+        let (router, clock) = starting_with(1 << 20);
+        router.join();
+        later(&router, &clock, Duration::from_millis(250));
         let room = RoomName::new("lobby").unwrap();
         let join = |number| {
-            let member = session(&dispatch, &UserId::new(&format!("u{number}")).unwrap());
+            let member = session(&router, &UserId::new(&format!("u{number}")).unwrap());
             let join = Join {
                 id: "j".into(),
                 rooms: vec![JoinRoom::new(room.clone(), None)],
                 single: true,
             };
-            let mut joining = dispatch
+            let mut joining = router
                 .begin_join(&member, join)
                 .expect("the session may join");
-            while dispatch.join_next(&mut joining) {}
+            while router.join_next(&mut joining) {}
             member
         };
         let members: Vec<_> = (0..MEMBERS).map(join).collect();
-        let handed = || dispatch.counters.messages_out.get();
+        let handed = || router.counters.messages_out.get();
         for (id, qos) in [("m1", Qos::AtLeastOnce), ("m2", Qos::AtMostOnce)] {
             let before = handed();
             let send = Send {
@@ -1033,13 +1033,13 @@ mod tests {
                 notify: false,
                 echo: true,
             };
-            dispatch.send(&members[0], &send);
+            router.send(&members[0], &send);
             let mut last = before;
             loop {
                 let new = handed() - last;
                 assert!(new <= TURN_MAX, "{new} members in one turn");
                 last += new;
-                if !dispatch.fan_out_next() {
+                if !router.fan_out_next() {
                     break;
                 }
             }

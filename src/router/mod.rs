@@ -1,4 +1,4 @@
-//! The dispatcher connects the sessions of this node with streams, rooms and the other nodes.
+//! The router connects the sessions of this node with streams, rooms and the other nodes.
 //!
 //! Gossip publishes an immutable [`Topology`], and messages read a snapshot of it without waiting. State that belongs
 //! to a key is in shards with one lock each. Requests to a peer are in its [`PeerLink`]. No shard's lock is held
@@ -7,7 +7,7 @@
 mod agreement;
 mod backend;
 mod backlog;
-mod bundle;
+mod batch;
 mod catch_up;
 mod commands;
 mod config;
@@ -36,15 +36,15 @@ use std::time::{Duration, Instant};
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, Semaphore};
 
-pub use self::bundle::Bundles;
+pub use self::batch::Batches;
 pub(crate) use self::commands::{Commands, SessionSigner};
-pub use self::config::{Clock, DispatchConfig, SystemClock};
+pub use self::config::{Clock, RouterConfig, SystemClock};
 pub use self::messages::FEED_BYTES;
 pub use self::peers::{PeerLink, ReplyQueue};
 pub use self::rebalance::TICK;
 pub(crate) use self::rights::TOKEN_CHECK_MAX;
 pub use self::rooms::Joining;
-pub(crate) use self::session::{Objection, wanted};
+pub(crate) use self::session::{Denial, wanted};
 pub use self::session::{Outbox, Session, SessionConfig, Taken};
 pub use self::topology::Topology;
 pub(crate) use self::webhooks::Webhooks;
@@ -61,7 +61,7 @@ use crate::id::{Generation, NodeId, StreamKey};
 use crate::limits::rate::{Rate, Used};
 use crate::limits::user_work::UserBudgets;
 use crate::link::missed::Missed;
-use crate::link::{Envelope, Lanes};
+use crate::link::{Envelope, SendQueues};
 use crate::membership::seeds::FailedSeeds;
 use crate::partition::{
     Budget, Evictor, Journal, Offset, Owners, Partition, PartitionSet, Process,
@@ -72,7 +72,7 @@ use crate::subscriptions::directory::Directory;
 use crate::subscriptions::roster::Rosters;
 use crate::subscriptions::watch::Watches;
 use crate::util::lock::locked;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 use crate::util::map::{Map, Set};
 
 /// The state of all keys in one shard: streams, their readers and messages on the way to them.
@@ -81,7 +81,7 @@ struct Shard {
     directory: Directory<Arc<Session>>,
     streams: PartitionSet<Waiter>,
     /// Messages from this node's sessions and backends to these keys, in order.
-    lanes: Lanes<Sender>,
+    send_queues: SendQueues<Sender>,
     rooms: LocalRooms,
     /// Users in the rooms for which this node is a holder.
     rosters: Rosters,
@@ -103,9 +103,9 @@ struct Shard {
 type Locked = Mutex<Shard>;
 
 #[derive(Debug)]
-pub struct Dispatch {
+pub struct Router {
     me: NodeId,
-    pub(crate) config: DispatchConfig,
+    pub(crate) config: RouterConfig,
     clock: Arc<dyn Clock>,
     started: Instant,
     topology: ArcSwap<Topology>,
@@ -150,14 +150,14 @@ pub struct Dispatch {
     /// The network threads stand still.
     stalled: AtomicBool,
     /// Free bytes for messages from backends.
-    backend_room: Arc<Semaphore>,
+    backend_capacity: Arc<Semaphore>,
     /// Requests to repeat to lost members when they return.
     missed: Mutex<Missed>,
     early: Mutex<Early>,
     /// Limits how often the log names a user who has filled the share of a node.
-    over_share: Mutex<Seldom>,
+    over_share: Mutex<LogThrottle>,
     /// Limits how often the log says that members of a room have missed messages.
-    gap_warnings: Mutex<Seldom>,
+    gap_warnings: Mutex<LogThrottle>,
     /// Work that each user may cause.
     user_work_rate: Rate,
     catch_ups: Mutex<catch_up::CatchUps>,
@@ -173,14 +173,14 @@ pub struct Dispatch {
     stale_keys: AtomicU64,
 }
 
-impl Dispatch {
+impl Router {
     /// Number of shards, so large that two threads rarely need the same one.
     const SHARDS: usize = 64;
 
-    /// Creates the dispatcher of a node without peers. `first_session` is random, so that session ids reveal nothing.
+    /// Creates the router of a node without peers. `first_session` is random, so that session ids reveal nothing.
     pub fn new(
         view: Arc<View>,
-        config: DispatchConfig,
+        config: RouterConfig,
         first_session: u64,
         clock: Arc<dyn Clock>,
     ) -> Self {
@@ -195,7 +195,7 @@ impl Dispatch {
             Mutex::new(Shard {
                 directory: Directory::new(me.clone()),
                 streams: PartitionSet::new(process, (index, Self::SHARDS), &budget, partitions),
-                lanes: Lanes::default(),
+                send_queues: SendQueues::default(),
                 rooms: LocalRooms::default(),
                 rosters: Rosters::default(),
                 watches: Watches::default(),
@@ -248,7 +248,7 @@ impl Dispatch {
             draining: AtomicBool::new(false),
             drain: OnceLock::new(),
             stalled: AtomicBool::new(false),
-            backend_room: Arc::new(Semaphore::new(backend::ROOM_BYTES)),
+            backend_capacity: Arc::new(Semaphore::new(backend::ROOM_BYTES)),
             missed: Mutex::default(),
             early: Mutex::default(),
             over_share: Mutex::default(),
@@ -307,7 +307,7 @@ impl Dispatch {
 
     /// Returns the number of `qos` 1 messages of this node's senders without an outcome.
     pub fn unresolved(&self) -> usize {
-        self.sum(|shard| shard.lanes.len())
+        self.sum(|shard| shard.send_queues.len())
     }
 
     fn sum(&self, count: impl Fn(&Shard) -> usize) -> usize {
@@ -347,7 +347,7 @@ impl Dispatch {
 }
 
 #[cfg(test)]
-mod bundle_tests;
+mod batch_tests;
 #[cfg(test)]
 mod counting_tests;
 #[cfg(test)]

@@ -22,7 +22,7 @@ enum Parcel {
 }
 
 struct Pair {
-    nodes: [Dispatch; 2],
+    nodes: [Router; 2],
     clock: Arc<Hand>,
     /// Replies of each node to the other one.
     replies: [Arc<ReplyQueue>; 2],
@@ -131,10 +131,7 @@ fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
     assert_eq!(why, Some("streams are being taken over"));
     pair.run_until_settled();
     pair.run(Duration::from_millis(50));
-    assert_eq!(
-        pair.nodes.each_ref().map(Dispatch::why_not_ready),
-        [None; 2]
-    );
+    assert_eq!(pair.nodes.each_ref().map(Router::why_not_ready), [None; 2]);
     for _ in 0..100 {
         pair.send();
         pair.run(Duration::from_millis(20));

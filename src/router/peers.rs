@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::backend::Pending;
 use super::messages::{GuestCopies, Waiter};
-use super::{Counters, Dispatch, Histogram, Session, Shard};
+use super::{Counters, Histogram, Router, Session, Shard};
 use crate::auth::login::TicketKey;
 use crate::id::{NodeId, SessionId, StreamKey};
 use crate::link::{Answer, Link, Outcome, PeerId, Question, Reply, Request, Ticket};
@@ -63,7 +63,7 @@ pub(super) enum Origin {
     Then(OnAnswer),
 }
 
-type AnswerFn = dyn FnOnce(&Dispatch, Outcome, Answer) + Send;
+type AnswerFn = dyn FnOnce(&Router, Outcome, Answer) + Send;
 
 pub(super) struct OnAnswer(Box<AnswerFn>);
 
@@ -75,7 +75,7 @@ impl fmt::Debug for OnAnswer {
 
 impl Origin {
     /// Handles the answer with a function. It is allocated, so frequent requests have variants of their own.
-    pub fn then(handle: impl FnOnce(&Dispatch, Outcome, Answer) + Send + 'static) -> Self {
+    pub fn then(handle: impl FnOnce(&Router, Outcome, Answer) + Send + 'static) -> Self {
         Self::Then(OnAnswer(Box::new(handle)))
     }
 }
@@ -254,7 +254,7 @@ fn unless_empty<T>(items: Vec<T>) -> Poll<Vec<T>> {
     Poll::Ready(items)
 }
 
-impl Dispatch {
+impl Router {
     /// Handles a new connection from a peer, which registers everything again. So the peer's earlier readers, room
     /// members and presence subscriptions are removed. The peer may have removed those of this node, too.
     pub fn peer_opened(&self, peer: &NodeId) {
@@ -572,8 +572,8 @@ impl Dispatch {
             Origin::Registration { key, id, nonce } => self.with_shard(&key, |shard, ctx, _| {
                 self.registered(shard, ctx, &key, (id, nonce), outcome, &answer);
             }),
-            Origin::Append(ticket) => self.with_shard(&ticket.lane.0, |shard, ctx, _| {
-                self.answer_lane(shard, ctx, &ticket, outcome, &answer, &self.timings.hop);
+            Origin::Append(ticket) => self.with_shard(&ticket.send_queue.0, |shard, ctx, _| {
+                self.answer_send_queue(shard, ctx, &ticket, outcome, &answer, &self.timings.hop);
             }),
             Origin::Delivery {
                 key,

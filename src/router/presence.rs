@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use super::peers::Origin;
 use super::rooms::{Ticket, other_subscriptions};
-use super::{Dispatch, Session, Shard};
+use super::{Router, Session, Shard};
 use crate::config::RoomConfig;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
@@ -44,7 +44,7 @@ impl Drop for Gather {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Answers a client's question who of `users` is online. The answer goes to the client's outbox, now or later.
     pub fn presence(&self, session: &Arc<Session>, id: &str, users: Vec<UserId>) {
         let gather = Arc::new(Gather {
@@ -87,7 +87,7 @@ impl Dispatch {
         let (session, id) = (Arc::clone(session), Box::<str>::from(id));
         let estimate = work::of_roster(ROOM_USERS_MAX as usize);
         let estimate = self.begin_page(&session, estimate);
-        let origin = Origin::then(move |dispatch, _, answer| {
+        let origin = Origin::then(move |router, _, answer| {
             let mut cost = 0;
             if let Answer::Roster(page) = &answer {
                 let (id, room) = (&id, &room);
@@ -97,7 +97,7 @@ impl Dispatch {
             } else {
                 session.unanswered(&id, "the room's node did not answer");
             }
-            dispatch.end_page(&session, estimate, cost);
+            router.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
     }
@@ -176,13 +176,13 @@ impl Dispatch {
         };
         shard.watches.asking(key, owner.id.clone());
         let asked = key.clone();
-        let origin = Origin::then(move |dispatch, _, answer| {
+        let origin = Origin::then(move |router, _, answer| {
             let count = match answer {
                 Answer::Count(count) => Some(count),
                 _ => None,
             };
-            dispatch.with_shard(&asked, |shard, ctx, _| {
-                dispatch.tell_answer(shard, ctx, &asked, count);
+            router.with_shard(&asked, |shard, ctx, _| {
+                router.tell_answer(shard, ctx, &asked, count);
             });
         });
         let request = Request::Watch {
@@ -304,7 +304,7 @@ fn present(shard: &Shard, key: &StreamKey) -> u64 {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Handles an owner's answer; `count` is `None` if the question has failed.
     fn tell_answer(
         &self,

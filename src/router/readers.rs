@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::messages::members_moved;
 use super::peers::Origin;
-use super::{Dispatch, Session, SessionConfig, Shard};
+use super::{Router, Session, SessionConfig, Shard};
 use crate::config::AtSessionLimit;
 use crate::error::{CloseCode, ErrorCode};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey};
@@ -39,7 +39,7 @@ impl Shard {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Opens a session. This node accepts it once the owner of its user has registered it.
     pub fn open(&self, config: SessionConfig) -> Arc<Session> {
         let resume = (!config.is_raw).then_some(config.resume);
@@ -355,7 +355,7 @@ impl Dispatch {
         };
         let estimate = work::of_stored(messages as usize, PAGE_BYTES);
         let estimate = self.begin_page(&session, estimate);
-        let origin = Origin::then(move |dispatch, _, answer| {
+        let origin = Origin::then(move |router, _, answer| {
             let mut cost = 0;
             if let Answer::History(history) = &answer {
                 let (id, key, page) = (&id, &key, &page.of(history));
@@ -367,7 +367,7 @@ impl Dispatch {
             } else {
                 session.unanswered(&id, "the node that owns the messages did not answer");
             }
-            dispatch.end_page(&session, estimate, cost);
+            router.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use super::drain_schedule::{Peer, Schedule, has_successor};
 use super::messages::Sender;
 use super::readers::owner_of;
-use super::{Dispatch, Session};
+use super::{Router, Session};
 use crate::error::CloseCode;
 use crate::id::{NodeId, StreamKey};
 use crate::limits::rate::Rate;
@@ -16,7 +16,7 @@ use crate::protocol::{Reason, Reply};
 use crate::ring::view::{Member, MemberState};
 use crate::util::lock::locked;
 
-/// Interval between calls of [`Dispatch::tick`].
+/// Interval between calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(50);
 /// Number of ticks between two counts of under-replicated streams.
 const REPORT_TICKS: u32 = 4;
@@ -36,7 +36,7 @@ pub(super) struct Drain {
     had_successor: Mutex<Instant>,
 }
 
-impl Dispatch {
+impl Router {
     /// Applies timeouts, retries what has failed, and tells the next few sessions to move.
     pub fn tick(&self) {
         let now = self.clock.now();
@@ -88,7 +88,7 @@ impl Dispatch {
             }
             // A backend may not repeat its message, so the message is always sent.
             let is_gone = |it: &Sender| matches!(it, Sender::Session(it) if it.is_gone());
-            for (item, outcome) in shard.lanes.tick(ctx.now, news, is_gone) {
+            for (item, outcome) in shard.send_queues.tick(ctx.now, news, is_gone) {
                 self.tell_sender(vec![item], outcome, &Answer::None, &self.timings.local);
             }
             if has_moved {
@@ -363,21 +363,21 @@ mod tests {
     use crate::id::{NodeId, UserId};
 
     /// Returns a node off the ring, with a hundred sessions that belong to another node.
-    fn draining() -> (Dispatch, Vec<Arc<Session>>) {
-        let (dispatch, _) = doubtful();
+    fn draining() -> (Router, Vec<Arc<Session>>) {
+        let (router, _) = doubtful();
         let known = view(&["n1", "n2"]);
         let mut members = known.members.clone();
         members[0].draining = true;
         let leaving = known.with_members(members);
-        dispatch.start_draining();
-        dispatch.publish(Arc::new(leaving));
+        router.start_draining();
+        router.publish(Arc::new(leaving));
         let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
-        let sessions = users.map(|user| session(&dispatch, &user)).collect();
-        (dispatch, sessions)
+        let sessions = users.map(|user| session(&router, &user)).collect();
+        (router, sessions)
     }
 
-    fn is_leaving(dispatch: &Dispatch, session: &Session) -> bool {
-        let mut shard = dispatch.shard(&session.inbox);
+    fn is_leaving(router: &Router, session: &Session) -> bool {
+        let mut shard = router.shard(&session.inbox);
         let reader = shard.directory.reader_mut(&session.inbox, session.id());
         reader.is_some_and(|reader| reader.leaving.is_some())
     }
@@ -390,22 +390,17 @@ mod tests {
 
     #[tokio::test]
     async fn sessions_with_an_unreachable_owner_are_closed_gradually_in_a_drain() {
-        let (dispatch, sessions) = draining();
-        let topology = dispatch.topology();
+        let (router, sessions) = draining();
+        let topology = router.topology();
         let n2 = topology.link(&NodeId::new("n2").unwrap()).unwrap();
         n2.set_reachable(false);
         let closed = || {
             let closed = sessions.iter().filter(|it| it.outbox().is_closing());
             closed.count()
         };
-        let told = || {
-            sessions
-                .iter()
-                .filter(|it| is_leaving(&dispatch, it))
-                .count()
-        };
+        let told = || sessions.iter().filter(|it| is_leaving(&router, it)).count();
         // The sessions are closed within a second.
-        let drain = dispatch.drain(Instant::now() + Duration::from_secs(20));
+        let drain = router.drain(Instant::now() + Duration::from_secs(20));
         let back = async {
             until(|| closed() >= 10).await;
             n2.set_reachable(true);
@@ -428,37 +423,37 @@ mod tests {
     #[test]
     fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
         for (shared, stays) in [(true, true), (false, false)] {
-            let (dispatch, clock) = doubtful();
+            let (router, clock) = doubtful();
             let known = view(&["n1", "n2", "n3"]);
             let mut members = known.members.clone();
             if shared {
                 members[1].url = "ws://N3:2/".into();
             }
-            dispatch.publish(Arc::new(known.with_members(members)));
+            router.publish(Arc::new(known.with_members(members)));
             let n2 = NodeId::new("n2").unwrap();
-            let topology = dispatch.topology().clone();
+            let topology = router.topology().clone();
             topology.link(&n2).unwrap().lock().connected();
             let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
             let of_n2 = |user: &UserId| {
                 let owner = topology.owner_elsewhere(user.as_str());
                 owner.is_some_and(|owner| owner.id == n2)
             };
-            let guest = session(&dispatch, &users.into_iter().find(of_n2).unwrap());
+            let guest = session(&router, &users.into_iter().find(of_n2).unwrap());
             *locked(&clock.1) += GUEST_TIME;
-            dispatch.tick();
-            assert_eq!(!is_leaving(&dispatch, &guest), stays, "shared: {shared}");
-            assert!(locked(&dispatch.guests).is_empty());
+            router.tick();
+            assert_eq!(!is_leaving(&router, &guest), stays, "shared: {shared}");
+            assert!(locked(&router.guests).is_empty());
         }
     }
 
     #[tokio::test]
     async fn sessions_that_have_no_other_node_are_closed_at_once_in_a_drain() {
-        let (dispatch, sessions) = draining();
-        let known = Arc::clone(&dispatch.topology().view);
+        let (router, sessions) = draining();
+        let known = Arc::clone(&router.topology().view);
         let mut members = known.members.clone();
         members[1].draining = true;
-        dispatch.publish(Arc::new(known.with_members(members)));
-        let drain = dispatch.drain(Instant::now() + Duration::from_secs(20));
+        router.publish(Arc::new(known.with_members(members)));
+        let drain = router.drain(Instant::now() + Duration::from_secs(20));
         tokio::select! {
             biased;
             () = drain => panic!("the sessions are still open"),

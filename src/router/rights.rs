@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::{Dispatch, Session};
+use super::{Router, Session};
 use crate::auth::access::{Answers, Basis, Change, Lease, Leased, Question, Subject, Verdict};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::SessionId;
@@ -29,7 +29,7 @@ pub(crate) struct Renewal {
     ask_at: Option<Instant>,
 }
 
-impl Dispatch {
+impl Router {
     /// Calls `f` with the cached answers of the backend and the time.
     pub(crate) fn with_answers<R>(&self, f: impl FnOnce(&mut Answers, Instant) -> R) -> R {
         f(&mut locked(&self.answers), self.clock.now())

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::messages::told;
 use super::peers::Origin;
 use super::session::Subscriptions;
-use super::{Dispatch, Session, Shard, Topology};
+use super::{Router, Session, Shard, Topology};
 use crate::auth::access::{Basis, Lease, Leased};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, Shown, StreamKey, UserId};
@@ -43,7 +43,7 @@ pub struct RoomReport {
     pub roster: Vec<(UserId, Vec<NodeId>)>,
 }
 
-/// The rooms of a `join` that are still to be joined. See [`Dispatch::join_next`].
+/// The rooms of a `join` that are still to be joined. See [`Router::join_next`].
 #[derive(Debug)]
 pub struct Joining {
     request: Arc<JoinRequest>,
@@ -150,7 +150,7 @@ impl JoinRequest {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Starts a `join` of a client, whose answer has an error for each refused room. The caller joins the others with
     /// [`Self::join_next`]. Returns `None` if the session would be in too many rooms; the client has been told.
     pub fn begin_join(&self, session: &Arc<Session>, join: Join<'_>) -> Option<Joining> {
@@ -385,10 +385,10 @@ impl Dispatch {
         // Without a connection nothing is sent, because a new one starts with full reports.
         if let Some(link) = topology.link(&to).filter(|link| link.is_connected()) {
             let (node, name) = (to.clone(), room.clone());
-            let origin = Origin::then(move |dispatch, outcome, _| {
-                dispatch.with_shard(&StreamKey::Room(name.clone()), |shard, ctx, _| {
+            let origin = Origin::then(move |router, outcome, _| {
+                router.with_shard(&StreamKey::Room(name.clone()), |shard, ctx, _| {
                     reported(shard, &node, &name, who.as_ref(), outcome);
-                    dispatch.settle_room(shard, ctx, &name, who.map(|it| it.0));
+                    router.settle_room(shard, ctx, &name, who.map(|it| it.0));
                 });
             });
             let name = room.clone();
@@ -474,27 +474,27 @@ impl Dispatch {
         };
         let estimate = self.begin_fetch(&session, &fetch);
         let (name, waiting) = (room.clone(), Arc::clone(&session));
-        let origin = Origin::then(move |dispatch, _, answer| {
+        let origin = Origin::then(move |router, _, answer| {
             let mut page = match answer {
                 Answer::History(history) => Some(*history),
                 _ => None,
             };
-            dispatch.end_fetch(&waiting, &fetch, estimate);
+            router.end_fetch(&waiting, &fetch, estimate);
             // Many pages may be under way. Those that find the outbox full are fetched again.
             if let Some(unused) = page.take_if(|_| waiting.is_lagging()) {
-                dispatch.charge_page(&waiting, &fetch, work::of_history(&unused), false);
+                router.charge_page(&waiting, &fetch, work::of_history(&unused), false);
             }
             let has_page = page.is_some();
-            dispatch.with_shard(&key, |shard, ctx, _| {
+            router.with_shard(&key, |shard, ctx, _| {
                 // A failed fetch is repeated on the next tick.
-                if dispatch.take_page(shard, &name, (&waiting, &fetch), page) {
-                    dispatch.settle_room(shard, ctx, &name, Some(fetch.session));
+                if router.take_page(shard, &name, (&waiting, &fetch), page) {
+                    router.settle_room(shard, ctx, &name, Some(fetch.session));
                 }
             });
             if has_page {
                 // The estimate is free again: for this session's other rooms, and for other sessions.
-                dispatch.feed_rooms(&waiting);
-                dispatch.feed_waiting_sessions(2);
+                router.feed_rooms(&waiting);
+                router.feed_waiting_sessions(2);
             }
         });
         if (self.push_to(&owner.id, Request::Ask(question), Some(origin))).is_err() {
@@ -554,7 +554,7 @@ impl Dispatch {
             session.pass_on(&frame);
         }
         self.counters.room_gaps.add();
-        if let Some(count) = locked(&self.gap_warnings).due() {
+        if let Some(count) = locked(&self.gap_warnings).allow() {
             tracing::warn!(node = %self.me, room = %Shown::new(room.as_str()), count,
                 "members of a room may have missed messages");
         }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::backlog::{Backlog, FrameKind};
 use super::catch_up::RoomTurns;
-use super::{Counters, Dispatch, FEED_BYTES};
+use super::{Counters, FEED_BYTES, Router};
 use crate::auth::access::{Action, Basis, Lease, Leased, Question, Subject, Verdict};
 use crate::auth::login::{KeptClaims, Principal};
 use crate::config::{Limits, millis};
@@ -62,7 +62,7 @@ pub struct Session {
     recent: Mutex<VecDeque<(u64, u64)>>,
     /// The token has other claims, and the rooms and subscriptions are not yet checked against them.
     recheck: AtomicBool,
-    /// The next check of the token and the leases. Locked before the dispatcher's timers.
+    /// The next check of the token and the leases. Locked before the router's timers.
     pub(super) rights_due_at: Mutex<Option<Instant>>,
     /// `None` until first used, to save memory.
     rooms: Mutex<Option<Box<SessionRooms>>>,
@@ -515,12 +515,12 @@ fn secret_hash<T: Hash + ?Sized>(text: &T) -> u64 {
 
 /// The reason why an action is not allowed yet: the access rules refuse it, or the backend has to decide.
 #[derive(Debug)]
-pub enum Objection {
+pub enum Denial {
     Refused(Refusal),
     Ask(Question),
 }
 
-impl Objection {
+impl Denial {
     /// Returns the refusal for a caller that cannot ask the backend.
     pub fn unasked(self) -> Refusal {
         match self {
@@ -557,15 +557,15 @@ pub fn wanted<'r>(session: &Session, request: &'r Request<'_>, place: usize) -> 
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Checks one action of a client. Returns `None` if it is allowed. Adds the cost to `work`.
-    pub(crate) fn objection(
+    pub(crate) fn denial(
         &self,
         session: &Session,
         basis: Basis,
         action: Action<'_>,
         work: &mut Work,
-    ) -> Option<Objection> {
+    ) -> Option<Denial> {
         let access = self.config.access.load();
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
@@ -575,9 +575,9 @@ impl Dispatch {
             Verdict::Allowed => None,
             Verdict::Refused => {
                 let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
-                Some(Objection::Refused(refusal))
+                Some(Denial::Refused(refusal))
             }
-            Verdict::AskBackend => Some(Objection::Ask(Question::new(&subject, &action))),
+            Verdict::AskBackend => Some(Denial::Ask(Question::new(&subject, &action))),
         }
     }
 }

@@ -15,7 +15,7 @@ const OUTBOX_BYTES: usize = 128 * 1024;
 const BODY_BYTES: usize = 10_000;
 
 struct Node {
-    dispatch: Dispatch,
+    router: Router,
     clock: Arc<Hand>,
     sender: Arc<Session>,
     /// A member of the lobby.
@@ -43,14 +43,14 @@ fn read(session: &Session) -> Vec<Value> {
 
 impl Node {
     fn new() -> Self {
-        let (mut dispatch, clock) = starting_with(1 << 20);
-        dispatch.config.node.limits.outbound_bytes_max = OUTBOX_BYTES;
-        dispatch.join();
-        later(&dispatch, &clock, Duration::from_millis(250));
+        let (mut router, clock) = starting_with(1 << 20);
+        router.config.node.limits.outbound_bytes_max = OUTBOX_BYTES;
+        router.join();
+        later(&router, &clock, Duration::from_millis(250));
         let [sender, reader] =
-            ["sender", "reader"].map(|it| session(&dispatch, &UserId::new(it).unwrap()));
+            ["sender", "reader"].map(|it| session(&router, &UserId::new(it).unwrap()));
         let node = Self {
-            dispatch,
+            router,
             clock,
             sender,
             reader,
@@ -71,8 +71,8 @@ impl Node {
             rooms: (rooms.iter().map(|it| JoinRoom::new(it.clone(), since))).collect(),
             single: rooms.len() == 1,
         };
-        let mut joining = self.dispatch.begin_join(session, join).unwrap();
-        while self.dispatch.join_next(&mut joining) {}
+        let mut joining = self.router.begin_join(session, join).unwrap();
+        while self.router.join_next(&mut joining) {}
     }
 
     /// Sends large messages with the ids 0, 1 and so on. Returns their receipts.
@@ -87,8 +87,8 @@ impl Node {
                 notify: false,
                 echo: true,
             };
-            self.dispatch.send(&self.sender, &send);
-            while self.dispatch.fan_out_next() {}
+            self.router.send(&self.sender, &send);
+            while self.router.fan_out_next() {}
         }
         read(&self.sender)
     }
@@ -97,7 +97,7 @@ impl Node {
     fn catch_up(&self) -> Vec<Value> {
         let mut all = read(&self.reader);
         loop {
-            later(&self.dispatch, &self.clock, Duration::from_millis(100));
+            later(&self.router, &self.clock, Duration::from_millis(100));
             let more = read(&self.reader);
             if more.is_empty() {
                 return all;
@@ -118,14 +118,14 @@ fn transient_messages_are_dropped_and_counted_and_leave_space_for_stored_ones() 
         let node = Node::new();
         // A message to everyone would also be dropped for the sender.
         if to == Recipient::Everyone {
-            node.dispatch.close(&node.sender);
+            node.router.close(&node.sender);
         }
         node.send(50, &to, Qos::AtMostOnce);
         assert!(!node.reader.outbox().is_closing(), "{to:?}");
         node.send(1, &inbox, Qos::AtLeastOnce);
         let mut got = read(&node.reader);
         assert!(got.pop().unwrap()["offset"].is_u64(), "{to:?}");
-        let dropped = node.dispatch.counters.slow_reader_messages_dropped.get();
+        let dropped = node.router.counters.slow_reader_messages_dropped.get();
         assert!(dropped > 0);
         assert_eq!(got.len() as u64 + dropped, 50, "{to:?}");
     }
@@ -145,10 +145,10 @@ fn a_member_that_lags_gets_all_stored_messages_from_the_history() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     assert!(node.reader.outbox().bytes() < 2 * OUTBOX_BYTES);
-    assert_eq!(node.dispatch.counters.slow_reader_catch_ups.get(), 1);
+    assert_eq!(node.router.counters.slow_reader_catch_ups.get(), 1);
     let ids: Vec<_> = node.catch_up().iter().map(|it| it["id"].clone()).collect();
     assert_eq!(ids, (0..60).map(|id| id.to_string()).collect::<Vec<_>>());
-    assert!(!node.dispatch.room_reports()[&lobby()].restless);
+    assert!(!node.router.room_reports()[&lobby()].restless);
 }
 
 #[test]
@@ -167,14 +167,14 @@ fn a_member_that_lags_behind_the_history_is_told_of_the_gap_and_stays() {
 fn events_are_dropped_only_for_other_events_and_the_client_is_told() {
     let node = Node::new();
     node.send(50, &Recipient::from(&lobby()), Qos::AtMostOnce);
-    let visitor = session(&node.dispatch, &UserId::new(&"v".repeat(250)).unwrap());
+    let visitor = session(&node.router, &UserId::new(&"v".repeat(250)).unwrap());
     for _ in 0..300 {
         node.join(&visitor, None);
-        node.dispatch.leave(&visitor, &lobby());
+        node.router.leave(&visitor, &lobby());
     }
     let got = read(&node.reader);
     let events = got.iter().filter(|it| it["room"] == "lobby").count() as u64;
-    let dropped = node.dispatch.counters.slow_reader_events_dropped.get();
+    let dropped = node.router.counters.slow_reader_events_dropped.get();
     assert!(events > 100 && dropped > 100);
     assert_eq!(events + dropped, 600);
     assert_eq!(got.iter().filter(|it| it["code"] == "unknown").count(), 1);
@@ -197,9 +197,9 @@ fn pages_that_arrive_together_are_all_queued() {
     let node = Node::new();
     node.send(10, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     for _ in 0..16 {
-        (node.dispatch).history(&node.sender, "h", Some(lobby()), Page::default());
+        (node.router).history(&node.sender, "h", Some(lobby()), Page::default());
     }
-    node.dispatch.leave_room(&node.sender, "l", &lobby());
+    node.router.leave_room(&node.sender, "l", &lobby());
     assert_eq!(read(&node.sender).len(), 17);
 }
 
@@ -208,10 +208,10 @@ fn a_user_who_has_caused_too_much_work_catches_up_later() {
     let node = Node::new();
     node.send(3, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     read(&node.reader);
-    node.dispatch.charge_user(&node.reader, u32::MAX);
+    node.router.charge_user(&node.reader, u32::MAX);
     node.join(&node.reader, Some(Resume::Unknown));
     assert!(node.catch_up().is_empty());
-    later(&node.dispatch, &node.clock, Duration::from_secs(6));
+    later(&node.router, &node.clock, Duration::from_secs(6));
     assert_eq!(node.catch_up().len(), 4);
 }
 
@@ -223,10 +223,10 @@ fn pages_are_charged_to_the_user_by_their_size_across_reconnects() {
     let debt_after_pages_of = |room: RoomName| {
         let mut debt = Duration::ZERO;
         for _ in 0..300 {
-            let busy = session(&node.dispatch, &user);
-            (node.dispatch).history(&busy, "h", Some(room.clone()), Page::default());
-            debt = node.dispatch.charge_user(&busy, 0);
-            node.dispatch.close(&busy);
+            let busy = session(&node.router, &user);
+            (node.router).history(&busy, "h", Some(room.clone()), Page::default());
+            debt = node.router.charge_user(&busy, 0);
+            node.router.close(&busy);
         }
         debt
     };
@@ -242,7 +242,7 @@ fn messages(replies: &[Value]) -> usize {
 fn drain(node: &Node) -> Vec<Value> {
     let mut all = read(&node.reader);
     while node.reader.take_hungry() {
-        node.dispatch.feed_session(&node.reader);
+        node.router.feed_session(&node.reader);
         all.extend(read(&node.reader));
     }
     all
@@ -252,7 +252,7 @@ fn drain(node: &Node) -> Vec<Value> {
 fn a_member_that_lags_catches_up_whatever_work_its_user_has_caused() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
-    node.dispatch.charge_user(&node.reader, u32::MAX);
+    node.router.charge_user(&node.reader, u32::MAX);
     assert_eq!(messages(&node.catch_up()), 60);
 }
 
@@ -264,8 +264,8 @@ fn a_replay_goes_on_while_its_user_is_always_in_debt() {
     node.join(&node.reader, Some(Resume::Unknown));
     let mut got = 0;
     for _ in 0..80 {
-        node.dispatch.charge_user(&node.reader, u32::MAX);
-        later(&node.dispatch, &node.clock, Duration::from_millis(250));
+        node.router.charge_user(&node.reader, u32::MAX);
+        later(&node.router, &node.clock, Duration::from_millis(250));
         got += messages(&read(&node.reader));
     }
     assert_eq!(got, 20);
@@ -282,11 +282,11 @@ fn first_pages_that_are_fetched_again_do_not_hold_up_a_join_of_many_rooms() {
     }
     let user = UserId::new("tabs").unwrap();
     for _ in 0..5 {
-        let tab = session(&node.dispatch, &user);
+        let tab = session(&node.router, &user);
         read(&tab);
         node.join_all(&tab, &rooms, Some(Resume::Unknown));
         assert!(read(&tab).iter().any(|it| it["id"] == "j"));
-        node.dispatch.close(&tab);
+        node.router.close(&tab);
     }
 }
 
@@ -299,17 +299,17 @@ fn the_rooms_and_the_inbox_of_a_session_take_turns_when_its_outbox_drains() {
     node.send(1, &Recipient::from(&quiet), Qos::AtLeastOnce);
     node.sender.free("0");
     node.send(1, &node.reader.user().into(), Qos::AtLeastOnce);
-    later(&node.dispatch, &node.clock, Duration::from_millis(50));
+    later(&node.router, &node.clock, Duration::from_millis(50));
     let got = drain(&node);
     assert_eq!(messages(&got), 92);
     assert_eq!(got[..45].iter().filter(|it| it["id"] == "0").count(), 3);
-    assert!(!node.dispatch.room_reports()[&lobby()].restless);
+    assert!(!node.router.room_reports()[&lobby()].restless);
 }
 
 #[test]
 fn members_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
     let node = Node::new();
-    let member = |n| session(&node.dispatch, &UserId::new(&format!("m{n}")).unwrap());
+    let member = |n| session(&node.router, &UserId::new(&format!("m{n}")).unwrap());
     let members: Vec<_> = (0..150).map(member).collect();
     for member in &members {
         node.join(member, None);
@@ -328,7 +328,7 @@ fn members_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
     assert!(members.iter().all(take));
     let mut pages = vec![0; members.len()];
     for _ in 0..4 {
-        node.dispatch.tick();
+        node.router.tick();
         let before: usize = pages.iter().sum();
         for (member, pages) in members.iter().zip(&mut pages) {
             *pages += usize::from(take(member));
@@ -343,7 +343,7 @@ fn members_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
 fn messages_of_a_handler_are_dropped_for_a_slow_reader() {
     let node = Node::new();
     let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
-    let say = |_: &usize| (node.dispatch).say(&node.reader, node.sender.user(), "m", &body);
+    let say = |_: &usize| (node.router).say(&node.reader, node.sender.user(), "m", &body);
     let taken = (0..50).filter(say).count();
     assert!(taken < 50 && !node.reader.outbox().is_closing());
     assert_eq!(read(&node.reader).len(), taken);

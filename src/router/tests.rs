@@ -70,31 +70,31 @@ impl Clock for Hand {
 }
 
 /// Returns a node that knows another one, which has not sent anything yet.
-pub(super) fn doubtful() -> (Dispatch, Arc<Hand>) {
+pub(super) fn doubtful() -> (Router, Arc<Hand>) {
     doubtful_with(1 << 20)
 }
 
 /// Like [`doubtful`], with a limit in bytes for the queue to the other node.
-pub(super) fn doubtful_with(queue_bytes_max: usize) -> (Dispatch, Arc<Hand>) {
-    let (dispatch, clock) = starting_with(queue_bytes_max);
-    dispatch.publish(view(&["n1", "n2"]));
-    (dispatch, clock)
+pub(super) fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<Hand>) {
+    let (router, clock) = starting_with(queue_bytes_max);
+    router.publish(view(&["n1", "n2"]));
+    (router, clock)
 }
 
 /// Returns a node that knows no other one.
-pub(super) fn starting_with(queue_bytes_max: usize) -> (Dispatch, Arc<Hand>) {
+pub(super) fn starting_with(queue_bytes_max: usize) -> (Router, Arc<Hand>) {
     let clock = Arc::new(Hand::new());
-    let dispatch = node(&view(&["n1"]), queue_bytes_max, &clock);
-    (dispatch, clock)
+    let router = node(&view(&["n1"]), queue_bytes_max, &clock);
+    (router, clock)
 }
 
 /// Returns a node with this view.
-pub(super) fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<Hand>) -> Dispatch {
+pub(super) fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<Hand>) -> Router {
     let mut settings = Config::new(view.me.clone());
     settings.limits.peer_window = 10;
     settings.limits.peer_queue_bytes_max = queue_bytes_max;
     settings.limits.sessions_per_user_max = 1;
-    let mut config = DispatchConfig::new(&settings, Arc::default());
+    let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
         min_copies: 1,
         inboxes: LIMITS,
@@ -106,28 +106,28 @@ pub(super) fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<Hand>) 
             user_of_inbox: 100,
         },
     };
-    Dispatch::new(Arc::clone(view), config, 1, Arc::<Hand>::clone(clock))
+    Router::new(Arc::clone(view), config, 1, Arc::<Hand>::clone(clock))
 }
 
 /// Advances the time in steps, with ticks.
-pub(super) fn later(dispatch: &Dispatch, clock: &Hand, by: Duration) {
+pub(super) fn later(router: &Router, clock: &Hand, by: Duration) {
     let steps = by.as_millis().div_ceil(250).max(1);
     for _ in 0..steps {
         *locked(&clock.1) += by / u32::try_from(steps).unwrap();
         // One tick handles only some of the partitions.
-        (0..5).for_each(|_| dispatch.tick());
+        (0..5).for_each(|_| router.tick());
     }
 }
 
 /// Returns a user whom this node owns.
-pub(super) fn user_of(dispatch: &Dispatch) -> UserId {
+pub(super) fn user_of(router: &Router) -> UserId {
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
-    let mut mine = users.filter(|user| dispatch.topology().is_mine(user.as_str()));
+    let mut mine = users.filter(|user| router.topology().is_mine(user.as_str()));
     mine.next().unwrap()
 }
 
-pub(super) fn session(dispatch: &Dispatch, user: &UserId) -> Arc<Session> {
-    dispatch.open(SessionConfig {
+pub(super) fn session(router: &Router, user: &UserId) -> Arc<Session> {
+    router.open(SessionConfig {
         principal: Principal::believed(user.clone()),
         onward: "user=u".into(),
         is_raw: false,
@@ -156,7 +156,7 @@ fn online_of(user: &UserId) -> Question {
 
 /// Registers a session of the other node.
 fn registered(
-    dispatch: &Dispatch,
+    router: &Router,
     user: &UserId,
     session: u64,
     new: bool,
@@ -172,8 +172,8 @@ fn registered(
         new,
         leaving_ms: 0,
     };
-    dispatch.with_shard(&key, |shard, ctx, _| {
-        dispatch.register_subscriber(shard, ctx, &other(), registration)
+    router.with_shard(&key, |shard, ctx, _| {
+        router.register_subscriber(shard, ctx, &other(), registration)
     })
 }
 
@@ -184,42 +184,42 @@ fn at(offset: u64) -> Position {
 
 #[test]
 fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
-    let (dispatch, _) = doubtful();
-    let user = user_of(&dispatch);
-    let reply_to = session(&dispatch, &user);
+    let (router, _) = doubtful();
+    let user = user_of(&router);
+    let reply_to = session(&router, &user);
     reply_to.outbox().open(None);
-    dispatch.presence(&reply_to, "p", vec![user.clone()]);
+    router.presence(&reply_to, "p", vec![user.clone()]);
     let answer = written(&reply_to);
     assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
-    assert_eq!(dispatch.known_user(&user), None);
-    let online = dispatch.answer(online_of(&user));
+    assert_eq!(router.known_user(&user), None);
+    let online = router.answer(online_of(&user));
     assert_eq!(online, (Outcome::NotOwner, Answer::None));
 }
 
 #[test]
 fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
-    let (dispatch, clock) = doubtful();
-    let user = user_of(&dispatch);
-    let sessions = [session(&dispatch, &user), session(&dispatch, &user)];
+    let (router, clock) = doubtful();
+    let user = user_of(&router);
+    let sessions = [session(&router, &user), session(&router, &user)];
     assert!(sessions.iter().all(|session| session.outbox().is_held()));
-    dispatch.tick();
+    router.tick();
     assert!(sessions.iter().all(|session| session.outbox().is_held()));
     // The previous owner has accepted this session on the other node.
-    let (outcome, _) = registered(&dispatch, &user, 1 << 40, false, None);
+    let (outcome, _) = registered(&router, &user, 1 << 40, false, None);
     assert_eq!(outcome, Outcome::Done);
     // The other node does not answer, so this node stops waiting for it.
-    later(&dispatch, &clock, Duration::from_secs(10));
+    later(&router, &clock, Duration::from_secs(10));
     for session in &sessions {
         let refused = written(session);
         assert!(refused.contains("as many sessions"), "{refused}");
     }
-    assert_eq!(dispatch.counts().1, 1);
+    assert_eq!(router.counts().1, 1);
 }
 
 #[test]
 fn nodes_that_start_together_take_over_nothing_before_they_have_met() {
-    let (dispatch, clock) = doubtful();
-    let topology = dispatch.topology();
+    let (router, clock) = doubtful();
+    let topology = router.topology();
     let link = topology.links().next().unwrap();
     link.lock().connected();
     let asks = || {
@@ -227,17 +227,17 @@ fn nodes_that_start_together_take_over_nothing_before_they_have_met() {
         let is_ask = |(_, request): &(u64, Request)| matches!(request, Request::Replica(..));
         sent.iter().any(is_ask)
     };
-    later(&dispatch, &clock, Duration::from_millis(200));
+    later(&router, &clock, Duration::from_millis(200));
     assert!(!asks());
-    later(&dispatch, &clock, Duration::from_millis(100));
+    later(&router, &clock, Duration::from_millis(100));
     assert!(asks());
 }
 
 #[test]
 fn a_qos_0_message_waits_until_all_readers_are_known() {
-    let (dispatch, clock) = doubtful();
-    let user = user_of(&dispatch);
-    let sender = session(&dispatch, &UserId::new("sender").unwrap());
+    let (router, clock) = doubtful();
+    let user = user_of(&router);
+    let sender = session(&router, &UserId::new("sender").unwrap());
     sender.outbox().open(None);
     let send = |id: &str| {
         let send = Send {
@@ -248,22 +248,22 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
             notify: false,
             echo: true,
         };
-        dispatch.send(&sender, &send);
+        router.send(&sender, &send);
     };
     send("m1");
-    later(&dispatch, &clock, Duration::from_millis(100));
+    later(&router, &clock, Duration::from_millis(100));
     assert_eq!(written(&sender), "");
-    let reader = session(&dispatch, &user);
+    let reader = session(&router, &user);
     reader.outbox().open(None);
-    later(&dispatch, &clock, Duration::from_millis(100));
+    later(&router, &clock, Duration::from_millis(100));
     let (receipt, message) = (written(&sender), written(&reader));
     assert!(receipt.contains(r#""status":"sent""#), "{receipt}");
     assert!(message.contains(r#""id":"m1""#), "{message}");
-    dispatch.close(&reader);
+    router.close(&reader);
     send("m2");
     assert_eq!(written(&sender), "");
     // The other node does not answer.
-    later(&dispatch, &clock, Duration::from_secs(10));
+    later(&router, &clock, Duration::from_secs(10));
     let receipt = written(&sender);
     assert!(receipt.contains(r#""code":"unreachable""#), "{receipt}");
     send("m3");
@@ -273,23 +273,23 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
 
 #[test]
 fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
-    let (dispatch, clock) = doubtful();
-    let user = user_of(&dispatch);
+    let (router, clock) = doubtful();
+    let user = user_of(&router);
     let inbox = StreamKey::from(&user);
-    let watcher = session(&dispatch, &UserId::new("watcher").unwrap());
+    let watcher = session(&router, &UserId::new("watcher").unwrap());
     watcher.outbox().open(None);
-    dispatch
+    router
         .watch(&watcher, std::slice::from_ref(&inbox), true)
         .unwrap();
-    registered(&dispatch, &user, 1 << 40, false, None);
+    registered(&router, &user, 1 << 40, false, None);
     let changes = |time| {
-        later(&dispatch, &clock, Duration::from_millis(time));
+        later(&router, &clock, Duration::from_millis(time));
         written(&watcher)
     };
     let online = changes(100);
     assert!(online.contains(r#""online":true"#), "{online}");
     // The other node will report its guests again.
-    dispatch.peer_opened(&other());
+    router.peer_opened(&other());
     assert_eq!(changes(100), "");
     assert_eq!(changes(2000), "");
     let offline = changes(10_000);
@@ -298,14 +298,13 @@ fn a_user_is_not_reported_as_gone_before_all_sessions_are_known() {
 
 #[test]
 fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
-    let (dispatch, clock) = doubtful();
-    let user = user_of(&dispatch);
+    let (router, clock) = doubtful();
+    let user = user_of(&router);
     let inbox = StreamKey::from(&user);
-    let registered =
-        |session, new| registered(&dispatch, &user, session, new, Some(Resume::Unread));
+    let registered = |session, new| registered(&router, &user, session, new, Some(Resume::Unread));
     let busy = (Outcome::Busy, Answer::None);
     let guests = || {
-        let shard = dispatch.shard(&inbox);
+        let shard = router.shard(&inbox);
         let guests = shard.directory.subscribers(&inbox).iter();
         guests.map(|guest| guest.session.0).collect::<Vec<_>>()
     };
@@ -315,36 +314,36 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
         assert_eq!(registered(1 << 40, false), busy);
         assert_eq!(guests(), [1 << 40]);
     }
-    later(&dispatch, &clock, Duration::from_secs(10));
-    let online = dispatch.answer(online_of(&user));
+    later(&router, &clock, Duration::from_secs(10));
+    let online = router.answer(online_of(&user));
     assert_eq!(online, (Outcome::Done, Answer::Online(vec![true])));
-    let one_more = session(&dispatch, &user);
+    let one_more = session(&router, &user);
     let refused = written(&one_more);
     assert!(refused.contains("as many sessions"), "{refused}");
 }
 
 #[test]
 fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
-    let (dispatch, clock) = doubtful();
-    let topology = dispatch.topology();
+    let (router, clock) = doubtful();
+    let topology = router.topology();
     let link = topology.links().next().unwrap();
     link.lock().connected();
     let rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
     let mut theirs = rooms.filter(|room| !topology.is_mine(room.as_str()));
     let room = theirs.next().unwrap();
-    let user = user_of(&dispatch);
+    let user = user_of(&router);
     for id in ["j1", "j2"] {
-        let member = session(&dispatch, &user);
+        let member = session(&router, &user);
         let since = Some(Resume::After(at(1)));
         let join = Join {
             id: id.into(),
             rooms: vec![JoinRoom::new(room.clone(), since)],
             single: true,
         };
-        let mut joining = dispatch
+        let mut joining = router
             .begin_join(&member, join)
             .expect("the session may join");
-        while dispatch.join_next(&mut joining) {}
+        while router.join_next(&mut joining) {}
     }
     // Answers the requests to the other node, except fetches of history. Returns those.
     let asked = || {
@@ -363,7 +362,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
                 _ => continue,
             };
             let outcome = Outcome::Done;
-            dispatch.link_reply(
+            router.link_reply(
                 link,
                 Said {
                     seq,
@@ -377,7 +376,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
     assert!(asked().is_empty());
     let fetches = asked();
     assert_eq!(fetches.len(), 2);
-    dispatch.link_reply(
+    router.link_reply(
         link,
         Said {
             seq: fetches[0],
@@ -391,7 +390,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
         messages: Vec::new(),
         upto: at(5),
     };
-    dispatch.link_reply(
+    router.link_reply(
         link,
         Said {
             seq: fetches[1],
@@ -404,27 +403,27 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
         "the failed fetch waits for the next tick"
     );
     *locked(&clock.1) += Duration::from_millis(100);
-    dispatch.tick();
+    router.tick();
     assert_eq!(asked().len(), 1);
 }
 
 #[test]
 fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
-    let (dispatch, _) = doubtful_with(100);
-    dispatch.publish(view(&["n1"]));
+    let (router, _) = doubtful_with(100);
+    router.publish(view(&["n1"]));
     // Only the first request fits into the queue.
     for user in ["a", "b", "c"] {
         let user = UserId::new(user).unwrap();
-        dispatch.remember_disconnect(&user);
+        router.remember_disconnect(&user);
     }
-    dispatch.publish(view(&["n1", "n2"]));
-    let topology = dispatch.topology();
+    router.publish(view(&["n1", "n2"]));
+    let topology = router.topology();
     let link = topology.link(&other()).unwrap();
-    dispatch.link_connected(link);
+    router.link_connected(link);
     for (seq, request) in link.take_batch(100, 1 << 20) {
         if matches!(request, Request::Disconnect { .. }) && seq > 0 {
             let (outcome, answer) = (Outcome::Done, Answer::Closed(0));
-            dispatch.link_reply(
+            router.link_reply(
                 link,
                 Said {
                     seq,
@@ -434,5 +433,5 @@ fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
             );
         }
     }
-    assert_eq!(locked(&dispatch.missed).by(&link.member).len(), 3);
+    assert_eq!(locked(&router.missed).by(&link.member).len(), 3);
 }

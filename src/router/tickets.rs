@@ -4,7 +4,7 @@ use std::iter;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
-use super::{Dispatch, Topology};
+use super::{Router, Topology};
 use crate::auth::login::ticket::TICKET_MS;
 use crate::auth::login::{BadTicket, Principal, SpentTickets, TicketKey};
 use crate::config::Redirect;
@@ -20,8 +20,8 @@ pub(super) struct Tickets {
     spent: Mutex<SpentTickets>,
 }
 
-impl Dispatch {
-    /// Returns this dispatcher with tickets, for nodes that authenticate users. `key` is random.
+impl Router {
+    /// Returns this router with tickets, for nodes that authenticate users. `key` is random.
     pub(crate) fn with_tickets(mut self, key: TicketKey) -> Self {
         let spent = Mutex::default();
         self.tickets = Some(Tickets { key, spent });

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{Dispatch, PeerLink};
+use super::{PeerLink, Router};
 use crate::id::NodeId;
 use crate::link::{Envelope, Link, Outcome, Request};
 use crate::partition::{Owners, Placement};
@@ -85,7 +85,7 @@ impl Topology {
     }
 }
 
-impl Dispatch {
+impl Router {
     /// Applies a new view: opens and closes links, sets the owner of every session, and routes requests again that
     /// waited for lost members. Calls must not overlap.
     pub fn publish(&self, view: Arc<View>) -> Arc<Topology> {
@@ -152,7 +152,7 @@ impl Dispatch {
                     self.route(Envelope { hops, ..envelope }, origin);
                 }
                 Request::Envelope(_) => self.settle(origin, Outcome::Offline, None),
-                // The lane sends the message again.
+                // The send queue sends the message again.
                 Request::Append(_) => self.settle(origin, Outcome::Busy, None),
                 _ => self.settle(origin, Outcome::Unreachable, Some(link.node())),
             }

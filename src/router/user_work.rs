@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::{Dispatch, Session};
+use super::{Router, Session};
 
-impl Dispatch {
+impl Router {
     /// Charges work to the session's user. Returns the time until the user is within the limit again.
     pub(crate) fn charge_user(&self, session: &Session, cost: u32) -> Duration {
         (session.budget).charge(&self.user_work_rate, cost, self.since_start())

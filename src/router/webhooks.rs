@@ -10,14 +10,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::messages::Waiter;
 use super::rebalance::wait_for;
-use super::{Dispatch, Session, Shard};
+use super::{Router, Session, Shard};
 use crate::config::WebhookEvent;
 use crate::events::{Event, Health, LANES, Lane, LaneConfig, Next, Pushed, Verdict, What, body};
 use crate::id::{Generation, NodeId, StreamKey, UserId};
 use crate::link::{Answer, Outcome};
 use crate::partition::{Context, Message};
 use crate::util::lock::locked;
-use crate::util::log_throttle::Seldom;
+use crate::util::log_throttle::LogThrottle;
 
 /// The events of a node that the receiver has not accepted yet.
 #[derive(Debug)]
@@ -28,8 +28,8 @@ pub struct Webhooks {
     lanes: Vec<Slot>,
     /// Locked after a lane.
     health: Mutex<Health>,
-    failures: Mutex<Seldom>,
-    drops: Mutex<Seldom>,
+    failures: Mutex<LogThrottle>,
+    drops: Mutex<LogThrottle>,
 }
 
 #[derive(Debug)]
@@ -70,7 +70,7 @@ impl Webhooks {
     }
 
     /// Waits for events in a lane, and returns the body of the next request. The caller must report the outcome to
-    /// [`Dispatch::webhook_settled`] before the next call.
+    /// [`Router::webhook_settled`] before the next call.
     pub async fn next_body(&self, lane: usize) -> Vec<u8> {
         let wake = &self.lanes[lane].wake;
         loop {
@@ -89,7 +89,7 @@ impl Webhooks {
     }
 }
 
-impl Dispatch {
+impl Router {
     pub(crate) fn with_webhooks(mut self, webhooks: Option<Arc<Webhooks>>) -> Self {
         self.webhooks = webhooks;
         self
@@ -204,7 +204,7 @@ impl Dispatch {
         self.counters.webhook_requests_retried.add_many(retried);
         if settled.dropped > 0 {
             self.webhook_dropped(webhooks, settled.dropped, why);
-        } else if settled.again && locked(&webhooks.failures).due().is_some() {
+        } else if settled.again && locked(&webhooks.failures).allow().is_some() {
             tracing::warn!(node = %self.me, reason = why,
                 "the webhook receiver did not accept a request; it is sent again");
         }
@@ -212,7 +212,7 @@ impl Dispatch {
 
     fn webhook_dropped(&self, webhooks: &Webhooks, count: usize, why: &str) {
         self.counters.webhook_dropped.add_many(count as u64);
-        if locked(&webhooks.drops).due().is_some() {
+        if locked(&webhooks.drops).allow().is_some() {
             let dropped = self.counters.webhook_dropped.get();
             tracing::warn!(node = %self.me, reason = why, dropped, "webhook events are dropped");
         }

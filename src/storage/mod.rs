@@ -21,7 +21,7 @@ use crate::config::{Config, DiskSync};
 use crate::link::wire::Wire as _;
 use crate::node::StartError;
 use crate::partition::{Changes, Journal, Replay};
-use crate::router::Dispatch;
+use crate::router::Router;
 use crate::runtime::supervisor::{message_of, propagate_panic};
 use crate::util::lock::locked;
 
@@ -270,17 +270,17 @@ fn checked(entry: &[u8]) -> Option<&[u8]> {
 
 /// Opens the data directory, if there is one, and gives the node the copies that it had before.
 pub(crate) fn open(
-    dispatch: Dispatch,
+    router: Router,
     config: &Config,
-) -> Result<(Arc<Dispatch>, Option<Keeper>), StartError> {
+) -> Result<(Arc<Router>, Option<JournalWriter>), StartError> {
     let Some(path) = &config.data_dir else {
         if config.sync == DiskSync::Always {
             tracing::warn!(node = %config.id, "--sync has no effect without --data-dir");
         }
-        return Ok((Arc::new(dispatch), None));
+        return Ok((Arc::new(router), None));
     };
     let journal = Arc::new(Journal::new(config.sync == DiskSync::Always));
-    let mut replay = dispatch.replay(&journal);
+    let mut replay = router.replay(&journal);
     let opened = unless_unreadable(|| Disk::open(path, config, &mut replay));
     let (mut disk, has_loss, is_damaged) = opened.map_err(|reason| StartError::DataDir {
         path: path.clone(),
@@ -289,33 +289,33 @@ pub(crate) fn open(
     if is_damaged {
         tracing::error!(node = %config.id, path = %path.display(),
             "the data directory is damaged: its last messages are missing, unless other nodes have them");
-        dispatch.counters().disk_errors.add();
+        router.counters().disk_errors.add();
     }
     let copies = replay.end();
-    let dispatch = dispatch.with_journal(Arc::clone(&journal), copies, has_loss || is_damaged);
+    let router = router.with_journal(Arc::clone(&journal), copies, has_loss || is_damaged);
     // Entries of copies that have ended do not count.
-    disk.live_bytes = disk.bytes.min(dispatch.stream_counts().2 as u64);
-    let dispatch = Arc::new(dispatch);
-    let keeper = Keeper {
-        dispatch: Arc::clone(&dispatch),
+    disk.live_bytes = disk.bytes.min(router.stream_counts().2 as u64);
+    let router = Arc::new(router);
+    let journal_writer = JournalWriter {
+        router: Arc::clone(&router),
         journal,
         disk: Arc::new(Mutex::new(disk)),
     };
-    Ok((dispatch, Some(keeper)))
+    Ok((router, Some(journal_writer)))
 }
 
 /// Writes the changes of all copies until the node stops.
-pub(crate) struct Keeper {
-    dispatch: Arc<Dispatch>,
+pub(crate) struct JournalWriter {
+    router: Arc<Router>,
     journal: Arc<Journal>,
     disk: Arc<Mutex<Disk>>,
 }
 
-impl Keeper {
+impl JournalWriter {
     /// Ends after the last write, when the node has stopped.
     pub async fn run(self, stop: CancellationToken) {
         // Urgent changes are written at once.
-        let mut ticks = tokio::time::interval(match self.dispatch.config.node.sync {
+        let mut ticks = tokio::time::interval(match self.router.config.node.sync {
             DiskSync::Always => RETRY,
             DiskSync::Within(time) => time,
         });
@@ -323,7 +323,7 @@ impl Keeper {
         let mut round = self.journal.round();
         loop {
             tokio::select! {
-                () = self.dispatch.has_changes() => {}
+                () = self.router.has_changes() => {}
                 _ = ticks.tick() => {}
                 () = stop.cancelled() => {}
             }
@@ -331,14 +331,14 @@ impl Keeper {
             let result = self.step(&mut round, is_last).await;
             self.journal.set_failed(result.is_err());
             if let Err(error) = &result {
-                tracing::error!(node = %self.dispatch.me(), %error,
+                tracing::error!(node = %self.router.me(), %error,
                     refuses_messages = self.journal.is_strict, "the data directory cannot be written");
-                self.dispatch.counters().disk_errors.add();
+                self.router.counters().disk_errors.add();
                 self.journal.give_up();
                 if !self.journal.is_strict {
                     // Copies on other nodes must not wait for this disk.
                     self.journal.set_written(self.journal.count());
-                    self.dispatch.changes_written();
+                    self.router.changes_written();
                 }
             }
             if is_last {
@@ -368,16 +368,16 @@ impl Keeper {
         if *round != current {
             // Also shows whether the disk works, before all copies are read.
             self.with_disk(Disk::begin_again).await?;
-            tracing::warn!(node = %self.dispatch.me(),
+            tracing::warn!(node = %self.router.me(),
                 "the data directory was too slow or had failed: all messages are written again");
         }
         // Not before: another attempt begins where the failed one has begun.
         let first = locked(&self.disk).next;
-        let all: Vec<_> = self.dispatch.partitions().collect();
+        let all: Vec<_> = self.router.partitions().collect();
         // Up to 64 partitions share an entry.
         for some in all.chunks(64) {
             for id in some {
-                self.dispatch.record_again(*id);
+                self.router.record_again(*id);
                 if self.journal.is_long() {
                     self.write(*round).await?;
                 }
@@ -395,13 +395,13 @@ impl Keeper {
     async fn write(&self, round: u32) -> Result {
         let (all, count, taken_in) = self.journal.take();
         if !all.is_empty() {
-            let clock = self.dispatch.wall_clock_at_zero();
+            let clock = self.router.wall_clock_at_zero();
             let changes = Changes { clock, all };
             self.with_disk(move |disk| disk.write(changes)).await?;
         }
         if taken_in == round && self.journal.written() != count {
             self.journal.set_written(count);
-            self.dispatch.changes_written();
+            self.router.changes_written();
         }
         Ok(())
     }
@@ -413,7 +413,7 @@ impl Keeper {
         if let Ok(done) = tokio::time::timeout(SLOW, &mut done).await {
             return propagate_panic(done)?;
         }
-        tracing::warn!(node = %self.dispatch.me(), "the data directory has not answered for {SLOW:?}");
+        tracing::warn!(node = %self.router.me(), "the data directory has not answered for {SLOW:?}");
         self.journal.set_failed(true);
         propagate_panic(done.await)?
     }

@@ -13,7 +13,7 @@ use crate::error::ErrorCode;
 use crate::id::{NodeId, StreamKey, UserId};
 use crate::protocol::{Qos, Receipt, Recipient, Send as Message};
 use crate::router::tests::view;
-use crate::router::{DispatchConfig, SystemClock};
+use crate::router::{RouterConfig, SystemClock};
 
 /// A disk in memory. It stalls while the test holds the lock.
 #[derive(Debug)]
@@ -43,12 +43,12 @@ impl StorageBackend for Stalling {
 }
 
 /// Returns the only node of a cluster.
-fn node(config: &Config) -> Dispatch {
-    let settings = DispatchConfig::new(config, Arc::default());
-    Dispatch::new(view(&["n1"]), settings, 1, Arc::new(SystemClock))
+fn node(config: &Config) -> Router {
+    let settings = RouterConfig::new(config, Arc::default());
+    Router::new(view(&["n1"]), settings, 1, Arc::new(SystemClock))
 }
 
-fn send(node: &Dispatch, id: &str) -> oneshot::Receiver<Receipt> {
+fn send(node: &Router, id: &str) -> oneshot::Receiver<Receipt> {
     let user = UserId::new("bob").unwrap();
     let message = Message {
         id: id.into(),
@@ -66,13 +66,17 @@ async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
     let directory = std::env::temp_dir().join(format!("ringpost-stall-{}", std::process::id()));
     (config.data_dir, config.sync) = (Some(directory.clone()), DiskSync::Always);
-    let (node, keeper) = open(node(&config), &config).unwrap();
-    let keeper = keeper.unwrap();
-    let (journal, gate) = (Arc::clone(&keeper.journal), Arc::<Mutex<()>>::default());
+    let (node, journal_writer) = open(node(&config), &config).unwrap();
+    let journal_writer = journal_writer.unwrap();
+    let (journal, gate) = (
+        Arc::clone(&journal_writer.journal),
+        Arc::<Mutex<()>>::default(),
+    );
     let disk = Stalling(InMemoryBackend::new(), Arc::clone(&gate));
-    locked(&keeper.disk).database = Some(Database::builder().create_with_backend(disk).unwrap());
+    locked(&journal_writer.disk).database =
+        Some(Database::builder().create_with_backend(disk).unwrap());
     let stop = CancellationToken::new();
-    let keeper = tokio::spawn(keeper.run(stop.clone()));
+    let journal_writer = tokio::spawn(journal_writer.run(stop.clone()));
     node.join();
     let ticking = Arc::clone(&node);
     let ticks = tokio::spawn(async move {
@@ -122,7 +126,7 @@ async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     let after = send(&node, "after").await.unwrap();
     assert!(matches!(after, Receipt::Accepted { .. }), "{after:?}");
     stop.cancel();
-    keeper.await.unwrap();
+    journal_writer.await.unwrap();
     ticks.abort();
     std::fs::remove_dir_all(directory).unwrap();
 }
@@ -132,17 +136,17 @@ async fn all_copies_are_on_disk_after_a_second_attempt_to_write_them_again() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
     let directory = std::env::temp_dir().join(format!("ringpost-again-{}", std::process::id()));
     config.data_dir = Some(directory.clone());
-    let (first, keeper) = open(node(&config), &config).unwrap();
-    let keeper = keeper.unwrap();
+    let (first, journal_writer) = open(node(&config), &config).unwrap();
+    let journal_writer = journal_writer.unwrap();
     first.join();
     first.tick();
     let receipt = send(&first, "m1").await.unwrap();
     assert!(matches!(receipt, Receipt::Accepted { .. }), "{receipt:?}");
-    let mut round = keeper.journal.round();
-    keeper.journal.give_up();
+    let mut round = journal_writer.journal.round();
+    journal_writer.journal.give_up();
     {
         // The first attempt has written some entries before it has failed.
-        let mut disk = locked(&keeper.disk);
+        let mut disk = locked(&journal_writer.disk);
         disk.attempt = Some(disk.next);
         let changes = Changes {
             clock: 0,
@@ -150,9 +154,9 @@ async fn all_copies_are_on_disk_after_a_second_attempt_to_write_them_again() {
         };
         (0..100).for_each(|_| disk.write(changes.clone()).unwrap());
     }
-    keeper.step(&mut round, false).await.unwrap();
-    drop(keeper);
-    let (second, _keeper) = open(node(&config), &config).unwrap();
+    journal_writer.step(&mut round, false).await.unwrap();
+    drop(journal_writer);
+    let (second, _journal_writer) = open(node(&config), &config).unwrap();
     assert_eq!(second.stream_counts().0, 1);
     std::fs::remove_dir_all(directory).unwrap();
 }

@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// Handles a message at the owner, as the dispatcher of a node does.
+    /// Handles a message at the owner, as the router of a node does.
     pub fn take_message(&mut self, node: Id, id: MessageId) {
         let client = &self.clients[id.client];
         let (partition, stream) = (client.partition, client.stream.clone());
@@ -174,7 +174,7 @@ impl World {
         });
     }
 
-    /// Applies an operation at the owner, such as an ack or a drop of old messages, as the dispatcher of a node does.
+    /// Applies an operation at the owner, such as an ack or a drop of old messages, as the router of a node does.
     pub fn apply(&mut self, node: Id, partition: usize, operation: &Operation) {
         self.log(|| format!("p{partition} {node:?} {operation:?}"));
         let machine = self

@@ -283,7 +283,7 @@ impl World {
 
     /// Returns the owner of a user, as the node `pid` sees it.
     fn owner_by(&self, pid: Pid, user: usize) -> Option<Pid> {
-        let topology = self.process(pid)?.dispatch.topology();
+        let topology = self.process(pid)?.router.topology();
         let owner = topology.view.owner(&format!("u{user}"))?;
         let machine: usize = owner.id.as_str()[1..].parse().ok()?;
         self.machines[machine].process.as_ref().map(|p| p.pid)

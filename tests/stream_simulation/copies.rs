@@ -8,7 +8,7 @@ impl World {
     pub fn check_copies_are_equal(&mut self) {
         let nodes = self.pids().into_iter();
         let nodes: Vec<_> = nodes
-            .filter_map(|pid| Some((pid, &self.process(pid)?.dispatch)))
+            .filter_map(|pid| Some((pid, &self.process(pid)?.router)))
             .collect();
         let mut wrong = None;
         for (pid, owner) in &nodes {

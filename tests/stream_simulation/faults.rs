@@ -120,7 +120,7 @@ impl World {
     pub fn is_whole(&self) -> bool {
         let well = |pid: &Pid| {
             let process = self.process(*pid);
-            process.is_some_and(|p| p.dispatch.under_replicated() == 0)
+            process.is_some_and(|p| p.router.under_replicated() == 0)
         };
         self.all_see_all() && self.pids().iter().all(well)
     }

@@ -1,4 +1,4 @@
-//! Simulates whole clusters in one thread: the real dispatcher of every node, with simulated links, clients, clocks and
+//! Simulates whole clusters in one thread: the real router of every node, with simulated links, clients, clocks and
 //! membership, all from one seed. No accepted message may be lost, repeated or reordered, and in the end all nodes must
 //! agree.
 //!

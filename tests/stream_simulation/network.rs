@@ -7,7 +7,7 @@ use std::sync::Arc;
 use rand::RngExt as _;
 use ringpost::link::PeerId;
 use ringpost::link::wire::{Replies, Requests, Wire as _};
-use ringpost::router::{Dispatch, PeerLink, ReplyQueue};
+use ringpost::router::{PeerLink, ReplyQueue, Router};
 
 use super::gossip::node_id;
 use super::scenario::{MS, SECOND};
@@ -91,7 +91,7 @@ impl World {
         };
         let caller = PeerId {
             node: node_id(pid.machine),
-            generation: process.dispatch.generation(),
+            generation: process.router.generation(),
         };
         let Some(carrier) = process.carrier(link).filter(|c| c.stream.is_none()) else {
             return;
@@ -180,7 +180,7 @@ impl World {
             *newest += 1;
             let number = *newest;
             process.incoming.push(id);
-            process.dispatch.peer_opened(&node_id(from.machine));
+            process.router.peer_opened(&node_id(from.machine));
             self.streams[id].server = Some(Server {
                 number,
                 replies: Arc::default(),
@@ -189,8 +189,8 @@ impl World {
             return;
         };
         if *newest == number {
-            let dispatch = Arc::clone(&process.dispatch);
-            self.take_requests(id, &dispatch, &bytes, &replies);
+            let router = Arc::clone(&process.router);
+            self.take_requests(id, &router, &bytes, &replies);
             self.touch(to);
         } else {
             self.end_stream(id);
@@ -200,7 +200,7 @@ impl World {
     fn take_requests(
         &mut self,
         id: usize,
-        dispatch: &Dispatch,
+        router: &Router,
         bytes: &[u8],
         replies: &Arc<ReplyQueue>,
     ) {
@@ -221,7 +221,7 @@ impl World {
                 "{to:?} gets request {seq} from {from:?}: {request:?}"
             ));
         }
-        dispatch.peer_requests(&caller, batch.items, replies);
+        router.peer_requests(&caller, batch.items, replies);
     }
 
     /// Handles a batch of replies.
@@ -238,14 +238,14 @@ impl World {
         let Some(process) = self.process_mut(from) else {
             return;
         };
-        let dispatch = Arc::clone(&process.dispatch);
+        let router = Arc::clone(&process.router);
         let Some(carrier) = process.carrier(&link).filter(|c| c.stream == Some(id)) else {
             return;
         };
         carrier.failures = 0;
         if opens {
             link.set_reachable(true);
-            dispatch.link_connected(&link);
+            router.link_connected(&link);
             self.touch(from);
             return;
         }
@@ -259,7 +259,7 @@ impl World {
                 for reply in batch.items {
                     self.trace
                         .say(format_args!("{from:?} gets a reply from {to:?}: {reply:?}"));
-                    dispatch.link_reply(&link, reply);
+                    router.link_reply(&link, reply);
                 }
             }
         }
@@ -281,14 +281,14 @@ impl World {
         let Some(process) = self.process_mut(from) else {
             return;
         };
-        let dispatch = Arc::clone(&process.dispatch);
+        let router = Arc::clone(&process.router);
         let Some(carrier) = process.carrier(&link).filter(|c| c.stream == Some(id)) else {
             return;
         };
         carrier.stream = None;
         link.set_reachable(false);
         if self.streams[id].open {
-            dispatch.link_disconnected(&link);
+            router.link_disconnected(&link);
         }
         self.dial_again(from, &link);
         self.touch(from);

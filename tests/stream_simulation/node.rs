@@ -7,7 +7,7 @@ use std::time::Duration;
 use rand::RngExt as _;
 use ringpost::config::{Config, Shares};
 use ringpost::partition::{PartitionConfig, StreamLimits};
-use ringpost::router::{Dispatch, DispatchConfig, PeerLink, TICK};
+use ringpost::router::{PeerLink, Router, RouterConfig, TICK};
 
 use super::gossip::{Known, Record, node_id};
 use super::scenario::{MS, SECOND, Scenario};
@@ -29,7 +29,7 @@ pub struct Machine {
 /// A node from its start to its end.
 pub struct Process {
     pub pid: Pid,
-    pub dispatch: Arc<Dispatch>,
+    pub router: Arc<Router>,
     pub known: Known,
     /// Time of the last news about each other machine.
     pub heard_at: BTreeMap<usize, u64>,
@@ -80,10 +80,10 @@ const LIMITS: StreamLimits = StreamLimits {
     when_full: ringpost::auth::access::WhenFull::Refuse,
 };
 
-fn config(scenario: &Scenario) -> DispatchConfig {
+fn config(scenario: &Scenario) -> RouterConfig {
     let mut settings = Config::new(node_id(0));
     settings.limits.request_timeout = Duration::from_micros(scenario.request_timeout);
-    let mut config = DispatchConfig::new(&settings, Arc::default());
+    let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
         min_copies: 1,
         rooms: StreamLimits {
@@ -125,10 +125,10 @@ impl World {
         let first_session = self.rng.random_range(0..1 << 40);
         let clock = Arc::clone(&self.clock);
         let config = config(&self.scenario);
-        let dispatch = Dispatch::new(view, config, first_session, clock);
+        let router = Router::new(view, config, first_session, clock);
         self.machines[number].process = Some(Process {
             pid,
-            dispatch: Arc::new(dispatch),
+            router: Arc::new(router),
             known,
             heard_at: BTreeMap::new(),
             joined: false,
@@ -207,7 +207,7 @@ impl World {
             && !process.joined
         {
             process.joined = true;
-            process.dispatch.join();
+            process.router.join();
             self.touch(pid);
         }
     }
@@ -221,7 +221,7 @@ impl World {
         self.looks.published = self.now;
         self.trace
             .say(format_args!("{pid:?} sees {:?}", process.known));
-        let topology = process.dispatch.publish(view);
+        let topology = process.router.publish(view);
         let mut ended = Vec::new();
         process.carriers.retain(|carrier| {
             let gone = carrier.link.gone.is_cancelled();
@@ -253,7 +253,7 @@ impl World {
 
     pub fn tick(&mut self, pid: Pid) {
         if let Some(process) = self.process_mut(pid) {
-            process.dispatch.tick();
+            process.router.tick();
         }
         self.look_who_serves();
         let late = self.rng.random_range(0..5 * MS);
@@ -278,7 +278,7 @@ impl World {
             return;
         };
         process.flushing = false;
-        if process.dispatch.fan_out_next() {
+        if process.router.fan_out_next() {
             self.touch(pid);
         }
         self.send_requests(pid);
@@ -354,7 +354,7 @@ impl World {
         }
         process.drain_until = Some(until);
         process.restart = restart;
-        process.dispatch.start_draining();
+        process.router.start_draining();
         self.announce_drain(pid, false);
         self.after(200 * MS, Event::Drained(pid));
     }
@@ -380,8 +380,8 @@ impl World {
             return;
         };
         let late = process.drain_until.is_some_and(|until| until <= now);
-        let (sessions, holds) = (process.dispatch.counts().0, process.dispatch.is_needed());
-        let (lacking, leaving) = (process.dispatch.under_replicated(), process.me().leaving);
+        let (sessions, holds) = (process.router.counts().0, process.router.is_needed());
+        let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);
         if sessions > 0 {
             self.send_a_client_away(pid);
         } else if holds && lacking == 0 && !leaving {
@@ -400,7 +400,7 @@ impl World {
             return;
         };
         let restart = process.restart;
-        process.dispatch.abandon();
+        process.router.abandon();
         let me = Record {
             down: true,
             ..process.me()

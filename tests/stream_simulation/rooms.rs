@@ -7,7 +7,7 @@ use rand::RngExt as _;
 use ringpost::id::{NodeId, RoomName, SessionId, UserId};
 use ringpost::partition::Resume;
 use ringpost::protocol::{Join, JoinRoom};
-use ringpost::router::Dispatch;
+use ringpost::router::Router;
 use serde_json::Value;
 
 use super::client::{Client, Say, Wanted};
@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Handles a `join` at the node.
-    pub fn ask_to_join(&mut self, id: usize, dispatch: &Dispatch, name: &str, rooms: Vec<Wanted>) {
+    pub fn ask_to_join(&mut self, id: usize, router: &Router, name: &str, rooms: Vec<Wanted>) {
         let Some(session) = self.connections[id].session.clone() else {
             return;
         };
@@ -153,8 +153,8 @@ impl World {
             rooms: rooms.collect(),
             single,
         };
-        if let Some(mut joining) = dispatch.begin_join(&session, join) {
-            while dispatch.join_next(&mut joining) {}
+        if let Some(mut joining) = router.begin_join(&session, join) {
+            while router.join_next(&mut joining) {}
         }
     }
 
@@ -337,8 +337,8 @@ impl World {
         let mut view = None;
         for pid in self.pids() {
             let process = self.process(pid)?;
-            view.get_or_insert_with(|| process.dispatch.topology().view.clone());
-            let reports = process.dispatch.room_reports();
+            view.get_or_insert_with(|| process.router.topology().view.clone());
+            let reports = process.router.room_reports();
             let mut members: BTreeMap<RoomName, BTreeSet<SessionId>> = BTreeMap::new();
             for id in &process.connections {
                 let connection = &self.connections[*id];
@@ -376,7 +376,7 @@ impl World {
         }
         let view = view?;
         for pid in self.pids() {
-            let mut reports = self.process(pid)?.dispatch.room_reports();
+            let mut reports = self.process(pid)?.router.room_reports();
             for room in (0..self.scenario.rooms).map(room_name) {
                 let mut holders = view.preference(room.as_str()).take(self.scenario.replicas);
                 let holds = holders.any(|member| member.id == node_id(pid.machine));

@@ -10,7 +10,7 @@ use ringpost::auth::login::Principal;
 use ringpost::id::{StreamKey, UserId};
 use ringpost::partition::{Copy, Resume};
 use ringpost::protocol::{Qos, Recipient, Send};
-use ringpost::router::{Bundles, Dispatch, FEED_BYTES, SessionConfig, Taken};
+use ringpost::router::{Batches, FEED_BYTES, Router, SessionConfig, Taken};
 use ringpost::websocket::frame;
 
 use super::client::Say;
@@ -24,9 +24,9 @@ pub fn user_id(user: usize) -> UserId {
 }
 
 /// Passes this node's copy of the stream's partition to `look`, if this node is the owner.
-pub fn owned<R>(dispatch: &Dispatch, key: &StreamKey, look: impl FnOnce(&Copy) -> R) -> Option<R> {
-    let partition = dispatch.topology().view.partition(key.as_str());
-    dispatch.look_at(partition, |machine| {
+pub fn owned<R>(router: &Router, key: &StreamKey, look: impl FnOnce(&Copy) -> R) -> Option<R> {
+    let partition = router.topology().view.partition(key.as_str());
+    router.look_at(partition, |machine| {
         machine.copy().filter(|_| machine.is_owner()).map(look)
     })
 }
@@ -46,24 +46,24 @@ impl World {
             }
             return;
         };
-        let dispatch = Arc::clone(&process.dispatch);
+        let router = Arc::clone(&process.router);
         match say {
             Say::Hello => self.open(id),
-            Say::Send(number) => self.send(id, &dispatch, number),
+            Say::Send(number) => self.send(id, &router, number),
             Say::Ack(epoch, offset) => {
                 if let Some(session) = &self.connections[id].session
                     && let Some(position) = Resume::given(&epoch, offset).position()
                 {
-                    dispatch.ack(session, position);
-                    self.see_acks(id, &dispatch);
+                    router.ack(session, position);
+                    self.see_acks(id, &router);
                 }
             }
-            Say::Join(name, rooms) => self.ask_to_join(id, &dispatch, &name, rooms),
+            Say::Join(name, rooms) => self.ask_to_join(id, &router, &name, rooms),
             Say::Leave(name, room) => {
                 if let Some(session) = &self.connections[id].session
                     && !session.outbox().is_closing()
                 {
-                    dispatch.leave_room(session, &name, &room_name(room));
+                    router.leave_room(session, &name, &room_name(room));
                 }
             }
             Say::Bye => self.close(id),
@@ -72,8 +72,8 @@ impl World {
     }
 
     /// Sends a message of a client, and perhaps also the next ones, because one read of a socket may have several.
-    fn send(&mut self, id: usize, dispatch: &Dispatch, first: usize) {
-        let (mut bundles, mut next) = (Bundles::default(), Some(first));
+    fn send(&mut self, id: usize, router: &Router, first: usize) {
+        let (mut batches, mut next) = (Batches::default(), Some(first));
         while let Some(number) = next {
             let message = &self.ledger.messages[number];
             let padding = if number.is_multiple_of(50) {
@@ -96,24 +96,24 @@ impl World {
             if let Some(session) = &self.connections[id].session
                 && !session.outbox().is_closing()
             {
-                dispatch.send_soon(session, &send, &mut bundles);
+                router.enqueue(session, &send, &mut batches);
             }
             next = self.next_send(id);
         }
         if let Some(session) = &self.connections[id].session {
-            dispatch.send_bundles(session, &mut bundles);
+            router.flush_batches(session, &mut batches);
         }
     }
 
     /// Records which messages the owner's copy counts as read after an ack.
-    fn see_acks(&mut self, id: usize, dispatch: &Dispatch) {
+    fn see_acks(&mut self, id: usize, router: &Router) {
         let user = user_id(self.clients[self.connections[id].client].user);
-        if !dispatch.topology().is_mine(user.as_str()) {
+        if !router.topology().is_mine(user.as_str()) {
             return;
         }
         let pid = self.connections[id].pid;
         let key = StreamKey::Inbox(user);
-        let read = owned(dispatch, &key, |copy| {
+        let read = owned(router, &key, |copy| {
             let stream = copy.stream(&key).into_iter();
             let entries = stream.flat_map(|stream| {
                 let read = stream.read;
@@ -135,8 +135,8 @@ impl World {
         let Some(process) = self.process(pid) else {
             return;
         };
-        let dispatch = Arc::clone(&process.dispatch);
-        if dispatch.is_draining() || !dispatch.has_joined() {
+        let router = Arc::clone(&process.router);
+        if router.is_draining() || !router.has_joined() {
             self.after(5 * MS, Event::Dropped(id));
             return;
         }
@@ -152,7 +152,7 @@ impl World {
             }),
             may_move: client.moves,
         };
-        let session = dispatch.open(config);
+        let session = router.open(config);
         self.connections[id].session = Some(session);
         if let Some(process) = self.process_mut(pid) {
             process.connections.push(id);
@@ -166,7 +166,7 @@ impl World {
         };
         if let Some(process) = self.process_mut(pid) {
             process.connections.retain(|known| *known != id);
-            process.dispatch.close(&session);
+            process.router.close(&session);
         }
         self.connections[id].hears.clear();
         self.after(MS, Event::Dropped(id));
@@ -208,7 +208,7 @@ impl World {
                 && session.take_hungry()
                 && let Some(process) = self.process(pid)
             {
-                process.dispatch.feed_session(&session);
+                process.router.feed_session(&session);
                 self.touch(pid);
             }
             let frames = (batch.iter())
@@ -237,7 +237,7 @@ impl World {
             && let Some(process) = self.process_mut(pid)
         {
             process.connections.retain(|known| *known != id);
-            process.dispatch.close(&session);
+            process.router.close(&session);
         }
     }
 }

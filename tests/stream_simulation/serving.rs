@@ -49,13 +49,13 @@ impl World {
     fn served_twice(&self) -> Option<(PartitionId, Pid, Pid)> {
         let nodes = self.pids().into_iter();
         let nodes: Vec<_> = nodes
-            .filter_map(|pid| Some((pid, &self.process(pid)?.dispatch)))
+            .filter_map(|pid| Some((pid, &self.process(pid)?.router)))
             .collect();
         let mut partitions = nodes.first()?.1.partitions();
         partitions.find_map(|id| {
             let owners = nodes
                 .iter()
-                .filter(|(_, dispatch)| dispatch.look_at(id, Partition::is_owner));
+                .filter(|(_, router)| router.look_at(id, Partition::is_owner));
             let owners: Vec<Pid> = owners.map(|(pid, _)| *pid).collect();
             let rivals = owners.iter().enumerate().find_map(|(index, one)| {
                 let others = &mut owners[index + 1..].iter();

@@ -25,13 +25,13 @@ impl World {
         }
         let mut digests = Vec::new();
         for pid in self.pids() {
-            let dispatch = &self.process(pid)?.dispatch;
-            digests.push(dispatch.topology().view.ring.digest);
+            let router = &self.process(pid)?.router;
+            digests.push(router.topology().view.ring.digest);
             let counts = [
-                ("under-replicated streams", dispatch.under_replicated()),
+                ("under-replicated streams", router.under_replicated()),
                 (
                     "unresolved messages",
-                    self.overdue(dispatch.unresolved()) as u64,
+                    self.overdue(router.unresolved()) as u64,
                 ),
             ];
             for (what, count) in counts {
@@ -63,8 +63,8 @@ impl World {
         let mut known = 0;
         for pid in self.pids() {
             let process = self.process(pid)?;
-            known += process.dispatch.counts().1;
-            let topology = process.dispatch.topology();
+            known += process.router.counts().1;
+            let topology = process.router.topology();
             let away = process.connections.iter().filter(|id| {
                 let client = &self.clients[self.connections[**id].client];
                 !topology.is_mine(user_id(client.user).as_str())
@@ -79,10 +79,10 @@ impl World {
     fn wrong_copies(&self) -> Option<String> {
         let mut wrong = None;
         for pid in self.pids() {
-            let dispatch = &self.process(pid)?.dispatch;
-            let view = dispatch.topology().view.clone();
-            for id in dispatch.partitions() {
-                dispatch.look_at(id, |machine| {
+            let router = &self.process(pid)?.router;
+            let view = router.topology().view.clone();
+            for id in router.partitions() {
+                router.look_at(id, |machine| {
                     let wanted = view.home(id).take(self.scenario.replicas);
                     let mut places = wanted.map(|place| &view.members[place].id);
                     let place = places.position(|node| *node == node_id(pid.machine));

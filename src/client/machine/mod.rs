@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::address::{Target, encoded};
 use super::error::{Error, Failure, SendError};
 use super::messages::{Event, Message, Position, Stats};
-use super::messages::{Redirect, Reply, Said, Welcome, join, request};
+use super::messages::{Redirect, Reply, ServerMessage, Welcome, join, request};
 use super::options::Options;
 use crate::error::{CloseCode, close_means_reconnect};
 use crate::protocol::Object;
@@ -76,7 +76,7 @@ pub(super) enum Input {
     /// Bytes have arrived.
     Heard,
     /// A text message: its content, and the text. The redirect of a handshake has no text.
-    Text(serde_json::Result<Said>, String),
+    Text(serde_json::Result<ServerMessage>, String),
     /// The connection could not be made, or has ended.
     Ended(Error),
 }
@@ -376,9 +376,13 @@ impl Machine {
         let redirects = trial.redirects;
         match input {
             // The Close that follows an error repeats its message, and tells whether to retry.
-            Input::Heard | Input::Text(Ok(Said::Error { .. }), _) => self.trial = Some(trial),
-            Input::Text(Ok(Said::Welcome(welcome)), _) => self.welcome(now, trial, welcome),
-            Input::Text(Ok(Said::Redirect(redirect)), _) => {
+            Input::Heard | Input::Text(Ok(ServerMessage::Error { .. }), _) => {
+                self.trial = Some(trial)
+            }
+            Input::Text(Ok(ServerMessage::Welcome(welcome)), _) => {
+                self.welcome(now, trial, welcome)
+            }
+            Input::Text(Ok(ServerMessage::Redirect(redirect)), _) => {
                 self.follow(now, &trial.node, redirects, &redirect);
             }
             Input::Text(_, text) => {
@@ -430,20 +434,20 @@ impl Machine {
         self.write_ack();
     }
 
-    fn said(&mut self, now: Instant, said: Said, text: String) {
+    fn said(&mut self, now: Instant, said: ServerMessage, text: String) {
         match said {
-            Said::Message(message) => self.message(now, message),
-            Said::Reply(reply) => self.reply(now, reply),
-            Said::Delivered { id, user } => self.notice(Event::Delivered { id, user }),
-            Said::Joined { room, user } => self.notice(Event::Joined { room, user }),
-            Said::Left { room, user } => self.notice(Event::Left { room, user }),
-            Said::Redirect(redirect) => {
+            ServerMessage::Message(message) => self.message(now, message),
+            ServerMessage::Reply(reply) => self.reply(now, reply),
+            ServerMessage::Delivered { id, user } => self.notice(Event::Delivered { id, user }),
+            ServerMessage::Joined { room, user } => self.notice(Event::Joined { room, user }),
+            ServerMessage::Left { room, user } => self.notice(Event::Left { room, user }),
+            ServerMessage::Redirect(redirect) => {
                 let at = after(now, Duration::from_millis(redirect.after_ms));
                 if let Some(current) = &mut self.current {
                     current.moving = Some((at, redirect));
                 }
             }
-            Said::Error { room, failure } => match room {
+            ServerMessage::Error { room, failure } => match room {
                 // The node has removed the client from the room.
                 Some(room) if ["not_allowed", "unreachable"].contains(&&*failure.code) => {
                     if failure.retry {
@@ -460,29 +464,29 @@ impl Machine {
                     self.notice(Event::Error { code, message });
                 }
             },
-            Said::Other => self.notice(Event::Other(text)),
-            Said::Welcome(_) | Said::Pong => {}
+            ServerMessage::Other => self.notice(Event::Other(text)),
+            ServerMessage::Welcome(_) | ServerMessage::Pong => {}
         }
     }
 
-    fn still_counts(&self, leaving: ConnectionId, said: &Said) -> bool {
+    fn still_counts(&self, leaving: ConnectionId, said: &ServerMessage) -> bool {
         let stage = |room: &str| self.rooms.get(room).map(|room| &room.stage);
         match said {
             // Kept messages also arrive on the current connection, in order. The program may have left the room there.
-            Said::Message(message) => {
+            ServerMessage::Message(message) => {
                 let room = message.room();
                 message.position.is_none() && room.is_none_or(|room| stage(room).is_some())
             }
             // Other requests were made again on the current connection.
-            Said::Reply(reply) => {
+            ServerMessage::Reply(reply) => {
                 let request = self.requests.get(&reply.id);
                 matches!(&*reply.status, "accepted" | "sent")
                     || request.is_some_and(|request| request.written == Some(leaving))
             }
-            Said::Joined { room, .. } | Said::Left { room, .. } => {
+            ServerMessage::Joined { room, .. } | ServerMessage::Left { room, .. } => {
                 stage(room).is_some_and(|stage| *stage != Stage::In)
             }
-            Said::Delivered { .. } => true,
+            ServerMessage::Delivered { .. } => true,
             _ => false,
         }
     }

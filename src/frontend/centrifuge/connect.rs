@@ -67,7 +67,7 @@ pub async fn connect<S: Stream>(
             pump::spawn(client, session, socket, received, translator, deflate);
         }
         Err(last) => {
-            client.server.dispatch.counters().handshakes_refused.add();
+            client.server.router.counters().handshakes_refused.add();
             // The goodbye may take seconds, and keeps nothing of the first message.
             drop(received);
             if decoder.is_idle() {
@@ -136,10 +136,10 @@ fn accept(
         (None, Some(user)) => Principal::believed(user.clone()),
         (None, None) => return refuse("add ?user=NAME to the URL"),
         (Some(tokens), _) => {
-            let (wanted, now) = (&server.config.users, server.dispatch.unix_ms());
+            let (wanted, now) = (&server.config.users, server.router.unix_ms());
             let verified = tokens.load().verify(&connect.token, wanted, now);
             verified.map_err(|error| {
-                server.dispatch.counters().unauthorized.add();
+                server.router.counters().unauthorized.add();
                 match error {
                     TokenError::Expired => {
                         let reply =

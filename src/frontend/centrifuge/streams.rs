@@ -80,7 +80,7 @@ pub async fn open(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incomi
     };
     let user = Query::parse(raw_query)?.user;
     let server = &client.server;
-    let commands = server.dispatch.take_commands();
+    let commands = server.router.take_commands();
     let opening = Opening {
         encoding,
         user,
@@ -157,7 +157,7 @@ async fn pass_on(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), 
         data,
     } = request.ok_or_else(bad)?;
     let node = NodeId::new(&node).map_err(|_| bad())?;
-    let passed = client.server.dispatch.pass_command(&node, &session, data);
+    let passed = client.server.router.pass_command(&node, &session, data);
     let (status, message) = match passed.await {
         Outcome::Done => return Ok(()),
         // The client connects again.

@@ -19,28 +19,28 @@ fn lobby() -> RoomName {
 }
 
 /// Returns a room whose owner is unreachable.
-fn room_elsewhere(dispatch: &Dispatch) -> RoomName {
+fn room_elsewhere(router: &Router) -> RoomName {
     let rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
-    let mut theirs = rooms.filter(|room| !dispatch.topology().is_mine(room.as_str()));
+    let mut theirs = rooms.filter(|room| !router.topology().is_mine(room.as_str()));
     theirs.next().unwrap()
 }
 
-fn members(dispatch: &Dispatch, room: &RoomName) -> Vec<SessionId> {
-    let mut reports = dispatch.room_reports();
+fn members(router: &Router, room: &RoomName) -> Vec<SessionId> {
+    let mut reports = router.room_reports();
     reports.remove(room).unwrap_or_default().members
 }
 
 /// Runs `does` while the test holds the lock of the room's shard. Calls `meanwhile` as soon as the session itself
 /// reports that it `is_in` the room, or not.
 fn held_up<T: std::marker::Send>(
-    dispatch: &Dispatch,
+    router: &Router,
     (session, room): (&Session, &RoomName),
     does: impl FnOnce() -> T + std::marker::Send,
     is_in: bool,
     meanwhile: impl FnOnce(),
 ) -> T {
     thread::scope(|scope| {
-        let shard = dispatch.shard(&StreamKey::Room(room.clone()));
+        let shard = router.shard(&StreamKey::Room(room.clone()));
         let other = scope.spawn(does);
         let start = std::time::Instant::now();
         while session.is_in(room) != is_in {
@@ -55,75 +55,75 @@ fn held_up<T: std::marker::Send>(
 
 #[test]
 fn a_leave_during_a_join_wins() {
-    let (dispatch, _) = doubtful();
-    let (alice, room) = (session(&dispatch, &user_of(&dispatch)), lobby());
-    let join = || dispatch.join_of_program(&alice, &room).unwrap();
-    let mut joined = held_up(&dispatch, (&alice, &room), join, true, || {
+    let (router, _) = doubtful();
+    let (alice, room) = (session(&router, &user_of(&router)), lobby());
+    let join = || router.join_of_program(&alice, &room).unwrap();
+    let mut joined = held_up(&router, (&alice, &room), join, true, || {
         assert!(alice.leave(&room));
     });
     assert_eq!(joined.try_recv(), Ok(Err(ErrorCode::Unknown)));
-    assert_eq!(members(&dispatch, &room), []);
+    assert_eq!(members(&router, &room), []);
 }
 
 #[test]
 fn a_join_during_a_leave_wins() {
-    let (dispatch, _) = doubtful();
-    let (alice, room) = (session(&dispatch, &user_of(&dispatch)), lobby());
-    let _joined = dispatch.join_of_program(&alice, &room).unwrap();
-    let leave = || dispatch.leave(&alice, &room);
-    let was_there = held_up(&dispatch, (&alice, &room), leave, false, || {
+    let (router, _) = doubtful();
+    let (alice, room) = (session(&router, &user_of(&router)), lobby());
+    let _joined = router.join_of_program(&alice, &room).unwrap();
+    let leave = || router.leave(&alice, &room);
+    let was_there = held_up(&router, (&alice, &room), leave, false, || {
         assert!(alice.enter(&[lobby()], 1));
     });
     assert!(was_there);
-    assert_eq!(members(&dispatch, &room), [alice.id()]);
-    dispatch.close(&alice);
-    assert_eq!(members(&dispatch, &room), []);
+    assert_eq!(members(&router, &room), [alice.id()]);
+    router.close(&alice);
+    assert_eq!(members(&router, &room), []);
 }
 
 #[test]
 fn a_session_that_ends_is_not_a_member_even_if_it_joins_meanwhile() {
-    let (dispatch, _) = doubtful();
-    let (alice, room) = (session(&dispatch, &user_of(&dispatch)), lobby());
-    let _joined = dispatch.join_of_program(&alice, &room).unwrap();
-    let close = || dispatch.close(&alice);
-    held_up(&dispatch, (&alice, &room), close, false, || {
+    let (router, _) = doubtful();
+    let (alice, room) = (session(&router, &user_of(&router)), lobby());
+    let _joined = router.join_of_program(&alice, &room).unwrap();
+    let close = || router.close(&alice);
+    held_up(&router, (&alice, &room), close, false, || {
         // A handler may do this. It has no effect.
         alice.enter(&[lobby()], 1);
     });
-    assert_eq!(members(&dispatch, &room), []);
-    assert!(dispatch.join_of_program(&alice, &room).is_ok());
-    assert_eq!(members(&dispatch, &room), []);
+    assert_eq!(members(&router, &room), []);
+    assert!(router.join_of_program(&alice, &room).is_ok());
+    assert_eq!(members(&router, &room), []);
 }
 
 #[test]
 fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
-    let (dispatch, _) = starting_with(1 << 20);
+    let (router, _) = starting_with(1 << 20);
     let all = view(&["n1", "n2", "n3", "n4", "n5"]);
     let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
     let is_theirs = |room: &RoomName| {
         let mut holders = all.preference(room.as_str()).take(2);
-        holders.all(|member| member.id != *dispatch.me())
+        holders.all(|member| member.id != *router.me())
     };
     let room = rooms.find(is_theirs).unwrap();
-    let alice = session(&dispatch, &user_of(&dispatch));
-    let _joined = dispatch.join_of_program(&alice, &room).unwrap();
-    dispatch.publish(all);
-    assert!(dispatch.leave(&alice, &room));
-    let report = dispatch.room_reports().remove(&room).unwrap_or_default();
+    let alice = session(&router, &user_of(&router));
+    let _joined = router.join_of_program(&alice, &room).unwrap();
+    router.publish(all);
+    assert!(router.leave(&alice, &room));
+    let report = router.room_reports().remove(&room).unwrap_or_default();
     let mut nodes = report.roster.iter().flat_map(|(_, nodes)| nodes);
     assert_eq!(nodes.next(), None);
 }
 
 #[test]
 fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
-    let (mut dispatch, _) = doubtful();
-    dispatch.config.node.limits.sessions_per_user_max = 3;
-    dispatch.config.node.room.per_session_max = 2;
-    dispatch.config.streams.node_bytes_max = 3 * ROOM_BYTES;
-    let user = user_of(&dispatch);
-    let [first, second] = [(); 2].map(|()| session(&dispatch, &user));
+    let (mut router, _) = doubtful();
+    router.config.node.limits.sessions_per_user_max = 3;
+    router.config.node.room.per_session_max = 2;
+    router.config.streams.node_bytes_max = 3 * ROOM_BYTES;
+    let user = user_of(&router);
+    let [first, second] = [(); 2].map(|()| session(&router, &user));
     let room = |number: usize| RoomName::new(&format!("r{number}")).unwrap();
-    let enter = |session: &Session, number| dispatch.enter(session, &[room(number)]);
+    let enter = |session: &Session, number| router.enter(session, &[room(number)]);
     assert_eq!((enter(&first, 1), enter(&first, 2)), (Ok(()), Ok(())));
     let refused = |message| Err(Refusal::new(ErrorCode::NotAllowed, message));
     assert_eq!(enter(&first, 3), refused("at most 2 rooms in one session"));
@@ -137,31 +137,31 @@ fn the_rooms_of_all_sessions_of_a_user_are_bounded_together() {
     );
     assert!(first.leave(&room(1)));
     assert_eq!(enter(&second, 2), Ok(()));
-    dispatch.close(&first);
-    let third = session(&dispatch, &user);
+    router.close(&first);
+    let third = session(&router, &user);
     assert_eq!(enter(&third, 1), Ok(()));
 }
 
 #[test]
 fn presence_subscriptions_and_rooms_count_in_one_share_of_the_user() {
-    let (mut dispatch, _) = doubtful();
-    dispatch.config.node.room.per_session_max = 2;
-    dispatch.config.streams.node_bytes_max = 1502 * ROOM_BYTES;
-    let user = user_of(&dispatch);
-    let [first, second] = [(); 2].map(|()| session(&dispatch, &user));
+    let (mut router, _) = doubtful();
+    router.config.node.room.per_session_max = 2;
+    router.config.streams.node_bytes_max = 1502 * ROOM_BYTES;
+    let user = user_of(&router);
+    let [first, second] = [(); 2].map(|()| session(&router, &user));
     let rooms: Vec<_> = (0..1000)
         .map(|n| RoomName::new(&format!("r{n}")).unwrap())
         .collect();
     let keys: Vec<_> = rooms.iter().cloned().map(StreamKey::Room).collect();
-    assert_eq!(dispatch.enter(&first, &rooms[..2]), Ok(()));
-    assert_eq!(dispatch.watch(&first, &keys, true), Ok(()));
+    assert_eq!(router.enter(&first, &rooms[..2]), Ok(()));
+    assert_eq!(router.watch(&first, &keys, true), Ok(()));
     let message = "at most 1500 presence subscriptions in all sessions of one user at a node";
     let refused = Err(Refusal::new(ErrorCode::NotAllowed, message));
-    assert_eq!(dispatch.watch(&second, &keys[..501], true), refused);
-    assert_eq!(dispatch.watch(&second, &keys[..500], true), Ok(()));
-    assert!(dispatch.enter(&second, &rooms[..1]).is_err());
-    dispatch.close(&first);
-    assert_eq!(dispatch.watch(&second, &keys, true), Ok(()));
+    assert_eq!(router.watch(&second, &keys[..501], true), refused);
+    assert_eq!(router.watch(&second, &keys[..500], true), Ok(()));
+    assert!(router.enter(&second, &rooms[..1]).is_err());
+    router.close(&first);
+    assert_eq!(router.watch(&second, &keys, true), Ok(()));
 }
 
 /// Checks whether the session has left the room when it learns the outcome of its `join`.
@@ -180,10 +180,10 @@ impl Wake for Hears {
 
 #[test]
 fn after_a_late_join_the_session_may_join_again_at_once() {
-    let (dispatch, clock) = doubtful();
-    let room = room_elsewhere(&dispatch);
-    let alice = session(&dispatch, &user_of(&dispatch));
-    let mut joined = dispatch.join_of_program(&alice, &room).unwrap();
+    let (router, clock) = doubtful();
+    let room = room_elsewhere(&router);
+    let alice = session(&router, &user_of(&router));
+    let mut joined = router.join_of_program(&alice, &room).unwrap();
     let hears = Arc::new(Hears {
         session: Arc::clone(&alice),
         room: room.clone(),
@@ -193,43 +193,43 @@ fn after_a_late_join_the_session_may_join_again_at_once() {
     let mut cx = Context::from_waker(&waker);
     assert_eq!(Pin::new(&mut joined).poll(&mut cx), Poll::Pending);
     *locked(&clock.1) = Duration::from_secs(60);
-    dispatch.tick();
+    router.tick();
     let late = Poll::Ready(Ok(Err(ErrorCode::Unreachable)));
     assert_eq!(Pin::new(&mut joined).poll(&mut cx), late);
     assert!(hears.has_left.load(Ordering::SeqCst));
-    assert_eq!(members(&dispatch, &room), []);
-    let _again = dispatch.join_of_program(&alice, &room).unwrap();
-    assert_eq!(members(&dispatch, &room), [alice.id()]);
+    assert_eq!(members(&router, &room), []);
+    let _again = router.join_of_program(&alice, &room).unwrap();
+    assert_eq!(members(&router, &room), [alice.id()]);
 }
 
 #[test]
 fn joins_that_wait_together_end_at_the_deadline_of_the_first_one() {
-    let (dispatch, clock) = doubtful();
-    let room = room_elsewhere(&dispatch);
-    let alice = session(&dispatch, &user_of(&dispatch));
-    let join = || dispatch.join_of_program(&alice, &room).unwrap();
-    let timeout = dispatch.config.node.limits.request_timeout;
+    let (router, clock) = doubtful();
+    let room = room_elsewhere(&router);
+    let alice = session(&router, &user_of(&router));
+    let join = || router.join_of_program(&alice, &room).unwrap();
+    let timeout = router.config.node.limits.request_timeout;
     let mut joined = vec![join()];
     *locked(&clock.1) += timeout / 2;
     joined.extend([join(), join()]);
-    dispatch.tick();
+    router.tick();
     assert!(joined.iter_mut().all(|it| it.try_recv().is_err()));
     *locked(&clock.1) += timeout / 2;
-    dispatch.tick();
+    router.tick();
     let late = Ok(Err(ErrorCode::Unreachable));
     assert!(joined.iter_mut().all(|it| it.try_recv() == late));
-    assert_eq!(members(&dispatch, &room), []);
+    assert_eq!(members(&router, &room), []);
 }
 
 #[test]
 fn a_join_that_waits_with_one_of_several_rooms_lets_no_message_in_before_its_answer() {
-    let (dispatch, _) = doubtful();
-    let alice = session(&dispatch, &user_of(&dispatch));
+    let (router, _) = doubtful();
+    let alice = session(&router, &user_of(&router));
     let begin = |rooms: &[&str]| {
         let rooms = rooms.iter().map(|name| RoomName::new(name).unwrap());
         let joins = rooms.map(|room| JoinRoom::new(room, None)).collect();
         let answer = JoinAnswer::Program(oneshot::channel().0);
-        dispatch.enter_all(&alice, joins, answer).unwrap().request
+        router.enter_all(&alice, joins, answer).unwrap().request
     };
     let ticket = |request: &Arc<JoinRequest>, index, earlier| Ticket {
         request: Arc::clone(request),

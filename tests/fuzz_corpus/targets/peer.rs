@@ -16,7 +16,7 @@ use ringpost::protocol::{Request as Asked, RequestLimits, parse};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
 use ringpost::router::{
-    Clock, Dispatch, DispatchConfig, PeerLink, ReplyQueue, Session, SessionConfig, Taken,
+    Clock, PeerLink, ReplyQueue, Router, RouterConfig, Session, SessionConfig, Taken,
 };
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
@@ -67,7 +67,7 @@ impl Clock for Hands {
 }
 
 struct Node {
-    dispatch: Dispatch,
+    router: Router,
     clock: Arc<Hands>,
     replies: Arc<ReplyQueue>,
     sessions: VecDeque<Arc<Session>>,
@@ -79,11 +79,11 @@ impl Node {
     fn new() -> Self {
         let clock = Arc::new(Hands::default());
         let shared: Arc<dyn Clock> = Arc::clone(&clock) as _;
-        let dispatch = Dispatch::new(Arc::clone(&VIEWS[0]), config(), 1, shared);
-        dispatch.publish(Arc::clone(&VIEWS[0]));
-        dispatch.join();
+        let router = Router::new(Arc::clone(&VIEWS[0]), config(), 1, shared);
+        router.publish(Arc::clone(&VIEWS[0]));
+        router.join();
         Self {
-            dispatch,
+            router,
             clock,
             connected: Vec::new(),
             replies: Arc::default(),
@@ -107,13 +107,13 @@ impl Node {
                         partition.0 %= PARTITIONS.count();
                     }
                 }
-                self.dispatch.peer_requests(&peer, batch, &self.replies);
+                self.router.peer_requests(&peer, batch, &self.replies);
             }
             5..=7 => {
-                let topology = self.dispatch.topology();
+                let topology = self.router.topology();
                 if let Some(link) = topology.link(&peer.node) {
                     for reply in Replies::decode(bytes).map_or(Vec::new(), |it| it.items) {
-                        self.dispatch.link_reply(link, reply);
+                        self.router.link_reply(link, reply);
                     }
                 }
             }
@@ -123,36 +123,36 @@ impl Node {
             11 => self.ask(bytes),
             12 => {
                 if let Some(session) = self.sessions.pop_front() {
-                    self.dispatch.close(&session);
+                    self.router.close(&session);
                 }
             }
-            13 => self.dispatch.peer_opened(&peer.node),
+            13 => self.router.peer_opened(&peer.node),
             14 => self.connect_or_break(&peer.node),
             _ => {
-                self.dispatch.publish(Arc::clone(&VIEWS[bytes.len() % 2]));
+                self.router.publish(Arc::clone(&VIEWS[bytes.len() % 2]));
             }
         }
     }
 
     fn connect_or_break(&mut self, peer: &NodeId) {
-        let topology = self.dispatch.topology().clone();
+        let topology = self.router.topology().clone();
         let Some(link) = topology.link(peer) else {
             return;
         };
         let up = self.connected.iter().position(|up| Arc::ptr_eq(up, link));
         if let Some(at) = up {
             self.connected.swap_remove(at);
-            self.dispatch.link_disconnected(link);
+            self.router.link_disconnected(link);
         } else {
             self.connected.push(Arc::clone(link));
-            self.dispatch.link_connected(link);
+            self.router.link_connected(link);
         }
     }
 
     fn pass(&self, ms: u64) {
         self.clock.0.fetch_add(ms.max(1), Ordering::Relaxed);
-        self.dispatch.tick();
-        self.dispatch.fan_out_next();
+        self.router.tick();
+        self.router.fan_out_next();
     }
 
     fn open(&mut self, name: &[u8]) {
@@ -161,7 +161,7 @@ impl Node {
             return;
         };
         if self.sessions.len() < SESSIONS_MAX {
-            self.sessions.push_back(self.dispatch.open(SessionConfig {
+            self.sessions.push_back(self.router.open(SessionConfig {
                 principal: Principal::believed(user),
                 onward: "hop=1".into(),
                 is_raw: false,
@@ -186,27 +186,27 @@ impl Node {
         match asked {
             Asked::Ack { position } => {
                 if let Some(position) = position {
-                    self.dispatch.ack(session, position);
+                    self.router.ack(session, position);
                 }
             }
-            Asked::Send(send) => self.dispatch.send(session, &send),
+            Asked::Send(send) => self.router.send(session, &send),
             Asked::Join(join) => {
-                if let Some(mut joining) = self.dispatch.begin_join(session, join) {
-                    while self.dispatch.join_next(&mut joining) {}
+                if let Some(mut joining) = self.router.begin_join(session, join) {
+                    while self.router.join_next(&mut joining) {}
                 }
             }
             Asked::History { id, room, page } => {
-                self.dispatch.history(session, &id, room, page);
+                self.router.history(session, &id, room, page);
             }
-            Asked::Leave { id, room } => self.dispatch.leave_room(session, &id, &room),
+            Asked::Leave { id, room } => self.router.leave_room(session, &id, &room),
             Asked::Presence {
                 id,
                 users,
                 subscribe,
             } => {
                 let keys: Vec<_> = users.iter().map(StreamKey::from).collect();
-                let _ = self.dispatch.watch(session, &keys, subscribe == Some(true));
-                self.dispatch.presence(session, &id, users);
+                let _ = self.router.watch(session, &keys, subscribe == Some(true));
+                self.router.presence(session, &id, users);
             }
             Asked::RoomPresence {
                 id,
@@ -215,10 +215,8 @@ impl Node {
                 subscribe,
             } => {
                 let key = StreamKey::Room(room.clone());
-                let _ = self
-                    .dispatch
-                    .watch(session, &[key], subscribe == Some(true));
-                self.dispatch.room_presence(session, &id, room, after);
+                let _ = self.router.watch(session, &[key], subscribe == Some(true));
+                self.router.room_presence(session, &id, room, after);
             }
             // Without authentication there are no tokens, and there is no backend for calls.
             Asked::Ping { .. } | Asked::Auth { .. } | Asked::Call(_) => {}
@@ -230,14 +228,14 @@ impl Node {
         let replies = Replies::new(self.replies.take()).encode_to_vec();
         let replies = Replies::decode(&replies).expect("the peer can decode it");
         assert!(replies.refused.is_empty(), "{:?}", replies.refused);
-        let topology = self.dispatch.topology();
+        let topology = self.router.topology();
         for link in topology.links() {
             let requests = Requests::new(link.take_batch(256, 256 * 1024)).encode_to_vec();
             let requests = Requests::decode(&requests).expect("the peer can decode it");
             assert!(requests.refused.is_empty(), "{:?}", requests.refused);
         }
         let cx = Context::from_waker(Waker::noop());
-        let dispatch = &self.dispatch;
+        let router = &self.router;
         self.sessions.retain(|session| {
             loop {
                 let Poll::Ready((batch, taken)) = session.outbox().poll_take(&cx) else {
@@ -247,10 +245,10 @@ impl Node {
                 assert!(bytes <= 2 * OUTBOUND_BYTES_MAX);
                 session.outbox().written(bytes);
                 if session.take_hungry() {
-                    dispatch.feed_session(session);
+                    router.feed_session(session);
                 }
                 if taken == Taken::Last {
-                    dispatch.close(session);
+                    router.close(session);
                     return false;
                 }
             }
@@ -258,13 +256,13 @@ impl Node {
     }
 }
 
-fn config() -> DispatchConfig {
+fn config() -> RouterConfig {
     let mut settings = Config::new(node_id(1));
     settings.limits.peer_window = 16;
     settings.limits.peer_queue_bytes_max = 16 * 1024;
     settings.limits.sessions_per_user_max = 2;
     settings.limits.outbound_bytes_max = OUTBOUND_BYTES_MAX;
-    let mut config = DispatchConfig::new(&settings, Arc::default());
+    let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
         min_copies: 1,
         inboxes: LIMITS,

@@ -143,7 +143,7 @@ impl Script {
             url: url.to_owned(),
             ..Redirect::default()
         };
-        let redirect = Input::Text(Ok(Said::Redirect(redirect)), String::new());
+        let redirect = Input::Text(Ok(ServerMessage::Redirect(redirect)), String::new());
         self.input(connection, redirect);
     }
 

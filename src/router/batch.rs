@@ -8,26 +8,26 @@ use bytes::Bytes;
 
 use super::messages::{Sender, random_id};
 use super::peers::Origin;
-use super::{Dispatch, Session};
+use super::{Router, Session};
 use crate::id::StreamKey;
 use crate::link::{Envelope, Source};
 use crate::partition::Message;
 use crate::protocol::Send;
 
-/// A bundle with so many bytes of frames is sent. An estimate: about what one write to a client takes.
+/// A batch with so many bytes of frames is sent. An estimate: about what one write to a client takes.
 const FULL_BYTES: usize = 16 * 1024;
 
 /// Messages of one session that were read and are not sent yet. They are sent at the end of the session's turn.
 #[derive(Debug, Default)]
-pub struct Bundles {
-    unkept: Vec<Bundle>,
+pub struct Batches {
+    unkept: Vec<Batch>,
     /// Kept messages, by recipient. Empty while `unkept` is not, because messages to one recipient stay in order.
     kept: Vec<(StreamKey, Vec<Message>)>,
 }
 
 /// Messages with `qos` 0 to one recipient.
 #[derive(Debug)]
-struct Bundle {
+struct Batch {
     /// The envelope, without its frames.
     envelope: Envelope,
     frames: Vec<u8>,
@@ -41,46 +41,46 @@ struct Bundle {
     first_id: u64,
 }
 
-impl Dispatch {
+impl Router {
     /// Adds a kept message to those for the same recipient.
-    pub(super) fn bundle_kept(
+    pub(super) fn batch_kept(
         &self,
         session: &Arc<Session>,
         to: &StreamKey,
         send: &Send<'_>,
-        bundles: &mut Bundles,
+        batches: &mut Batches,
     ) {
-        if !bundles.unkept.is_empty() {
-            self.send_bundles(session, bundles);
+        if !batches.unkept.is_empty() {
+            self.flush_batches(session, batches);
         }
         let message = self.kept(session.user(), send);
-        match bundles.kept.iter_mut().find(|(known, _)| known == to) {
+        match batches.kept.iter_mut().find(|(known, _)| known == to) {
             Some((_, messages)) => messages.push(message),
-            None => bundles.kept.push((to.clone(), vec![message])),
+            None => batches.kept.push((to.clone(), vec![message])),
         }
     }
 
     /// Adds a message with `qos` 0 to those for the same recipient.
-    pub(super) fn bundle_unkept(
+    pub(super) fn batch_unkept(
         &self,
         session: &Arc<Session>,
         to: &StreamKey,
         send: &Send<'_>,
-        bundles: &mut Bundles,
+        batches: &mut Batches,
     ) {
         let has_receipt = !send.id.is_empty();
         let except = (!send.echo).then(|| session.id());
-        let differs = |it: &Bundle| {
+        let differs = |it: &Batch| {
             it.ids.is_empty() == has_receipt
                 || it.envelope.to == *to && it.envelope.except != except
         };
-        if !bundles.kept.is_empty() || bundles.unkept.iter().any(differs) {
+        if !batches.kept.is_empty() || batches.unkept.iter().any(differs) {
             // Messages to one recipient stay in order.
-            self.send_bundles(session, bundles);
+            self.flush_batches(session, batches);
         }
-        let known = bundles.unkept.iter().position(|it| it.envelope.to == *to);
+        let known = batches.unkept.iter().position(|it| it.envelope.to == *to);
         let place = known.unwrap_or_else(|| {
-            bundles.unkept.push(Bundle {
+            batches.unkept.push(Batch {
                 envelope: Envelope {
                     to: to.clone(),
                     frames: Bytes::new(),
@@ -96,49 +96,53 @@ impl Dispatch {
                 count: 0,
                 first_id: random_id(),
             });
-            bundles.unkept.len() - 1
+            batches.unkept.len() - 1
         });
-        let bundle = &mut bundles.unkept[place];
+        let batch = &mut batches.unkept[place];
         let (id, body) = (&*send.id, send.body);
         let mut number = itoa::Buffer::new();
         let shown = if id.is_empty() {
-            number.format(bundle.first_id + bundle.count)
+            number.format(batch.first_id + batch.count)
         } else {
-            bundle.ids.push(id.into());
+            batch.ids.push(id.into());
             id
         };
         let message = self.unkept(session.user(), Some(to), shown, body);
-        bundle.frames.reserve(message.frame_bytes());
-        message.append_frame(&mut bundle.frames);
-        bundle.count += 1;
-        bundle.envelope.body_bytes += body.len();
-        if bundle.frames.len() >= FULL_BYTES {
-            self.send_bundles(session, bundles);
+        batch.frames.reserve(message.frame_bytes());
+        message.append_frame(&mut batch.frames);
+        batch.count += 1;
+        batch.envelope.body_bytes += body.len();
+        if batch.frames.len() >= FULL_BYTES {
+            self.flush_batches(session, batches);
         }
     }
 
     /// Sends the messages that wait.
-    pub fn send_bundles(&self, session: &Arc<Session>, bundles: &mut Bundles) {
-        for (to, messages) in std::mem::take(&mut bundles.kept) {
-            let lane = (to, Source::Session(session.id()));
+    pub fn flush_batches(&self, session: &Arc<Session>, batches: &mut Batches) {
+        for (to, messages) in std::mem::take(&mut batches.kept) {
+            let send_queue = (to, Source::Session(session.id()));
             let sender = || Sender::Session(Arc::clone(session));
-            self.send_in_lane(lane, messages.into_iter().map(|it| (sender(), it)), None);
+            self.send_in_send_queue(
+                send_queue,
+                messages.into_iter().map(|it| (sender(), it)),
+                None,
+            );
         }
-        for bundle in std::mem::take(&mut bundles.unkept) {
-            self.route_bundle(session, bundle);
+        for batch in std::mem::take(&mut batches.unkept) {
+            self.route_batch(session, batch);
         }
     }
 
-    /// Sends a bundle towards its recipient.
-    fn route_bundle(&self, session: &Arc<Session>, mut bundle: Bundle) {
-        self.count_received(bundle.count, bundle.envelope.body_bytes);
-        bundle.frames.shrink_to_fit();
-        bundle.envelope.frames = bundle.frames.into();
-        let origin = bundle.taken.map(|taken| Origin::Session {
+    /// Sends a batch towards its recipient.
+    fn route_batch(&self, session: &Arc<Session>, mut batch: Batch) {
+        self.count_received(batch.count, batch.envelope.body_bytes);
+        batch.frames.shrink_to_fit();
+        batch.envelope.frames = batch.frames.into();
+        let origin = batch.taken.map(|taken| Origin::Session {
             session: Arc::clone(session),
-            ids: bundle.ids,
+            ids: batch.ids,
             taken,
         });
-        self.route(bundle.envelope, origin);
+        self.route(batch.envelope, origin);
     }
 }

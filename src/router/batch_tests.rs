@@ -7,25 +7,25 @@ use crate::protocol::{Qos, Recipient, Send};
 use crate::websocket::frame;
 
 /// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
-fn linked() -> (Dispatch, Arc<PeerLink>, UserId, Arc<Session>) {
-    let (dispatch, _) = doubtful();
-    let link = link(&dispatch);
+fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
+    let (router, _) = doubtful();
+    let link = link(&router);
     link.lock().connected();
-    let theirs = user_elsewhere(&dispatch);
-    let sender = session(&dispatch, &user_of(&dispatch));
-    (dispatch, link, theirs, sender)
+    let theirs = user_elsewhere(&router);
+    let sender = session(&router, &user_of(&router));
+    (router, link, theirs, sender)
 }
 
 /// Sends messages with these ids in one go, in turn to both recipients.
-fn send_all(dispatch: &Dispatch, from: &Arc<Session>, to: [&UserId; 2], ids: &[&str]) {
-    let mut bundles = Bundles::default();
+fn send_all(router: &Router, from: &Arc<Session>, to: [&UserId; 2], ids: &[&str]) {
+    let mut batches = Batches::default();
     for id in ids {
         for to in to {
             let send = message(id, Recipient::from(to), Qos::AtMostOnce);
-            dispatch.send_soon(from, &send, &mut bundles);
+            router.enqueue(from, &send, &mut batches);
         }
     }
-    dispatch.send_bundles(from, &mut bundles);
+    router.flush_batches(from, &mut batches);
 }
 
 /// Returns the ids of the messages in some frames.
@@ -39,20 +39,20 @@ fn ids(frames: &[u8]) -> Vec<String> {
 
 #[test]
 fn messages_sent_in_one_go_travel_together_in_order() {
-    let (dispatch, _) = doubtful();
-    let link = link(&dispatch);
+    let (router, _) = doubtful();
+    let link = link(&router);
     link.lock().connected();
-    let (mine, theirs) = (user_of(&dispatch), user_elsewhere(&dispatch));
-    let sender = session(&dispatch, &mine);
+    let (mine, theirs) = (user_of(&router), user_elsewhere(&router));
+    let sender = session(&router, &mine);
     sender.outbox().open(None);
-    send_all(&dispatch, &sender, [&mine, &theirs], &["a", "b", "c"]);
+    send_all(&router, &sender, [&mine, &theirs], &["a", "b", "c"]);
     let batch = link.take_batch(10, 1 << 20);
     let [(seq, Request::Envelope(envelope))] = &batch[..] else {
         panic!("{batch:?}");
     };
     assert_eq!(ids(&envelope.frames), ["a", "b", "c"]);
     assert_eq!((envelope.messages(), envelope.body_bytes), (3, 15));
-    let counters = dispatch.counters();
+    let counters = router.counters();
     assert_eq!(counters.messages_in.get(), 6);
     assert_eq!(counters.messages_out.get(), 3);
     assert_eq!(counters.forwarded.get(), 3);
@@ -60,7 +60,7 @@ fn messages_sent_in_one_go_travel_together_in_order() {
     let here = written(&sender);
     assert_eq!(here.matches(r#""status":"sent""#).count(), 3, "{here}");
     let (outcome, answer) = (Outcome::Offline, Answer::None);
-    dispatch.link_reply(
+    router.link_reply(
         &link,
         Said {
             seq: *seq,
@@ -75,16 +75,16 @@ fn messages_sent_in_one_go_travel_together_in_order() {
 
 #[test]
 fn messages_without_an_id_get_different_ones() {
-    let (dispatch, link, theirs, sender) = linked();
-    let mut bundles = Bundles::default();
+    let (router, link, theirs, sender) = linked();
+    let mut batches = Batches::default();
     for body in ["1", "2"] {
         let send = Send {
             body,
             ..message("", Recipient::from(&theirs), Qos::AtMostOnce)
         };
-        dispatch.send_soon(&sender, &send, &mut bundles);
+        router.enqueue(&sender, &send, &mut batches);
     }
-    dispatch.send_bundles(&sender, &mut bundles);
+    router.flush_batches(&sender, &mut batches);
     let batch = link.take_batch(10, 1 << 20);
     let [(0, Request::Envelope(envelope))] = &batch[..] else {
         panic!("{batch:?}");
@@ -100,30 +100,30 @@ fn messages_without_an_id_get_different_ones() {
             format!(r#""id":"{id}","from":"{from}","to":{{"user":"{to}"}},"body":{body},"#);
         assert!(frames.contains(&expected), "{frames}");
     }
-    assert_eq!(dispatch.counters().messages_in.get(), 2);
+    assert_eq!(router.counters().messages_in.get(), 2);
 }
 
 #[test]
 fn messages_without_an_id_need_no_answer_but_their_failures_are_counted() {
-    let (dispatch, link, theirs, sender) = linked();
-    send_all(&dispatch, &sender, [&theirs, &theirs], &["", ""]);
+    let (router, link, theirs, sender) = linked();
+    send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
     let batch = link.take_batch(10, 1 << 20);
     assert!(matches!(&batch[..], [(0, Request::Envelope(it))] if it.messages() == 4));
     // Without a connection and with a full queue, all of them fail.
     drop(link.lock().disconnected());
-    let before = dispatch.counters().unreachable.get();
+    let before = router.counters().unreachable.get();
     let large = "x".repeat(1 << 20);
     let mut send = message("", Recipient::from(&theirs), Qos::AtMostOnce);
     send.body = &large;
-    dispatch.send(&sender, &send);
-    send_all(&dispatch, &sender, [&theirs, &theirs], &["", ""]);
-    assert_eq!(dispatch.counters().unreachable.get() - before, 4);
+    router.send(&sender, &send);
+    send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
+    assert_eq!(router.counters().unreachable.get() - before, 4);
 }
 
 #[test]
 fn messages_to_one_recipient_stay_in_order() {
-    let (dispatch, link, theirs, sender) = linked();
-    let mut bundles = Bundles::default();
+    let (router, link, theirs, sender) = linked();
+    let mut batches = Batches::default();
     let to = || Recipient::from(&theirs);
     for (id, qos, echo) in [
         ("", Qos::AtMostOnce, true),
@@ -138,9 +138,9 @@ fn messages_to_one_recipient_stay_in_order() {
             echo,
             ..message(id, to(), qos)
         };
-        dispatch.send_soon(&sender, &send, &mut bundles);
+        router.enqueue(&sender, &send, &mut batches);
     }
-    dispatch.send_bundles(&sender, &mut bundles);
+    router.flush_batches(&sender, &mut batches);
     let batch = link.take_batch(10, 1 << 20);
     let kinds = batch.iter().map(|(seq, request)| match request {
         Request::Envelope(_) if *seq == 0 => "unnamed",
@@ -157,8 +157,8 @@ fn messages_to_one_recipient_stay_in_order() {
 
 #[test]
 fn a_long_series_of_messages_leaves_in_parts() {
-    let (dispatch, link, theirs, sender) = linked();
-    send_all(&dispatch, &sender, [&theirs, &theirs], &[""; 500]);
+    let (router, link, theirs, sender) = linked();
+    send_all(&router, &sender, [&theirs, &theirs], &[""; 500]);
     let batch = link.take_batch(100, 1 << 20);
     let sizes = batch.iter().map(|(_, request)| request.size());
     assert!(batch.len() > 1 && sizes.max().unwrap() < 20_000);
@@ -166,27 +166,27 @@ fn a_long_series_of_messages_leaves_in_parts() {
 
 #[test]
 fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
-    let (dispatch, _, theirs, sender) = linked();
+    let (router, _, theirs, sender) = linked();
     let to = [Recipient::from(&theirs), Recipient::from(sender.user())];
     for (to, echo) in to.into_iter().zip([true, false]) {
         let send = Send {
             echo,
             ..message("m", to, Qos::AtLeastOnce)
         };
-        dispatch.send(&sender, &send);
+        router.send(&sender, &send);
     }
     assert!(!sender.is_muted(&StreamKey::from(&theirs), sender.user().as_str(), "m"));
 }
 
 #[test]
 fn a_message_without_echo_does_not_hide_its_id_in_another_stream() {
-    let (dispatch, _, _, sender) = linked();
+    let (router, _, _, sender) = linked();
     let room = |name| StreamKey::Room(crate::id::RoomName::new(name).unwrap());
     let send = Send {
         echo: false,
         ..message("m", Recipient::Stream(room("a")), Qos::AtLeastOnce)
     };
-    dispatch.send(&sender, &send);
+    router.send(&sender, &send);
     let is_muted = |name| sender.is_muted(&room(name), sender.user().as_str(), "m");
     assert!(is_muted("a") && !is_muted("b"));
 }
