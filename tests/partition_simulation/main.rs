@@ -8,13 +8,14 @@
 //! - Soon after the last fault, every partition is on the nodes that the ring wants.
 //!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --release --test partition_simulation` runs more seeds. `RINGPOST_SIM_SEED=7`
-//! runs one seed and prints its history.
+//! runs one seed and prints its history. The script `planted` checks that the simulation finds known bugs.
 
 mod checks;
 mod clients;
 #[path = "../support/difference.rs"]
 mod difference;
 mod faults;
+mod planted_bugs;
 mod world;
 
 use std::collections::BTreeMap;
