@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use ringpost::auth::login::Principal;
 use ringpost::config::Config;
 use ringpost::id::{Generation, NodeId, UserId};
-use ringpost::partition::Resume;
 use ringpost::protocol::{Qos, Recipient, Send};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
 use ringpost::router::{Clock, Router, RouterConfig, SessionConfig, TICK};
+use ringpost::store::Resume;
 
 const NODES: usize = 100;
 const USERS: usize = 10_000_000;

@@ -66,6 +66,9 @@ pub mod protocol;
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod ring;
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod store;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 mod subscriptions;
 #[doc(hidden)]

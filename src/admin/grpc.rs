@@ -26,7 +26,6 @@ use crate::api::{
 use crate::error::ErrorCode;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Removal, UserSession};
-use crate::partition::Position;
 use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, too_large};
 use crate::protocol::api::route::{ROOM_USERS_MAX, position};
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
@@ -34,6 +33,7 @@ use crate::protocol::{
     self, PAGE_MESSAGES_MAX, Page, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, StoredMessage,
     check_body, check_promise, is_request_id,
 };
+use crate::store::Position;
 
 pub(super) type Services = Arc<dyn Fn(hyper::Request<Incoming>) -> Answer + Send + Sync>;
 type Answer = BoxFuture<hyper::Response<Body>, Infallible>;

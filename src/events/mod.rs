@@ -20,8 +20,8 @@ use ring::hmac;
 
 use crate::config::WebhookEvent;
 use crate::id::{Generation, NodeId, SessionId, UserId};
-use crate::partition::Message;
 use crate::protocol::Object;
+use crate::store::Message;
 use crate::util::backoff::Backoff;
 use crate::util::map::Map;
 

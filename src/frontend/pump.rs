@@ -37,13 +37,13 @@ use crate::id::{RoomName, Shown, StreamKey};
 use crate::limits::rate::Used;
 use crate::limits::work::{self, Work};
 use crate::net::tls::poll_write_parts;
-use crate::partition::Position;
 use crate::protocol::{
     self, Call, Join, Receipt, Reply, Request, RequestLimits, is_message, not_the_protocol,
 };
 use crate::router::{
     Batches, Denial, FEED_BYTES, Joining, Session, SessionConfig, TOKEN_CHECK_MAX, Taken, wanted,
 };
+use crate::store::Position;
 use crate::websocket::frame::{
     self, Decoder, Deflate, Deflated, Event, Events, FrameLimits, Violation,
 };

@@ -49,8 +49,8 @@ pub use self::handle::{Handle, Room, SendOptions, Sent};
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SessionError, Verdict};
 pub use crate::link::UserSession;
-pub use crate::partition::{Message as MessageContent, Number as EpochNumber, Position};
 pub use crate::protocol::{Messages, Page, Qos, Receipt, Recipient, StoredMessage};
+pub use crate::store::{Message as MessageContent, Number as EpochNumber, Position};
 pub use crate::subscriptions::roster::RosterPage;
 
 use crate::id::RoomName;

@@ -8,8 +8,8 @@
 use std::time::Duration;
 
 use super::rate::{Rate, Used};
-use crate::partition::StreamHistory;
 use crate::protocol::Request;
+use crate::store::StreamHistory;
 
 pub const FRAME: u32 = 1;
 pub const PING: u32 = 8;

@@ -21,12 +21,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::partition::{
-    Eviction, Message, MessageKey, Offset, Position, ReplicaMessage, Resume, StreamHistory,
-};
+use crate::partition::ReplicaMessage;
 use crate::protocol::Page;
 use crate::ring::view::Member;
 use crate::ring::{Digest, PartitionId};
+use crate::store::{Eviction, Message, MessageKey, Offset, Position, Resume, StreamHistory};
 use crate::subscriptions::roster::{RosterPage, Standing};
 use crate::util::map::Map;
 use crate::util::trace::TraceContext;
@@ -325,7 +324,7 @@ pub enum Answer {
     },
     Registered {
         position: Position,
-        /// See [`crate::partition::Resumed::recovered`].
+        /// See [`crate::store::Resumed::recovered`].
         recovered: Option<bool>,
     },
     Sessions(UserReport),

@@ -3,29 +3,19 @@
 //! The ring is cut into equal arcs. All inboxes and rooms on one arc are a *partition*: they have one owner, one order
 //! of operations and one set of copies. `docs/replication.md` describes the protocol, its invariants, and the reasons.
 
-mod budget;
-mod copy;
-mod eviction;
-mod history;
-mod journal;
-mod limits;
+mod context;
 mod machine;
-mod shard;
+mod message;
+mod owner;
+mod placement;
+mod set;
+mod snapshot;
+mod step;
 
-pub use self::budget::{Budget, Usage};
-pub use self::copy::{
-    Copy, Entry, Message, MessageKey, OFFSET_END, Operation, Rest, Resume, Resumed, Stream,
-    StreamHash, StreamState, is_epoch,
-};
-pub use self::eviction::Eviction;
-pub(crate) use self::eviction::{Evictor, Plan};
-pub use self::history::{Branch, Epoch, History, Number, Offset, Position, Process};
-pub use self::journal::{Change, Changes, CopyId, Journal, Replay};
-pub use self::limits::{Millis, StreamLimits, share};
-pub use self::machine::{
-    Config, Members, Output, Part, Partition, Replica, ReplicaMessage, Report, Step,
-};
-pub(crate) use self::shard::{
-    Context, Effect, Owners, PartitionSet, Placement, Served, next_messages,
-};
-pub use self::shard::{PartitionConfig, StreamHistory};
+pub(crate) use self::context::Context;
+pub use self::context::PartitionConfig;
+pub use self::machine::Partition;
+pub use self::message::{Config, Part, Replica, ReplicaMessage, Report};
+pub(crate) use self::placement::{Owners, Placement};
+pub(crate) use self::set::{Effect, PartitionSet};
+pub use self::step::{Members, Output, Step};

@@ -21,7 +21,7 @@ use self::body::within_limits;
 use crate::auth::login::Hidden;
 use crate::error::{self, ErrorCode};
 use crate::id::{NodeId, RoomName, SessionId, Shown, StreamKey, UserId};
-use crate::partition::{self, OFFSET_END, Position, Resume, StreamHistory, is_epoch};
+use crate::store::{self, OFFSET_END, Position, Resume, StreamHistory, is_epoch};
 use crate::subscriptions::rooms::{Joined as Start, PAGE_BYTES};
 use crate::subscriptions::roster::RosterPage;
 use crate::websocket::frame;
@@ -561,7 +561,7 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    pub fn of(key: &'a StreamKey, message: &'a partition::Message, at: Option<Position>) -> Self {
+    pub fn of(key: &'a StreamKey, message: &'a store::Message, at: Option<Position>) -> Self {
         Self {
             position: at,
             id: message.id(),
@@ -662,7 +662,7 @@ pub struct Messages {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredMessage {
     pub position: Position,
-    pub message: partition::Message,
+    pub message: store::Message,
 }
 
 impl Page {

@@ -3,7 +3,7 @@ use serde_json::Value;
 
 use super::*;
 use crate::id::Generation;
-use crate::partition::{Number, Process};
+use crate::store::{Number, Process};
 
 fn read(text: &str) -> Result<Request<'_>, Refusal> {
     let limits = RequestLimits {

@@ -16,8 +16,9 @@ use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::link::{
     Answer, InboxReport, Outcome, Question, Removal, Request, Source, UserReport, UserSession,
 };
-use crate::partition::{self, Partition};
+use crate::partition::Partition;
 use crate::protocol::{Messages, Page, Qos, Receipt, Recipient, Send};
+use crate::store;
 use crate::subscriptions::roster::RosterPage;
 use crate::util::lock::locked;
 use crate::util::trace::TraceContext;
@@ -389,7 +390,7 @@ impl Router {
         let until = self.clock.now() + SEARCH_TIME;
         for (next, partition) in (1u32..).zip(self.partitions()).skip(from as usize) {
             let keys = |it: &Partition<Waiter>| -> Vec<StreamKey> {
-                let streams = it.copy().into_iter().flat_map(partition::Copy::streams);
+                let streams = it.copy().into_iter().flat_map(store::Copy::streams);
                 streams.map(|(key, _)| key.clone()).collect()
             };
             for key in self.look_at(partition, keys) {

@@ -11,8 +11,8 @@ use super::peers::Origin;
 use super::{Router, Session};
 use crate::id::StreamKey;
 use crate::link::{Envelope, Source};
-use crate::partition::Message;
 use crate::protocol::Send;
+use crate::store::Message;
 
 /// A batch with so many bytes of frames is sent. An estimate: about what one write to a client takes.
 const FULL_BYTES: usize = 16 * 1024;

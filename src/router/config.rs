@@ -8,7 +8,8 @@ use arc_swap::ArcSwap;
 
 use crate::auth::access::{Access, WhenFull};
 use crate::config::{Config, millis};
-use crate::partition::{PartitionConfig, StreamLimits};
+use crate::partition::PartitionConfig;
+use crate::store::StreamLimits;
 use crate::subscriptions::rooms::FAN_OUT_WORK;
 
 #[derive(Debug, Clone)]

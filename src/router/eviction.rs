@@ -1,11 +1,12 @@
-//! Evicts history when memory runs short. [`Evictor`](crate::partition::Evictor) chooses the messages; this module
+//! Evicts history when memory runs short. [`Evictor`](crate::store::Evictor) chooses the messages; this module
 //! shows it the shards, and brings its requests to the owners.
 
 use super::{Router, Shard};
 use crate::config::millis;
 use crate::id::StreamKey;
 use crate::link::Request;
-use crate::partition::{Context, Eviction, Plan, Usage};
+use crate::partition::Context;
+use crate::store::{Eviction, Plan, Usage};
 use crate::util::lock::locked;
 
 impl Router {

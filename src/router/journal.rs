@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::Router;
 use crate::config::millis;
-use crate::partition::{Copy, Journal, Replay};
 use crate::ring::PartitionId;
+use crate::store::{Copy, Journal, Replay};
 use crate::util::lock::locked;
 
 impl Router {

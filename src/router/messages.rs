@@ -25,9 +25,10 @@ use crate::limits::work;
 use crate::link::{
     Answer, Append, Delivery, Envelope, HOPS_MAX, Item, Outcome, Request, Source, Ticket, Traced,
 };
-use crate::partition::{Context, Effect, Message, Position, ReplicaMessage, Resume};
+use crate::partition::{Context, Effect, ReplicaMessage};
 use crate::protocol::{self, Qos, Receipt, Recipient, Reply, Send, check_promise, receipts};
 use crate::ring::PartitionId;
+use crate::store::{Message, Position, Resume};
 use crate::subscriptions::directory::{DELIVERY_BYTES, Progress};
 use crate::subscriptions::rooms::{Content, Posted};
 use crate::util::lock::locked;

@@ -63,11 +63,10 @@ use crate::limits::user_work::UserBudgets;
 use crate::link::missed::Missed;
 use crate::link::{Envelope, SendQueues};
 use crate::membership::seeds::FailedSeeds;
-use crate::partition::{
-    Budget, Evictor, Journal, Offset, Owners, Partition, PartitionSet, Process,
-};
+use crate::partition::{Owners, Partition, PartitionSet};
 use crate::ring::view::View;
 use crate::ring::{Digest, PartitionId};
+use crate::store::{Budget, Evictor, Journal, Offset, Process};
 use crate::subscriptions::directory::Directory;
 use crate::subscriptions::roster::Rosters;
 use crate::subscriptions::watch::Watches;

@@ -17,11 +17,12 @@ use super::{Counters, Histogram, Router, Session, Shard};
 use crate::auth::login::TicketKey;
 use crate::id::{NodeId, SessionId, StreamKey};
 use crate::link::{Answer, Link, Outcome, PeerId, Question, Reply, Request, Ticket};
-use crate::partition::{Position, Process, ReplicaMessage, Resume};
+use crate::partition::ReplicaMessage;
 use crate::protocol::api::route::ROOM_USERS_MAX;
 use crate::protocol::receipts;
 use crate::ring::PartitionId;
 use crate::ring::view::Member;
+use crate::store::{Position, Process, Resume};
 use crate::subscriptions::rooms::PAGE_BYTES;
 use crate::util::lock::locked;
 

@@ -14,8 +14,9 @@ use crate::error::{CloseCode, ErrorCode};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey};
 use crate::limits::work;
 use crate::link::{Answer, Outcome, Question, Registration, Request};
-use crate::partition::{Context, Resume};
+use crate::partition::Context;
 use crate::protocol::{PAGE_MESSAGES_MAX, Page, Reply};
+use crate::store::Resume;
 use crate::subscriptions::directory::{Progress, Subscriber};
 use crate::subscriptions::rooms::PAGE_BYTES;
 

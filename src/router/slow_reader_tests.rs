@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::tests::{Hand, later, session, starting_with};
 use super::*;
 use crate::id::{RoomName, UserId};
-use crate::partition::Resume;
 use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, Send};
+use crate::store::Resume;
 use crate::websocket::frame;
 
 const OUTBOX_BYTES: usize = 128 * 1024;

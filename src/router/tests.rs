@@ -9,10 +9,11 @@ use crate::auth::login::Principal;
 use crate::config::{Config, Shares};
 use crate::id::{RoomName, SessionId, UserId};
 use crate::link::{Answer, Outcome, Question, Registration, Reply as Said, Request};
-use crate::partition::{Number, PartitionConfig, Position, Resume, StreamHistory, StreamLimits};
+use crate::partition::PartitionConfig;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
 use crate::ring::view::{Member, MemberState};
 use crate::ring::{Partitions, Seed};
+use crate::store::{Number, Position, Resume, StreamHistory, StreamLimits};
 use crate::util::lock::locked;
 
 const LIMITS: StreamLimits = StreamLimits {

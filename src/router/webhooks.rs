@@ -15,7 +15,8 @@ use crate::config::WebhookEvent;
 use crate::events::{Event, Health, LANES, Lane, LaneConfig, Next, Pushed, Verdict, What, body};
 use crate::id::{Generation, NodeId, StreamKey, UserId};
 use crate::link::{Answer, Outcome};
-use crate::partition::{Context, Message};
+use crate::partition::Context;
+use crate::store::Message;
 use crate::util::lock::locked;
 use crate::util::log_throttle::LogThrottle;
 

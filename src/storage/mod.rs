@@ -20,9 +20,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::config::{Config, DiskSync};
 use crate::link::wire::Wire as _;
 use crate::node::StartError;
-use crate::partition::{Changes, Journal, Replay};
 use crate::router::Router;
 use crate::runtime::supervisor::{message_of, propagate_panic};
+use crate::store::{Changes, Journal, Replay};
 use crate::util::lock::locked;
 
 /// The name of the database in the data directory.

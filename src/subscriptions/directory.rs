@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::id::{NodeId, SessionId, StreamKey};
 use crate::link::{Delivery, Outcome, Registration};
-use crate::partition::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
+use crate::store::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
 use crate::util::map::{Map, Set};
 
 /// Time that a client has for its move, with a slow handshake and another try.

@@ -24,7 +24,7 @@ use bytes::Bytes;
 use super::roster::Standing;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::Envelope;
-use crate::partition::{Message, Position, Resume, StreamHistory};
+use crate::store::{Message, Position, Resume, StreamHistory};
 use crate::util::map::{Map, Set};
 
 /// Maximum size of one page of missed messages, in bytes.

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use ringpost::partition::{Copy, Partition, Process as Id};
+use ringpost::partition::Partition;
+use ringpost::store::{Copy, Process as Id};
 
 use super::clients::{MessageId, Sent, messages_in};
 use super::difference::difference;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ringpost::id::{StreamKey, UserId};
 use ringpost::link::Outcome;
-use ringpost::partition::{
+use ringpost::store::{
     Copy, Entry, Message, MessageKey, Operation, Position, Process as Id, Resume,
 };
 

@@ -1,7 +1,7 @@
 //! Faults in the simulated cluster.
 
 use super::world::{CALM, DRAIN, Event, Micros, World};
-use ringpost::partition::Process as Id;
+use ringpost::store::Process as Id;
 
 impl World {
     pub fn fault(&mut self) {

@@ -4,11 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use ringpost::link;
-use ringpost::partition::{
-    Budget, Changes, Config, Journal, Members, Operation, Output, Partition, Position,
-    Process as Id, Replay, ReplicaMessage, Step,
-};
+use ringpost::partition::{Config, Members, Output, Partition, ReplicaMessage, Step};
 use ringpost::ring::PartitionId;
+use ringpost::store::{Budget, Changes, Journal, Operation, Position, Process as Id, Replay};
 
 use super::clients::{Client, MessageId, Reader, Sent};
 

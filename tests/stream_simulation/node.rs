@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use ringpost::config::{Config, Shares};
-use ringpost::partition::{PartitionConfig, StreamLimits};
+use ringpost::partition::PartitionConfig;
 use ringpost::router::{PeerLink, Router, RouterConfig, TICK};
+use ringpost::store::StreamLimits;
 
 use super::gossip::{Known, Record, node_id};
 use super::scenario::{MS, SECOND, Scenario};

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::RngExt as _;
 use ringpost::id::{NodeId, RoomName, SessionId, UserId};
-use ringpost::partition::Resume;
 use ringpost::protocol::{Join, JoinRoom};
 use ringpost::router::Router;
+use ringpost::store::Resume;
 use serde_json::Value;
 
 use super::client::{Client, Say, Wanted};

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use ringpost::auth::login::Principal;
 use ringpost::id::{StreamKey, UserId};
-use ringpost::partition::{Copy, Resume};
 use ringpost::protocol::{Qos, Recipient, Send};
 use ringpost::router::{Batches, FEED_BYTES, Router, SessionConfig, Taken};
+use ringpost::store::{Copy, Resume};
 use ringpost::websocket::frame;
 
 use super::client::Say;

@@ -1,6 +1,6 @@
 //! Checks after the last fault.
 
-use ringpost::partition::Copy;
+use ringpost::store::Copy;
 
 use super::gossip::node_id;
 use super::ledger::Target;

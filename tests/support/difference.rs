@@ -1,6 +1,6 @@
 //! Compares copies of a partition that should be equal.
 
-use ringpost::partition::{Copy, StreamState};
+use ringpost::store::{Copy, StreamState};
 
 /// Returns the first difference between two copies. Times are ignored.
 pub fn difference(one: &Copy, other: &Copy) -> Option<String> {

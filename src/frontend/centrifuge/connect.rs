@@ -14,9 +14,9 @@ use crate::frontend::admitted::Admitted;
 use crate::frontend::pump::{self, Stream};
 use crate::frontend::unfinished::{EVICTED, REFUSED_FRAMES, Unfinished};
 use crate::id::UserId;
-use crate::partition::Resume;
 use crate::protocol::api::route::position;
 use crate::router::SessionConfig;
+use crate::store::Resume;
 use crate::websocket::frame::{self, Decoder, Deflate, Event};
 
 // Codes of Close frames. Clients do not reconnect after them.

@@ -5,12 +5,12 @@ use crate::link::{
     Answer, Append, Delivery, Envelope, InboxReport, Outcome, Question, Registration, Removal,
     Reply, Request, Traced, UserReport, UserSession,
 };
-use crate::partition::{
-    Branch, Change, Changes, Config, Entry, Epoch, Eviction, History, Message, Number, Offset,
-    Operation, Part, Position, Process, Replica, ReplicaMessage, Report, Rest, Resume, StreamHash,
-    StreamHistory, StreamState,
-};
+use crate::partition::{Config, Part, Replica, ReplicaMessage, Report};
 use crate::ring::{Digest, PartitionId};
+use crate::store::{
+    Branch, Change, Changes, Entry, Epoch, Eviction, History, Message, Number, Offset, Operation,
+    Position, Process, Rest, Resume, StreamHash, StreamHistory, StreamState,
+};
 use crate::subscriptions::roster::{RosterPage, Standing};
 use crate::util::trace::TraceContext;
 use crate::websocket::frame;

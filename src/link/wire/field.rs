@@ -4,8 +4,8 @@ use std::any::type_name;
 
 use super::{Wire, WireError};
 use crate::id::{NodeId, RoomName, UserId};
-use crate::partition::OFFSET_END;
 use crate::ring::{PartitionId, Partitions};
+use crate::store::OFFSET_END;
 
 /// Maximum length of a received list.
 const LIST_MAX: usize = 1 << 24;

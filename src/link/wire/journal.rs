@@ -3,8 +3,8 @@
 use super::field::{list, number, optional, required};
 use super::proto::change::{self, Kind};
 use super::{Wire, WireError, proto};
-use crate::partition::{Change, Changes};
 use crate::ring::PartitionId;
+use crate::store::{Change, Changes};
 
 impl Wire for Changes {
     type Proto = proto::JournalEntry;

@@ -12,9 +12,9 @@ use crate::link::{
     Answer, Append, Delivery, Envelope, InboxReport, Outcome, Question, Registration, Removal,
     Reply, Request, Traced, UserReport, UserSession,
 };
-use crate::partition::{Eviction, Message, Offset, Position, Resume, StreamHistory};
 use crate::protocol::is_request_id;
 use crate::ring::{Digest, PartitionId};
+use crate::store::{Eviction, Message, Offset, Position, Resume, StreamHistory};
 use crate::subscriptions::roster::{RosterPage, Standing};
 use crate::util::trace::TraceContext;
 use crate::websocket::frame::are_texts;

@@ -8,11 +8,11 @@ use super::field::{ensure, list, number, optional, required, text};
 use super::proto::{operation, snapshot_meta, stream_key};
 use super::{Wire, WireError, proto};
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::partition::{
+use crate::protocol::is_request_id;
+use crate::store::{
     Branch, Entry, Epoch, History, Message, MessageKey, Number, Offset, Operation, Position,
     Process, Rest, StreamHash, StreamState,
 };
-use crate::protocol::is_request_id;
 
 /// Returns true if these offsets rise, and are between 1 and `end`.
 pub(super) fn is_rising(offsets: impl Iterator<Item = Offset>, end: Offset) -> bool {

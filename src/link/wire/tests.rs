@@ -13,12 +13,12 @@ use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::{Answer, Append, Delivery, Envelope, Outcome, Registration, Reply, Request};
 use crate::membership::{Identity, Record};
-use crate::partition::{
-    Branch, Changes, Config, Entry, Message, Number, Operation, Process, ReplicaMessage, Rest,
-    StreamHash, StreamState,
-};
+use crate::partition::{Config, ReplicaMessage};
 use crate::ring::view::{Member, MemberState};
 use crate::ring::{Digest, PartitionId, Partitions};
+use crate::store::{
+    Branch, Changes, Entry, Message, Number, Operation, Process, Rest, StreamHash, StreamState,
+};
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
     value.clone().encode_to_vec().into()

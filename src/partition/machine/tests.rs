@@ -1,11 +1,10 @@
 //! Event sequences that once broke a guarantee. Messages arrive at once, and each test sets which nodes see each other.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::VecDeque;
 
 use super::*;
 use crate::id::UserId;
-use crate::partition::Message;
+use crate::store::Message;
 
 /// Number by which a sender identifies a message.
 type Id = u64;
@@ -485,39 +484,6 @@ fn a_merge_that_a_replica_has_only_partly_is_repeated() {
     cluster.kill(1);
     cluster.run(5000);
     assert_eq!(cluster.read(Position::START).0, sent);
-}
-
-#[test]
-fn each_message_of_a_group_has_its_own_outcome() {
-    let replica = Progress {
-        attempt: 1,
-        acked: Some(9),
-        whole: 3,
-        start: 7,
-        is_complete: false,
-        heard_ms: 0,
-    };
-    let settled = |outcomes: Vec<(Offset, Outcome)>, min_copies| {
-        let (last, to) = (9, ());
-        let waiter = Waiter { last, to, outcomes };
-        let holders = |offset| 1 + usize::from(replica.holds(offset));
-        match waiter.settle((min_copies, 2), holders) {
-            Output::Settled {
-                copies, outcomes, ..
-            } => (copies, outcomes),
-            other => panic!("{other:?}"),
-        }
-    };
-    let (new, old, refused) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
-    assert_eq!(
-        settled(vec![(2, old), (0, refused), (9, new)], 2),
-        (2, vec![old, refused, new])
-    );
-    // The replica still lacks the operations from 4 to 7.
-    let with_gap = vec![(5, old), (0, refused), (9, new)];
-    assert_eq!(settled(with_gap.clone(), 1), (1, vec![old, refused, new]));
-    let unknown = Outcome::Unknown;
-    assert_eq!(settled(with_gap, 2), (2, vec![unknown, refused, new]));
 }
 
 /// Returns the messages `Remove` and `Follow` of an owner with these branches.

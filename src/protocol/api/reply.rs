@@ -76,7 +76,7 @@ mod tests {
     use super::*;
     use crate::id::{NodeId, RoomName, SessionId};
     use crate::link::InboxReport;
-    use crate::partition::{Number, Position};
+    use crate::store::{Number, Position};
     use crate::subscriptions::roster::RosterPage;
 
     fn bob() -> UserId {

@@ -7,8 +7,8 @@ use percent_encoding::percent_decode_str;
 use super::{Fault, bad, user_id};
 use crate::error::ErrorCode;
 use crate::id::{Shown, UserId};
-use crate::partition::{OFFSET_END, Resume, is_epoch};
 use crate::protocol::{PAGE_MESSAGES_MAX, Page};
+use crate::store::{OFFSET_END, Resume, is_epoch};
 
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;

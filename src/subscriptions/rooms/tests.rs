@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::id::Generation;
-use crate::partition::{Message, Number, Process};
+use crate::store::{Message, Number, Process};
 
 /// Stands for a `join` of this room and maybe others.
 #[derive(Debug, Clone, Default)]

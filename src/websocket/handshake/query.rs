@@ -6,7 +6,7 @@ use percent_encoding::{percent_decode_str, percent_encode_byte};
 use super::{RedirectMode, Rejection};
 use crate::auth::login::Hidden;
 use crate::id::UserId;
-use crate::partition::{OFFSET_END, Resume, is_epoch};
+use crate::store::{OFFSET_END, Resume, is_epoch};
 
 /// Parameters that a redirect drops: they are for one node only, or secret.
 const DROPPED: [&str; 4] = ["redirect", "token", "hop", "ticket"];

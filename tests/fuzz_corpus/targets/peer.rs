@@ -11,13 +11,14 @@ use ringpost::config::{Config, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::link::wire::{Replies, Requests, Wire as _};
 use ringpost::link::{PeerId, Request};
-use ringpost::partition::{Eviction, PartitionConfig, Resume, StreamLimits};
+use ringpost::partition::PartitionConfig;
 use ringpost::protocol::{Request as Asked, RequestLimits, parse};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
 use ringpost::router::{
     Clock, PeerLink, ReplyQueue, Router, RouterConfig, Session, SessionConfig, Taken,
 };
+use ringpost::store::{Eviction, Resume, StreamLimits};
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
 /// Fewer than a node has, so that each input is quick.

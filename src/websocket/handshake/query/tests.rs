@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::id::{Generation, NodeId};
-use crate::partition::{Number, Position, Process};
+use crate::store::{Number, Position, Process};
 
 fn user(raw: &str) -> Option<String> {
     let query = Query::parse(raw).unwrap_or_else(|why| panic!("{raw}: {why}"));

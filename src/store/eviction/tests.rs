@@ -3,9 +3,9 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::super::budget::{Budget, Usage};
-use super::super::copy::Message;
 use super::super::history::{Number, Process};
 use super::super::limits::{Author, ID_BYTES};
+use super::super::message::Message;
 use super::*;
 use crate::id::RoomName;
 use crate::link::Outcome;

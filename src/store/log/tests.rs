@@ -1,22 +1,8 @@
-//! Tests of streams, then of whole copies.
-
-use super::super::limits::PERIODS;
 use super::*;
 use crate::id::RoomName;
-
-const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 100,
-    waiting_bytes_max: 1 << 20,
-    read_max: 2,
-    read_bytes_max: 1 << 20,
-    age_max_ms: 1000,
-    ids_max: 200,
-    when_full: WhenFull::Refuse,
-};
-const SHARES: Shares = Shares {
-    user_of_node: 100,
-    user_of_inbox: 30,
-};
+use crate::store::history::Position;
+use crate::store::message::Message;
+use crate::store::resume::Resume;
 
 fn message_from(from: &str) -> Message {
     let mut message = Message::new(&UserId::new(from).unwrap(), "m", "1", 0, false);
@@ -26,134 +12,12 @@ fn message_from(from: &str) -> Message {
     message
 }
 
-/// Appends a message whose time equals its offset.
-fn append_to(stream: &mut Stream, from: &str) -> Offset {
-    let offset = stream.entries.back().map_or(0, |entry| entry.offset) + 1;
-    let message = message_from(from);
-    let entry = Entry {
-        offset,
-        at_ms: offset,
-        message,
-        earlier: None,
-    };
-    stream.append(entry);
-    offset
-}
-
-/// Appends messages from this sender until the stream refuses one. Returns their number and the refusal.
-fn fill(stream: &mut Stream, from: &str) -> (usize, Outcome) {
-    let mut count = 0;
-    loop {
-        if let Err(full) = stream.admit(&message_from(from), false, &LIMITS, SHARES) {
-            return (count, full);
-        }
-        append_to(stream, from);
-        count += 1;
-    }
-}
-
-fn offsets<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> Vec<Offset> {
-    entries.into_iter().map(|entry| entry.offset).collect()
-}
-
-#[test]
-fn each_user_has_a_share_of_an_inbox_and_backends_may_fill_it() {
-    let mut stream = Stream::new(None, 0);
-    for user in ["alice", "bob", "carol"] {
-        assert_eq!(fill(&mut stream, user), (30, Outcome::OverInboxShare));
-    }
-    assert_eq!(fill(&mut stream, "dave"), (10, Outcome::InboxFull));
-    assert_eq!(fill(&mut stream, "backend"), (100, Outcome::InboxFull));
-    let of_room = stream.admit(&message_from("dave"), true, &LIMITS, SHARES);
-    assert_eq!(of_room, Err(Outcome::Busy));
-}
-
-#[test]
-fn messages_that_are_read_at_once_are_bounded_by_their_remembered_ids() {
-    let mut stream = Stream::new(None, 0);
-    let takes = |stream: &Stream| stream.admit(&message_from("backend"), false, &LIMITS, SHARES);
-    for _ in 0..LIMITS.ids_max {
-        assert_eq!(takes(&stream), Ok(Vec::new()));
-        let offset = append_to(&mut stream, "backend");
-        stream.mark_read(offset);
-    }
-    assert_eq!(takes(&stream), Err(Outcome::InboxFull));
-    let recent = stream.recent.as_mut().unwrap();
-    (0..PERIODS).for_each(|_| recent.next_period());
-    assert_eq!(takes(&stream), Ok(Vec::new()));
-}
-
-#[test]
-fn a_new_message_displaces_the_oldest_of_its_own_share_or_else_of_its_kind() {
-    let mut stream = Stream::new(None, 0);
-    for from in ["backend", "alice", "bob", "carol", "dave"] {
-        fill(&mut stream, from);
-    }
-    let limits = StreamLimits {
-        when_full: WhenFull::DropOldest,
-        ..LIMITS
-    };
-    let displaced = |from| stream.admit(&message_from(from), false, &limits, SHARES);
-    assert_eq!(displaced("backend"), Ok(vec![1]));
-    assert_eq!(displaced("dave"), Ok(vec![101]), "below the share");
-    assert_eq!(displaced("bob"), Ok(vec![131]), "at the share");
-}
-
 #[test]
 fn the_oldest_floors_are_forgotten_if_there_are_too_many() {
     let mut copy = Copy::new(Process::default(), &Arc::default());
     (1..=10).for_each(|floor| copy.set_floor(StreamHash(floor), floor));
     let surplus = [10, 8, 0].map(|max| copy.surplus_floors(max));
     assert_eq!(surplus, [None, Some(6), Some(10)]);
-}
-
-#[test]
-fn the_oldest_read_messages_and_all_expired_ones_are_removed() {
-    let mut stream = Stream::new(None, 0);
-    (0..5).for_each(|_| _ = append_to(&mut stream, "alice"));
-    assert_eq!(stream.surplus(&LIMITS), None);
-    assert_eq!(stream.mark_read(4), 4);
-    assert_eq!(stream.surplus(&LIMITS), Some(2));
-    assert_eq!(offsets(&stream.remove(2, |_| true)), [1, 2]);
-    assert_eq!((stream.surplus(&LIMITS), stream.floor), (None, 2));
-    assert_eq!(stream.expired(1002, &LIMITS), None);
-    assert_eq!(stream.expired(1005, &LIMITS), Some(5));
-}
-
-#[test]
-fn the_messages_of_one_sender_can_be_removed() {
-    let mut stream = Stream::new(None, 0);
-    for from in ["alice", "bob", "alice", "bob", "alice"] {
-        append_to(&mut stream, from);
-    }
-    stream.mark_read(2);
-    let is_of_alice = |entry: &Entry| entry.message.from() == "alice";
-    assert_eq!(offsets(&stream.remove(4, is_of_alice)), [1, 3]);
-    assert_eq!(offsets(stream.after(0)), [2, 4, 5]);
-    assert_eq!(stream.floor, 3);
-    assert_eq!(stream.waiting().messages, 2);
-}
-
-#[test]
-fn a_message_returns_the_parts_that_it_was_made_of() {
-    let from = UserId::new("Zoë").unwrap();
-    let message = Message::new(&from, "m1", "\"é\"", 7, true);
-    let parts = (message.from(), message.id(), message.body());
-    assert_eq!(parts, ("Zoë", "m1", "\"é\""));
-    assert_eq!(message.sender(), from);
-    assert_eq!([parts.0, parts.1, parts.2].concat().len(), message.size());
-}
-
-#[test]
-fn a_message_key_depends_on_the_stream_the_sender_and_the_id() {
-    let inbox = StreamKey::Inbox(UserId::new("a").unwrap());
-    let room = StreamKey::Room(RoomName::new("a").unwrap());
-    let keys = [
-        MessageKey::new(&inbox, "b", "cd"),
-        MessageKey::new(&inbox, "bc", "d"),
-        MessageKey::new(&room, "b", "cd"),
-    ];
-    assert!(keys[0] != keys[1] && keys[0] != keys[2]);
 }
 
 fn room(name: &str) -> StreamKey {

@@ -13,9 +13,11 @@
 use std::collections::{BTreeMap, BinaryHeap};
 
 use super::budget::{Account, Shortage, WORTHWHILE};
-use super::copy::{Copy, Entry, Operation, Stream};
 use super::history::{Offset, Position};
 use super::limits::{ENTRY_BYTES, FLOOR_BYTES, Millis, STREAM_BYTES};
+use super::log::Copy;
+use super::operation::Operation;
+use super::stream::{Entry, Stream};
 use crate::id::{StreamKey, UserId};
 use crate::ring::PartitionId;
 
@@ -38,7 +40,7 @@ pub struct Eviction {
 impl Eviction {
     /// Returns the operations that carry out the request on the owner's copy. `history_end` gives the offset up to which
     /// the readers of a stream have its messages.
-    pub(super) fn operations(
+    pub(crate) fn operations(
         &self,
         copy: &Copy,
         history_end: impl Fn(&StreamKey, &Stream) -> Offset,

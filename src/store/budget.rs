@@ -158,7 +158,7 @@ impl Budget {
     /// # Errors
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space. [`Outcome::Busy`] if messages
     /// arrive faster than history is evicted; the sender's node then repeats the message.
-    pub(super) fn takes(&self, (author, bytes): (Author, usize)) -> Result<(), Outcome> {
+    pub(crate) fn takes(&self, (author, bytes): (Author, usize)) -> Result<(), Outcome> {
         // Backends have no account. Each user may always store one message.
         let (node, user) = (self.usage(), self.usage_of(author));
         if user.promised + bytes > self.user_bytes_max.max(bytes) {

@@ -1,13 +1,12 @@
 //! The changes of all copies, for the disk. The same changes in the same order make the same copies again.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::budget::Budget;
-use super::copy::{Copy, Operation, Rest, StreamState, part_size};
 use super::history::{Branch, Process};
 use super::limits::Millis;
+use super::operation::Operation;
+use super::snapshot::{Rest, StreamState, part_size};
 use crate::ring::PartitionId;
 use crate::util::lock::locked;
 
@@ -70,7 +69,7 @@ const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
 #[derive(Debug, Default)]
 pub struct Journal {
     waiting: Mutex<Waiting>,
-    last_copy: AtomicU64,
+    pub(super) last_copy: AtomicU64,
     /// Number of changes so far. This and `round` change only under the lock of `waiting`.
     count: AtomicU64,
     written: AtomicU64,
@@ -190,10 +189,10 @@ impl Journal {
 }
 
 #[derive(Debug)]
-pub(super) struct Log {
-    journal: Arc<Journal>,
-    copy: CopyId,
-    round: u32,
+pub(crate) struct Log {
+    pub(super) journal: Arc<Journal>,
+    pub(super) copy: CopyId,
+    pub(super) round: u32,
 }
 
 impl Log {
@@ -217,75 +216,5 @@ impl Log {
 
     pub fn add(&self, change: Change) {
         self.journal.add(Some(self.round), [(self.copy, change)]);
-    }
-}
-
-/// Makes the copies again from their changes.
-#[derive(Debug)]
-pub struct Replay {
-    journal: Arc<Journal>,
-    budget: Arc<Budget>,
-    clock: u64,
-    copies: BTreeMap<CopyId, (PartitionId, Copy)>,
-}
-
-impl Replay {
-    /// Begins with no copy. `clock` is the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
-    pub fn new(journal: &Arc<Journal>, budget: &Arc<Budget>, clock: u64) -> Self {
-        Self {
-            journal: Arc::clone(journal),
-            budget: Arc::clone(budget),
-            clock,
-            copies: BTreeMap::new(),
-        }
-    }
-
-    /// Repeats changes, the oldest first. Changes of copies whose beginning is missing are ignored: they ended later.
-    pub fn repeat(&mut self, changes: Changes) {
-        let now = |at: Millis| (at + changes.clock).saturating_sub(self.clock);
-        for (id, change) in changes.all {
-            self.journal.last_copy.fetch_max(id, Ordering::Relaxed);
-            if let Change::Begin(partition) = change {
-                let copy = Copy::new(Process::default(), &self.budget);
-                self.copies.insert(id, (partition, copy));
-                continue;
-            }
-            let Some((_, copy)) = self.copies.get_mut(&id) else {
-                continue;
-            };
-            match change {
-                Change::Head {
-                    owner,
-                    branch,
-                    forks,
-                } => (copy.owner, copy.branch, copy.forks) = (owner, branch, forks),
-                Change::Apply(at, operation) if !copy.history().0.is_empty() => {
-                    copy.apply(now(at), &operation);
-                }
-                // A copy without a history cannot have operations.
-                Change::Begin(_) | Change::Apply(..) => {}
-                Change::Add {
-                    now: at,
-                    streams,
-                    rest,
-                    has_all,
-                } => copy.add(now(at), streams, rest, has_all),
-                Change::End => _ = self.copies.remove(&id),
-            }
-        }
-    }
-
-    /// Returns all copies that have not ended. Their next changes are recorded.
-    pub fn end(self) -> BTreeMap<PartitionId, Vec<Copy>> {
-        let mut all: BTreeMap<PartitionId, Vec<Copy>> = BTreeMap::new();
-        for (id, (partition, mut copy)) in self.copies {
-            copy.log = Some(Log {
-                journal: Arc::clone(&self.journal),
-                copy: id,
-                round: self.journal.round(),
-            });
-            all.entry(partition).or_default().push(copy);
-        }
-        all
     }
 }

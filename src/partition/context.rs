@@ -1,0 +1,96 @@
+//! The settings of partitions, and the state of the node on which they depend.
+
+use std::time::Duration;
+
+use super::placement::{Owners, Placement};
+use crate::auth::access::Rules;
+use crate::config::{Shares, millis};
+use crate::id::StreamKey;
+use crate::ring::PartitionId;
+use crate::ring::view::{Member, View};
+use crate::store::{Millis, Process, StreamLimits};
+
+#[derive(Debug, Clone, Copy)]
+pub struct PartitionConfig {
+    /// Number of copies below which new messages are refused.
+    pub min_copies: usize,
+    pub inboxes: StreamLimits,
+    /// Limits of a room. Its unread messages are those on their way to a node with members.
+    pub rooms: StreamLimits,
+    /// Time for which repeats of a message are recognised.
+    pub ids_ms: Millis,
+    /// Memory for all partitions of the node, in bytes. See [`super::Budget`].
+    pub node_bytes_max: usize,
+    /// Shares of these limits that the messages of one user may fill.
+    pub shares: Shares,
+}
+
+/// State of the node that partitions depend on, at one moment.
+#[derive(Clone, Copy)]
+pub struct Context<'a> {
+    pub now: Duration,
+    pub view: &'a View,
+    pub placement: &'a Placement,
+    pub owners: &'a Owners,
+    pub config: &'a PartitionConfig,
+    /// Access rules, which give some rooms other limits.
+    pub rules: &'a Rules,
+}
+
+impl<'a> Context<'a> {
+    pub fn partition(&self, key: &StreamKey) -> PartitionId {
+        self.view.partition(key.as_str())
+    }
+
+    /// Returns the ring's order of preference for a partition. Draining nodes come last, so that they keep a copy while
+    /// too few other nodes live. The first `replicas` nodes should hold the partition.
+    pub(super) fn preference(&self, partition: PartitionId) -> Vec<Process> {
+        let all = self.placement;
+        let on_ring = self.view.home(partition).map(|place| &all.processes[place]);
+        on_ring.chain(&all.draining).copied().collect()
+    }
+
+    pub fn limits(&self, key: &StreamKey) -> StreamLimits {
+        let room = match key {
+            StreamKey::Room(room) => room,
+            StreamKey::Inbox(user) => {
+                return StreamLimits {
+                    when_full: self.rules.when_full(user.as_str()),
+                    ..self.config.inboxes
+                };
+            }
+        };
+        let mut limits = self.config.rooms;
+        if let Some(options) = self.rules.options_of(room.as_str()) {
+            limits.read_max = options.messages.unwrap_or(limits.read_max);
+            limits.read_bytes_max = options.bytes.unwrap_or(limits.read_bytes_max);
+            limits.age_max_ms = options.age.map_or(limits.age_max_ms, millis);
+        }
+        limits
+    }
+
+    pub fn owner_elsewhere(&self, partition: PartitionId) -> Option<&'a Member> {
+        let owner = self.placement.owner(self.view, self.owners, partition);
+        owner.filter(|owner| owner.id != self.view.me)
+    }
+
+    /// Returns the nodes that know the members of a room: its owner, and the next nodes on the ring.
+    pub fn holders(&self, name: &str) -> impl Iterator<Item = &'a Member> {
+        let partition = self.view.partition(name);
+        let owner = (self.placement).owner(self.view, self.owners, partition);
+        let others = self.view.preference(name);
+        let others = others.filter(move |other| owner.is_none_or(|owner| owner.id != other.id));
+        let all = owner.into_iter().chain(others);
+        all.take(self.placement.replicas)
+    }
+
+    /// Returns true if this node owns the stream, or should own it while no owner is known.
+    pub fn is_mine(&self, key: &StreamKey) -> bool {
+        self.owner_elsewhere(self.partition(key)).is_none()
+    }
+
+    /// Returns true if this node owns the stream and knows its readers on all other nodes.
+    pub fn may_serve(&self, key: &StreamKey) -> bool {
+        self.owners.is_ready(self.partition(key))
+    }
+}

@@ -1,0 +1,603 @@
+//! The owner's work: orders operations, commits them, brings replicas up to date, and hands the partition over.
+
+use std::collections::VecDeque;
+
+use super::message::{Config, Replica, ReplicaMessage, Report};
+use super::step::{Members, Output, Step};
+use crate::id::StreamKey;
+use crate::link::Outcome;
+use crate::store::{Branch, Copy, History, Millis, Number, Offset, Operation, Process};
+
+/// A replica is left out if it owes an acknowledgement for longer than this.
+const SILENT_MS: Millis = 1500;
+/// Interval at which the owner asks a member again for its report. A new connection triggers it at once.
+const REPEAT_MS: Millis = 5000;
+/// Time that the owner waits for a member's report. The member may be alive behind a broken connection.
+const PATIENCE_MS: Millis = 4000;
+/// Time before a replica that was left out is tried again.
+const RETRY_MS: Millis = 5000;
+/// Time that operations wait for another replica while fewer than wanted follow.
+const SHORT_MS: Millis = 500;
+/// Time for which the ring's first node must have been ready before the owner hands over.
+const SETTLED_MS: Millis = 1000;
+/// Time after which an unfinished hand-over is cancelled.
+const HAND_OVER_MS: Millis = 1000;
+/// Maximum number of operations in one message to a replica.
+const TOGETHER_MAX: usize = 64;
+/// An operation of this size, in bytes, begins a new message.
+const TOGETHER_BYTES: usize = 4096;
+/// A replica that lacks no more than this, in bytes, fetches it without waiting for the transfers of other partitions.
+const AT_ONCE_BYTES: usize = 8 * 1024;
+
+/// Another member, as the owner knows it.
+#[derive(Debug)]
+pub(super) struct Peer {
+    node: Process,
+    pub(super) state: State,
+    /// The member cannot become a replica before this time, because it did not acknowledge.
+    retry_at: Millis,
+}
+
+#[derive(Debug)]
+pub(super) enum State {
+    /// The member has not reported its copies since `since`. The owner last asked at `asked`.
+    Unheard {
+        since: Millis,
+        asked: Option<Millis>,
+    },
+    /// The owner has merged everything that the member holds. Once `merged` is committed, that copy is redundant.
+    Idle {
+        copy: Option<Branch>,
+        merged: Offset,
+    },
+    Following(Progress),
+}
+
+impl State {
+    fn unheard(since: Millis) -> Self {
+        let asked = None;
+        Self::Unheard { since, asked }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Progress {
+    /// Round of the last `Follow`.
+    attempt: u32,
+    /// Last acknowledged operation. `None` until the replica confirms `Follow` and counts for commits.
+    acked: Option<Offset>,
+    /// An incomplete replica lacks the operations after `whole` up to `start`.
+    whole: Offset,
+    start: Offset,
+    is_complete: bool,
+    /// Last time when the replica acknowledged something or had nothing to acknowledge.
+    heard_ms: Millis,
+}
+
+impl Progress {
+    fn holds(&self, offset: Offset) -> bool {
+        let is_copied = self.is_complete || offset <= self.whole || offset > self.start;
+        is_copied && self.acked >= Some(offset)
+    }
+}
+
+/// A sender that waits until its messages are committed.
+#[derive(Debug)]
+pub(super) struct Waiter<T> {
+    /// Offset of the last accepted one.
+    pub(super) last: Offset,
+    pub(super) to: T,
+    /// The outcome of each message, with its offset, or with 0 if the message was refused.
+    pub(super) outcomes: Vec<(Offset, Outcome)>,
+}
+
+impl<T> Waiter<T> {
+    /// Tells the sender the outcomes. Accepted messages that fewer than `min` nodes hold have an unknown outcome. Counts at
+    /// most `max` copies, because there may be more while a partition moves.
+    pub(super) fn settle(
+        self,
+        (min, max): (usize, usize),
+        holders: impl Fn(Offset) -> usize,
+    ) -> Output<T> {
+        let mut copies = max;
+        let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
+            if offset > 0 {
+                let held = holders(offset);
+                if held < min {
+                    return Outcome::Unknown;
+                }
+                copies = copies.min(held);
+            }
+            outcome
+        });
+        Output::Settled {
+            outcomes: outcomes.collect(),
+            copies,
+            to: self.to,
+        }
+    }
+}
+
+/// The disk of the owner's node.
+#[derive(Debug)]
+pub(super) struct OwnDisk {
+    /// True if operations are committed only when they are on it. Else only the removal of other copies waits for it.
+    pub(super) is_strict: bool,
+    /// Last operation that is on it.
+    pub(super) written: Offset,
+    /// Last operation that the owner waits for.
+    pub(super) awaited: Offset,
+}
+
+/// The owner's work: orders operations, commits them, and brings replicas up to date.
+#[derive(Debug)]
+pub(super) struct Owner<T> {
+    pub(super) config: Config,
+    /// The last number that was announced to all members. [`Self::follow`] takes a higher one without an announcement.
+    pub(super) announced: Number,
+    pub(super) copy: Copy,
+    /// Last operation that readers may see. `None` until the first commit of this owner.
+    pub(super) committed: Option<Offset>,
+    /// Last operation that came from another copy. Readers wait until it is committed. Otherwise a reader that has seen
+    /// some of these messages elsewhere would get a position before them, and later all of them again.
+    merged: Offset,
+    peers: Vec<Peer>,
+    /// True if every live member has reported its copies or has had [`PATIENCE_MS`] to do so.
+    pub(super) has_heard_all: bool,
+    pub(super) waiters: VecDeque<Waiter<T>>,
+    changed: VecDeque<(Offset, StreamKey)>,
+    /// Number of replicas that an operation waits for.
+    wanted: usize,
+    short_since: Option<Millis>,
+    /// Operation by which all wanted replicas must prove that they live, before the owner removes other copies.
+    pub(super) barrier: Option<Offset>,
+    /// Time since which another node could take over as the ring's first one, with all wanted replicas complete.
+    ready_since: Option<Millis>,
+    /// The owner accepts nothing new, so that the replicas get everything.
+    pub(super) is_handing_over: bool,
+    pub(super) disk: Option<OwnDisk>,
+}
+
+impl<T> Owner<T> {
+    /// Opens the partition. If its copies are also kept on disk, `is_strict` says what waits for that; see [`OwnDisk`].
+    pub(super) fn new(number: Number, copy: Copy, is_strict: Option<bool>) -> Self {
+        let root = copy.history().root().unwrap_or(number);
+        let disk = is_strict.map(|is_strict| OwnDisk {
+            is_strict,
+            written: 0,
+            awaited: 0,
+        });
+        Self {
+            config: Config {
+                number,
+                root,
+                replicas: Vec::new(),
+            },
+            announced: Number::ZERO,
+            committed: None,
+            merged: copy.end(),
+            copy,
+            peers: Vec::new(),
+            has_heard_all: false,
+            waiters: VecDeque::new(),
+            changed: VecDeque::new(),
+            wanted: usize::MAX,
+            short_since: None,
+            barrier: None,
+            ready_since: None,
+            is_handing_over: false,
+            disk,
+        }
+    }
+
+    fn me(&self) -> Process {
+        self.config.number.owner
+    }
+
+    pub(super) fn peer(&mut self, node: Process) -> Option<&mut Peer> {
+        self.peers.iter_mut().find(|peer| peer.node == node)
+    }
+
+    /// Returns true if readers are served: everything that was merged is committed.
+    pub(super) fn is_serving(&self) -> bool {
+        self.committed >= Some(self.merged)
+    }
+
+    fn following(&self) -> impl Iterator<Item = (Process, &Progress)> {
+        self.peers.iter().filter_map(|peer| match &peer.state {
+            State::Following(progress) => Some((peer.node, progress)),
+            _ => None,
+        })
+    }
+
+    /// Returns the last acknowledged operation of each replica that counts for commits.
+    pub(super) fn counted(&self) -> impl Iterator<Item = Offset> {
+        self.following().filter_map(|(_, progress)| progress.acked)
+    }
+
+    pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
+        let offset = self.copy.apply(step.now, operation);
+        if let Some(stream) = operation.stream() {
+            self.changed.push_back((offset, stream.clone()));
+        }
+        for peer in &mut self.peers {
+            let State::Following(progress) = &mut peer.state else {
+                continue;
+            };
+            if progress.acked == Some(offset - 1) {
+                progress.heard_ms = step.now;
+            }
+            let (attempt, operation) = (progress.attempt, operation.clone());
+            // The operations of one step travel in one message.
+            if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
+                .rfind(|output| matches!(output, Output::Send { to, .. } if *to == peer.node))
+                && let ReplicaMessage::Append { operations, .. } = message
+                && operations.len() < TOGETHER_MAX
+                && operation.size() < TOGETHER_BYTES
+            {
+                operations.push(operation);
+                continue;
+            }
+            let message = ReplicaMessage::Append {
+                attempt,
+                offset,
+                operations: vec![operation],
+            };
+            step.send(peer.node, message);
+        }
+        offset
+    }
+
+    /// Asks a member for its copies: it had more than this copy, or messages on the old connection may be lost.
+    pub(super) fn ask_again(&mut self, now: Millis, node: Process) {
+        if let Some(peer) = self.peer(node) {
+            peer.state = State::unheard(now);
+        }
+    }
+
+    /// Takes a number above `round`, so that all members follow this owner again.
+    pub(super) fn outbid(&mut self, step: &mut Step<'_, T>, round: u32) {
+        let round = self.config.number.round.max(round);
+        self.config.number = Number::after(round, self.me());
+        self.announce(step);
+    }
+
+    pub(super) fn announce(&mut self, step: &mut Step<'_, T>) {
+        self.announced = self.config.number;
+        for &to in step.live.iter().filter(|&&node| node != self.me()) {
+            self.announce_to(step, to);
+        }
+    }
+
+    pub(super) fn announce_to(&self, step: &mut Step<'_, T>, to: Process) {
+        let config = self.config.clone();
+        let known = self.copy.known().cloned().collect();
+        step.send(to, ReplicaMessage::Owner { config, known });
+    }
+
+    pub(super) fn merge(&mut self, step: &mut Step<'_, T>, others: &[Copy]) {
+        let known: Vec<Branch> = self.copy.known().cloned().collect();
+        for operation in self.copy.missing_messages(others) {
+            self.merged = self.append(step, &operation);
+        }
+        for other in others {
+            for operation in self.copy.missing_rest(&known, other) {
+                self.merged = self.append(step, &operation);
+            }
+        }
+    }
+
+    /// Handles the report of a member that has no more than this owner.
+    pub(super) fn reported(&mut self, now: Millis, from: Process, report: Report) {
+        if report.is_refusal {
+            return self.ask_again(now, from);
+        }
+        let newest = report.newest.map(|newest| newest.number.owner);
+        // Otherwise this is a late answer to `Ask`. The member reports again when it hears of this owner.
+        let knows_owner = newest == Some(self.me());
+        let (copy, merged) = (report.branch, self.copy.end());
+        let epoch = |history: &History| history.0.last().map(|epoch| epoch.id);
+        let theirs = copy.as_ref().and_then(|branch| epoch(&branch.history));
+        let is_of_owner = theirs == epoch(self.copy.history());
+        let Some(peer) = self.peer(from).filter(|_| knows_owner) else {
+            return;
+        };
+        if let State::Following(progress) = &peer.state {
+            if report.promised.round >= progress.attempt && !is_of_owner {
+                // The member has followed another owner since. Without new operations nothing else would show it.
+                peer.state = State::unheard(now);
+            }
+        } else {
+            peer.state = State::Idle { copy, merged };
+        }
+    }
+
+    /// Handles an acknowledgement. Returns true if the replica counts from now on, or is complete from now on.
+    pub(super) fn acked(
+        &mut self,
+        now: Millis,
+        from: Process,
+        (attempt, offset, is_complete): (u32, Offset, bool),
+    ) -> bool {
+        let progress = match self.peer(from).map(|peer| &mut peer.state) {
+            Some(State::Following(progress)) if progress.attempt == attempt => progress,
+            _ => return false,
+        };
+        let is_new = progress.acked.is_none() || is_complete;
+        progress.acked = progress.acked.max(Some(offset));
+        progress.is_complete |= is_complete;
+        progress.heard_ms = now;
+        is_new
+    }
+
+    /// Makes a member a replica if its copy is merged.
+    fn follow(&mut self, step: &mut Step<'_, T>, node: Process) {
+        let mut peers = self.peers.iter_mut();
+        let Some(peer) = peers.find(|peer| peer.node == node) else {
+            return;
+        };
+        let State::Idle { copy: branch, .. } = &peer.state else {
+            return;
+        };
+        // A replica with operations of its own starts from zero, because they may have changed any stream.
+        let history = self.copy.history();
+        let continued = branch.as_ref().filter(|b| b.is_continued_by(history));
+        let whole = continued.map_or(0, |branch| branch.whole);
+        let changed = self.copy.streams().filter(|(_, s)| s.last > whole);
+        let bytes: usize = changed.map(|(_, stream)| stream.taken()).sum();
+        let Number { round, owner } = self.config.number;
+        self.config.number = Number::after(round, owner);
+        peer.state = State::Following(Progress {
+            attempt: self.config.number.round,
+            acked: None,
+            whole,
+            start: self.copy.end(),
+            is_complete: false,
+            heard_ms: step.now,
+        });
+        let message = ReplicaMessage::Follow {
+            number: self.config.number,
+            known: self.copy.known().cloned().collect(),
+            whole,
+            at_once: bytes <= AT_ONCE_BYTES,
+        };
+        step.send(node, message);
+    }
+
+    /// Does the work that is due. Returns the node that takes over, once that node has everything.
+    pub(super) fn advance(&mut self, step: &mut Step<'_, T>) -> Option<Process> {
+        let (me, now) = (self.me(), step.now);
+        self.peers.retain(|peer| step.live.contains(&peer.node));
+        for &node in step.live.iter().filter(|&&node| node != me) {
+            if self.peer(node).is_none() {
+                self.peers.reserve_exact(1);
+                self.peers.push(Peer {
+                    node,
+                    state: State::unheard(now),
+                    retry_at: 0,
+                });
+            }
+        }
+        for peer in &mut self.peers {
+            let State::Following(progress) = &mut peer.state else {
+                continue;
+            };
+            if progress.acked == Some(self.copy.end()) {
+                progress.heard_ms = now;
+            } else if step.is_silent(peer.node, progress.heard_ms, SILENT_MS) {
+                step.out.push(Output::Silent(peer.node));
+                peer.state = State::unheard(now);
+                peer.retry_at = now + RETRY_MS;
+            }
+        }
+        let is_silent = |peer: &Peer, time| matches!(peer.state, State::Unheard { since, .. } if step.is_silent(peer.node, since, time));
+        let is_unheard = |peer: &Peer| matches!(peer.state, State::Unheard { .. });
+        let mut peers = self.peers.iter();
+        self.has_heard_all = peers.all(|peer| !is_unheard(peer) || is_silent(peer, PATIENCE_MS));
+        // The ring's next node replaces one that does not answer.
+        let is_out = |peer: &&Peer| now < peer.retry_at || is_silent(peer, SILENT_MS);
+        let silent = self.peers.iter().filter(is_out);
+        let silent: Vec<Process> = silent.map(|peer| peer.node).collect();
+        let home = step.preference.iter().filter(|node| !silent.contains(node));
+        let home: Vec<Process> = home.take(step.replicas).copied().collect();
+        let wanted: Vec<Process> = home.iter().copied().filter(|&node| node != me).collect();
+        for &node in &wanted {
+            self.follow(step, node);
+        }
+        self.update_config(step);
+        for index in 0..self.peers.len() {
+            let peer = &mut self.peers[index];
+            if let State::Unheard { asked, .. } = &mut peer.state
+                && asked.is_none_or(|asked| now >= asked + REPEAT_MS)
+            {
+                *asked = Some(now);
+                let node = peer.node;
+                self.announce_to(step, node);
+            }
+        }
+        self.wanted = wanted.len().min(step.replicas - 1);
+        self.commit(step);
+        let complete = self.following().filter(|(_, p)| p.is_complete);
+        let complete = complete.filter(|(node, _)| wanted.contains(node));
+        let has_all = complete.count() == wanted.len();
+        if !has_all {
+            self.barrier = None;
+        } else if home.len() == step.wanted().len() {
+            // While a wanted node is silent, the other copies may still be needed.
+            self.remove_others(step, &wanted);
+        }
+        let first = home.first().copied();
+        self.hand_over(now, first.filter(|&first| has_all && first != me))
+    }
+
+    pub(super) fn is_settled(&self, members: &Members<'_>) -> bool {
+        let end = Some(self.copy.end());
+        let home = members.wanted();
+        let is_settled = |peer: &Peer| {
+            let is_right = match &peer.state {
+                State::Unheard { .. } => false,
+                State::Idle { copy, .. } => copy.is_none() && !home.contains(&peer.node),
+                State::Following(progress) => {
+                    progress.is_complete && progress.acked == end && home.contains(&peer.node)
+                }
+            };
+            is_right && members.now >= peer.retry_at && members.live.contains(&peer.node)
+        };
+        self.committed == end
+            && home.first().is_none_or(|first| *first == self.me())
+            && self.peers.len() + 1 == members.live.len()
+            && self.peers.iter().all(is_settled)
+    }
+
+    pub(super) fn has_copies(&self, members: &Members<'_>) -> bool {
+        let complete = self.following().filter(|(_, p)| p.is_complete);
+        1 + complete.count() >= members.wanted().len()
+    }
+
+    fn update_config(&mut self, step: &mut Step<'_, T>) {
+        let counted = self.following().filter(|(_, p)| p.acked.is_some());
+        let replicas = counted.map(|(node, progress)| Replica {
+            node,
+            is_complete: progress.is_complete,
+        });
+        let replicas: Vec<Replica> = replicas.collect();
+        let has_news = self.committed.is_some() || !replicas.is_empty();
+        if has_news && self.config.replicas != replicas {
+            self.config.replicas = replicas;
+            self.outbid(step, 0);
+        }
+    }
+
+    /// Commits operations that all replicas have acknowledged, and answers their senders.
+    pub(super) fn commit(&mut self, step: &mut Step<'_, T>) {
+        let now = step.now;
+        if self.counted().count() >= self.wanted {
+            self.short_since = None;
+        } else if now < *self.short_since.get_or_insert(now) + SHORT_MS {
+            return;
+        }
+        let (is_first, was_serving) = (self.committed.is_none(), self.is_serving());
+        let disk = self.disk.iter().filter(|disk| disk.is_strict);
+        let acked = self.counted().chain(disk.map(|disk| disk.written));
+        let acked = acked.min().unwrap_or(self.copy.end());
+        let committed = acked.max(self.committed.unwrap_or_default());
+        self.committed = Some(committed);
+        if is_first {
+            self.update_config(step);
+        }
+        if !was_serving && self.is_serving() {
+            step.out.push(Output::Serving);
+        }
+        let done = self.changed.iter().take_while(|(at, _)| *at <= committed);
+        let done = self.changed.drain(..done.count());
+        let mut streams: Vec<StreamKey> = done.map(|(_, stream)| stream).collect();
+        streams.dedup();
+        step.out.extend(streams.into_iter().map(Output::Committed));
+        let is_done = |waiter: &Waiter<T>| waiter.last <= committed;
+        while self.waiters.front().is_some_and(is_done) {
+            let waiter = self.waiters.pop_front().expect("there is one");
+            let replicas = |offset| self.following().filter(move |(_, p)| p.holds(offset));
+            let holders = |offset| 1 + replicas(offset).count();
+            (step.out).push(waiter.settle((step.min_copies, step.replicas), holders));
+        }
+        if self.waiters.is_empty() {
+            self.waiters = VecDeque::new();
+        }
+    }
+
+    /// Removes copies on nodes that are not wanted. All wanted replicas are complete.
+    fn remove_others(&mut self, step: &mut Step<'_, T>, wanted: &[Process]) {
+        let is_left = |peer: &&Peer| match &peer.state {
+            _ if wanted.contains(&peer.node) => false,
+            State::Unheard { .. } | State::Idle { copy: None, .. } => false,
+            State::Idle { merged, .. } => Some(*merged) <= self.committed,
+            State::Following(_) => true,
+        };
+        let left = self.peers.iter().filter(is_left);
+        let left: Vec<Process> = left.map(|peer| peer.node).collect();
+        if left.is_empty() {
+            return;
+        }
+        let Some(barrier) = self.barrier else {
+            self.barrier = Some(self.append(step, &Operation::Barrier));
+            return;
+        };
+        let has_passed = |(node, progress): (Process, &Progress)| {
+            !wanted.contains(&node) || progress.acked >= Some(barrier)
+        };
+        // A node that loses its memory with its power must not have had the only copy.
+        let is_on_disk = self.disk.iter().all(|disk| disk.written >= barrier);
+        if !is_on_disk || !self.following().all(has_passed) {
+            return;
+        }
+        self.barrier = None;
+        for &node in &left {
+            if let Some(peer) = self.peer(node) {
+                let (copy, merged) = (None, 0);
+                peer.state = State::Idle { copy, merged };
+            }
+        }
+        self.update_config(step);
+        let number = self.config.number;
+        for to in left {
+            let known = self.copy.known().cloned().collect();
+            step.send(to, ReplicaMessage::Remove { number, known });
+        }
+    }
+
+    /// Hands over to `to`, if there is one. Stops accepting messages. Returns `to` when all replicas have everything.
+    fn hand_over(&mut self, now: Millis, to: Option<Process>) -> Option<Process> {
+        let Some(to) = to else {
+            self.ready_since = None;
+            self.is_handing_over = false;
+            return None;
+        };
+        let start = *self.ready_since.get_or_insert(now) + SETTLED_MS;
+        let end = self.copy.end();
+        let has_all = self.committed == Some(end) && self.counted().all(|acked| acked == end);
+        if !has_all && now > start + HAND_OVER_MS {
+            // The replicas are too slow. Messages are accepted again for a while.
+            self.ready_since = None;
+        }
+        self.is_handing_over = self.ready_since.is_some() && now >= start;
+        (self.is_handing_over && has_all).then_some(to)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_message_of_a_group_has_its_own_outcome() {
+        let replica = Progress {
+            attempt: 1,
+            acked: Some(9),
+            whole: 3,
+            start: 7,
+            is_complete: false,
+            heard_ms: 0,
+        };
+        let settled = |outcomes: Vec<(Offset, Outcome)>, min_copies| {
+            let (last, to) = (9, ());
+            let waiter = Waiter { last, to, outcomes };
+            let holders = |offset| 1 + usize::from(replica.holds(offset));
+            match waiter.settle((min_copies, 2), holders) {
+                Output::Settled {
+                    copies, outcomes, ..
+                } => (copies, outcomes),
+                other => panic!("{other:?}"),
+            }
+        };
+        let (new, old, refused) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
+        assert_eq!(
+            settled(vec![(2, old), (0, refused), (9, new)], 2),
+            (2, vec![old, refused, new])
+        );
+        // The replica still lacks the operations from 4 to 7.
+        let with_gap = vec![(5, old), (0, refused), (9, new)];
+        assert_eq!(settled(with_gap.clone(), 1), (1, vec![old, refused, new]));
+        let unknown = Outcome::Unknown;
+        assert_eq!(settled(with_gap, 2), (2, vec![unknown, refused, new]));
+    }
+}

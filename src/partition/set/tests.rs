@@ -1,0 +1,290 @@
+use std::time::Duration;
+
+use super::*;
+use crate::auth::access::{Rules, WhenFull};
+use crate::config::Shares;
+use crate::id::{Generation, NodeId};
+use crate::partition::context::PartitionConfig;
+use crate::partition::placement::{Owners, Placement};
+use crate::partition::{Part, Report};
+use crate::ring::Seed;
+use crate::ring::view::MemberState::{Alive, Down};
+use crate::ring::view::{Member, MemberState, View};
+use crate::store::StreamLimits;
+
+const LIMITS: StreamLimits = StreamLimits {
+    waiting_max: 100,
+    waiting_bytes_max: 1 << 20,
+    read_max: 100,
+    read_bytes_max: 1 << 20,
+    age_max_ms: 20_000,
+    ids_max: 100,
+    when_full: WhenFull::Refuse,
+};
+
+/// Returns the view of `n1`.
+fn view(members: &[(&str, MemberState)]) -> View {
+    let members = members.iter().map(|(name, state)| Member {
+        id: NodeId::new(name).unwrap(),
+        generation: Generation(1),
+        revision: 0,
+        peer: Arc::from("127.0.0.1:1"),
+        url: Arc::from("ws://127.0.0.1:2"),
+        weight: 1,
+        replicas: 2,
+        draining: false,
+        leaving: false,
+        state: *state,
+    });
+    View::new(
+        NodeId::new("n1").unwrap(),
+        Seed(7),
+        Partitions(10),
+        members.collect(),
+    )
+}
+
+/// Everything that a [`Context`] refers to.
+struct World {
+    now: Duration,
+    view: View,
+    placement: Placement,
+    owners: Arc<Owners>,
+    budget: Arc<Budget>,
+    config: PartitionConfig,
+    rules: Rules,
+}
+
+impl World {
+    fn new(members: &[&str]) -> Self {
+        let members: Vec<_> = members.iter().map(|name| (*name, Alive)).collect();
+        let view = view(&members);
+        Self {
+            now: Duration::from_secs(1000),
+            placement: Placement::new(&view),
+            owners: Arc::new(Owners::new(view.partitions)),
+            view,
+            budget: Arc::new(Budget::new(1 << 20, 100)),
+            config: PartitionConfig {
+                min_copies: 1,
+                inboxes: LIMITS,
+                rooms: LIMITS,
+                ids_ms: 40_000,
+                node_bytes_max: 1 << 20,
+                shares: Shares {
+                    user_of_node: 100,
+                    user_of_inbox: 100,
+                },
+            },
+            rules: Rules::default(),
+        }
+    }
+
+    fn partitions(&self) -> PartitionSet<()> {
+        let me = Process::from(&self.view.members[0]);
+        let mut partitions = PartitionSet::new(me, (0, 1), &self.budget, self.view.partitions);
+        partitions.on_view(&self.context());
+        partitions
+    }
+
+    fn context(&self) -> Context<'_> {
+        Context {
+            now: self.now,
+            view: &self.view,
+            placement: &self.placement,
+            owners: &self.owners,
+            config: &self.config,
+            rules: &self.rules,
+        }
+    }
+}
+
+fn effects(partitions: &mut PartitionSet<()>) -> Vec<Effect<()>> {
+    std::iter::from_fn(|| partitions.next_effect()).collect()
+}
+
+#[test]
+fn a_message_its_id_and_its_floor_are_forgotten_in_time() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    let user = UserId::new("alice").unwrap();
+    let inbox = StreamKey::from(&user);
+    let message = Message::new(&user, "m", "1", 0, false);
+    let key = message.key(&inbox);
+    partitions.append(&world.context(), &inbox, vec![message], None, ());
+    let partition = world.context().partition(&inbox);
+    // For each second: whether the message is still stored, and whether its id is still known.
+    let mut seconds = Vec::new();
+    let mut expired = 0;
+    for _ in 0..150 {
+        world.now += Duration::from_secs(1);
+        partitions.tick(&world.context());
+        let counts = effects(&mut partitions)
+            .into_iter()
+            .map(|effect| match effect {
+                Effect::Expired(count) => count,
+                _ => 0,
+            });
+        expired += counts.sum::<usize>();
+        let copy = partitions.of(partition).copy().unwrap();
+        seconds.push((copy.stream(&inbox).is_some(), copy.accepted(&key).is_some()));
+    }
+    let last = |is_there: fn(&(bool, bool)) -> bool| seconds.iter().rposition(is_there).unwrap();
+    assert_eq!(expired, 1);
+    assert!((19..23).contains(&last(|(message, _)| *message)));
+    assert!((39..55).contains(&last(|(_, id)| *id)));
+    assert!(partitions.of(partition).copy().unwrap().is_empty());
+    assert_eq!(world.budget.usage().total(), 0);
+}
+
+#[test]
+fn a_refused_message_stops_the_new_ones_behind_it() {
+    let world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    let user = UserId::new("alice").unwrap();
+    let inbox = StreamKey::from(&user);
+    let mut append = |ids: &[&str]| {
+        let body = |id: &str| "1".repeat(if id == "large" { 2 << 20 } else { 1 });
+        let new = |id: &&str| Message::new(&user, id, &body(id), 0, false);
+        let messages = ids.iter().map(new).collect();
+        partitions.append(&world.context(), &inbox, messages, None, ());
+        let answers = effects(&mut partitions)
+            .into_iter()
+            .filter_map(|it| match it {
+                Effect::Answer((), _, Answer::Appended { outcomes, .. }) => Some(outcomes),
+                _ => None,
+            });
+        answers.flatten().collect::<Vec<_>>()
+    };
+    assert_eq!(append(&["old"]), [Outcome::Done]);
+    assert_eq!(
+        append(&["first", "large", "second", "old", "third"]),
+        [
+            Outcome::Done,
+            Outcome::OverNodeShare,
+            Outcome::OutOfOrder,
+            Outcome::Repeated,
+            Outcome::OutOfOrder,
+        ]
+    );
+    assert_eq!(append(&["second", "third"]), [Outcome::Done; 2]);
+}
+
+#[test]
+fn a_new_owner_knows_the_age_of_the_messages() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    let user = UserId::new("alice").unwrap();
+    let inbox = StreamKey::from(&user);
+    for id in 1..=10 {
+        world.now += Duration::from_secs(1);
+        let message = Message::new(&user, &id.to_string(), "1", 0, false);
+        partitions.append(&world.context(), &inbox, vec![message], None, ());
+    }
+    let partition = world.context().partition(&inbox);
+    let copy = partitions.of(partition).copy().unwrap();
+    let entries = &copy.stream(&inbox).unwrap().entries;
+    let (first, third, end) = (entries[0].offset, entries[2].offset, copy.end());
+    let mut marks = Marks::of(copy, 8000);
+    assert_eq!(
+        marks.older_than(8000, millis(world.now) + 1500, end),
+        Some(third)
+    );
+    partitions.tick(&world.context());
+    let floors = &mut partitions.upkeep.get_mut(&partition).unwrap().floors;
+    assert_eq!(
+        floors.older_than(20_000, millis(world.now) + 11_500, end),
+        Some(first)
+    );
+}
+
+#[test]
+fn only_one_transfer_at_a_time_runs_with_each_node() {
+    let mut world = World::new(&["n1", "n2", "n3"]);
+    let mut partitions = world.partitions();
+    let [_, n2, n3] = [0, 1, 2].map(|place| Process::from(&world.view.members[place]));
+    let fetched = |partitions: &mut PartitionSet<()>, node| {
+        let fetched = effects(partitions)
+            .into_iter()
+            .filter_map(|effect| match effect {
+                Effect::Send(to, partition, ReplicaMessage::Fetch { .. }) if to == node => {
+                    Some(partition)
+                }
+                _ => None,
+            });
+        fetched.collect::<Vec<_>>()
+    };
+    // Both other nodes have copies of all partitions that this node wants to own.
+    let asked: Vec<_> = effects(&mut partitions)
+        .into_iter()
+        .filter_map(|effect| match effect {
+            Effect::Send(to, partition, ReplicaMessage::Ask { number, .. }) => {
+                Some((to, partition, number))
+            }
+            _ => None,
+        })
+        .collect();
+    assert!(asked.len() > 100);
+    let has_more = |number| {
+        ReplicaMessage::Report(Report {
+            promised: number,
+            newest: None,
+            branch: None,
+            has_more: true,
+            is_refusal: false,
+        })
+    };
+    for node in [n2, n3] {
+        for (_, partition, number) in asked.iter().filter(|(to, ..)| *to == node) {
+            partitions.receive(&world.context(), node, *partition, vec![has_more(*number)]);
+        }
+        let first = fetched(&mut partitions, node);
+        assert_eq!(first.len(), 1);
+        let part = ReplicaMessage::Part(Part {
+            id: 1,
+            branch: None,
+            end: 0,
+            streams: Vec::new(),
+            rest: None,
+            is_last: true,
+        });
+        partitions.receive(&world.context(), node, first[0], vec![part]);
+        let second = fetched(&mut partitions, node);
+        assert!(second.len() == 1 && second != first);
+    }
+    // The second fetches get no answer.
+    world.now += Duration::from_millis(TRANSFER_MS);
+    partitions.tick(&world.context());
+    assert_eq!(fetched(&mut partitions, n2).len(), 1);
+}
+
+#[test]
+fn the_highest_replica_count_of_all_live_nodes_applies() {
+    let mut view = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
+    view.members[1].replicas = 3;
+    view.members[2].replicas = 5;
+    assert_eq!(Placement::new(&view).replicas, 3);
+}
+
+#[test]
+fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
+    let all = view(&[("n1", Alive), ("n2", Alive), ("n3", Alive)]);
+    let without_n3 = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
+    let owners = Owners::new(all.partitions);
+    let owner = |view: &View, partition| {
+        let owner = Placement::new(view).owner(view, &owners, partition);
+        owner.unwrap().id.clone()
+    };
+    let first = |view: &View, partition| {
+        let place = view.home(partition).next().unwrap();
+        view.members[place].id.clone()
+    };
+    let n3 = Process::from(&all.members[2]);
+    for partition in all.partitions.all().take(20) {
+        assert_eq!(owner(&all, partition), first(&all, partition));
+        owners.set(partition, Some(n3), true);
+        assert_eq!(owner(&all, partition).as_str(), "n3");
+        assert!(owners.is_ready(partition));
+        assert_eq!(owner(&without_n3, partition), first(&without_n3, partition));
+    }
+}

@@ -1,0 +1,92 @@
+//! The input and output of one call of a partition's state machine.
+
+use super::message::ReplicaMessage;
+use crate::id::StreamKey;
+use crate::link::Outcome;
+use crate::store::{Millis, Process};
+
+/// Maximum additional time for members that answer slowly, because they or the network have a lot to do.
+const SLOW_MAX_MS: Millis = 6000;
+
+/// The members and the ring's order for one partition, at one moment.
+#[derive(Debug, Clone, Copy)]
+pub struct Members<'a> {
+    pub now: Millis,
+    /// All live members, this node included.
+    pub live: &'a [Process],
+    /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end.
+    pub preference: &'a [Process],
+    /// Number of copies that a partition should have, the owner's included.
+    pub replicas: usize,
+    /// Number of copies that a message needs before its sender gets a receipt.
+    pub min_copies: usize,
+    /// Size of one part of a copy, in bytes. One large stream may exceed it.
+    pub part_bytes: usize,
+    /// Time that each node has taken for its latest answer.
+    pub delays: &'a [(Process, Millis)],
+}
+
+impl<'a> Members<'a> {
+    /// Returns the nodes that should hold the partition.
+    pub(super) fn wanted(&self) -> &'a [Process] {
+        &self.preference[..self.replicas.min(self.preference.len())]
+    }
+
+    /// Returns true if a member has owed an answer since `since` for longer than `time` and twice the time of its last
+    /// answer. A busy member must not be given up early, because new questions would make it busier still.
+    pub(super) fn is_silent(&self, node: Process, since: Millis, time: Millis) -> bool {
+        let delay = self.delays.iter().find(|(from, _)| *from == node);
+        let delay = delay.map_or(0, |(_, delay)| 2 * delay);
+        self.now > since + time + delay.min(SLOW_MAX_MS)
+    }
+}
+
+/// Input and output of one call of a partition.
+#[derive(Debug)]
+pub struct Step<'a, T> {
+    members: Members<'a>,
+    pub out: Vec<Output<T>>,
+}
+
+impl<'a, T> Step<'a, T> {
+    pub fn new(members: Members<'a>) -> Self {
+        let out = Vec::new();
+        Self { members, out }
+    }
+
+    pub(super) fn send(&mut self, to: Process, message: ReplicaMessage) {
+        self.out.push(Output::Send { to, message });
+    }
+}
+
+impl<'a, T> std::ops::Deref for Step<'a, T> {
+    type Target = Members<'a>;
+
+    fn deref(&self) -> &Members<'a> {
+        &self.members
+    }
+}
+
+/// An action for the caller. `T` identifies a sender that waits for the outcome of its message.
+#[derive(Debug)]
+pub enum Output<T> {
+    Send {
+        to: Process,
+        message: ReplicaMessage,
+    },
+    /// Call [`Partition::next_part`] when the connection to this node is free. Partitions without an owner go first.
+    WantsPart(Process),
+    /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
+    Settled {
+        to: T,
+        /// Number of nodes that hold all accepted ones.
+        copies: usize,
+        outcomes: Vec<Outcome>,
+    },
+    /// Wake the readers of this stream: more of it is committed.
+    Committed(StreamKey),
+    /// Begin to serve readers. All readers of the partition subscribe anew.
+    Serving,
+    /// Report a replica that was left out because it does not acknowledge.
+    Silent(Process),
+}

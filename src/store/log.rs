@@ -1,0 +1,545 @@
+//! A copy of one partition: its messages in their streams, and the history that gives positions a meaning.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use super::budget::{Budget, Usage};
+use super::history::{Branch, History, Number, Offset, Process};
+use super::journal::{Change, Journal, Log};
+use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
+use super::message::{MessageKey, StreamHash, stream_hash};
+use super::operation::Operation;
+use super::snapshot::{Rest, StreamState};
+use super::stream::{Entry, Stream, Streams};
+use crate::id::{StreamKey, UserId};
+use crate::ring::PartitionId;
+
+/// Memory of an id by which a repeat is recognised.
+const ID: Usage = Usage::promised(ID_BYTES);
+
+/// Returns the memory of the floors of empty streams.
+const fn floors(count: usize) -> Usage {
+    Usage::promised(count * FLOOR_BYTES)
+}
+
+/// Takes messages out of the accounts of their authors. See [`Stream::history_end`].
+fn refund<'a>(budget: &Budget, removed: impl IntoIterator<Item = &'a Entry>, history_end: Offset) {
+    for entry in removed {
+        let (author, usage) = entry.charge(history_end);
+        budget.charge(author, usage, Usage::NONE);
+    }
+}
+
+/// An accepted message. Packed, so that a place in the table takes 28 bytes instead of 32.
+#[repr(C, packed(4))]
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Accepted {
+    pub(super) at: Offset,
+    author: Author,
+}
+
+#[derive(Debug)]
+pub struct Copy {
+    /// Process that writes to this copy.
+    pub owner: Process,
+    pub branch: Branch,
+    /// Other branches of which this copy has the messages: merged ones, and what it had before it followed its owner.
+    pub(crate) forks: Vec<Branch>,
+    pub(super) streams: Streams,
+    /// Floors of empty streams, by the hash of the stream's name.
+    pub(super) floors: HashMap<StreamHash, Offset>,
+    /// Floor of all streams that are neither in `streams` nor in `floors`.
+    pub(super) horizon: Offset,
+    /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because the hash function is
+    /// random and the keys are digests.
+    pub(super) ids: HashMap<MessageKey, Accepted, foldhash::fast::RandomState>,
+    pub(crate) budget: Arc<Budget>,
+    /// `None` if the copy is not kept on disk.
+    pub(crate) log: Option<Log>,
+}
+
+impl Copy {
+    pub fn new(owner: Process, budget: &Arc<Budget>) -> Self {
+        Self {
+            owner,
+            branch: Branch::default(),
+            forks: Vec::new(),
+            streams: Streams::default(),
+            floors: HashMap::new(),
+            horizon: 0,
+            ids: HashMap::default(),
+            budget: Arc::clone(budget),
+            log: None,
+        }
+    }
+
+    pub fn end(&self) -> Offset {
+        self.branch.history.end()
+    }
+
+    pub fn history(&self) -> &History {
+        &self.branch.history
+    }
+
+    /// Returns the branches of which this copy has every message that was not dropped.
+    pub fn known(&self) -> impl Iterator<Item = &Branch> {
+        std::iter::once(&self.branch).chain(&self.forks)
+    }
+
+    /// Returns true if the copy has everything that its owner has.
+    pub fn is_complete(&self) -> bool {
+        !self.branch.has_gap()
+    }
+
+    pub fn stream(&self, key: &StreamKey) -> Option<&Stream> {
+        self.streams.get(key)
+    }
+
+    pub fn streams(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
+        self.streams.iter()
+    }
+
+    /// Returns the last dropped message of this stream, or 0 if the copy remembers none.
+    pub fn last_dropped(&self, key: &StreamKey) -> Offset {
+        match self.streams.get(key) {
+            Some(stream) if stream.has_dropped => stream.floor,
+            Some(_) => 0,
+            None => self.floors.get(&stream_hash(key)).copied().unwrap_or(0),
+        }
+    }
+
+    /// Returns the floor of a stream. Clients with an earlier position may have missed messages.
+    pub fn floor(&self, key: &StreamKey) -> Offset {
+        let stream = self.streams.get(key).map(|stream| stream.floor);
+        let floor = stream.or_else(|| self.floors.get(&stream_hash(key)).copied());
+        floor.unwrap_or(self.horizon)
+    }
+
+    /// Returns the offset up to which the floors of empty streams have to be forgotten, if there are more than `max`.
+    /// About half of `max` are left then.
+    pub(crate) fn surplus_floors(&self, max: usize) -> Option<Offset> {
+        (self.floors.len() > max).then(|| {
+            let mut floors: Vec<Offset> = self.floors.values().copied().collect();
+            let last = floors.len() - max / 2 - 1;
+            *floors.select_nth_unstable(last).1
+        })
+    }
+
+    /// Returns true if nothing is lost when this copy is deleted.
+    pub fn is_empty(&self) -> bool {
+        self.streams().len() == 0 && self.floors.is_empty() && self.ids.is_empty()
+    }
+
+    /// Returns the offset of an accepted message, as long as its id is remembered.
+    pub fn accepted(&self, key: &MessageKey) -> Option<Offset> {
+        self.ids.get(key).map(|accepted| accepted.at)
+    }
+
+    /// Writes the whole copy to the journal, and all its changes from now on. Later the older records are not needed.
+    pub(crate) fn record(&mut self, now: Millis, journal: &Arc<Journal>, partition: PartitionId) {
+        let streams = self.streams().map(|(key, _)| key);
+        let streams = streams.filter_map(|key| self.state_of(now, key)).collect();
+        let content = Change::Add {
+            now,
+            streams,
+            rest: Some(self.rest(0)),
+            has_all: true,
+        };
+        let state = [self.head(), content];
+        self.log = Some(Log::begin(journal, partition, state, self.log.as_ref()));
+    }
+
+    fn head(&self) -> Change {
+        Change::Head {
+            owner: self.owner,
+            branch: self.branch.clone(),
+            forks: self.forks.clone(),
+        }
+    }
+
+    /// Adds a change to the journal, if the copy is kept on disk.
+    fn note(&self, change: impl FnOnce() -> Change) {
+        if let Some(log) = &self.log {
+            log.add(change());
+        }
+    }
+
+    /// Starts an epoch of this owner. `lossy` marks it as *after a loss*.
+    pub(crate) fn open(&mut self, number: Number, lossy: bool) {
+        self.owner = number.owner;
+        self.branch.history.open(number, lossy);
+        self.fill();
+    }
+
+    /// Begins an empty epoch after a loss. The copy stays as it is.
+    pub(crate) fn mark_loss(&mut self, number: Number) {
+        self.branch.history.open(number, true);
+        self.note(|| self.head());
+    }
+
+    pub(crate) fn fill(&mut self) {
+        self.branch.fill();
+        self.note(|| self.head());
+    }
+
+    /// Begins to follow an owner. The copy lacks the operations after `whole` up to the end of the owner's history.
+    pub(crate) fn follow(&mut self, owner: Process, history: History, whole: Offset) {
+        let end = history.end();
+        let branch = Branch {
+            history,
+            whole,
+            tail: if whole < end { end + 1 } else { 0 },
+        };
+        let old = std::mem::replace(&mut self.branch, branch);
+        // A long history has forgotten early epochs, which a fork may still have.
+        let known: Vec<Branch> = self.known().cloned().collect();
+        if !old.is_covered_by(&known) {
+            self.forks.push(old);
+        }
+        self.owner = owner;
+        self.note(|| self.head());
+    }
+
+    pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
+        self.note(|| Change::Apply(now, operation.clone()));
+        let is_complete = self.is_complete();
+        let epoch = self.branch.history.0.last_mut();
+        let epoch = epoch.expect("an open copy has an epoch");
+        epoch.last += 1;
+        let at = epoch.last;
+        if is_complete {
+            self.branch.whole = at;
+        }
+        match operation {
+            Operation::Append {
+                stream,
+                key,
+                message,
+                earlier,
+            } => {
+                self.remember(*key, at, message.author);
+                let append = |it: &mut Stream, budget: &Budget| {
+                    let entry = Entry::new(at, now, message.clone(), earlier);
+                    let (author, usage) = entry.charge(it.history_end(stream));
+                    budget.charge(author, Usage::NONE, usage);
+                    it.append(entry);
+                };
+                if self.change(stream, at, append).is_none() {
+                    let floor = self.take_floor(stream);
+                    self.insert(stream.clone(), Stream::new(floor, self.horizon));
+                    self.change(stream, at, append);
+                }
+            }
+            Operation::Earlier {
+                stream,
+                offset,
+                earlier,
+            } => {
+                self.change(stream, at, |stream, _| {
+                    let mut entries = stream.entries.iter_mut();
+                    if let Some(entry) = entries.find(|entry| entry.offset == *offset) {
+                        entry.add_earlier(earlier);
+                    }
+                });
+            }
+            Operation::Read { stream, through } => {
+                self.change(stream, at, |it, budget| {
+                    for entry in it.read_by(*through) {
+                        let (author, before) = entry.charge(it.history_end(stream));
+                        budget.charge(author, before, Usage::history(before.total()));
+                    }
+                    it.mark_read(*through);
+                });
+            }
+            Operation::Drop {
+                stream,
+                from,
+                through,
+            } => {
+                let from = from.as_ref().map(UserId::as_str);
+                let goes = |it: &Entry| from.is_none_or(|from| it.message.from() == from);
+                self.remove(stream, at, *through, goes);
+            }
+            Operation::Evict { stream, offsets } => {
+                let through = offsets.last().copied().unwrap_or_default();
+                let goes = |it: &Entry| offsets.binary_search(&it.offset).is_ok();
+                self.remove(stream, at, through, goes);
+            }
+            Operation::Merged {
+                branches,
+                missing,
+                ids,
+            } => {
+                self.raise_floors(missing, at);
+                // An incomplete copy may lack messages of these branches that the owner already had, and an id without
+                // its message would keep the message from being merged. `Rest` brings both.
+                if is_complete {
+                    self.forks.extend(branches.iter().cloned());
+                    for id in ids {
+                        self.remember(*id, at, Author::UNKNOWN);
+                    }
+                }
+            }
+            Operation::ForgetIds(through) => {
+                self.forget_ids(*through);
+                let streams = self.streams.iter_mut();
+                let recent = streams.filter_map(|(_, stream)| stream.recent.as_mut());
+                recent.for_each(|recent| recent.next_period());
+            }
+            Operation::ForgetFloors(through) => {
+                let before = self.floors.len();
+                self.floors.retain(|_, floor| *floor > *through);
+                (self.budget).replace(floors(before), floors(self.floors.len()));
+                shrink(&mut self.floors);
+                self.horizon = self.horizon.max(*through);
+            }
+            Operation::Barrier => {}
+        }
+        at
+    }
+
+    fn take_floor(&mut self, key: &StreamKey) -> Option<Offset> {
+        if self.floors.is_empty() {
+            return None;
+        }
+        let floor = self.floors.remove(&stream_hash(key))?;
+        self.budget.replace(floors(1), Usage::NONE);
+        Some(floor)
+    }
+
+    /// Changes a stream and updates the node's memory count; `change` updates the accounts of authors. Returns `None` if
+    /// the stream has no messages.
+    fn change(
+        &mut self,
+        key: &StreamKey,
+        at: Offset,
+        change: impl FnOnce(&mut Stream, &Budget),
+    ) -> Option<()> {
+        let stream = self.streams.get_mut(key)?;
+        let before = stream.usage(key);
+        stream.last = at;
+        change(stream, &self.budget);
+        self.budget.replace(before, stream.usage(key));
+        if stream.entries.is_empty() {
+            self.take_out(key);
+        }
+        Some(())
+    }
+
+    /// Removes messages by the operation at `at`; see [`Stream::remove`].
+    fn remove(
+        &mut self,
+        key: &StreamKey,
+        at: Offset,
+        through: Offset,
+        goes: impl Fn(&Entry) -> bool,
+    ) {
+        self.change(key, at, |stream, budget| {
+            let removed = stream.remove(through, goes);
+            refund(budget, &removed, stream.history_end(key));
+        });
+    }
+
+    fn insert(&mut self, key: StreamKey, stream: Stream) {
+        if let Some(before) = self.streams.remove(&key) {
+            self.release(&key, &before);
+        }
+        self.budget.replace(Usage::NONE, stream.usage(&key));
+        for entry in &stream.entries {
+            let (author, usage) = entry.charge(stream.history_end(&key));
+            self.budget.charge(author, Usage::NONE, usage);
+        }
+        self.streams.insert(key, stream);
+    }
+
+    fn take_out(&mut self, key: &StreamKey) {
+        if let Some(stream) = self.streams.remove(key) {
+            self.release(key, &stream);
+            self.set_floor(stream_hash(key), stream.floor);
+        }
+    }
+
+    fn release(&self, key: &StreamKey, stream: &Stream) {
+        self.budget.replace(stream.usage(key), Usage::NONE);
+        refund(&self.budget, &stream.entries, stream.history_end(key));
+    }
+
+    fn set_floor(&mut self, hash: StreamHash, floor: Offset) {
+        if floor > self.horizon && self.floors.insert(hash, floor).is_none() {
+            self.budget.replace(Usage::NONE, floors(1));
+        }
+    }
+
+    fn remember(&mut self, key: MessageKey, at: Offset, author: Author) {
+        self.budget.charge(author, Usage::NONE, ID);
+        match self.ids.insert(key, Accepted { at, author }) {
+            Some(before) => self.budget.charge(before.author, ID, Usage::NONE),
+            None => self.budget.replace(Usage::NONE, ID),
+        }
+    }
+
+    fn forget_ids(&mut self, through: Offset) {
+        for (_, forgotten) in self.ids.extract_if(|_, accepted| accepted.at <= through) {
+            self.budget.replace(ID, Usage::NONE);
+            self.budget.charge(forgotten.author, ID, Usage::NONE);
+        }
+        shrink(&mut self.ids);
+    }
+
+    fn raise_floors(&mut self, hashes: &[StreamHash], at: Offset) {
+        if hashes.is_empty() {
+            return;
+        }
+        let mut hashes: HashSet<StreamHash> = hashes.iter().copied().collect();
+        for (key, stream) in self.streams.iter_mut() {
+            if hashes.remove(&stream_hash(key)) {
+                stream.floor = at;
+                stream.last = at;
+                stream.has_dropped = true;
+            }
+        }
+        for hash in hashes {
+            self.set_floor(hash, at);
+        }
+    }
+
+    pub(crate) fn changed_after(&self, offset: Offset) -> Vec<StreamKey> {
+        let changed = self.streams().filter(|(_, stream)| stream.last > offset);
+        // The order must not depend on the hash map: simulations with the same seed have to run alike.
+        let mut keys: Vec<StreamKey> = changed.map(|(key, _)| key.clone()).collect();
+        keys.sort_unstable();
+        keys
+    }
+
+    pub fn state_of(&self, now: Millis, key: &StreamKey) -> Option<StreamState> {
+        let stream = self.streams.get(key)?;
+        Some(StreamState {
+            key: key.clone(),
+            now_ms: now,
+            read: stream.read,
+            floor: stream.floor,
+            last: stream.last,
+            has_dropped: stream.has_dropped,
+            entries: stream.entries.iter().cloned().collect(),
+        })
+    }
+
+    /// Returns everything except the streams. Ids are included only if their messages came after `since`.
+    pub fn rest(&self, since: Offset) -> Rest {
+        let ids = self.ids.iter().filter(|(_, accepted)| accepted.at > since);
+        let floors = self.floors.iter().map(|(hash, floor)| (*hash, *floor));
+        let mut rest = Rest {
+            streams: self.streams().map(|(key, _)| stream_hash(key)).collect(),
+            floors: floors.collect(),
+            horizon: self.horizon,
+            ids: ids.map(|(key, accepted)| (*key, accepted.at)).collect(),
+            forks: self.forks.clone(),
+        };
+        rest.streams.sort_unstable();
+        rest.ids.sort_unstable();
+        rest.floors.sort_unstable();
+        rest
+    }
+
+    /// Adds a part of another node's copy. `rest` removes streams that the other node does not have. It comes with the
+    /// first part, so that both copies treat new streams alike from then on, and again with the last one.
+    /// Ids and forks are taken over only if `has_all`, because messages may be missing before.
+    pub(crate) fn add(
+        &mut self,
+        now: Millis,
+        streams: Vec<StreamState>,
+        rest: Option<Rest>,
+        has_all: bool,
+    ) {
+        self.note(|| Change::Add {
+            now,
+            streams: streams.clone(),
+            rest: rest.clone(),
+            has_all,
+        });
+        for state in streams {
+            let mut stream = Stream::new(None, state.floor);
+            (stream.read, stream.last) = (state.read, state.last);
+            stream.has_dropped = state.has_dropped;
+            for mut entry in state.entries {
+                let age = state.now_ms.saturating_sub(entry.at_ms);
+                entry.at_ms = now.saturating_sub(age);
+                stream.push(entry);
+            }
+            self.take_floor(&state.key);
+            self.insert(state.key, stream);
+        }
+        let Some(rest) = rest else {
+            return;
+        };
+        let there: HashSet<StreamHash> = rest.streams.into_iter().collect();
+        let keys = self.streams().map(|(key, _)| key);
+        let gone = keys.filter(|key| !there.contains(&stream_hash(key)));
+        let gone: Vec<StreamKey> = gone.cloned().collect();
+        for key in &gone {
+            self.take_out(key);
+        }
+        let before = self.floors.len();
+        // Streams that are still to come keep the floor that they had here.
+        self.floors.retain(|hash, _| there.contains(hash));
+        self.floors.extend(rest.floors);
+        (self.budget).replace(floors(before), floors(self.floors.len()));
+        self.horizon = rest.horizon;
+        if !has_all {
+            return;
+        }
+        for (key, offset) in rest.ids {
+            if !self.ids.contains_key(&key) {
+                self.remember(key, offset, Author::UNKNOWN);
+            }
+        }
+        self.forks = rest.forks;
+    }
+
+    /// Returns this copy without everything after its gap, so that it can become the owner's.
+    pub(crate) fn before_gap(&self) -> Self {
+        let mut copy = Self::new(self.owner, &self.budget);
+        copy.branch = self.branch.clone();
+        copy.branch.cut();
+        let end = copy.end();
+        copy.horizon = self.horizon.min(end);
+        for (hash, floor) in &self.floors {
+            copy.set_floor(*hash, (*floor).min(end));
+        }
+        for (key, stream) in self.streams() {
+            // The read position and the floor may come from operations after the gap.
+            let mut before = Stream::new(None, stream.floor.min(end));
+            (before.read, before.last) = (stream.read.min(end), stream.last.min(end));
+            before.has_dropped = stream.has_dropped;
+            let entries = stream.entries.iter().filter(|entry| entry.offset <= end);
+            entries.for_each(|entry| before.push(entry.clone()));
+            if before.entries.is_empty() {
+                copy.set_floor(stream_hash(key), before.floor);
+            } else {
+                copy.insert(key.clone(), before);
+            }
+        }
+        let ids = self.ids.iter().filter(|(_, accepted)| accepted.at <= end);
+        ids.for_each(|(key, &Accepted { at, author })| copy.remember(*key, at, author));
+        copy
+    }
+
+    /// See [`super::Partition::mark_delivered`]. Only the owner keeps this.
+    pub(crate) fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
+        let stream = self.streams.get_mut(room);
+        stream.is_some_and(|stream| stream.mark_read(through) > 0)
+    }
+}
+
+impl Drop for Copy {
+    /// Releases the memory, also in the accounts of authors, and the space on disk.
+    fn drop(&mut self) {
+        self.streams().for_each(|(key, it)| self.release(key, it));
+        self.budget.replace(floors(self.floors.len()), Usage::NONE);
+        self.forget_ids(Offset::MAX);
+        self.note(|| Change::End);
+    }
+}
+
+#[cfg(test)]
+mod tests;

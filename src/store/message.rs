@@ -1,0 +1,182 @@
+//! A stored message, and the hashes by which all nodes identify messages and streams.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::sync::Arc;
+
+use ring::digest::{Context, SHA256};
+
+use super::limits::{Author, ENTRY_BYTES, STREAM_BYTES};
+use crate::id::{StreamKey, UserId};
+
+/// A kept message, without its place in a stream. A clone copies no text.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Message {
+    /// Sender, message id and body, one after the other.
+    text: Arc<str>,
+    /// Milliseconds since the Unix epoch, set by the node that took the message from its sender.
+    pub ts_ms: u64,
+    /// The account in which the message counts.
+    pub(super) author: Author,
+    id_at: u16,
+    id_bytes: u8,
+    /// True if the sender wants to know when the message is acked.
+    pub notify: bool,
+}
+
+impl Message {
+    /// Creates a message. `id` has 1 to 64 bytes. `body` is JSON text, which is passed on byte for byte.
+    pub fn new(from: &UserId, id: &str, body: &str, ts_ms: u64, notify: bool) -> Self {
+        Self::joined(from.as_str(), id, body, ts_ms, notify)
+    }
+
+    /// Like [`Self::new`], for a sender whose name has passed [`UserId::check`].
+    pub(crate) fn joined(from: &str, id: &str, body: &str, ts_ms: u64, notify: bool) -> Self {
+        thread_local! {
+            /// An `Arc` cannot be written in parts, and a second allocation for each message would be slower.
+            static JOINED: RefCell<String> = RefCell::default();
+        }
+        let text = JOINED.with_borrow_mut(|text| {
+            text.clear();
+            text.extend([from, id, body]);
+            text.as_str().into()
+        });
+        Self {
+            text,
+            author: Author::user(from),
+            id_at: u16::try_from(from.len()).expect("user ids are short"),
+            id_bytes: u8::try_from(id.len()).expect("message ids are short"),
+            ts_ms,
+            notify,
+        }
+    }
+
+    /// Records that a backend has sent the message in the sender's name. Such messages count in no user's account.
+    pub fn mark_of_backend(&mut self) {
+        self.author = Author::BACKEND;
+    }
+
+    pub fn is_of_backend(&self) -> bool {
+        self.author == Author::BACKEND
+    }
+
+    fn body_at(&self) -> usize {
+        usize::from(self.id_at) + usize::from(self.id_bytes)
+    }
+
+    pub fn from(&self) -> &str {
+        &self.text[..usize::from(self.id_at)]
+    }
+
+    pub fn sender(&self) -> UserId {
+        UserId::new(self.from()).expect("the sender was checked before")
+    }
+
+    pub fn id(&self) -> &str {
+        &self.text[usize::from(self.id_at)..self.body_at()]
+    }
+
+    pub fn body(&self) -> &str {
+        &self.text[self.body_at()..]
+    }
+
+    /// Returns sender, id and body, one after the other, in memory that is shared with this message.
+    pub(crate) fn text(&self) -> &Arc<str> {
+        &self.text
+    }
+
+    pub fn body_len(&self) -> usize {
+        self.text.len() - self.body_at()
+    }
+
+    /// Returns the message without its body, in memory of its own.
+    #[must_use]
+    pub fn without_body(&self) -> Self {
+        Self::joined(self.from(), self.id(), "", self.ts_ms, self.notify)
+    }
+
+    pub fn key(&self, stream: &StreamKey) -> MessageKey {
+        MessageKey::new(stream, self.from(), self.id())
+    }
+
+    /// Returns the size of sender, id and body in bytes. It counts against the limits of a stream.
+    pub fn size(&self) -> usize {
+        self.text.len()
+    }
+
+    /// Returns the author, and the bytes that the message adds to the author's account. A user may write to many
+    /// inboxes, so one is included.
+    pub(crate) fn charge(&self) -> (Author, usize) {
+        (self.author, STREAM_BYTES + ENTRY_BYTES + self.size())
+    }
+}
+
+impl fmt::Debug for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = (self.from(), self.id(), self.body());
+        (text, self.ts_ms, self.notify, self.is_of_backend()).fmt(f)
+    }
+}
+
+/// Identifies a message on all nodes: the first 128 bits of SHA-256 over its stream, its sender and the sender's id. A
+/// message with a known key is dropped as a repeat, so no user may be able to make one with the key of another message.
+/// A fast hash without a secret does not prevent that, and with a secret the keys of two nodes would differ.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MessageKey(pub [u8; 16]);
+
+impl MessageKey {
+    pub fn new(stream: &StreamKey, from: &str, id: &str) -> Self {
+        Self(digest(stream, &[from, id]))
+    }
+}
+
+/// Identifies a stream on all nodes, for places that do not need its name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StreamHash(pub u64);
+
+pub(super) fn stream_hash(stream: &StreamKey) -> StreamHash {
+    StreamHash(u64::from_le_bytes(digest(stream, &[])))
+}
+
+/// Returns the first bytes of the SHA-256 of a stream and some texts.
+fn digest<const N: usize>(stream: &StreamKey, texts: &[&str]) -> [u8; N] {
+    let mut hash = Context::new(&SHA256);
+    hash.update(&[u8::from(stream.is_room())]);
+    for text in std::iter::once(&stream.as_str()).chain(texts) {
+        // The length keeps ("a", "bc") and ("ab", "c") apart.
+        let length = u16::try_from(text.len()).expect("names and ids are short");
+        hash.update(&length.to_le_bytes());
+        hash.update(text.as_bytes());
+    }
+    let hash = hash.finish();
+    let first = hash.as_ref().first_chunk();
+    *first.expect("at most 32 bytes are wanted")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::RoomName;
+
+    #[test]
+    fn a_message_returns_the_parts_that_it_was_made_of() {
+        let from = UserId::new("Zoë").unwrap();
+        let message = Message::new(&from, "m1", "\"é\"", 7, true);
+        let parts = (message.from(), message.id(), message.body());
+        assert_eq!(parts, ("Zoë", "m1", "\"é\""));
+        assert_eq!(message.sender(), from);
+        assert_eq!([parts.0, parts.1, parts.2].concat().len(), message.size());
+    }
+
+    #[test]
+    fn a_message_key_depends_on_the_stream_the_sender_and_the_id() {
+        let inbox = StreamKey::Inbox(UserId::new("a").unwrap());
+        let room = StreamKey::Room(RoomName::new("a").unwrap());
+        let keys = [
+            MessageKey::new(&inbox, "b", "cd"),
+            MessageKey::new(&inbox, "bc", "d"),
+            MessageKey::new(&room, "b", "cd"),
+        ];
+        assert!(keys[0] != keys[1] && keys[0] != keys[2]);
+    }
+}

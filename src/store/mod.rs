@@ -1,0 +1,36 @@
+//! The data of one partition: its inboxes and rooms, their limits, and their journal for the disk.
+
+mod budget;
+mod eviction;
+mod history;
+mod journal;
+mod limits;
+mod log;
+mod merge;
+mod message;
+mod operation;
+mod read;
+mod replay;
+mod resume;
+mod retention;
+mod snapshot;
+mod stream;
+
+pub use self::budget::{Budget, Usage};
+pub use self::eviction::Eviction;
+pub(crate) use self::eviction::{Evictor, Plan};
+pub use self::history::{Branch, Epoch, History, Number, Offset, Position, Process};
+pub use self::journal::{Change, Changes, CopyId, Journal};
+pub(crate) use self::limits::FLOOR_BYTES;
+pub use self::limits::{Millis, StreamLimits, share};
+pub use self::log::Copy;
+pub use self::message::{Message, MessageKey, StreamHash};
+pub use self::operation::Operation;
+pub use self::read::StreamHistory;
+pub(crate) use self::read::{Served, next_messages};
+pub use self::replay::Replay;
+pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
+pub(crate) use self::retention::{FLOORS_FRACTION, Marks, UPKEEP_MAX_MS, UPKEEP_MIN_MS, Upkeep};
+pub(crate) use self::snapshot::part_size;
+pub use self::snapshot::{Rest, StreamState};
+pub use self::stream::{Entry, Stream};

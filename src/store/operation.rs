@@ -1,0 +1,86 @@
+//! The operations of a partition: every way in which its data can change.
+//!
+//! The owner and its replicas apply the same operations in the same order. An operation is a plain change: the owner
+//! alone decides about limits, ages and repeats.
+
+use super::history::{Branch, Offset, Position};
+use super::message::{Message, MessageKey, StreamHash};
+use crate::id::{StreamKey, UserId};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Operation {
+    Append {
+        stream: StreamKey,
+        key: MessageKey,
+        message: Message,
+        /// Positions that the message had in merged histories.
+        earlier: Vec<Position>,
+    },
+    /// Adds positions to a message that both sides of a split have. Readers of the other side saw the message there.
+    Earlier {
+        stream: StreamKey,
+        offset: Offset,
+        earlier: Vec<Position>,
+    },
+    /// Marks everything up to `through` as read by the user.
+    Read { stream: StreamKey, through: Offset },
+    /// Removes messages because they are too old or too many, or because a backend deletes them.
+    Drop {
+        stream: StreamKey,
+        /// Limits the removal to messages of this sender.
+        from: Option<UserId>,
+        through: Offset,
+    },
+    /// Removes messages to make space for newer ones.
+    Evict {
+        stream: StreamKey,
+        /// Offsets of the messages, rising.
+        offsets: Vec<Offset>,
+    },
+    /// Ends the merge of another copy, after its messages. So a replica that has only some of these messages does not
+    /// claim the other copy's branches.
+    Merged {
+        /// Branches of the other copy. Positions in their histories are known from now on.
+        branches: Vec<Branch>,
+        /// Hashes of streams in which the other copy had dropped messages that this copy never had. Their floors rise.
+        missing: Vec<StreamHash>,
+        /// Ids that the other copy has accepted.
+        ids: Vec<MessageKey>,
+    },
+    /// Forgets the ids of messages up to this offset. Their repeats are not recognised any more.
+    ForgetIds(Offset),
+    /// Replaces the floors of empty streams up to this offset by one common floor.
+    ForgetFloors(Offset),
+    /// Changes nothing. Its acknowledgement proves that a replica lives.
+    Barrier,
+}
+
+impl Operation {
+    /// Returns the stream that changes, if the operation changes a single one.
+    pub fn stream(&self) -> Option<&StreamKey> {
+        match self {
+            Self::Append { stream, .. }
+            | Self::Earlier { stream, .. }
+            | Self::Read { stream, .. }
+            | Self::Drop { stream, .. }
+            | Self::Evict { stream, .. } => Some(stream),
+            _ => None,
+        }
+    }
+
+    /// Returns the approximate size in memory and on the wire, in bytes.
+    pub fn size(&self) -> usize {
+        const FIXED: usize = 48;
+        let content = match self {
+            Self::Append {
+                stream, message, ..
+            } => stream.as_str().len() + message.size(),
+            Self::Evict { stream, offsets } => {
+                stream.as_str().len() + size_of_val(offsets.as_slice())
+            }
+            Self::Merged { missing, ids, .. } => 8 * missing.len() + size_of_val(ids.as_slice()),
+            _ => 0,
+        };
+        FIXED + content
+    }
+}

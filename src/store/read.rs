@@ -1,0 +1,63 @@
+//! Reads the committed messages of a stream.
+
+use super::history::{Offset, Position};
+use super::log::Copy;
+use super::message::Message;
+use super::resume::Resumed;
+use super::stream::Stream;
+
+/// A stream that this node serves to readers.
+#[derive(Debug, Clone, Copy)]
+pub struct Served<'a> {
+    pub copy: &'a Copy,
+    pub stream: Option<&'a Stream>,
+    /// Last offset that readers may see.
+    pub committed: Offset,
+}
+
+impl Served<'_> {
+    pub fn position(&self, offset: Offset) -> Position {
+        self.copy.history().position(offset)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamHistory {
+    /// The requested position in the current history.
+    pub position: Position,
+    /// True if no message after the position is missing.
+    pub recovered: bool,
+    pub messages: Vec<(Offset, Message)>,
+    /// Position from which to read on.
+    pub upto: Position,
+}
+
+/// Returns the next messages for a reader, about `bytes_max` bytes, and the offset up to which it then has everything.
+pub(crate) fn next_messages(
+    served: &Served<'_>,
+    resumed: &Resumed,
+    cursor: Offset,
+    bytes_max: usize,
+) -> (Vec<(Offset, Message)>, Offset) {
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    let stream = served.stream.into_iter();
+    for entry in stream.flat_map(|stream| stream.after(cursor)) {
+        if entry.offset > served.committed {
+            break;
+        }
+        if resumed.has_seen(entry) {
+            if let Some((offset, _)) = messages.last_mut() {
+                // The position of the message before covers this one.
+                *offset = entry.offset;
+            }
+            continue;
+        }
+        if bytes >= bytes_max {
+            let last = messages.last().map_or(cursor, |(offset, _)| *offset);
+            return (messages, last);
+        }
+        bytes += entry.message.size();
+        messages.push((entry.offset, entry.message.clone()));
+    }
+    (messages, cursor.max(served.committed))
+}

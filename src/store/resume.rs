@@ -1,0 +1,140 @@
+//! Finds the place from which a client reads on, and whether it has missed messages.
+
+use super::history::{Branch, History, Number, Offset, Position};
+use super::log::Copy;
+use super::stream::Entry;
+use crate::id::StreamKey;
+
+/// The place from which a subscribed client reads on.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Resumed {
+    /// The client gets the messages after this offset.
+    pub cursor: Offset,
+    /// True if the client gets everything that it has not seen. `None` if the client gave no position.
+    pub recovered: Option<bool>,
+    /// History and offset of a position in a merged branch. The client has seen messages with a position up to there.
+    seen: Option<Box<(History, Offset)>>,
+}
+
+impl Resumed {
+    /// Returns true if the client has seen this message in a copy that was merged.
+    pub fn has_seen(&self, entry: &Entry) -> bool {
+        self.seen.as_ref().is_some_and(|seen| {
+            let (history, through) = &**seen;
+            let mut places = entry.earlier().iter();
+            places.any(|at| at.offset <= *through && history.has(*at))
+        })
+    }
+}
+
+/// The place from which a client asks to read on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Resume {
+    /// The client gave no position, and gets unread messages.
+    #[default]
+    Unread,
+    /// The client reads on after this position. The owner may or may not know the position.
+    After(Position),
+    /// The client wants only new messages.
+    Now,
+    /// The client gave a position that no node gave out.
+    Unknown,
+}
+
+/// Upper bound of offsets. Every JSON reader keeps integers below it exactly.
+pub const OFFSET_END: Offset = 1 << 53;
+
+impl Resume {
+    /// Converts a client's position. [`is_epoch`] must hold for `epoch`, and `offset` must be below [`OFFSET_END`].
+    pub fn given(epoch: &str, offset: Offset) -> Self {
+        match Number::parse(epoch) {
+            Some(epoch) => Self::After(Position { epoch, offset }),
+            None => Self::Unknown,
+        }
+    }
+
+    /// Returns the position, if a node may have given it out.
+    pub fn position(self) -> Option<Position> {
+        match self {
+            Self::After(position) => Some(position),
+            Self::Unread | Self::Now | Self::Unknown => None,
+        }
+    }
+}
+
+/// Returns true if a client may send this text as an epoch: 1 to 64 of `A-Z a-z 0-9 _ -`. Those of nodes are shorter.
+pub fn is_epoch(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"_-".contains(&byte);
+    (1..=64).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+impl Copy {
+    /// Returns the last committed offset that a client with this position has read.
+    pub(crate) fn read_at(
+        &self,
+        key: &StreamKey,
+        at: Position,
+        committed: Offset,
+    ) -> Option<Offset> {
+        if self.history().knows(at) {
+            return Some(at.offset.min(committed));
+        }
+        let resumed = self.resume(key, Resume::After(at), committed, false)?;
+        let entries = self.stream(key).into_iter().flat_map(|s| s.after(0));
+        let has = |entry: &&Entry| entry.offset <= resumed.cursor || resumed.has_seen(entry);
+        entries.take_while(has).last().map(|entry| entry.offset)
+    }
+
+    /// Returns the place from which a client reads on, or `None` if its position is unknown. `is_reader` is true if the
+    /// client was subscribed all the time since this position.
+    pub fn resume(
+        &self,
+        key: &StreamKey,
+        from: Resume,
+        committed: Offset,
+        is_reader: bool,
+    ) -> Option<Resumed> {
+        let stream = self.streams.get(key);
+        // Move on to just before the next message that the client lacks, so that its position stays known for longer.
+        let after = |cursor, recovered, seen| {
+            let mut resumed = Resumed {
+                cursor,
+                recovered,
+                seen,
+            };
+            let mut later = stream.into_iter().flat_map(|stream| stream.after(cursor));
+            let next = later.find(|entry| !resumed.has_seen(entry));
+            resumed.cursor = next.map_or(committed, |next| committed.min(next.offset - 1));
+            Some(resumed)
+        };
+        let position = match from {
+            Resume::Now => return after(committed, None, None),
+            Resume::Unread => return after(stream.map_or(0, |stream| stream.read), None, None),
+            Resume::Unknown => return after(0, Some(false), None),
+            Resume::After(position) => position,
+        };
+        let main = self.history();
+        if main.knows(position) {
+            // The common floor says nothing about a new room, nor about a reader that has got all messages so far.
+            let floor = if is_reader || position == Position::START {
+                self.last_dropped(key)
+            } else {
+                self.floor(key)
+            };
+            let has_gap = floor > position.offset || main.has_loss_after(position);
+            return after(position.offset, Some(!has_gap), None);
+        }
+        // Everything that the client has seen must be merged first. A new position would not cover the rest.
+        let known: Vec<Branch> = self.known().cloned().collect();
+        let mut forks = self.forks.iter().map(|fork| &fork.history);
+        let fork =
+            forks.find(|fork| fork.knows(position) && fork.is_in(&known, 0, position.offset))?;
+        // Offsets can be compared only where both histories are the same.
+        let shared = main.common(fork).min(position.offset);
+        let last_shared = main.operation(shared).unwrap_or_default();
+        let has_loss = main.has_loss_after(last_shared) || fork.has_loss_after(position);
+        let is_whole = self.floor(key) <= shared && !has_loss;
+        let seen = Box::new((fork.clone(), position.offset));
+        after(shared, Some(is_whole), Some(seen))
+    }
+}

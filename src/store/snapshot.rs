@@ -1,0 +1,50 @@
+//! The content of a copy as plain data, for another node or for the disk.
+
+use super::history::{Branch, Offset};
+use super::limits::Millis;
+use super::message::{MessageKey, StreamHash};
+use super::stream::Entry;
+use crate::id::StreamKey;
+
+/// The state of a [`Stream`], as sent to another node. Fields with equal names mean the same.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StreamState {
+    pub key: StreamKey,
+    /// Time of the sender's clock, to which the times of the messages belong.
+    pub now_ms: Millis,
+    pub read: Offset,
+    pub floor: Offset,
+    pub last: Offset,
+    pub has_dropped: bool,
+    pub entries: Vec<Entry>,
+}
+
+impl StreamState {
+    /// Returns the approximate size in memory and on the wire, in bytes.
+    pub fn size(&self) -> usize {
+        const EACH: usize = 24;
+        let entries = self.entries.iter().map(|entry| EACH + entry.message.size());
+        2 * EACH + self.key.as_str().len() + entries.sum::<usize>()
+    }
+}
+
+/// Everything in a copy except its streams.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Rest {
+    pub streams: Vec<StreamHash>,
+    pub floors: Vec<(StreamHash, Offset)>,
+    /// Floor of all other streams.
+    pub horizon: Offset,
+    /// Ids by which repeats are recognised, with the offsets of their messages.
+    pub ids: Vec<(MessageKey, Offset)>,
+    /// Branches that were merged into the copy.
+    pub forks: Vec<Branch>,
+}
+
+/// Returns the approximate size of a part of a copy in memory and on the wire, in bytes.
+pub(crate) fn part_size(streams: &[StreamState], rest: Option<&Rest>) -> usize {
+    let rest = rest.map_or(0, |rest| {
+        8 * rest.streams.len() + 16 * rest.floors.len() + 24 * rest.ids.len()
+    });
+    rest + streams.iter().map(StreamState::size).sum::<usize>()
+}

@@ -1,0 +1,379 @@
+//! A stream: the messages of one inbox or room in their order, with its read position and the checks of its limits.
+
+use std::collections::VecDeque;
+use std::hash::{BuildHasher as _, RandomState};
+
+use hashbrown::HashTable;
+
+use super::budget::Usage;
+use super::history::{Offset, Position};
+use super::limits::{
+    Amount, Author, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits, USER_MESSAGES_MIN,
+};
+use super::message::Message;
+use crate::auth::access::WhenFull;
+use crate::config::Shares;
+use crate::id::StreamKey;
+use crate::link::Outcome;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    pub offset: Offset,
+    /// Time when the message was accepted.
+    pub at_ms: Millis,
+    pub message: Message,
+    /// Positions that the message had in histories that were merged into this one. There are nearly always none.
+    #[expect(clippy::box_collection, reason = "an entry needs only one pointer")]
+    earlier: Option<Box<Vec<Position>>>,
+}
+
+impl Entry {
+    pub fn new(offset: Offset, at_ms: Millis, message: Message, earlier: &[Position]) -> Self {
+        let mut entry = Self {
+            offset,
+            at_ms,
+            message,
+            earlier: None,
+        };
+        entry.add_earlier(earlier);
+        entry
+    }
+
+    /// Returns the author, and what the message adds to the author's account. See [`Stream::history_end`].
+    pub(super) fn charge(&self, history_end: Offset) -> (Author, Usage) {
+        let (author, bytes) = self.message.charge();
+        if self.offset <= history_end {
+            (author, Usage::history(bytes))
+        } else {
+            (author, Usage::promised(bytes))
+        }
+    }
+
+    pub fn earlier(&self) -> &[Position] {
+        self.earlier.as_ref().map_or(&[], |earlier| earlier)
+    }
+
+    pub(super) fn add_earlier(&mut self, positions: &[Position]) {
+        if !positions.is_empty() {
+            let earlier = self.earlier.get_or_insert_default();
+            for at in positions {
+                if !earlier.contains(at) {
+                    earlier.push(*at);
+                }
+            }
+        }
+    }
+}
+
+/// An inbox or room with messages.
+#[derive(Debug, Clone, Default)]
+pub struct Stream {
+    pub(crate) entries: VecDeque<Entry>,
+    /// Offset up to which the user has read. In a room: up to which every node with members has the messages.
+    pub read: Offset,
+    /// Last message that was dropped. If none is known, the common floor of all streams.
+    pub(super) floor: Offset,
+    /// Last operation that changed this stream.
+    pub(crate) last: Offset,
+    pub(super) has_dropped: bool,
+    bytes: u32,
+    read_messages: u32,
+    read_bytes: u32,
+    /// `None` while the stream has few messages and has dropped none of them: then all count as recent.
+    pub(super) recent: Option<Box<Recent>>,
+}
+
+impl Stream {
+    /// Creates an empty stream. `floor` is the last dropped message, if one is known, and `horizon` the common floor.
+    pub(super) fn new(floor: Option<Offset>, horizon: Offset) -> Self {
+        Self {
+            floor: floor.unwrap_or(horizon),
+            has_dropped: floor.is_some(),
+            ..Self::default()
+        }
+    }
+
+    pub fn after(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.range(self.index_after(offset)..)
+    }
+
+    fn index_after(&self, offset: Offset) -> usize {
+        match self.entries.back() {
+            Some(last) if last.offset > offset => {
+                self.entries.partition_point(|entry| entry.offset <= offset)
+            }
+            _ => self.entries.len(),
+        }
+    }
+
+    /// Returns the number and size of unread messages.
+    pub fn waiting(&self) -> Amount {
+        Amount {
+            messages: self.entries.len() - self.read_messages as usize,
+            bytes: (self.bytes - self.read_bytes) as usize,
+        }
+    }
+
+    /// Returns the memory that the stream takes, in bytes, as the budget counts it.
+    pub(crate) fn taken(&self) -> usize {
+        STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize
+    }
+
+    /// Returns the offset up to which the budget counts messages as history.
+    ///
+    /// That is all of a room, because only its owner knows which messages are delivered. The others are delivered in a
+    /// moment, and the owner does not evict them before.
+    pub(super) fn history_end(&self, key: &StreamKey) -> Offset {
+        if key.is_room() {
+            Offset::MAX
+        } else {
+            self.read
+        }
+    }
+
+    /// Returns the messages that the budget counts as history, the oldest first.
+    pub(super) fn history(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
+        let end = self.history_end(key);
+        (self.entries.iter()).take_while(move |entry| entry.offset <= end)
+    }
+
+    pub(super) fn usage(&self, key: &StreamKey) -> Usage {
+        let waiting = self.waiting();
+        if key.is_room() || waiting.messages == 0 {
+            return Usage::history(self.taken());
+        }
+        let promised = STREAM_BYTES + waiting.messages * ENTRY_BYTES + waiting.bytes;
+        Usage::promised(promised) + Usage::history(self.taken() - promised)
+    }
+
+    /// Checks whether a new message fits. The limits hold for the messages of all users together, and separately for
+    /// those of all backends, so neither can crowd out the other. Each user has a share.
+    ///
+    /// Returns the offsets of the unread messages that have to go first, which are none unless the limits say
+    /// [`WhenFull::DropOldest`]. Then the user's own messages go until the new one fits into the share, and those of
+    /// anybody until it fits into the stream.
+    pub(crate) fn admit(
+        &self,
+        message: &Message,
+        is_room: bool,
+        limits: &StreamLimits,
+        shares: Shares,
+    ) -> Result<Vec<Offset>, Outcome> {
+        let (all, ids, bytes) = (self.waiting(), self.recent(None), message.size());
+        let of_user = limits.of_one_user(shares.user_of_inbox);
+        let mut displaced = Vec::new();
+        if of_user.take(all, ids, bytes).is_ok() {
+            // The whole stream is below the share of one user, so nothing has to be added up.
+            return Ok(displaced);
+        }
+        let mut fit = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
+            let stays = |it: &&Entry| counts(it) && displaced.binary_search(&it.offset).is_err();
+            let mut oldest = self.waits().filter(stays);
+            let (mut there, mut more) = (amount(oldest.clone()), Vec::new());
+            while limits.when_full == WhenFull::DropOldest
+                && !limits.has_space(there, bytes)
+                && let Some(entry) = oldest.next()
+            {
+                more.push(entry.offset);
+                there.messages -= 1;
+                there.bytes -= entry.message.size();
+            }
+            displaced.append(&mut more);
+            displaced.sort_unstable();
+            limits.take(there, ids, bytes)
+        };
+        let own = if message.is_of_backend() {
+            Ok(())
+        } else {
+            let is_own = |entry: &Entry| entry.message.author == message.author;
+            fit(&of_user, self.recent(Some(message.author)), &is_own)
+        };
+        let refusal = |of_room, of_inbox| if is_room { of_room } else { of_inbox };
+        if limits.take(all, ids, bytes).is_err() {
+            let backend_ids = self.recent(Some(Author::BACKEND));
+            let ids = if message.is_of_backend() {
+                backend_ids
+            } else {
+                ids - backend_ids
+            };
+            let is_alike = |entry: &Entry| entry.message.is_of_backend() == message.is_of_backend();
+            fit(limits, ids, &is_alike).map_err(|of_room| refusal(of_room, Outcome::InboxFull))?;
+        }
+        own.map_err(|of_room| refusal(of_room, Outcome::OverInboxShare))?;
+        Ok(displaced)
+    }
+
+    fn waits(&self) -> impl Iterator<Item = &Entry> + Clone {
+        self.entries.range(self.read_messages as usize..)
+    }
+
+    fn recent(&self, author: Option<Author>) -> usize {
+        if let Some(recent) = &self.recent {
+            return recent.of(author);
+        }
+        let is_theirs = |it: &&Entry| author.is_none_or(|author| it.message.author == author);
+        self.entries.iter().filter(is_theirs).count()
+    }
+
+    pub(super) fn append(&mut self, entry: Entry) {
+        if self.entries.len() >= USER_MESSAGES_MIN {
+            self.count_recent();
+        }
+        if let Some(recent) = &mut self.recent {
+            recent.count(entry.message.author);
+        }
+        self.push(entry);
+    }
+
+    fn count_recent(&mut self) {
+        self.recent.get_or_insert_with(|| {
+            let mut recent = Box::<Recent>::default();
+            let entries = self.entries.iter();
+            entries.for_each(|entry| recent.count(entry.message.author));
+            recent
+        });
+    }
+
+    /// Adds the next message without counting it as recent.
+    pub(super) fn push(&mut self, entry: Entry) {
+        if self.entries.capacity() == 0 {
+            // Most inboxes have one message, and `VecDeque` would allocate four places at first.
+            self.entries.reserve_exact(1);
+        }
+        let bytes = count(entry.message.size());
+        self.bytes += bytes;
+        if entry.offset <= self.read {
+            self.read_messages += 1;
+            self.read_bytes += bytes;
+        }
+        self.entries.push_back(entry);
+    }
+
+    /// Marks everything up to `through` as read. Returns the number of messages that were unread before.
+    pub(super) fn mark_read(&mut self, through: Offset) -> usize {
+        let news = amount(self.read_by(through));
+        self.read = self.read.max(through);
+        self.read_messages += count(news.messages);
+        self.read_bytes += count(news.bytes);
+        news.messages
+    }
+
+    /// Returns the messages that [`Self::mark_read`] would mark.
+    pub(crate) fn read_by(&self, through: Offset) -> impl Iterator<Item = &Entry> {
+        self.waits()
+            .take_while(move |entry| entry.offset <= through)
+    }
+
+    /// Returns the last message to drop, if the read messages exceed a limit by more than 1/64. Each drop is an operation,
+    /// so it is done for several messages.
+    pub(crate) fn surplus(&self, limits: &StreamLimits) -> Option<Offset> {
+        let (mut messages, mut bytes) = (self.read_messages as usize, self.read_bytes as usize);
+        let exceeds = |value: usize, limit: usize| value - value / 64 > limit;
+        if !exceeds(messages, limits.read_max) && !exceeds(bytes, limits.read_bytes_max) {
+            return None;
+        }
+        let mut last = None;
+        for entry in &self.entries {
+            if messages <= limits.read_max && bytes <= limits.read_bytes_max {
+                break;
+            }
+            last = Some(entry.offset);
+            messages -= 1;
+            bytes -= entry.message.size();
+        }
+        last
+    }
+
+    pub(crate) fn expired(&self, now: Millis, limits: &StreamLimits) -> Option<Offset> {
+        let is_old = |entry: &&Entry| entry.at_ms + limits.age_max_ms <= now;
+        let last = self.entries.iter().take_while(is_old).last();
+        last.map(|entry| entry.offset)
+    }
+
+    /// Removes and returns those of the messages up to an offset for which `goes` is true.
+    pub(super) fn remove(&mut self, through: Offset, goes: impl Fn(&Entry) -> bool) -> Vec<Entry> {
+        let end = self.index_after(through);
+        if end < self.entries.len() || !self.entries.iter().all(&goes) {
+            self.count_recent();
+        }
+        let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(goes);
+        for entry in left.into_iter().rev() {
+            self.entries.push_front(entry);
+        }
+        for entry in &removed {
+            let bytes = count(entry.message.size());
+            self.bytes -= bytes;
+            if entry.offset <= self.read {
+                self.read_messages -= 1;
+                self.read_bytes -= bytes;
+            }
+            self.floor = self.floor.max(entry.offset);
+            self.has_dropped = true;
+        }
+        // The budget counts no more than two places for each message.
+        if self.entries.len() < self.entries.capacity() / 2 {
+            self.entries.shrink_to(self.entries.len() * 3 / 2);
+        }
+        removed
+    }
+}
+
+fn amount<'a>(entries: impl Iterator<Item = &'a Entry>) -> Amount {
+    entries.fold(Amount::default(), |sum, entry| Amount {
+        messages: sum.messages + 1,
+        bytes: sum.bytes + entry.message.size(),
+    })
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+/// Streams by their keys. About half of the places are empty. Each takes 9 bytes, and in a `HashMap` it would take 41.
+#[derive(Debug, Default)]
+pub(super) struct Streams {
+    table: HashTable<Box<(StreamKey, Stream)>>,
+    hasher: RandomState,
+}
+
+impl Streams {
+    pub(super) fn get(&self, key: &StreamKey) -> Option<&Stream> {
+        let found = (self.table).find(self.hasher.hash_one(key), |stream| stream.0 == *key);
+        found.map(|stream| &stream.1)
+    }
+
+    pub(super) fn get_mut(&mut self, key: &StreamKey) -> Option<&mut Stream> {
+        let found = (self.table).find_mut(self.hasher.hash_one(key), |stream| stream.0 == *key);
+        found.map(|stream| &mut stream.1)
+    }
+
+    /// Adds a stream. There must be none with this key.
+    pub(super) fn insert(&mut self, key: StreamKey, stream: Stream) {
+        let (hash, hasher) = (self.hasher.hash_one(&key), &self.hasher);
+        let new = Box::new((key, stream));
+        (self.table).insert_unique(hash, new, |stream| hasher.hash_one(&stream.0));
+    }
+
+    /// Removes and returns a stream. Releases memory of the table when it has become much smaller.
+    pub(super) fn remove(&mut self, key: &StreamKey) -> Option<Stream> {
+        let (hash, hasher) = (self.hasher.hash_one(key), &self.hasher);
+        let found = self.table.find_entry(hash, |stream| stream.0 == *key);
+        let (removed, _) = found.ok()?.remove();
+        if self.table.len() < self.table.capacity() / 8 {
+            (self.table).shrink_to_fit(|stream| hasher.hash_one(&stream.0));
+        }
+        Some(removed.1)
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
+        self.table.iter().map(|stream| (&stream.0, &stream.1))
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&StreamKey, &mut Stream)> {
+        let all = self.table.iter_mut();
+        all.map(|stream| (&stream.0, &mut stream.1))
+    }
+}
+
+#[cfg(test)]
+mod tests;
