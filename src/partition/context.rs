@@ -8,7 +8,7 @@ use crate::config::{Shares, millis};
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, View};
-use crate::store::{Millis, Process, StreamLimits};
+use crate::store::{Millis, Process, RetentionPolicy, StreamLimits};
 
 #[derive(Debug, Clone, Copy)]
 pub struct PartitionConfig {
@@ -67,6 +67,19 @@ impl<'a> Context<'a> {
             limits.age_max_ms = options.age.map_or(limits.age_max_ms, millis);
         }
         limits
+    }
+
+    /// Returns how long the partitions remember ids and floors.
+    pub(super) fn retention_policy(&self) -> RetentionPolicy {
+        let config = self.config;
+        let (inbox_ms, room_ms) = (config.inboxes.age_max_ms, config.rooms.age_max_ms);
+        RetentionPolicy {
+            ids_ms: config.ids_ms,
+            shortest_ms: config.ids_ms.min(inbox_ms).min(room_ms),
+            floors_ms: inbox_ms.max(room_ms),
+            node_bytes_max: config.node_bytes_max,
+            partitions: self.view.partitions.count().into(),
+        }
     }
 
     pub fn owner_elsewhere(&self, partition: PartitionId) -> Option<&'a Member> {

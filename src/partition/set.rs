@@ -14,9 +14,8 @@ use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Outcome};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::{
-    Budget, Copy, Eviction, FLOOR_BYTES, FLOORS_FRACTION, Journal, Marks, Message, MessageKey,
-    Millis, Offset, Operation, Position, Process, Resume, Resumed, Served, StreamHistory,
-    UPKEEP_MAX_MS, UPKEEP_MIN_MS, Upkeep, next_messages,
+    Budget, Copy, Eviction, Journal, Message, MessageKey, Millis, Offset, Operation, Position,
+    Process, Resume, Resumed, Retention, Served, StreamHistory, Sweep, next_messages,
 };
 
 /// Each partition has its turn in every fifth tick, so every 250 ms.
@@ -68,7 +67,8 @@ pub struct PartitionSet<T> {
     step: usize,
     all: Vec<Partition<T>>,
     active: BTreeSet<PartitionId>,
-    upkeep: BTreeMap<PartitionId, Upkeep>,
+    /// The partitions that this node serves and that have something which can expire.
+    retention: BTreeMap<PartitionId, Retention>,
     effects: VecDeque<Effect<T>>,
     transfers: BTreeMap<Process, Transfers>,
     /// Partitions that this node newly serves, or serves from another copy than before. The caller takes these, and makes
@@ -106,7 +106,7 @@ impl<T> PartitionSet<T> {
             step,
             all: all.collect(),
             active: BTreeSet::new(),
-            upkeep: BTreeMap::new(),
+            retention: BTreeMap::new(),
             effects: VecDeque::new(),
             transfers: BTreeMap::new(),
             opened: BTreeSet::new(),
@@ -184,7 +184,7 @@ impl<T> PartitionSet<T> {
             self.active.remove(&partition);
         }
         if machine.served().is_some_and(|(copy, _)| !copy.is_empty()) {
-            self.upkeep.entry(partition).or_default();
+            self.retention.entry(partition).or_default();
         }
         if let (Some(journal), Some(position)) = (&self.journal, machine.next_awaited()) {
             journal.hurry();
@@ -403,9 +403,9 @@ impl<T> PartitionSet<T> {
                 self.want_transfer(node, partition);
             }
         }
-        let due = self.upkeep.iter().filter(|(_, upkeep)| now >= upkeep.due);
+        let due = self.retention.iter().filter(|(_, it)| it.is_due(now));
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.clean(ctx, partition);
+            self.sweep(ctx, partition);
         }
         for node in self.transfers.keys().copied().collect::<Vec<_>>() {
             self.next_transfer(ctx, node);
@@ -413,44 +413,18 @@ impl<T> PartitionSet<T> {
     }
 
     /// Drops messages, ids and floors that are too old.
-    fn clean(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let (now, ids_ms) = (millis(ctx.now), ctx.config.ids_ms);
-        let (inbox_ms, room_ms) = (ctx.config.inboxes.age_max_ms, ctx.config.rooms.age_max_ms);
-        let (shortest, oldest_ms) = (ids_ms.min(inbox_ms).min(room_ms), inbox_ms.max(room_ms));
+    fn sweep(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let served = self.all[self.place(partition)].served();
         let Some((copy, committed)) = served.filter(|(copy, _)| !copy.is_empty()) else {
-            self.upkeep.remove(&partition);
+            self.retention.remove(&partition);
             return;
         };
-        let upkeep = self.upkeep.entry(partition).or_default();
-        if upkeep.due == 0 {
-            // This is the first search. Another node may have owned the partition until now.
-            upkeep.floors = Marks::of(copy, oldest_ms);
-        }
-        upkeep.due = now + (shortest / 16).clamp(UPKEEP_MIN_MS, UPKEEP_MAX_MS);
-        let (mut operations, mut expired) = (Vec::new(), 0);
-        for (key, stream) in copy.streams() {
-            if let Some(through) = stream.expired(now, &ctx.limits(key)) {
-                let unread = stream.read_by(through);
-                expired += if key.is_room() { 0 } else { unread.count() };
-                operations.push(Operation::Drop {
-                    stream: key.clone(),
-                    from: None,
-                    through,
-                });
-            }
-        }
-        operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
-        let ids = upkeep.ids.older_than(ids_ms, now, committed);
-        operations.extend(ids.map(Operation::ForgetIds));
-        let mut floors = upkeep.floors.older_than(oldest_ms, now, committed);
-        let bytes_max = ctx.config.node_bytes_max;
-        if copy.budget.usage().total() > bytes_max / 2 {
-            let floors_max = bytes_max / FLOORS_FRACTION / FLOOR_BYTES;
-            let surplus = copy.surplus_floors(floors_max / usize::from(self.partitions.count()));
-            floors = floors.max(surplus.map(|through| through.min(committed)));
-        }
-        operations.extend(floors.map(Operation::ForgetFloors));
+        let retention = self.retention.entry(partition).or_default();
+        let (now, policy) = (millis(ctx.now), ctx.retention_policy());
+        let Sweep {
+            operations,
+            expired,
+        } = retention.sweep(now, copy, committed, &policy, |key| ctx.limits(key));
         self.apply(ctx, partition, operations);
         if expired > 0 {
             self.effects.push_back(Effect::Expired(expired));

@@ -44,7 +44,7 @@ pub struct Copy {
     pub owner: Process,
     pub branch: Branch,
     /// Other branches of which this copy has the messages: merged ones, and what it had before it followed its owner.
-    pub(crate) forks: Vec<Branch>,
+    pub(super) forks: Vec<Branch>,
     pub(super) streams: Streams,
     /// Floors of empty streams, by the hash of the stream's name.
     pub(super) floors: HashMap<StreamHash, Offset>,
@@ -117,7 +117,7 @@ impl Copy {
 
     /// Returns the offset up to which the floors of empty streams have to be forgotten, if there are more than `max`.
     /// About half of `max` are left then.
-    pub(crate) fn surplus_floors(&self, max: usize) -> Option<Offset> {
+    pub(super) fn surplus_floors(&self, max: usize) -> Option<Offset> {
         (self.floors.len() > max).then(|| {
             let mut floors: Vec<Offset> = self.floors.values().copied().collect();
             let last = floors.len() - max / 2 - 1;

@@ -68,7 +68,7 @@ impl Entry {
 /// An inbox or room with messages.
 #[derive(Debug, Clone, Default)]
 pub struct Stream {
-    pub(crate) entries: VecDeque<Entry>,
+    pub(super) entries: VecDeque<Entry>,
     /// Offset up to which the user has read. In a room: up to which every node with members has the messages.
     pub read: Offset,
     /// Last message that was dropped. If none is known, the common floor of all streams.
@@ -284,7 +284,7 @@ impl Stream {
         last
     }
 
-    pub(crate) fn expired(&self, now: Millis, limits: &StreamLimits) -> Option<Offset> {
+    pub(super) fn expired(&self, now: Millis, limits: &StreamLimits) -> Option<Offset> {
         let is_old = |entry: &&Entry| entry.at_ms + limits.age_max_ms <= now;
         let last = self.entries.iter().take_while(is_old).last();
         last.map(|entry| entry.offset)

@@ -171,34 +171,6 @@ fn a_refused_message_stops_the_new_ones_behind_it() {
 }
 
 #[test]
-fn a_new_owner_knows_the_age_of_the_messages() {
-    let mut world = World::new(&["n1"]);
-    let mut partitions = world.partitions();
-    let user = UserId::new("alice").unwrap();
-    let inbox = StreamKey::from(&user);
-    for id in 1..=10 {
-        world.now += Duration::from_secs(1);
-        let message = Message::new(&user, &id.to_string(), "1", 0, false);
-        partitions.append(&world.context(), &inbox, vec![message], None, ());
-    }
-    let partition = world.context().partition(&inbox);
-    let copy = partitions.of(partition).copy().unwrap();
-    let entries = &copy.stream(&inbox).unwrap().entries;
-    let (first, third, end) = (entries[0].offset, entries[2].offset, copy.end());
-    let mut marks = Marks::of(copy, 8000);
-    assert_eq!(
-        marks.older_than(8000, millis(world.now) + 1500, end),
-        Some(third)
-    );
-    partitions.tick(&world.context());
-    let floors = &mut partitions.upkeep.get_mut(&partition).unwrap().floors;
-    assert_eq!(
-        floors.older_than(20_000, millis(world.now) + 11_500, end),
-        Some(first)
-    );
-}
-
-#[test]
 fn only_one_transfer_at_a_time_runs_with_each_node() {
     let mut world = World::new(&["n1", "n2", "n3"]);
     let mut partitions = world.partitions();
