@@ -568,48 +568,13 @@ impl<T> Partition<T> {
     /// Sends the next part of the copies that `to` lacks.
     fn lend(&mut self, step: &mut Step<'_, T>, to: Process, id: u32, known: &[Branch]) {
         if !known.is_empty() {
-            let copies = self.all_copies().enumerate();
-            let left = copies.filter_map(|(place, copy)| Some((place, copy.new_after(known)?)));
-            let (left, streams) = (left.collect(), None);
-            self.lending.insert(to, Lending { left, streams });
+            let lending = Lending::new(self.all_copies(), known);
+            self.lending.insert(to, lending);
         }
         let Some(mut lending) = self.lending.remove(&to) else {
             return self.report(step, to, &[], true);
         };
-        let mut part = Part {
-            id,
-            ..Part::default()
-        };
-        if let Some((place, since)) = lending.left.pop()
-            && let Some(copy) = self.all_copies().nth(place)
-        {
-            let is_first = lending.streams.is_none();
-            let keys = (lending.streams).get_or_insert_with(|| copy.changed_after(since));
-            let mut bytes = 0;
-            keys.retain(|key| {
-                if bytes >= step.part_bytes {
-                    return true;
-                }
-                let Some(state) = copy.state_of(step.now, key) else {
-                    // The stream is empty now, but may get messages before the end.
-                    return true;
-                };
-                bytes += state.size();
-                part.streams.push(state);
-                false
-            });
-            let is_done = bytes < step.part_bytes;
-            let ids_after = if is_done { since } else { Offset::MAX };
-            part.branch = is_first.then(|| copy.branch.clone());
-            part.rest = (is_first || is_done).then(|| copy.rest(ids_after));
-            part.end = copy.end();
-            if is_done {
-                lending.streams = None;
-            } else {
-                lending.left.push((place, since));
-            }
-        }
-        part.is_last = lending.left.is_empty();
+        let part = lending.next_part(step, id, self.all_copies());
         if !part.is_last {
             self.lending.insert(to, lending);
         }
