@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
 
 use super::message::{Config, Part, Replica, ReplicaMessage, Report};
-use super::owner::{Owner, State, Waiter};
+use super::owner::{Owner, Waiter};
 use super::snapshot::{Fetching, Lending};
 use super::step::{Members, Output, Step};
 use crate::id::StreamKey;
@@ -124,22 +124,13 @@ impl<T> Partition<T> {
 
     /// Returns the next position that this owner waits for until it is on disk, once.
     pub fn next_awaited(&mut self) -> Option<Position> {
-        let owner = self.as_owner_mut()?;
-        let disk = owner.disk.as_mut()?;
-        let end = disk.is_strict.then(|| owner.copy.end());
-        let next = end.or(owner.barrier).filter(|next| *next > disk.awaited)?;
-        disk.awaited = next;
-        Some(owner.copy.history().position(next))
+        self.as_owner_mut()?.next_awaited()
     }
 
     /// Handles that everything up to a position of [`Self::next_awaited`] is on disk.
     pub fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
-        if let Some(owner) = self.as_owner_mut()
-            && let Some(disk) = &mut owner.disk
-            && owner.copy.history().position(through.offset) == through
-        {
-            disk.written = disk.written.max(through.offset);
-            owner.commit(step);
+        if let Some(owner) = self.as_owner_mut() {
+            owner.written(step, through);
         }
     }
 
@@ -620,12 +611,7 @@ impl<T> Partition<T> {
         match &mut self.role {
             Role::Follower => {}
             Role::Asking(asking) => asking.since = step.now,
-            Role::Owner(owner) => {
-                let state = owner.peer(from).map(|peer| &mut peer.state);
-                if let Some(State::Unheard { since, .. }) = state {
-                    *since = step.now;
-                }
-            }
+            Role::Owner(owner) => owner.restart_wait(step.now, from),
         }
         if !part.is_last {
             fetch.asked = None;

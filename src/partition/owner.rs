@@ -6,7 +6,7 @@ use super::message::{Config, Replica, ReplicaMessage, Report};
 use super::step::{Members, Output, Step};
 use crate::id::StreamKey;
 use crate::link::Outcome;
-use crate::store::{Branch, Copy, History, Millis, Number, Offset, Operation, Process};
+use crate::store::{Branch, Copy, History, Millis, Number, Offset, Operation, Position, Process};
 
 /// A replica is left out if it owes an acknowledgement for longer than this.
 const SILENT_MS: Millis = 1500;
@@ -31,15 +31,15 @@ const AT_ONCE_BYTES: usize = 8 * 1024;
 
 /// Another member, as the owner knows it.
 #[derive(Debug)]
-pub(super) struct Peer {
+struct Peer {
     node: Process,
-    pub(super) state: State,
+    state: State,
     /// The member cannot become a replica before this time, because it did not acknowledge.
     retry_at: Millis,
 }
 
 #[derive(Debug)]
-pub(super) enum State {
+enum State {
     /// The member has not reported its copies since `since`. The owner last asked at `asked`.
     Unheard {
         since: Millis,
@@ -61,7 +61,7 @@ impl State {
 }
 
 #[derive(Debug)]
-pub(super) struct Progress {
+struct Progress {
     /// Round of the last `Follow`.
     attempt: u32,
     /// Last acknowledged operation. `None` until the replica confirms `Follow` and counts for commits.
@@ -120,13 +120,13 @@ impl<T> Waiter<T> {
 
 /// The disk of the owner's node.
 #[derive(Debug)]
-pub(super) struct OwnDisk {
+struct OwnDisk {
     /// True if operations are committed only when they are on it. Else only the removal of other copies waits for it.
-    pub(super) is_strict: bool,
+    is_strict: bool,
     /// Last operation that is on it.
-    pub(super) written: Offset,
+    written: Offset,
     /// Last operation that the owner waits for.
-    pub(super) awaited: Offset,
+    awaited: Offset,
 }
 
 /// The owner's work: orders operations, commits them, and brings replicas up to date.
@@ -150,12 +150,12 @@ pub(super) struct Owner<T> {
     wanted: usize,
     short_since: Option<Millis>,
     /// Operation by which all wanted replicas must prove that they live, before the owner removes other copies.
-    pub(super) barrier: Option<Offset>,
+    barrier: Option<Offset>,
     /// Time since which another node could take over as the ring's first one, with all wanted replicas complete.
     ready_since: Option<Millis>,
     /// The owner accepts nothing new, so that the replicas get everything.
     pub(super) is_handing_over: bool,
-    pub(super) disk: Option<OwnDisk>,
+    disk: Option<OwnDisk>,
 }
 
 impl<T> Owner<T> {
@@ -194,7 +194,7 @@ impl<T> Owner<T> {
         self.config.number.owner
     }
 
-    pub(super) fn peer(&mut self, node: Process) -> Option<&mut Peer> {
+    fn peer(&mut self, node: Process) -> Option<&mut Peer> {
         self.peers.iter_mut().find(|peer| peer.node == node)
     }
 
@@ -246,6 +246,33 @@ impl<T> Owner<T> {
             step.send(peer.node, message);
         }
         offset
+    }
+
+    /// See [`super::Partition::next_awaited`].
+    pub(super) fn next_awaited(&mut self) -> Option<Position> {
+        let disk = self.disk.as_mut()?;
+        let end = disk.is_strict.then(|| self.copy.end());
+        let next = end.or(self.barrier).filter(|next| *next > disk.awaited)?;
+        disk.awaited = next;
+        Some(self.copy.history().position(next))
+    }
+
+    /// See [`super::Partition::written`].
+    pub(super) fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
+        if let Some(disk) = &mut self.disk
+            && self.copy.history().position(through.offset) == through
+        {
+            disk.written = disk.written.max(through.offset);
+            self.commit(step);
+        }
+    }
+
+    /// Begins the wait for a member's report anew, because the member is still sending its copies.
+    pub(super) fn restart_wait(&mut self, now: Millis, node: Process) {
+        let state = self.peer(node).map(|peer| &mut peer.state);
+        if let Some(State::Unheard { since, .. }) = state {
+            *since = now;
+        }
     }
 
     /// Asks a member for its copies: it had more than this copy, or messages on the old connection may be lost.
