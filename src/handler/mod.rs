@@ -50,7 +50,7 @@ pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SessionError, Verdict};
 pub use crate::link::UserSession;
 pub use crate::protocol::{Messages, Page, Qos, Receipt, Recipient, StoredMessage};
-pub use crate::store::{Message as MessageContent, Number as EpochNumber, Position};
+pub use crate::store::{Ballot as EpochNumber, Message as MessageContent, Position};
 pub use crate::subscriptions::roster::RosterPage;
 
 use crate::id::RoomName;

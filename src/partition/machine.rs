@@ -1,28 +1,28 @@
-//! A node's part in one partition: its copy, its promises, and its role as follower, asker or owner.
+//! A node's part in one partition: its copy, its promises, and its role as follower, candidate or owner.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
 
-use super::message::{Config, Part, Replica, ReplicaMessage, Report};
+use super::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 use super::owner::{Owner, Waiter};
-use super::snapshot::{Fetching, Lending};
+use super::snapshot::{IncomingSnapshot, OutgoingSnapshot};
 use super::step::{Members, Output, Step};
 use crate::id::StreamKey;
 use crate::link::Outcome;
 use crate::ring::PartitionId;
 use crate::store::{
-    Branch, Budget, Copy, Journal, Millis, Number, Offset, Operation, Position, Process, Resume,
-    Resumed,
+    Ballot, Branch, Budget, Journal, Millis, Offset, Operation, PartitionLog, Position, Process,
+    Resume, Resumed,
 };
 
-/// Time that an asker waits for silent members before it opens the partition, if it needs nothing from them.
-const ASK_MS: Millis = 1500;
-/// Time that an asker waits for silent members that may have messages which it lacks. A dead member is noticed earlier.
-const ASK_MAX_MS: Millis = 5000;
-/// Time that a node leaves the take-over to another node before it asks itself.
+/// Time that a candidate waits for silent members before it opens the partition, if it needs nothing from them.
+const CAMPAIGN_MS: Millis = 1500;
+/// Time that a candidate waits for silent members that may have messages which it lacks. A dead member is noticed earlier.
+const CAMPAIGN_MAX_MS: Millis = 5000;
+/// Time that a node leaves the take-over to another node before it campaigns itself.
 const YIELD_MS: Millis = 6000;
-/// Time after which a request for a part counts as lost.
+/// Time after which a request for a chunk counts as lost.
 const FETCH_MS: Millis = 10_000;
 /// Time that a follower waits for the news of a live owner before it passes the configuration on, and between repeats.
 const PASS_MS: Millis = 400;
@@ -31,19 +31,19 @@ const PASS_MS: Millis = 400;
 enum Role<T> {
     Follower,
     /// Asks all live members for permission to take over.
-    Asking(Box<Asking>),
+    Candidate(Box<Candidate>),
     Owner(Box<Owner<T>>),
 }
 
 #[derive(Debug, Default)]
-struct Asking {
+struct Candidate {
     /// Start of the wait for silent members.
     since: Millis,
     /// Reports of members that have no more than this node.
     reports: BTreeMap<Process, Report>,
     /// Members that still follow an owner which this node considers dead. They are asked again.
     refusals: BTreeSet<Process>,
-    copies: Vec<Copy>,
+    copies: Vec<PartitionLog>,
 }
 
 #[derive(Debug)]
@@ -52,27 +52,27 @@ pub struct Partition<T> {
     budget: Arc<Budget>,
     /// The journal for the disk, if there is one, and the partition's id.
     journal: Option<(Arc<Journal>, PartitionId)>,
-    /// Newest configuration that this node knows. Its number equals `promised` once the owner itself has announced it.
-    newest: Option<Config>,
-    /// Highest promised number. This node acknowledges nothing under a lower one.
-    promised: Number,
+    /// Newest configuration that this node knows. Its ballot equals `promised` once the owner itself has announced it.
+    newest: Option<Configuration>,
+    /// Highest promised ballot. This node acknowledges nothing under a lower one.
+    promised: Ballot,
     /// Time when this node left the partition to another one: to the owner of `promised`, or, if that is this node, to the
     /// one that it named as the next owner. `None` if that node has opened.
     yielded: Option<Millis>,
-    /// Receiver and number of the configuration that this node passes on, and the start of the wait for an answer.
-    passed: Option<(Process, Number, Millis)>,
+    /// Receiver and ballot of the configuration that this node passes on, and the start of the wait for an answer.
+    passed: Option<(Process, Ballot, Millis)>,
     /// This node's copy, unless this node is the owner.
-    copy: Option<Box<Copy>>,
+    copy: Option<Box<PartitionLog>>,
     /// Earlier copies of this node, with other histories. They are deleted when `copy` is complete.
-    aside: Vec<Copy>,
+    aside: Vec<PartitionLog>,
     /// Round of the last `Follow` that this node accepted.
     attempt: u32,
     role: Role<T>,
     /// Transfers to this node, by the node that sends its copies.
-    fetches: BTreeMap<Process, Fetching>,
+    incoming: BTreeMap<Process, IncomingSnapshot>,
     last_fetch: u32,
     /// Transfers from this node, by the receiver.
-    lending: BTreeMap<Process, Lending>,
+    outgoing: BTreeMap<Process, OutgoingSnapshot>,
 }
 
 impl<T> Partition<T> {
@@ -83,7 +83,7 @@ impl<T> Partition<T> {
             budget,
             journal: None,
             newest: None,
-            promised: Number {
+            promised: Ballot {
                 round: 0,
                 owner: me,
             },
@@ -93,23 +93,23 @@ impl<T> Partition<T> {
             aside: Vec::new(),
             attempt: 0,
             role: Role::Follower,
-            fetches: BTreeMap::new(),
+            incoming: BTreeMap::new(),
             last_fetch: 0,
-            lending: BTreeMap::new(),
+            outgoing: BTreeMap::new(),
         }
     }
 
     /// Keeps all copies on disk from now on. `copies` are older ones, which may lack the last messages if `has_loss`.
-    pub fn keep(
+    pub fn attach_journal(
         &mut self,
         journal: &Arc<Journal>,
         partition: PartitionId,
-        mut copies: Vec<Copy>,
+        mut copies: Vec<PartitionLog>,
         has_loss: bool,
     ) {
         self.journal = Some((Arc::clone(journal), partition));
         // The epochs of this process must come after those in the copies.
-        let epochs = copies.iter().flat_map(Copy::known);
+        let epochs = copies.iter().flat_map(PartitionLog::known);
         let epochs = epochs.flat_map(|branch| &branch.history.0);
         self.promised.round = epochs.map(|epoch| epoch.id.round).max().unwrap_or(0);
         let rounds = self.promised.round.max(1)..;
@@ -118,7 +118,7 @@ impl<T> Partition<T> {
             self.promised.round = round;
             copy.mark_loss(self.promised);
         }
-        self.copy = best(&copies).map(|place| Box::new(copies.swap_remove(place)));
+        self.copy = best_copy(&copies).map(|place| Box::new(copies.swap_remove(place)));
         self.aside = copies;
     }
 
@@ -149,24 +149,24 @@ impl<T> Partition<T> {
 
     // ---- state ---------------------------------------------------------------------------------
 
-    pub fn copy(&self) -> Option<&Copy> {
+    pub fn copy(&self) -> Option<&PartitionLog> {
         let owned = self.as_owner().map(|owner| &owner.copy);
         owned.or(self.copy.as_deref())
     }
 
     /// Returns all copies of this node, including those with other histories that are kept until `copy` is complete.
-    pub fn all_copies(&self) -> impl Iterator<Item = &Copy> {
+    pub fn all_copies(&self) -> impl Iterator<Item = &PartitionLog> {
         self.copy().into_iter().chain(&self.aside)
     }
 
     /// Returns the branches of all copies that this node has or has fetched.
     fn known(&self) -> Vec<Branch> {
         let fetched = match &self.role {
-            Role::Asking(asking) => asking.copies.as_slice(),
+            Role::Candidate(candidate) => candidate.copies.as_slice(),
             _ => &[],
         };
         let copies = self.all_copies().chain(fetched);
-        copies.flat_map(Copy::known).cloned().collect()
+        copies.flat_map(PartitionLog::known).cloned().collect()
     }
 
     fn as_owner(&self) -> Option<&Owner<T>> {
@@ -184,7 +184,7 @@ impl<T> Partition<T> {
     }
 
     /// Returns the copy and the last offset that readers may see, if this node serves readers.
-    pub fn served(&self) -> Option<(&Copy, Offset)> {
+    pub fn served(&self) -> Option<(&PartitionLog, Offset)> {
         let owner = self.as_owner().filter(|owner| owner.is_serving())?;
         Some((&owner.copy, owner.committed.unwrap_or_default()))
     }
@@ -199,7 +199,7 @@ impl<T> Partition<T> {
         self.as_owner().is_some_and(|owner| owner.has_heard_all)
     }
 
-    pub fn config(&self) -> Option<&Config> {
+    pub fn config(&self) -> Option<&Configuration> {
         self.newest.as_ref()
     }
 
@@ -207,16 +207,16 @@ impl<T> Partition<T> {
     pub fn owner(&self) -> Option<Process> {
         match self.role {
             Role::Owner(_) => Some(self.me),
-            Role::Asking(_) => None,
-            Role::Follower => self.newest.as_ref().map(|newest| newest.number.owner),
+            Role::Candidate(_) => None,
+            Role::Follower => self.newest.as_ref().map(|newest| newest.ballot.owner),
         }
     }
 
-    /// Returns true if this node owns the partition, or asks for it, and complete copies are missing.
+    /// Returns true if this node owns the partition, or is a candidate for it, and complete copies are missing.
     pub fn lacks_copies(&self, members: &Members<'_>) -> bool {
         match &self.role {
             Role::Owner(owner) => !owner.has_copies(members),
-            Role::Asking(_) => true,
+            Role::Candidate(_) => true,
             Role::Follower => false,
         }
     }
@@ -225,9 +225,9 @@ impl<T> Partition<T> {
     pub fn is_settled(&self, members: &Members<'_>) -> bool {
         match &self.role {
             Role::Owner(owner) => owner.is_settled(members),
-            Role::Asking(_) => false,
+            Role::Candidate(_) => false,
             Role::Follower => {
-                let newest = self.newest.as_ref().map(|newest| newest.number);
+                let newest = self.newest.as_ref().map(|newest| newest.ballot);
                 newest == Some(self.promised)
                     && members.live.contains(&self.promised.owner)
                     && self.is_at_home(members)
@@ -241,13 +241,13 @@ impl<T> Partition<T> {
         match wanted.position(|node| *node == self.me) {
             None => self.copy().is_none(),
             Some(0) => self.is_owner(),
-            Some(_) => self.copy().is_some_and(Copy::is_complete),
+            Some(_) => self.copy().is_some_and(PartitionLog::is_complete),
         }
     }
 
     // ---- clients -------------------------------------------------------------------------------
 
-    /// Returns the place from which a client reads on; see [`Copy::resume`].
+    /// Returns the place from which a client reads on; see [`PartitionLog::resume`].
     ///
     /// # Errors
     /// [`Outcome::NotOwner`], and [`Outcome::Busy`] while a merge of other copies may make the position known.
@@ -273,7 +273,7 @@ impl<T> Partition<T> {
     }
 
     /// Returns the copy and the number of copies that a new message will have, if this node accepts messages now.
-    pub fn accepting(&self) -> Option<(&Copy, usize)> {
+    pub fn accepting(&self) -> Option<(&PartitionLog, usize)> {
         let owner = self.as_owner().filter(|owner| !owner.is_handing_over)?;
         Some((&owner.copy, 1 + owner.counted().count()))
     }
@@ -312,9 +312,9 @@ impl<T> Partition<T> {
     /// Does the work that is due. Call it every 250 ms, and when the members or the ring have changed.
     pub fn tick(&mut self, step: &mut Step<'_, T>) {
         let is_live = |node: &Process| step.live.contains(node);
-        self.lending.retain(|to, _| is_live(to));
+        self.outgoing.retain(|to, _| is_live(to));
         let is_late = |(_, at)| step.now >= at + FETCH_MS;
-        (self.fetches).retain(|from, fetch| is_live(from) && !fetch.asked.is_some_and(is_late));
+        (self.incoming).retain(|from, fetch| is_live(from) && !fetch.asked.is_some_and(is_late));
         if self.is_settled(step) {
             return;
         }
@@ -326,9 +326,9 @@ impl<T> Partition<T> {
                 self.fetch_missing(step);
             }
         }
-        if let Role::Asking(asking) = &mut self.role {
-            for member in std::mem::take(&mut asking.refusals) {
-                self.ask_member(step, member);
+        if let Role::Candidate(candidate) = &mut self.role {
+            for member in std::mem::take(&mut candidate.refusals) {
+                self.send_prepare(step, member);
             }
         }
         self.advance(step);
@@ -336,21 +336,21 @@ impl<T> Partition<T> {
 
     /// Handles a new connection to a node. Messages on the old connection may be lost.
     pub fn connected(&mut self, step: &mut Step<'_, T>, node: Process) {
-        self.fetches.remove(&node);
-        self.lending.remove(&node);
+        self.incoming.remove(&node);
+        self.outgoing.remove(&node);
         self.passed = None;
-        self.ask_again(step, node);
+        self.request_report(step, node);
     }
 
     pub fn transfers(&self) -> impl Iterator<Item = Process> {
-        let fetches = self.fetches.iter();
-        let waiting = fetches.filter(|(_, fetch)| fetch.asked.is_none());
+        let incoming = self.incoming.iter();
+        let waiting = incoming.filter(|(_, fetch)| fetch.asked.is_none());
         waiting.map(|(from, _)| *from)
     }
 
-    /// Requests the next part of another node's copies, now that the connection may carry it.
-    pub fn next_part(&mut self, step: &mut Step<'_, T>, from: Process) {
-        let fetch = self.fetches.get(&from);
+    /// Requests the next chunk of another node's copies, now that the connection may carry it.
+    pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) {
+        let fetch = self.incoming.get(&from);
         let Some(fetch) = fetch.filter(|fetch| fetch.asked.is_none()) else {
             return;
         };
@@ -358,16 +358,16 @@ impl<T> Partition<T> {
             _ if fetch.has_begun => Vec::new(),
             Role::Follower => self.copy.iter().map(|copy| copy.branch.clone()).collect(),
             // This node may open with one of the copies, and then needs all its streams.
-            Role::Asking(_) => [vec![Branch::default()], self.known()].concat(),
+            Role::Candidate(_) => [vec![Branch::default()], self.known()].concat(),
             Role::Owner(_) => self.known(),
         };
         self.last_fetch = self.last_fetch.wrapping_add(1);
         let id = self.last_fetch;
-        if let Some(fetch) = self.fetches.get_mut(&from) {
+        if let Some(fetch) = self.incoming.get_mut(&from) {
             (fetch.has_begun, fetch.asked) = (true, Some((id, step.now)));
         }
-        if let Role::Asking(asking) = &mut self.role {
-            asking.since = step.now;
+        if let Role::Candidate(candidate) = &mut self.role {
+            candidate.since = step.now;
         }
         step.send(from, ReplicaMessage::Fetch { id, known });
     }
@@ -397,54 +397,56 @@ impl<T> Partition<T> {
                 is_complete,
             } => {
                 if let Role::Owner(owner) = &mut self.role
-                    && !owner.acked(step.now, from, (attempt, offset, is_complete))
+                    && !owner.handle_ack(step.now, from, (attempt, offset, is_complete))
                     && !owner.is_handing_over
                 {
                     return owner.commit(step);
                 }
             }
-            ReplicaMessage::Fetch { id, known } => return self.lend(step, from, id, &known),
-            ReplicaMessage::Part(part) => self.take_part(step, from, part),
+            ReplicaMessage::Fetch { id, known } => {
+                return self.send_snapshot(step, from, id, &known);
+            }
+            ReplicaMessage::Snapshot(chunk) => self.handle_snapshot(step, from, chunk),
             ReplicaMessage::Owner { config, known } => {
-                self.heard_of_owner(step, from, &config, &known);
-                if config.number.owner != from {
+                self.handle_owner(step, from, &config, &known);
+                if config.ballot.owner != from {
                     // The sender knows by now that the owner is dead, so it no longer refuses.
-                    self.ask_member(step, from);
+                    self.send_prepare(step, from);
                     if self.promised.owner == from {
-                        // The sender has stopped asking, so this node no longer leaves the take-over to it.
+                        // The sender has given up its campaign, so this node no longer leaves the take-over to it.
                         self.yielded = None;
                     }
                 }
             }
-            ReplicaMessage::Ask {
-                number,
+            ReplicaMessage::Prepare {
+                ballot,
                 newest,
                 known,
-            } => self.asked(step, from, (number, newest, &known)),
-            ReplicaMessage::Report(report) => self.reported(step, from, report),
+            } => self.handle_prepare(step, from, (ballot, newest, &known)),
+            ReplicaMessage::Report(report) => self.handle_report(step, from, report),
             ReplicaMessage::Follow {
-                number,
+                ballot,
                 known,
                 whole,
                 at_once,
             } => {
-                if self.obeys(number) && self.follow(step.now, number, (&known, whole)) {
-                    let is_complete = self.copy().is_some_and(Copy::is_complete);
+                if self.promise(ballot) && self.follow(step.now, ballot, (&known, whole)) {
+                    let is_complete = self.copy().is_some_and(PartitionLog::is_complete);
                     self.acknowledge(step, from, is_complete);
                     self.fetch_missing(step);
                     if at_once {
-                        self.next_part(step, from);
+                        self.next_chunk(step, from);
                     }
                 } else {
                     self.report(step, from, &[], true);
                 }
             }
-            ReplicaMessage::Remove { number, known } => {
-                if self.obeys(number) && !self.has_news_for(&known) {
+            ReplicaMessage::Remove { ballot, known } => {
+                if self.promise(ballot) && !self.has_news_for(&known) {
                     self.copy = None;
                     self.aside.clear();
-                    self.fetches.clear();
-                    self.lending.clear();
+                    self.incoming.clear();
+                    self.outgoing.clear();
                 } else {
                     self.report(step, from, &[], true);
                 }
@@ -454,18 +456,18 @@ impl<T> Partition<T> {
     }
 
     /// Returns the copy if this owner may write to it under this attempt.
-    fn followed(&mut self, from: Process, attempt: u32) -> Option<&mut Copy> {
+    fn followed(&mut self, from: Process, attempt: u32) -> Option<&mut PartitionLog> {
         // A promise to another node seals the copy.
         let obeys = matches!(self.role, Role::Follower) && self.promised.owner == from;
         let copy = self.copy.as_deref_mut()?;
         (obeys && self.attempt == attempt && copy.owner == from).then_some(copy)
     }
 
-    /// Promises this number. Returns false if the node has promised a higher one or is not a follower.
-    fn obeys(&mut self, number: Number) -> bool {
-        let obeys = number >= self.promised && matches!(self.role, Role::Follower);
+    /// Promises this ballot. Returns false if the node has promised a higher one or is not a follower.
+    fn promise(&mut self, ballot: Ballot) -> bool {
+        let obeys = ballot >= self.promised && matches!(self.role, Role::Follower);
         if obeys {
-            self.promised = number;
+            self.promised = ballot;
         }
         obeys
     }
@@ -475,7 +477,7 @@ impl<T> Partition<T> {
         if is_complete {
             self.aside.clear();
             // The ids have arrived. A transfer that began before would have them without all of their messages.
-            self.lending.clear();
+            self.outgoing.clear();
         }
         // This acknowledgement covers the one before, if this step has several operations.
         step.out.pop_if(|last| {
@@ -484,28 +486,29 @@ impl<T> Partition<T> {
         });
         let message = ReplicaMessage::Acked {
             attempt: self.attempt,
-            offset: self.copy().map_or(0, Copy::end),
+            offset: self.copy().map_or(0, PartitionLog::end),
             is_complete,
         };
         step.send(to, message);
     }
 
     /// Begins to follow an owner. Refuses if this node has operations that the owner lacks, or not all up to `whole`.
-    fn follow(&mut self, now: Millis, number: Number, (known, whole): (&[Branch], Offset)) -> bool {
+    fn follow(&mut self, now: Millis, ballot: Ballot, (known, whole): (&[Branch], Offset)) -> bool {
         let is_open = |branch: &&Branch| !branch.history.0.is_empty();
         let first = known.first().filter(is_open);
         let Some(Branch { history, .. }) = first.filter(|_| !self.has_news_for(known)) else {
             return false;
         };
-        let is_continued =
-            |copy: &Copy| copy.branch.is_continued_by(history) && whole <= copy.branch.whole;
+        let is_continued = |copy: &PartitionLog| {
+            copy.branch.is_continued_by(history) && whole <= copy.branch.whole
+        };
         if !self.copy().is_some_and(is_continued) {
             if whole > 0 {
                 // The owner may have chosen `whole` before it removed this copy.
                 return false;
             }
             // Keep the old copy until the new one is complete: some messages may exist nowhere else.
-            let mut new = Box::new(Copy::new(number.owner, &self.budget));
+            let mut new = Box::new(PartitionLog::new(ballot.owner, &self.budget));
             if let Some((journal, id)) = &self.journal {
                 new.record(now, journal, *id);
             }
@@ -513,16 +516,16 @@ impl<T> Partition<T> {
             self.aside.extend(old.map(|old| *old));
         }
         let copy = self.copy.as_mut().expect("made above");
-        copy.follow(number.owner, history.clone(), whole);
-        self.attempt = number.round;
-        self.fetches.clear();
-        self.lending.clear();
+        copy.follow(ballot.owner, history.clone(), whole);
+        self.attempt = ballot.round;
+        self.incoming.clear();
+        self.outgoing.clear();
         true
     }
 
     /// Returns true if this node's copies have operations that are not in `known`.
     fn has_news_for(&self, known: &[Branch]) -> bool {
-        let mut branches = self.all_copies().flat_map(Copy::known);
+        let mut branches = self.all_copies().flat_map(PartitionLog::known);
         branches.any(|branch| !branch.is_covered_by(known))
     }
 
@@ -550,114 +553,116 @@ impl<T> Partition<T> {
 
     /// Queues a transfer of another node's copies to this one, unless it is under way.
     fn fetch(&mut self, step: &mut Step<'_, T>, from: Process) {
-        if let btree_map::Entry::Vacant(fetch) = self.fetches.entry(from) {
-            fetch.insert(Fetching::default());
-            step.out.push(Output::WantsPart(from));
+        if let btree_map::Entry::Vacant(fetch) = self.incoming.entry(from) {
+            fetch.insert(IncomingSnapshot::default());
+            step.out.push(Output::WantsChunk(from));
         }
     }
 
-    /// Sends the next part of the copies that `to` lacks.
-    fn lend(&mut self, step: &mut Step<'_, T>, to: Process, id: u32, known: &[Branch]) {
+    /// Sends the next chunk of the copies that `to` lacks.
+    fn send_snapshot(&mut self, step: &mut Step<'_, T>, to: Process, id: u32, known: &[Branch]) {
         if !known.is_empty() {
-            let lending = Lending::new(self.all_copies(), known);
-            self.lending.insert(to, lending);
+            let outgoing = OutgoingSnapshot::new(self.all_copies(), known);
+            self.outgoing.insert(to, outgoing);
         }
-        let Some(mut lending) = self.lending.remove(&to) else {
+        let Some(mut outgoing) = self.outgoing.remove(&to) else {
             return self.report(step, to, &[], true);
         };
-        let part = lending.next_part(step, id, self.all_copies());
-        if !part.is_last {
-            self.lending.insert(to, lending);
+        let chunk = outgoing.next_chunk(step, id, self.all_copies());
+        if !chunk.is_last {
+            self.outgoing.insert(to, outgoing);
         }
-        step.send(to, ReplicaMessage::Part(part));
+        step.send(to, ReplicaMessage::Snapshot(chunk));
     }
 
-    fn take_part(&mut self, step: &mut Step<'_, T>, from: Process, part: Part) {
-        let asked = self.fetches.get(&from).and_then(|fetch| fetch.asked);
-        let asked = asked.filter(|(id, _)| *id == part.id);
-        let Some(mut fetch) = asked.and_then(|_| self.fetches.remove(&from)) else {
+    fn handle_snapshot(&mut self, step: &mut Step<'_, T>, from: Process, chunk: SnapshotChunk) {
+        let asked = self.incoming.get(&from).and_then(|fetch| fetch.asked);
+        let asked = asked.filter(|(id, _)| *id == chunk.id);
+        let Some(mut fetch) = asked.and_then(|_| self.incoming.remove(&from)) else {
             return;
         };
         if matches!(self.role, Role::Follower) {
             let copy = self.followed(from, self.attempt);
             // Otherwise the copy is sealed, or the owner has left this replica out or is no longer the owner.
-            let history = part.branch.as_ref().map(|branch| &branch.history);
-            let fits = |copy: &&mut Copy| {
-                copy.end() == part.end && history.is_none_or(|history| history == copy.history())
+            let history = chunk.branch.as_ref().map(|branch| &branch.history);
+            let fits = |copy: &&mut PartitionLog| {
+                copy.end() == chunk.end && history.is_none_or(|history| history == copy.history())
             };
             let Some(copy) = copy.filter(fits) else {
                 return;
             };
-            copy.add(step.now, part.streams, part.rest, part.is_last);
-            if part.is_last {
+            copy.add(step.now, chunk.streams, chunk.meta, chunk.is_last);
+            if chunk.is_last {
                 copy.fill();
                 return self.acknowledge(step, from, true);
             }
         } else {
-            if let Some(branch) = part.branch {
-                let mut copy = Copy::new(from, &self.budget);
+            if let Some(branch) = chunk.branch {
+                let mut copy = PartitionLog::new(from, &self.budget);
                 copy.branch = branch;
                 fetch.copies.push(copy);
             }
             if let Some(copy) = fetch.copies.last_mut() {
-                if copy.end() != part.end {
-                    // The member's copy has changed since the first part.
-                    return self.ask_again(step, from);
+                if copy.end() != chunk.end {
+                    // The member's copy has changed since the first chunk.
+                    return self.request_report(step, from);
                 }
-                copy.add(step.now, part.streams, part.rest, true);
+                copy.add(step.now, chunk.streams, chunk.meta, true);
             }
         }
         // The member still sends its copies, so the wait starts again.
         match &mut self.role {
             Role::Follower => {}
-            Role::Asking(asking) => asking.since = step.now,
+            Role::Candidate(candidate) => candidate.since = step.now,
             Role::Owner(owner) => owner.restart_wait(step.now, from),
         }
-        if !part.is_last {
+        if !chunk.is_last {
             fetch.asked = None;
-            self.fetches.insert(from, fetch);
-            return step.out.push(Output::WantsPart(from));
+            self.incoming.insert(from, fetch);
+            return step.out.push(Output::WantsChunk(from));
         }
         match &mut self.role {
             Role::Follower => {}
-            Role::Asking(asking) => {
-                asking.copies.append(&mut fetch.copies);
-                self.ask_member(step, from);
+            Role::Candidate(candidate) => {
+                candidate.copies.append(&mut fetch.copies);
+                self.send_prepare(step, from);
             }
             Role::Owner(owner) => {
                 let root = Some(owner.config.root);
-                let began_earlier =
-                    |other: &mut Copy| other.branch.whole > 0 && other.history().root() < root;
-                let earlier: Vec<Copy> = fetch.copies.extract_if(.., began_earlier).collect();
+                let began_earlier = |other: &mut PartitionLog| {
+                    other.branch.whole > 0 && other.history().root() < root
+                };
+                let earlier: Vec<PartitionLog> =
+                    fetch.copies.extract_if(.., began_earlier).collect();
                 if !earlier.is_empty() {
-                    // This owner began without the partition's past. It asks, to continue the older history.
+                    // This owner began without the partition's past. It campaigns, to continue the older history.
                     self.newest = Some(owner.config.clone());
                     self.stop(step);
                     self.aside.extend(earlier);
-                    return self.ask(step);
+                    return self.campaign(step);
                 }
                 owner.merge(step, &fetch.copies);
-                owner.ask_again(step.now, from);
+                owner.request_report(step.now, from);
             }
         }
     }
 
-    // ---- owners and askers ---------------------------------------------------------------------
+    // ---- owners and candidates ---------------------------------------------------------------------
 
-    fn heard_of_owner(
+    fn handle_owner(
         &mut self,
         step: &mut Step<'_, T>,
         from: Process,
-        config: &Config,
+        config: &Configuration,
         known: &[Branch],
     ) {
-        let number = config.number;
-        let is_live = step.live.contains(&number.owner) && number.owner != self.me;
+        let ballot = config.ballot;
+        let is_live = step.live.contains(&ballot.owner) && ballot.owner != self.me;
         let was_owner = self.is_owner();
         if let Role::Owner(owner) = &mut self.role {
             if !is_live || !config.beats(&owner.config) {
-                if number > owner.announced {
-                    owner.outbid(step, number.round);
+                if ballot > owner.announced {
+                    owner.outbid(step, ballot.round);
                 } else {
                     owner.announce_to(step, from);
                 }
@@ -666,26 +671,26 @@ impl<T> Partition<T> {
             self.newest = None;
         }
         match &self.newest {
-            Some(newest) if number < newest.number && from != number.owner => {
+            Some(newest) if ballot < newest.ballot && from != ballot.owner => {
                 // Otherwise two nodes could each wait for the other one to take over.
                 let (config, known) = (newest.clone(), Vec::new());
                 return step.send(from, ReplicaMessage::Owner { config, known });
             }
-            Some(newest) if number <= newest.number => {}
+            Some(newest) if ballot <= newest.ballot => {}
             _ => self.newest = Some(config.clone()),
         }
         if is_live {
             self.stop(step);
-        } else if number.owner == self.me && matches!(self.role, Role::Follower) {
-            self.take_office(step, number, known);
+        } else if ballot.owner == self.me && matches!(self.role, Role::Follower) {
+            self.accept_hand_over(step, ballot, known);
         }
-        if from != number.owner {
+        if from != ballot.owner {
             return;
         }
         self.yielded = None;
-        // An owner that stops reports its own number, which others may follow.
-        if number >= self.promised && !was_owner {
-            self.promised = number;
+        // An owner that stops reports its own ballot, which others may follow.
+        if ballot >= self.promised && !was_owner {
+            self.promised = ballot;
             let follows = self.copy().is_some_and(|copy| copy.owner == from);
             if follows && config.includes(self.me) {
                 return;
@@ -695,16 +700,16 @@ impl<T> Partition<T> {
     }
 
     /// Takes over because another node names this one as the owner. The old owner hands over now, or did so earlier.
-    fn take_office(&mut self, step: &mut Step<'_, T>, number: Number, known: &[Branch]) {
+    fn accept_hand_over(&mut self, step: &mut Step<'_, T>, ballot: Ballot, known: &[Branch]) {
         let owners = known.first().map(|branch| &branch.history);
         let has_everything =
-            |copy: &Copy| copy.is_complete() && owners == Some(&copy.branch.history);
-        if number >= self.promised && self.copy().is_some_and(has_everything) {
-            // The number that was sent already stands for a configuration with the old owner's replicas.
-            self.promised = Number::after(number.round, self.me);
+            |copy: &PartitionLog| copy.is_complete() && owners == Some(&copy.branch.history);
+        if ballot >= self.promised && self.copy().is_some_and(has_everything) {
+            // The ballot that was sent already stands for a configuration with the old owner's replicas.
+            self.promised = Ballot::after(ballot.round, self.me);
             self.open(step);
         } else {
-            self.ask(step);
+            self.campaign(step);
         }
     }
 
@@ -713,40 +718,40 @@ impl<T> Partition<T> {
         match std::mem::replace(&mut self.role, Role::Follower) {
             // The transfer from the owner goes on.
             Role::Follower => return,
-            Role::Asking(_) => {}
+            Role::Candidate(_) => {}
             Role::Owner(owner) => {
-                // Other members know this number, so the next owner has to exceed it.
-                self.promised = self.promised.max(owner.config.number);
+                // Other members know this ballot, so the next owner has to exceed it.
+                self.promised = self.promised.max(owner.config.ballot);
                 self.copy = Some(Box::new(owner.copy));
                 let waiters = owner.waiters.into_iter();
                 (step.out).extend(waiters.map(|waiter| waiter.settle((1, 1), |_| 0)));
             }
         }
-        self.fetches.clear();
+        self.incoming.clear();
     }
 
-    fn asked(
+    fn handle_prepare(
         &mut self,
         step: &mut Step<'_, T>,
         from: Process,
-        (number, newest, known): (Number, Option<Config>, &[Branch]),
+        (ballot, newest, known): (Ballot, Option<Configuration>, &[Branch]),
     ) {
-        let own = self.newest.as_ref().map(|newest| newest.number);
-        if let Some(newest) = newest.filter(|newest| Some(newest.number) > own) {
-            self.heard_of_owner(step, from, &newest, &[]);
+        let own = self.newest.as_ref().map(|newest| newest.ballot);
+        if let Some(newest) = newest.filter(|newest| Some(newest.ballot) > own) {
+            self.handle_owner(step, from, &newest, &[]);
         }
         if let Role::Owner(owner) = &self.role {
             return owner.announce_to(step, from);
         }
-        let owner = self.newest.as_ref().map(|newest| newest.number.owner);
+        let owner = self.newest.as_ref().map(|newest| newest.ballot.owner);
         let follows = owner
             .is_some_and(|owner| owner != from && owner != self.me && step.live.contains(&owner));
-        if number >= self.promised && !follows {
-            self.promised = number;
+        if ballot >= self.promised && !follows {
+            self.promised = ballot;
             let is_owner = owner == Some(from);
             if !is_owner && step.live.contains(&from) && self.has_more_than(known) {
-                // This node can take over without a transfer. Members that follow the asker would refuse it.
-                return self.ask(step);
+                // This node can take over without a transfer. Members that follow the candidate would refuse it.
+                return self.campaign(step);
             }
             self.yielded = Some(step.now);
             self.stop(step);
@@ -764,82 +769,82 @@ impl<T> Partition<T> {
         })
     }
 
-    fn reported(&mut self, step: &mut Step<'_, T>, from: Process, report: Report) {
+    fn handle_report(&mut self, step: &mut Step<'_, T>, from: Process, report: Report) {
         if report.is_refusal {
-            self.fetches.remove(&from);
+            self.incoming.remove(&from);
         }
-        let own = self.newest.as_ref().map(|newest| newest.number);
-        let is_asking = matches!(self.role, Role::Asking(_));
-        let is_news = |newest: &&Config| is_asking || Some(newest.number) > own;
+        let own = self.newest.as_ref().map(|newest| newest.ballot);
+        let is_candidate = matches!(self.role, Role::Candidate(_));
+        let is_news = |newest: &&Configuration| is_candidate || Some(newest.ballot) > own;
         if let Some(newest) = report.newest.as_ref().filter(is_news) {
-            self.heard_of_owner(step, from, newest, &[]);
+            self.handle_owner(step, from, newest, &[]);
         }
         match &mut self.role {
             Role::Follower => {}
-            Role::Asking(asking) => {
+            Role::Candidate(candidate) => {
                 if report.promised > self.promised {
                     self.promised = report.promised;
                     if self.newest.is_none() && report.promised.owner == from {
-                        // After a restart of all nodes: the member knows the number from its disk, and does not ask.
-                        return self.ask(step);
+                        // After a restart of all nodes: the member knows the ballot from its disk, and does not campaign.
+                        return self.campaign(step);
                     }
                     self.yielded = Some(step.now);
                     self.stop(step);
                 } else if report.promised < self.promised {
-                    asking.refusals.insert(from);
+                    candidate.refusals.insert(from);
                 } else if report.has_more {
                     self.fetch(step, from);
                 } else if report.is_refusal {
-                    self.ask_member(step, from);
+                    self.send_prepare(step, from);
                 } else {
-                    asking.reports.entry(from).or_insert(report);
+                    candidate.reports.entry(from).or_insert(report);
                 }
             }
             Role::Owner(owner) => {
-                // Members that have not heard of the present number may follow a rival.
+                // Members that have not heard of the present ballot may follow a rival.
                 if report.promised > owner.announced && report.promised.owner != self.me {
                     owner.outbid(step, report.promised.round);
                 }
                 if report.has_more {
                     self.fetch(step, from);
                 } else {
-                    owner.reported(step.now, from, report);
+                    owner.handle_report(step.now, from, report);
                 }
             }
         }
     }
 
-    /// Asks all live members for permission to take over.
-    fn ask(&mut self, step: &mut Step<'_, T>) {
-        let newest = self.newest.as_ref().map_or(0, |newest| newest.number.round);
-        self.promised = Number::after(self.promised.round.max(newest), self.me);
+    /// Becomes a candidate: asks all live members for permission to take over.
+    fn campaign(&mut self, step: &mut Step<'_, T>) {
+        let newest = self.newest.as_ref().map_or(0, |newest| newest.ballot.round);
+        self.promised = Ballot::after(self.promised.round.max(newest), self.me);
         self.yielded = None;
-        self.fetches.clear();
-        self.role = Role::Asking(Box::new(Asking {
+        self.incoming.clear();
+        self.role = Role::Candidate(Box::new(Candidate {
             since: step.now,
-            ..Asking::default()
+            ..Candidate::default()
         }));
         for &node in step.live.iter().filter(|&&node| node != self.me) {
-            self.ask_member(step, node);
+            self.send_prepare(step, node);
         }
     }
 
-    /// Asks a member again for its report, as owner or asker.
-    fn ask_again(&mut self, step: &mut Step<'_, T>, node: Process) {
+    /// Asks a member again for its report, as owner or candidate.
+    fn request_report(&mut self, step: &mut Step<'_, T>, node: Process) {
         match &mut self.role {
-            Role::Owner(owner) => owner.ask_again(step.now, node),
-            _ => self.ask_member(step, node),
+            Role::Owner(owner) => owner.request_report(step.now, node),
+            _ => self.send_prepare(step, node),
         }
     }
 
     /// Asks a member for permission to take over, unless it has answered.
-    fn ask_member(&self, step: &mut Step<'_, T>, to: Process) {
-        if let Role::Asking(asking) = &self.role
-            && !asking.reports.contains_key(&to)
-            && !self.fetches.contains_key(&to)
+    fn send_prepare(&self, step: &mut Step<'_, T>, to: Process) {
+        if let Role::Candidate(candidate) = &self.role
+            && !candidate.reports.contains_key(&to)
+            && !self.incoming.contains_key(&to)
         {
-            let message = ReplicaMessage::Ask {
-                number: self.promised,
+            let message = ReplicaMessage::Prepare {
+                ballot: self.promised,
                 newest: self.newest.clone(),
                 known: self.known(),
             };
@@ -851,13 +856,13 @@ impl<T> Partition<T> {
     /// message is lost. `None` if neither this node nor a member that has reported knows a configuration.
     fn has_newest(&self) -> Option<bool> {
         let reports = match &self.role {
-            Role::Asking(asking) => Some(&asking.reports),
+            Role::Candidate(candidate) => Some(&candidate.reports),
             _ => None,
         };
         let reports = reports.into_iter().flatten();
         let configs = reports.clone().map(|(_, report)| &report.newest);
         let configs = configs.flatten().chain(&self.newest);
-        let newest = configs.max_by_key(|config| config.number)?;
+        let newest = configs.max_by_key(|config| config.ballot)?;
         let known = self.known();
         let own = self.copy().map(|copy| (self.me, &copy.branch));
         let reported = reports.filter_map(|(node, report)| Some((*node, report.branch.as_ref()?)));
@@ -867,31 +872,35 @@ impl<T> Partition<T> {
         }))
     }
 
-    /// Becomes the owner with the best copy, and merges the other copies into it. `promised` is the epoch's number.
+    /// Becomes the owner with the best copy, and merges the other copies into it. `promised` is the epoch's ballot.
     fn open(&mut self, step: &mut Step<'_, T>) {
         let has_newest = self.has_newest();
         let is_handed_over = matches!(self.role, Role::Follower);
-        let asking = match std::mem::replace(&mut self.role, Role::Follower) {
-            Role::Asking(asking) => *asking,
-            _ => Asking::default(),
+        let candidate = match std::mem::replace(&mut self.role, Role::Follower) {
+            Role::Candidate(candidate) => *candidate,
+            _ => Candidate::default(),
         };
         let own = self.copy.take().map(|copy| *copy);
-        let mut copies: Vec<Copy> = own.into_iter().chain(self.aside.drain(..)).collect();
-        copies.extend(asking.copies);
-        self.lending.clear();
+        let mut copies: Vec<PartitionLog> = own.into_iter().chain(self.aside.drain(..)).collect();
+        copies.extend(candidate.copies);
+        self.outgoing.clear();
         let lossy = !has_newest.unwrap_or_else(|| {
             // After a restart of all nodes nobody knows a configuration.
-            let known: Vec<Branch> = copies.iter().flat_map(Copy::known).cloned().collect();
-            let mut histories = copies.iter().map(Copy::history);
+            let known: Vec<Branch> = copies
+                .iter()
+                .flat_map(PartitionLog::known)
+                .cloned()
+                .collect();
+            let mut histories = copies.iter().map(PartitionLog::history);
             histories.all(|history| history.is_in(&known, 0, Offset::MAX))
         });
-        let mut copy = match best(&copies) {
+        let mut copy = match best_copy(&copies) {
             Some(place) if copies[place].is_complete() => copies.swap_remove(place),
             // The part after the gap is merged like a separate copy.
             Some(place) => copies[place].before_gap(),
-            None => Copy::new(self.me, &self.budget),
+            None => PartitionLog::new(self.me, &self.budget),
         };
-        if let (None, Some((journal, id))) = (&copy.log, &self.journal) {
+        if let (None, Some((journal, id))) = (&copy.recorder, &self.journal) {
             copy.record(step.now, journal, *id);
         }
         copy.open(self.promised, lossy);
@@ -909,35 +918,35 @@ impl<T> Partition<T> {
 
     fn look_for_owner(&mut self, step: &mut Step<'_, T>) {
         let newest = self.newest.as_ref();
-        let owner = newest.map(|newest| newest.number.owner);
+        let owner = newest.map(|newest| newest.ballot.owner);
         let owner = owner.filter(|owner| step.live.contains(owner));
         let has_promised_itself = self.promised.owner == self.me;
         let is_late = |since| step.now >= since + YIELD_MS;
         if has_promised_itself && self.yielded.is_some_and(is_late) {
             // The next owner cannot be reached after the hand-over. Members that hear its name would refuse this node.
             self.newest = None;
-            return self.ask(step);
+            return self.campaign(step);
         }
         let has_yielded = !has_promised_itself && self.yielded.is_some_and(|since| !is_late(since));
         let waits = has_yielded && step.live.contains(&self.promised.owner);
         let to = match owner {
             Some(owner) if owner != self.me => Some(owner),
             _ if waits => None,
-            // Other nodes take this one for the owner, so none of them will ask.
+            // Other nodes take this one for the owner, so none of them will campaign.
             Some(_) => Some(self.me),
             None => self.successor(step),
         };
         match (to, newest) {
-            (Some(to), _) if to == self.me => self.ask(step),
-            (Some(to), Some(newest)) if newest.number != self.promised || owner.is_none() => {
-                let passed = self.passed.filter(|it| (it.0, it.1) == (to, newest.number));
+            (Some(to), _) if to == self.me => self.campaign(step),
+            (Some(to), Some(newest)) if newest.ballot != self.promised || owner.is_none() => {
+                let passed = self.passed.filter(|it| (it.0, it.1) == (to, newest.ballot));
                 let is_due = match passed {
                     Some((_, _, at)) => step.is_silent(to, at, PASS_MS),
                     // A live owner is probably about to announce itself.
                     None => owner.is_none(),
                 };
                 if is_due || passed.is_none() {
-                    self.passed = Some((to, newest.number, step.now));
+                    self.passed = Some((to, newest.ballot, step.now));
                 }
                 if is_due {
                     let (config, known) = (newest.clone(), Vec::new());
@@ -959,16 +968,17 @@ impl<T> Partition<T> {
 
     /// Does what has become possible: opens the partition, or continues the owner's work.
     fn advance(&mut self, step: &mut Step<'_, T>) {
-        if let Role::Asking(asking) = &self.role {
+        if let Role::Candidate(candidate) = &self.role {
             let mut others = step.live.iter().filter(|node| **node != self.me);
-            let has_all = others.all(|node| asking.reports.contains_key(node));
+            let has_all = others.all(|node| candidate.reports.contains_key(node));
             // This node schedules its fetches itself, so a fetch that has not begun is no sign of a silent member.
             let is_waiting = self.transfers().next().is_some();
-            let waited = step.now.saturating_sub(asking.since);
+            let waited = step.now.saturating_sub(candidate.since);
             let is_late = !is_waiting
-                && (waited >= ASK_MAX_MS || (waited >= ASK_MS && self.has_newest() == Some(true)));
-            if self.newest.as_ref().map(|newest| newest.number) >= Some(self.promised) {
-                self.ask(step);
+                && (waited >= CAMPAIGN_MAX_MS
+                    || (waited >= CAMPAIGN_MS && self.has_newest() == Some(true)));
+            if self.newest.as_ref().map(|newest| newest.ballot) >= Some(self.promised) {
+                self.campaign(step);
             } else if has_all || is_late {
                 self.open(step);
             }
@@ -979,7 +989,7 @@ impl<T> Partition<T> {
         let successor = owner.advance(step);
         let mut config = owner.config.clone();
         if let Some(to) = successor {
-            config.number = Number::after(config.number.round, to);
+            config.ballot = Ballot::after(config.ballot.round, to);
             config.replicas.retain(|replica| replica.node != to);
             let (node, is_complete) = (self.me, true);
             config.replicas.push(Replica { node, is_complete });
@@ -994,7 +1004,7 @@ impl<T> Partition<T> {
 }
 
 /// Returns the place of the copy with which an owner opens: the oldest root, then the greatest `whole`.
-fn best(copies: &[Copy]) -> Option<usize> {
+fn best_copy(copies: &[PartitionLog]) -> Option<usize> {
     let best = copies.iter().enumerate().max_by_key(|(_, copy)| {
         let whole = copy.branch.whole;
         (whole > 0, Reverse(copy.history().root()), whole)

@@ -1,6 +1,8 @@
 //! The messages that nodes exchange about one partition, and the configuration that they agree on.
 
-use crate::store::{Branch, Number, Offset, Operation, Process, Rest, StreamState, part_size};
+use crate::store::{
+    Ballot, Branch, Offset, Operation, Process, SnapshotMeta, StreamState, chunk_size,
+};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replica {
@@ -9,45 +11,45 @@ pub struct Replica {
     pub is_complete: bool,
 }
 
-/// The owner of a partition and its replicas. The owner is part of the number.
+/// The owner of a partition and its replicas. The owner is part of the ballot.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Config {
-    /// Orders configurations. Every change takes a higher number.
-    pub number: Number,
+pub struct Configuration {
+    /// Orders configurations. Every change takes a higher ballot.
+    pub ballot: Ballot,
     /// Epoch in which this partition began empty.
-    pub root: Number,
+    pub root: Ballot,
     /// Replicas, without the owner.
     pub replicas: Vec<Replica>,
 }
 
-impl Config {
+impl Configuration {
     /// Returns true if `node` has everything that was committed under this configuration.
     pub(super) fn includes(&self, node: Process) -> bool {
-        self.number.owner == node || self.replicas.iter().any(|replica| replica.node == node)
+        self.ballot.owner == node || self.replicas.iter().any(|replica| replica.node == node)
     }
 
     /// Like [`Self::includes`], also for a process that has brought back the copy of an earlier one from its disk.
     pub(super) fn covers(&self, node: Process, branch: &Branch) -> bool {
         let last = branch.history.0.last();
-        let is_of_owner = last.is_some_and(|epoch| epoch.id.owner == self.number.owner);
+        let is_of_owner = last.is_some_and(|epoch| epoch.id.owner == self.ballot.owner);
         let mut members = self.replicas.iter().map(|replica| replica.node);
-        let is_back = self.number.owner.id == node.id || members.any(|it| it.id == node.id);
+        let is_back = self.ballot.owner.id == node.id || members.any(|it| it.id == node.id);
         self.includes(node) || (is_of_owner && is_back)
     }
 
     /// Returns true if this owner goes on when it meets the other one. The older root wins, so that a node that was cut
     /// off and began empty never replaces a partition that has a past.
     pub(super) fn beats(&self, other: &Self) -> bool {
-        self.root < other.root || (self.root == other.root && self.number > other.number)
+        self.root < other.root || (self.root == other.root && self.ballot > other.ballot)
     }
 }
 
 /// A member's description of its copies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Highest promised number. The member acknowledges nothing under a lower one.
-    pub promised: Number,
-    pub newest: Option<Config>,
+    /// Highest promised ballot. The member acknowledges nothing under a lower one.
+    pub promised: Ballot,
+    pub newest: Option<Configuration>,
     pub branch: Option<Branch>,
     /// True if the member has operations that the receiver lacks. The receiver fetches them, and asks again.
     pub has_more: bool,
@@ -60,32 +62,32 @@ pub struct Report {
 pub enum ReplicaMessage {
     /// Announces the owner, until every live member has answered. Other nodes pass it on, without `known`.
     Owner {
-        config: Config,
+        config: Configuration,
         known: Vec<Branch>,
     },
     /// Asks for permission to take over. The receiver seals its copy, unless it follows a live owner.
-    Ask {
-        /// Number under which the asker wants to open the partition.
-        number: Number,
-        /// Newest configuration that the asker knows. So the receiver follows no owner that has handed over.
-        newest: Option<Config>,
+    Prepare {
+        /// Ballot under which the candidate wants to open the partition.
+        ballot: Ballot,
+        /// Newest configuration that the candidate knows. So the receiver follows no owner that has handed over.
+        newest: Option<Configuration>,
         known: Vec<Branch>,
     },
-    /// Answers `Owner` and `Ask`, or refuses a message that does not fit.
+    /// Answers `Owner` and `Prepare`, or refuses a message that does not fit.
     Report(Report),
-    /// Requests the next part of the copies that the sender lacks.
+    /// Requests the next chunk of the copies that the sender lacks.
     Fetch {
         /// Distinguishes the requests of the sender.
         id: u32,
         /// Branches that the sender has, in its first request; empty in all others. The first branch is that of the
-        /// copy which gets the parts: only streams that changed after it are needed.
+        /// copy which gets the chunks: only streams that changed after it are needed.
         known: Vec<Branch>,
     },
-    Part(Part),
+    Snapshot(SnapshotChunk),
     /// Makes the receiver a replica, unless it has operations that the owner lacks. It gets all later operations.
     Follow {
-        /// The owner's number. Each `Follow` has a higher round.
-        number: Number,
+        /// The owner's ballot. Each `Follow` has a higher round.
+        ballot: Ballot,
         /// Branches that the owner's copy has. The first one is its own history.
         known: Vec<Branch>,
         /// Last operation up to which the replica's copy agrees with the owner's.
@@ -112,7 +114,7 @@ pub enum ReplicaMessage {
     },
     /// Tells the receiver to delete its copy, unless it has operations that the owner lacks.
     Remove {
-        number: Number,
+        ballot: Ballot,
         known: Vec<Branch>,
     },
 }
@@ -123,24 +125,24 @@ impl ReplicaMessage {
         const FIXED: usize = 64;
         let content = match self {
             Self::Append { operations, .. } => operations.iter().map(Operation::size).sum(),
-            Self::Part(part) => part_size(&part.streams, part.rest.as_ref()),
+            Self::Snapshot(chunk) => chunk_size(&chunk.streams, chunk.meta.as_ref()),
             _ => 0,
         };
         FIXED + content
     }
 }
 
-/// A part of a node's copies.
+/// A chunk of a node's copies.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Part {
-    /// The request that this part answers.
+pub struct SnapshotChunk {
+    /// The request that this chunk answers.
     pub id: u32,
-    /// Branch of the copy that begins with this part, if one does.
+    /// Branch of the copy that begins with this chunk, if one does.
     pub branch: Option<Branch>,
     /// Last operation of the copy at this moment.
     pub end: Offset,
     pub streams: Vec<StreamState>,
-    /// Rest of the copy, in its first and its last part. Only the last one has the ids.
-    pub rest: Option<Rest>,
+    /// Everything except the streams, in the copy's first and its last chunk. Only the last one has the ids.
+    pub meta: Option<SnapshotMeta>,
     pub is_last: bool,
 }

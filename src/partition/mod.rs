@@ -15,7 +15,7 @@ mod step;
 pub(crate) use self::context::Context;
 pub use self::context::PartitionConfig;
 pub use self::machine::Partition;
-pub use self::message::{Config, Part, Replica, ReplicaMessage, Report};
+pub use self::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 pub(crate) use self::placement::{Owners, Placement};
 pub(crate) use self::set::{Effect, PartitionSet};
 pub use self::step::{Members, Output, Step};

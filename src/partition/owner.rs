@@ -2,11 +2,13 @@
 
 use std::collections::VecDeque;
 
-use super::message::{Config, Replica, ReplicaMessage, Report};
+use super::message::{Configuration, Replica, ReplicaMessage, Report};
 use super::step::{Members, Output, Step};
 use crate::id::StreamKey;
 use crate::link::Outcome;
-use crate::store::{Branch, Copy, History, Millis, Number, Offset, Operation, Position, Process};
+use crate::store::{
+    Ballot, Branch, History, Millis, Offset, Operation, PartitionLog, Position, Process,
+};
 
 /// A replica is left out if it owes an acknowledgement for longer than this.
 const SILENT_MS: Millis = 1500;
@@ -23,9 +25,9 @@ const SETTLED_MS: Millis = 1000;
 /// Time after which an unfinished hand-over is cancelled.
 const HAND_OVER_MS: Millis = 1000;
 /// Maximum number of operations in one message to a replica.
-const TOGETHER_MAX: usize = 64;
+const APPEND_OPERATIONS_MAX: usize = 64;
 /// An operation of this size, in bytes, begins a new message.
-const TOGETHER_BYTES: usize = 4096;
+const OWN_APPEND_BYTES: usize = 4096;
 /// A replica that lacks no more than this, in bytes, fetches it without waiting for the transfers of other partitions.
 const AT_ONCE_BYTES: usize = 8 * 1024;
 
@@ -33,13 +35,13 @@ const AT_ONCE_BYTES: usize = 8 * 1024;
 #[derive(Debug)]
 struct Peer {
     node: Process,
-    state: State,
+    state: PeerState,
     /// The member cannot become a replica before this time, because it did not acknowledge.
     retry_at: Millis,
 }
 
 #[derive(Debug)]
-enum State {
+enum PeerState {
     /// The member has not reported its copies since `since`. The owner last asked at `asked`.
     Unheard {
         since: Millis,
@@ -53,7 +55,7 @@ enum State {
     Following(Progress),
 }
 
-impl State {
+impl PeerState {
     fn unheard(since: Millis) -> Self {
         let asked = None;
         Self::Unheard { since, asked }
@@ -132,10 +134,10 @@ struct OwnDisk {
 /// The owner's work: orders operations, commits them, and brings replicas up to date.
 #[derive(Debug)]
 pub(super) struct Owner<T> {
-    pub(super) config: Config,
-    /// The last number that was announced to all members. [`Self::follow`] takes a higher one without an announcement.
-    pub(super) announced: Number,
-    pub(super) copy: Copy,
+    pub(super) config: Configuration,
+    /// The last ballot that was announced to all members. [`Self::follow`] takes a higher one without an announcement.
+    pub(super) announced: Ballot,
+    pub(super) copy: PartitionLog,
     /// Last operation that readers may see. `None` until the first commit of this owner.
     pub(super) committed: Option<Offset>,
     /// Last operation that came from another copy. Readers wait until it is committed. Otherwise a reader that has seen
@@ -159,21 +161,21 @@ pub(super) struct Owner<T> {
 }
 
 impl<T> Owner<T> {
-    /// Opens the partition. If its copies are also kept on disk, `is_strict` says what waits for that; see [`OwnDisk`].
-    pub(super) fn new(number: Number, copy: Copy, is_strict: Option<bool>) -> Self {
-        let root = copy.history().root().unwrap_or(number);
+    /// Opens the partition. If its copies are also stored on disk, `is_strict` says what waits for that; see [`OwnDisk`].
+    pub(super) fn new(ballot: Ballot, copy: PartitionLog, is_strict: Option<bool>) -> Self {
+        let root = copy.history().root().unwrap_or(ballot);
         let disk = is_strict.map(|is_strict| OwnDisk {
             is_strict,
             written: 0,
             awaited: 0,
         });
         Self {
-            config: Config {
-                number,
+            config: Configuration {
+                ballot,
                 root,
                 replicas: Vec::new(),
             },
-            announced: Number::ZERO,
+            announced: Ballot::ZERO,
             committed: None,
             merged: copy.end(),
             copy,
@@ -191,7 +193,7 @@ impl<T> Owner<T> {
     }
 
     fn me(&self) -> Process {
-        self.config.number.owner
+        self.config.ballot.owner
     }
 
     fn peer(&mut self, node: Process) -> Option<&mut Peer> {
@@ -205,7 +207,7 @@ impl<T> Owner<T> {
 
     fn following(&self) -> impl Iterator<Item = (Process, &Progress)> {
         self.peers.iter().filter_map(|peer| match &peer.state {
-            State::Following(progress) => Some((peer.node, progress)),
+            PeerState::Following(progress) => Some((peer.node, progress)),
             _ => None,
         })
     }
@@ -221,7 +223,7 @@ impl<T> Owner<T> {
             self.changed.push_back((offset, stream.clone()));
         }
         for peer in &mut self.peers {
-            let State::Following(progress) = &mut peer.state else {
+            let PeerState::Following(progress) = &mut peer.state else {
                 continue;
             };
             if progress.acked == Some(offset - 1) {
@@ -232,8 +234,8 @@ impl<T> Owner<T> {
             if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
                 .rfind(|output| matches!(output, Output::Send { to, .. } if *to == peer.node))
                 && let ReplicaMessage::Append { operations, .. } = message
-                && operations.len() < TOGETHER_MAX
-                && operation.size() < TOGETHER_BYTES
+                && operations.len() < APPEND_OPERATIONS_MAX
+                && operation.size() < OWN_APPEND_BYTES
             {
                 operations.push(operation);
                 continue;
@@ -270,27 +272,27 @@ impl<T> Owner<T> {
     /// Begins the wait for a member's report anew, because the member is still sending its copies.
     pub(super) fn restart_wait(&mut self, now: Millis, node: Process) {
         let state = self.peer(node).map(|peer| &mut peer.state);
-        if let Some(State::Unheard { since, .. }) = state {
+        if let Some(PeerState::Unheard { since, .. }) = state {
             *since = now;
         }
     }
 
     /// Asks a member for its copies: it had more than this copy, or messages on the old connection may be lost.
-    pub(super) fn ask_again(&mut self, now: Millis, node: Process) {
+    pub(super) fn request_report(&mut self, now: Millis, node: Process) {
         if let Some(peer) = self.peer(node) {
-            peer.state = State::unheard(now);
+            peer.state = PeerState::unheard(now);
         }
     }
 
-    /// Takes a number above `round`, so that all members follow this owner again.
+    /// Takes a ballot above `round`, so that all members follow this owner again.
     pub(super) fn outbid(&mut self, step: &mut Step<'_, T>, round: u32) {
-        let round = self.config.number.round.max(round);
-        self.config.number = Number::after(round, self.me());
+        let round = self.config.ballot.round.max(round);
+        self.config.ballot = Ballot::after(round, self.me());
         self.announce(step);
     }
 
     pub(super) fn announce(&mut self, step: &mut Step<'_, T>) {
-        self.announced = self.config.number;
+        self.announced = self.config.ballot;
         for &to in step.live.iter().filter(|&&node| node != self.me()) {
             self.announce_to(step, to);
         }
@@ -302,25 +304,25 @@ impl<T> Owner<T> {
         step.send(to, ReplicaMessage::Owner { config, known });
     }
 
-    pub(super) fn merge(&mut self, step: &mut Step<'_, T>, others: &[Copy]) {
+    pub(super) fn merge(&mut self, step: &mut Step<'_, T>, others: &[PartitionLog]) {
         let known: Vec<Branch> = self.copy.known().cloned().collect();
         for operation in self.copy.missing_messages(others) {
             self.merged = self.append(step, &operation);
         }
         for other in others {
-            for operation in self.copy.missing_rest(&known, other) {
+            for operation in self.copy.missing_meta(&known, other) {
                 self.merged = self.append(step, &operation);
             }
         }
     }
 
     /// Handles the report of a member that has no more than this owner.
-    pub(super) fn reported(&mut self, now: Millis, from: Process, report: Report) {
+    pub(super) fn handle_report(&mut self, now: Millis, from: Process, report: Report) {
         if report.is_refusal {
-            return self.ask_again(now, from);
+            return self.request_report(now, from);
         }
-        let newest = report.newest.map(|newest| newest.number.owner);
-        // Otherwise this is a late answer to `Ask`. The member reports again when it hears of this owner.
+        let newest = report.newest.map(|newest| newest.ballot.owner);
+        // Otherwise this is a late answer to `Prepare`. The member reports again when it hears of this owner.
         let knows_owner = newest == Some(self.me());
         let (copy, merged) = (report.branch, self.copy.end());
         let epoch = |history: &History| history.0.last().map(|epoch| epoch.id);
@@ -329,25 +331,25 @@ impl<T> Owner<T> {
         let Some(peer) = self.peer(from).filter(|_| knows_owner) else {
             return;
         };
-        if let State::Following(progress) = &peer.state {
+        if let PeerState::Following(progress) = &peer.state {
             if report.promised.round >= progress.attempt && !is_of_owner {
                 // The member has followed another owner since. Without new operations nothing else would show it.
-                peer.state = State::unheard(now);
+                peer.state = PeerState::unheard(now);
             }
         } else {
-            peer.state = State::Idle { copy, merged };
+            peer.state = PeerState::Idle { copy, merged };
         }
     }
 
     /// Handles an acknowledgement. Returns true if the replica counts from now on, or is complete from now on.
-    pub(super) fn acked(
+    pub(super) fn handle_ack(
         &mut self,
         now: Millis,
         from: Process,
         (attempt, offset, is_complete): (u32, Offset, bool),
     ) -> bool {
         let progress = match self.peer(from).map(|peer| &mut peer.state) {
-            Some(State::Following(progress)) if progress.attempt == attempt => progress,
+            Some(PeerState::Following(progress)) if progress.attempt == attempt => progress,
             _ => return false,
         };
         let is_new = progress.acked.is_none() || is_complete;
@@ -363,7 +365,7 @@ impl<T> Owner<T> {
         let Some(peer) = peers.find(|peer| peer.node == node) else {
             return;
         };
-        let State::Idle { copy: branch, .. } = &peer.state else {
+        let PeerState::Idle { copy: branch, .. } = &peer.state else {
             return;
         };
         // A replica with operations of its own starts from zero, because they may have changed any stream.
@@ -372,10 +374,10 @@ impl<T> Owner<T> {
         let whole = continued.map_or(0, |branch| branch.whole);
         let changed = self.copy.streams().filter(|(_, s)| s.last > whole);
         let bytes: usize = changed.map(|(_, stream)| stream.taken()).sum();
-        let Number { round, owner } = self.config.number;
-        self.config.number = Number::after(round, owner);
-        peer.state = State::Following(Progress {
-            attempt: self.config.number.round,
+        let Ballot { round, owner } = self.config.ballot;
+        self.config.ballot = Ballot::after(round, owner);
+        peer.state = PeerState::Following(Progress {
+            attempt: self.config.ballot.round,
             acked: None,
             whole,
             start: self.copy.end(),
@@ -383,7 +385,7 @@ impl<T> Owner<T> {
             heard_ms: step.now,
         });
         let message = ReplicaMessage::Follow {
-            number: self.config.number,
+            ballot: self.config.ballot,
             known: self.copy.known().cloned().collect(),
             whole,
             at_once: bytes <= AT_ONCE_BYTES,
@@ -400,25 +402,25 @@ impl<T> Owner<T> {
                 self.peers.reserve_exact(1);
                 self.peers.push(Peer {
                     node,
-                    state: State::unheard(now),
+                    state: PeerState::unheard(now),
                     retry_at: 0,
                 });
             }
         }
         for peer in &mut self.peers {
-            let State::Following(progress) = &mut peer.state else {
+            let PeerState::Following(progress) = &mut peer.state else {
                 continue;
             };
             if progress.acked == Some(self.copy.end()) {
                 progress.heard_ms = now;
             } else if step.is_silent(peer.node, progress.heard_ms, SILENT_MS) {
                 step.out.push(Output::Silent(peer.node));
-                peer.state = State::unheard(now);
+                peer.state = PeerState::unheard(now);
                 peer.retry_at = now + RETRY_MS;
             }
         }
-        let is_silent = |peer: &Peer, time| matches!(peer.state, State::Unheard { since, .. } if step.is_silent(peer.node, since, time));
-        let is_unheard = |peer: &Peer| matches!(peer.state, State::Unheard { .. });
+        let is_silent = |peer: &Peer, time| matches!(peer.state, PeerState::Unheard { since, .. } if step.is_silent(peer.node, since, time));
+        let is_unheard = |peer: &Peer| matches!(peer.state, PeerState::Unheard { .. });
         let mut peers = self.peers.iter();
         self.has_heard_all = peers.all(|peer| !is_unheard(peer) || is_silent(peer, PATIENCE_MS));
         // The ring's next node replaces one that does not answer.
@@ -434,7 +436,7 @@ impl<T> Owner<T> {
         self.update_config(step);
         for index in 0..self.peers.len() {
             let peer = &mut self.peers[index];
-            if let State::Unheard { asked, .. } = &mut peer.state
+            if let PeerState::Unheard { asked, .. } = &mut peer.state
                 && asked.is_none_or(|asked| now >= asked + REPEAT_MS)
             {
                 *asked = Some(now);
@@ -462,9 +464,9 @@ impl<T> Owner<T> {
         let home = members.wanted();
         let is_settled = |peer: &Peer| {
             let is_right = match &peer.state {
-                State::Unheard { .. } => false,
-                State::Idle { copy, .. } => copy.is_none() && !home.contains(&peer.node),
-                State::Following(progress) => {
+                PeerState::Unheard { .. } => false,
+                PeerState::Idle { copy, .. } => copy.is_none() && !home.contains(&peer.node),
+                PeerState::Following(progress) => {
                     progress.is_complete && progress.acked == end && home.contains(&peer.node)
                 }
             };
@@ -536,9 +538,9 @@ impl<T> Owner<T> {
     fn remove_others(&mut self, step: &mut Step<'_, T>, wanted: &[Process]) {
         let is_left = |peer: &&Peer| match &peer.state {
             _ if wanted.contains(&peer.node) => false,
-            State::Unheard { .. } | State::Idle { copy: None, .. } => false,
-            State::Idle { merged, .. } => Some(*merged) <= self.committed,
-            State::Following(_) => true,
+            PeerState::Unheard { .. } | PeerState::Idle { copy: None, .. } => false,
+            PeerState::Idle { merged, .. } => Some(*merged) <= self.committed,
+            PeerState::Following(_) => true,
         };
         let left = self.peers.iter().filter(is_left);
         let left: Vec<Process> = left.map(|peer| peer.node).collect();
@@ -561,14 +563,14 @@ impl<T> Owner<T> {
         for &node in &left {
             if let Some(peer) = self.peer(node) {
                 let (copy, merged) = (None, 0);
-                peer.state = State::Idle { copy, merged };
+                peer.state = PeerState::Idle { copy, merged };
             }
         }
         self.update_config(step);
-        let number = self.config.number;
+        let ballot = self.config.ballot;
         for to in left {
             let known = self.copy.known().cloned().collect();
-            step.send(to, ReplicaMessage::Remove { number, known });
+            step.send(to, ReplicaMessage::Remove { ballot, known });
         }
     }
 

@@ -14,8 +14,8 @@ use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Outcome};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::{
-    Budget, Copy, Eviction, Journal, Message, MessageKey, Millis, Offset, Operation, Position,
-    Process, Resume, Resumed, Retention, Served, StreamHistory, Sweep, next_messages,
+    Budget, Eviction, Journal, Message, MessageKey, Millis, Offset, Operation, PartitionLog,
+    Position, Process, Resume, Resumed, Retention, Served, StreamHistory, Sweep, next_messages,
 };
 
 /// Each partition has its turn in every fifth tick, so every 250 ms.
@@ -24,7 +24,7 @@ const TURNS: usize = 5;
 const TRANSFER_MS: Millis = 2000;
 /// Time after which an unanswered question no longer measures how slow a node is.
 const PROBE_MS: Millis = 10_000;
-const PART_BYTES: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub enum Effect<T> {
     Silent(Process),
 }
 
-/// Transfers from one node to this shard. Only one part is under way at a time, so that copying does not delay messages.
+/// Transfers from one node to this shard. Only one chunk is under way at a time, so that copying does not delay messages.
 #[derive(Debug, Default)]
 struct Transfers {
     waiting: VecDeque<PartitionId>,
@@ -232,16 +232,16 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see [`Partition::keep`].
-    pub fn keep(
+    /// Keeps all copies on disk from now on. Takes this shard's part of `copies`; see [`Partition::attach_journal`].
+    pub fn attach_journal(
         &mut self,
         journal: &Arc<Journal>,
-        copies: &mut BTreeMap<PartitionId, Vec<Copy>>,
+        copies: &mut BTreeMap<PartitionId, Vec<PartitionLog>>,
         has_loss: bool,
     ) {
         for (id, partition) in self.ids().zip(&mut self.all) {
             let copies = copies.remove(&id).unwrap_or_default();
-            partition.keep(journal, id, copies, has_loss);
+            partition.attach_journal(journal, id, copies, has_loss);
         }
         self.journal = Some(Arc::clone(journal));
     }
@@ -252,7 +252,7 @@ impl<T> PartitionSet<T> {
     }
 
     fn take_output(&mut self, ctx: &Context<'_>, partition: PartitionId, output: Output<T>) {
-        use ReplicaMessage::{Append, Ask, Follow};
+        use ReplicaMessage::{Append, Follow, Prepare};
         let effect = match output {
             Output::Send { to, message } => {
                 let is_report = matches!(message, ReplicaMessage::Report(_));
@@ -262,7 +262,7 @@ impl<T> PartitionSet<T> {
                     return self.held.entry((partition, to)).or_default().push(message);
                 }
                 // The receiver always answers these.
-                if matches!(message, Ask { .. } | Follow { .. } | Append { .. }) {
+                if matches!(message, Prepare { .. } | Follow { .. } | Append { .. }) {
                     let probe = (partition, millis(ctx.now));
                     let last = self.probes.entry(to).or_insert(probe);
                     if probe.1 > last.1 + PROBE_MS {
@@ -272,7 +272,7 @@ impl<T> PartitionSet<T> {
                 }
                 Effect::Send(to, partition, message)
             }
-            Output::WantsPart(node) => {
+            Output::WantsChunk(node) => {
                 self.want_transfer(node, partition);
                 return self.next_transfer(ctx, node);
             }
@@ -318,7 +318,7 @@ impl<T> PartitionSet<T> {
                 return;
             };
             let has_begun = self.change(ctx, next, |partition, step| {
-                partition.next_part(step, node);
+                partition.next_chunk(step, node);
                 !step.out.is_empty()
             });
             if !has_begun {
@@ -337,11 +337,11 @@ impl<T> PartitionSet<T> {
         partition: PartitionId,
         messages: Vec<ReplicaMessage>,
     ) {
-        use ReplicaMessage::{Acked, Part, Report};
-        let is_answer = |it: &ReplicaMessage| matches!(it, Report(_) | Part(_) | Acked { .. });
+        use ReplicaMessage::{Acked, Report, Snapshot};
+        let is_answer = |it: &ReplicaMessage| matches!(it, Report(_) | Snapshot(_) | Acked { .. });
         let is_answer = messages.iter().any(is_answer);
         let is_refusal = |it: &ReplicaMessage| matches!(it, Report(report) if report.is_refusal);
-        let ends_transfer = |it: &ReplicaMessage| matches!(it, Part(_)) || is_refusal(it);
+        let ends_transfer = |it: &ReplicaMessage| matches!(it, Snapshot(_)) || is_refusal(it);
         let ends_transfer = messages.iter().any(ends_transfer);
         let probe = self.probes.get(&from);
         let probe = probe.filter(|(of, _)| is_answer && *of == partition);
@@ -597,7 +597,7 @@ impl<T> PartitionSet<T> {
         Ok(())
     }
 
-    /// Returns the place from which a reader of this stream starts; see [`Copy::resume`].
+    /// Returns the place from which a reader of this stream starts; see [`PartitionLog::resume`].
     pub fn subscribe(
         &self,
         ctx: &Context<'_>,
@@ -688,7 +688,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Returns this node's copies, without those that are set aside.
-    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, &Copy)> {
+    pub fn copies(&self) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
         let all = self.ids().zip(&self.all);
         all.filter_map(|(id, partition)| Some((id, partition.copy()?)))
     }
@@ -731,7 +731,7 @@ fn members<'a>(
         preference,
         replicas: ctx.placement.replicas,
         min_copies: ctx.config.min_copies,
-        part_bytes: PART_BYTES,
+        chunk_bytes: CHUNK_BYTES,
         delays,
     }
 }

@@ -20,8 +20,8 @@ pub struct Members<'a> {
     pub replicas: usize,
     /// Number of copies that a message needs before its sender gets a receipt.
     pub min_copies: usize,
-    /// Size of one part of a copy, in bytes. One large stream may exceed it.
-    pub part_bytes: usize,
+    /// Size of one chunk of a copy, in bytes. One large stream may exceed it.
+    pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
     pub delays: &'a [(Process, Millis)],
 }
@@ -74,8 +74,8 @@ pub enum Output<T> {
         to: Process,
         message: ReplicaMessage,
     },
-    /// Call [`Partition::next_part`] when the connection to this node is free. Partitions without an owner go first.
-    WantsPart(Process),
+    /// Call [`Partition::next_chunk`] when the connection to this node is free. Partitions without an owner go first.
+    WantsChunk(Process),
     /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
     Settled {
         to: T,

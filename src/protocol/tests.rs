@@ -3,7 +3,7 @@ use serde_json::Value;
 
 use super::*;
 use crate::id::Generation;
-use crate::store::{Number, Process};
+use crate::store::{Ballot, Process};
 
 fn read(text: &str) -> Result<Request<'_>, Refusal> {
     let limits = RequestLimits {
@@ -288,7 +288,7 @@ fn ack(epoch: &str, offset: &str) -> String {
 fn an_ack_has_a_position_unless_its_epoch_is_of_another_cluster() {
     let last = OFFSET_END - 1;
     let root = |offset| Position {
-        epoch: Number::ZERO,
+        epoch: Ballot::ZERO,
         offset,
     };
     for (epoch, offset, position) in [
@@ -438,7 +438,7 @@ proptest! {
         round in 1_u32.., generation in any::<u64>(), offset in 0..OFFSET_END,
     ) {
         let node = NodeId::new("n1").unwrap();
-        let epoch = Number { round, owner: Process::new(&node, Generation(generation)) };
+        let epoch = Ballot { round, owner: Process::new(&node, Generation(generation)) };
         let text = ack(&epoch.to_string(), &offset.to_string());
         let position = Some(Position { epoch, offset });
         prop_assert_eq!(read(&text), Ok(Request::Ack { position }));
@@ -486,7 +486,7 @@ fn a_message_may_go_to_a_room_or_to_everyone() {
 fn a_client_joins_and_leaves_rooms() {
     let at = |offset| {
         Some(Resume::After(Position {
-            epoch: Number::ZERO,
+            epoch: Ballot::ZERO,
             offset,
         }))
     };
@@ -779,7 +779,7 @@ fn replies_without_a_message_also_have_the_documented_order() {
 fn a_position_follows_the_node_or_the_stream() {
     let alice = user("alice");
     let node = NodeId::new("n2").unwrap();
-    let epoch = Number {
+    let epoch = Ballot {
         round: 10,
         owner: Process::new(&node, Generation(7)),
     };

@@ -390,7 +390,7 @@ impl Router {
         let until = self.clock.now() + SEARCH_TIME;
         for (next, partition) in (1u32..).zip(self.partitions()).skip(from as usize) {
             let keys = |it: &Partition<Waiter>| -> Vec<StreamKey> {
-                let streams = it.copy().into_iter().flat_map(store::Copy::streams);
+                let streams = it.copy().into_iter().flat_map(store::PartitionLog::streams);
                 streams.map(|(key, _)| key.clone()).collect()
             };
             for key in self.look_at(partition, keys) {

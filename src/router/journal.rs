@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use super::Router;
 use crate::config::millis;
 use crate::ring::PartitionId;
-use crate::store::{Copy, Journal, Replay};
+use crate::store::{Journal, PartitionLog, Replay};
 use crate::util::lock::locked;
 
 impl Router {
@@ -25,11 +25,11 @@ impl Router {
     pub(crate) fn with_journal(
         mut self,
         journal: Arc<Journal>,
-        mut copies: BTreeMap<PartitionId, Vec<Copy>>,
+        mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
         has_loss: bool,
     ) -> Self {
         for shard in &self.shards {
-            (locked(shard).streams).keep(&journal, &mut copies, has_loss);
+            (locked(shard).streams).attach_journal(&journal, &mut copies, has_loss);
         }
         (self.journal, self.has_met) = (Some(journal), AtomicBool::new(false));
         self

@@ -13,7 +13,7 @@ use crate::partition::PartitionConfig;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
 use crate::ring::view::{Member, MemberState};
 use crate::ring::{Partitions, Seed};
-use crate::store::{Number, Position, Resume, StreamHistory, StreamLimits};
+use crate::store::{Ballot, Position, Resume, StreamHistory, StreamLimits};
 use crate::util::lock::locked;
 
 const LIMITS: StreamLimits = StreamLimits {
@@ -179,7 +179,7 @@ fn registered(
 }
 
 fn at(offset: u64) -> Position {
-    let epoch = Number::ZERO;
+    let epoch = Ballot::ZERO;
     Position { epoch, offset }
 }
 

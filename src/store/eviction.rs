@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use super::budget::{Account, Shortage, WORTHWHILE};
 use super::history::{Offset, Position};
 use super::limits::{ENTRY_BYTES, FLOOR_BYTES, Millis, STREAM_BYTES};
-use super::log::Copy;
+use super::log::PartitionLog;
 use super::operation::Operation;
 use super::stream::{Entry, Stream};
 use crate::id::{StreamKey, UserId};
@@ -42,7 +42,7 @@ impl Eviction {
     /// the readers of a stream have its messages.
     pub(crate) fn operations(
         &self,
-        copy: &Copy,
+        copy: &PartitionLog,
         history_end: impl Fn(&StreamKey, &Stream) -> Offset,
     ) -> Vec<Operation> {
         if !copy.history().knows(self.through) {
@@ -69,9 +69,9 @@ impl Eviction {
     }
 }
 
-/// A message that may be evicted. Candidates are ordered by their age, the oldest first.
+/// A message that may be evicted. Victims are ordered by their age, the oldest first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Candidate {
+struct Victim {
     at_ms: Millis,
     partition: PartitionId,
     offset: Offset,
@@ -86,7 +86,7 @@ pub struct Survey {
     /// Messages up to this time were chosen before, and have not gone; see [`OVERDUE_MS`].
     overdue_ms: Option<Millis>,
     /// The oldest messages so far, and no more than end the shortage. The youngest of them is on top.
-    oldest: BinaryHeap<Candidate>,
+    oldest: BinaryHeap<Victim>,
     /// Sum of the bytes in `oldest`.
     bytes: usize,
     /// Last chosen message of each partition.
@@ -97,7 +97,7 @@ pub struct Survey {
 
 impl Survey {
     /// Looks at the history in a copy.
-    pub fn read(&mut self, partition: PartitionId, copy: &Copy) {
+    pub fn read(&mut self, partition: PartitionId, copy: &PartitionLog) {
         for (key, stream) in copy.streams() {
             let last = stream.entries.back().map(|entry| entry.offset);
             for entry in stream.history(key) {
@@ -106,7 +106,7 @@ impl Survey {
                     break;
                 }
                 if let Some(bytes) = self.gain(entry, Some(entry.offset) == last) {
-                    self.add(Candidate {
+                    self.add(Victim {
                         at_ms: entry.at_ms,
                         partition,
                         offset: entry.offset,
@@ -131,12 +131,12 @@ impl Survey {
         Some(bytes)
     }
 
-    fn add(&mut self, candidate: Candidate) {
-        if Some(candidate.at_ms) <= self.overdue_ms {
-            return self.choose(&candidate);
+    fn add(&mut self, victim: Victim) {
+        if Some(victim.at_ms) <= self.overdue_ms {
+            return self.choose(&victim);
         }
-        self.bytes += candidate.bytes;
-        self.oldest.push(candidate);
+        self.bytes += victim.bytes;
+        self.oldest.push(victim);
         while let Some(youngest) = self.oldest.peek()
             && self.bytes - youngest.bytes >= self.shortage.bytes
         {
@@ -145,9 +145,9 @@ impl Survey {
         }
     }
 
-    fn choose(&mut self, candidate: &Candidate) {
-        let through = self.through.entry(candidate.partition).or_default();
-        *through = candidate.offset.max(*through);
+    fn choose(&mut self, victim: &Victim) {
+        let through = self.through.entry(victim.partition).or_default();
+        *through = victim.offset.max(*through);
     }
 }
 
@@ -220,8 +220,8 @@ impl Evictor {
                 due_ms: now + OVERDUE_MS,
             });
         }
-        for candidate in std::mem::take(&mut survey.oldest) {
-            survey.choose(&candidate);
+        for victim in std::mem::take(&mut survey.oldest) {
+            survey.choose(&victim);
         }
         Plan {
             through: survey.through,

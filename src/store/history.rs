@@ -44,17 +44,17 @@ impl fmt::Debug for Process {
     }
 }
 
-/// Orders the configurations of a partition. The owner is part of the number, so two nodes never use the same one. The
-/// number under which an owner opens a partition also names the epoch. Its text has 1 to 35 characters of `0-9 a-f -`.
+/// Orders the configurations of a partition. The owner is part of the ballot, so two nodes never use the same one. The
+/// ballot under which an owner opens a partition also names the epoch. Its text has 1 to 35 characters of `0-9 a-f -`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Number {
+pub struct Ballot {
     /// Increases with every change.
     pub round: u32,
     pub owner: Process,
 }
 
-impl Number {
-    /// The number before all others. A client asks for everything with the epoch `"0"` and the offset 0.
+impl Ballot {
+    /// The ballot before all others. A client asks for everything with the epoch `"0"` and the offset 0.
     pub const ZERO: Self = Self {
         round: 0,
         owner: Process {
@@ -76,13 +76,13 @@ impl Number {
         let (round, started_ms, id) = (next(), next(), next());
         let [round, id] = [round, id].map(|part| u32::try_from(part).unwrap_or(0));
         let owner = Process { started_ms, id };
-        let number = Self { round, owner };
-        // Each epoch has one text. Any other text, also one with an invalid part, differs from that of this number.
-        (number.to_string() == text).then_some(number)
+        let ballot = Self { round, owner };
+        // Each epoch has one text. Any other text, also one with an invalid part, differs from that of this ballot.
+        (ballot.to_string() == text).then_some(ballot)
     }
 }
 
-impl fmt::Display for Number {
+impl fmt::Display for Ballot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Self::ZERO {
             return f.write_str("0");
@@ -92,7 +92,7 @@ impl fmt::Display for Number {
     }
 }
 
-impl fmt::Debug for Number {
+impl fmt::Debug for Ballot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{:?}", self.round, self.owner)
     }
@@ -102,14 +102,14 @@ impl fmt::Debug for Number {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Position {
     /// Epoch of the operation, or a later epoch of the same history.
-    pub epoch: Number,
+    pub epoch: Ballot,
     pub offset: Offset,
 }
 
 impl Position {
     /// The position before the first operation of every partition.
     pub const START: Self = Self {
-        epoch: Number::ZERO,
+        epoch: Ballot::ZERO,
         offset: 0,
     };
 }
@@ -123,8 +123,8 @@ impl fmt::Debug for Position {
 /// The operations of one owner, from `first` to `last`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Epoch {
-    /// The number under which the owner opened the partition.
-    pub id: Number,
+    /// The ballot under which the owner opened the partition.
+    pub id: Ballot,
     pub first: Offset,
     /// The last operation; `first` - 1 if there is none yet.
     pub last: Offset,
@@ -156,12 +156,12 @@ impl History {
     }
 
     /// Returns the epoch in which the partition began empty.
-    pub fn root(&self) -> Option<Number> {
+    pub fn root(&self) -> Option<Ballot> {
         self.0.first().map(|epoch| epoch.id)
     }
 
     /// Adds an epoch without operations.
-    pub fn open(&mut self, id: Number, lossy: bool) {
+    pub fn open(&mut self, id: Ballot, lossy: bool) {
         let last = self.end();
         if self.0.len() >= EPOCHS_MAX {
             // The root must stay, because it decides between two owners.
@@ -176,7 +176,7 @@ impl History {
         });
     }
 
-    fn epoch(&self, id: Number) -> Option<&Epoch> {
+    fn epoch(&self, id: Ballot) -> Option<&Epoch> {
         self.0.iter().rev().find(|epoch| epoch.id == id)
     }
 
@@ -249,7 +249,7 @@ impl Branch {
     }
 
     /// Returns the last operation of this epoch that the copy has without a gap from `from` on.
-    fn reach(&self, epoch: Number, from: Offset) -> Option<Offset> {
+    fn reach(&self, epoch: Ballot, from: Offset) -> Option<Offset> {
         let epoch = self.history.epoch(epoch).filter(|epoch| epoch.has(from))?;
         if from >= self.tail {
             return Some(epoch.last);
@@ -286,7 +286,7 @@ impl Branch {
 }
 
 /// Returns true if these branches together have every operation of this epoch from `first` to `last`.
-pub fn covers(known: &[Branch], epoch: Number, first: Offset, last: Offset) -> bool {
+pub fn covers(known: &[Branch], epoch: Ballot, first: Offset, last: Offset) -> bool {
     let mut next = first;
     while next <= last {
         let reached = known.iter().filter_map(|branch| branch.reach(epoch, next));
@@ -302,19 +302,19 @@ pub fn covers(known: &[Branch], epoch: Number, first: Offset, last: Offset) -> b
 mod tests {
     use super::*;
 
-    fn number(round: u32) -> Number {
+    fn ballot(round: u32) -> Ballot {
         let owner = Process {
             started_ms: 0x18f_3a2b,
             id: 0x9c0d,
         };
-        Number { round, owner }
+        Ballot { round, owner }
     }
 
     /// Returns a history with these epochs, each with its last operation.
     fn history(epochs: &[(u32, Offset)]) -> History {
         let mut history = History::default();
         for (round, last) in epochs {
-            history.open(number(*round), false);
+            history.open(ballot(*round), false);
             history.0.last_mut().unwrap().last = *last;
         }
         history
@@ -322,9 +322,9 @@ mod tests {
 
     #[test]
     fn an_epoch_has_only_one_valid_text() {
-        assert_eq!(number(1).to_string(), "1-18f3a2b-9c0d");
-        for number in [Number::ZERO, number(1), number(u32::MAX)] {
-            assert_eq!(Number::parse(&number.to_string()), Some(number));
+        assert_eq!(ballot(1).to_string(), "1-18f3a2b-9c0d");
+        for ballot in [Ballot::ZERO, ballot(1), ballot(u32::MAX)] {
+            assert_eq!(Ballot::parse(&ballot.to_string()), Some(ballot));
         }
         for text in [
             "",
@@ -338,7 +338,7 @@ mod tests {
             "1-18f3a2b-9c0d-1",
             "1-18f3a2b-100000000",
         ] {
-            assert_eq!(Number::parse(text), None, "{text}");
+            assert_eq!(Ballot::parse(text), None, "{text}");
         }
     }
 
@@ -354,7 +354,7 @@ mod tests {
             (2, 10, false),
             (3, 1, false),
         ] {
-            let epoch = number(round);
+            let epoch = ballot(round);
             let position = Position { epoch, offset };
             assert_eq!(history.knows(position), is_known, "{position:?}");
         }

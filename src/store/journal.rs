@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use super::history::{Branch, Process};
 use super::limits::Millis;
 use super::operation::Operation;
-use super::snapshot::{Rest, StreamState, part_size};
+use super::snapshot::{SnapshotMeta, StreamState, chunk_size};
 use crate::ring::PartitionId;
 use crate::util::lock::locked;
 
@@ -25,14 +25,14 @@ pub enum Change {
     },
     /// The copy has applied an operation at this time.
     Apply(Millis, Operation),
-    /// The copy has got a part of another one.
+    /// The copy has got a chunk of another one.
     Add {
-        /// Time when the part arrived.
+        /// Time when the chunk arrived.
         now: Millis,
         streams: Vec<StreamState>,
-        /// The rest, in the first and the last part.
-        rest: Option<Rest>,
-        /// True if ids and merged branches belong to the part.
+        /// Everything except the streams, in the first and the last chunk.
+        meta: Option<SnapshotMeta>,
+        /// True if ids and merged branches belong to the chunk.
         has_all: bool,
     },
     End,
@@ -52,7 +52,7 @@ impl Change {
         const FIXED: usize = 64;
         let content = match self {
             Self::Apply(_, operation) => operation.size(),
-            Self::Add { streams, rest, .. } => part_size(streams, rest.as_ref()),
+            Self::Add { streams, meta, .. } => chunk_size(streams, meta.as_ref()),
             _ => 0,
         };
         FIXED + content
@@ -189,13 +189,13 @@ impl Journal {
 }
 
 #[derive(Debug)]
-pub(crate) struct Log {
+pub(crate) struct Recorder {
     pub(super) journal: Arc<Journal>,
     pub(super) copy: CopyId,
     pub(super) round: u32,
 }
 
-impl Log {
+impl Recorder {
     /// Records a copy from its present state on. `before` are its records so far, which end.
     pub fn begin(
         journal: &Arc<Journal>,
@@ -205,7 +205,7 @@ impl Log {
     ) -> Self {
         let copy = journal.last_copy.fetch_add(1, Ordering::Relaxed) + 1;
         let begin = std::iter::once(Change::Begin(partition)).chain(state);
-        let end = before.map(|log| (log.copy, Change::End));
+        let end = before.map(|recorder| (recorder.copy, Change::End));
         let changes = begin.map(|change| (copy, change)).chain(end);
         Self {
             round: journal.add(None, changes).unwrap_or_default(),

@@ -12,7 +12,7 @@ pub type Millis = u64;
 
 /// Memory of an inbox or room without its messages, in bytes.
 pub const STREAM_BYTES: usize = 300;
-/// Memory of a kept message without its sender, id and body, in bytes.
+/// Memory of a stored message without its sender, id and body, in bytes.
 pub const ENTRY_BYTES: usize = 180;
 /// Memory of an id by which a repeat is recognised, in bytes.
 pub const ID_BYTES: usize = 60;
@@ -82,9 +82,9 @@ pub struct StreamLimits {
     /// Maximum number of unread messages.
     pub waiting_max: usize,
     pub waiting_bytes_max: usize,
-    /// Maximum number of read messages that are kept. Up to 1/64 more wait until they are dropped together.
+    /// Maximum number of read messages that are stored. Up to 1/64 more wait until they are dropped together.
     pub read_max: usize,
-    /// Maximum size of all read messages that are kept, in bytes. Up to 1/64 more wait, too.
+    /// Maximum size of all read messages that are stored, in bytes. Up to 1/64 more wait, too.
     pub read_bytes_max: usize,
     /// Age at which a message is dropped, read or not.
     pub age_max_ms: Millis,

@@ -4,12 +4,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::budget::{Budget, Usage};
-use super::history::{Branch, History, Number, Offset, Process};
-use super::journal::{Change, Journal, Log};
+use super::history::{Ballot, Branch, History, Offset, Process};
+use super::journal::{Change, Journal, Recorder};
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::Operation;
-use super::snapshot::{Rest, StreamState};
+use super::snapshot::{SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
 use crate::id::{StreamKey, UserId};
 use crate::ring::PartitionId;
@@ -39,7 +39,7 @@ pub(super) struct Accepted {
 }
 
 #[derive(Debug)]
-pub struct Copy {
+pub struct PartitionLog {
     /// Process that writes to this copy.
     pub owner: Process,
     pub branch: Branch,
@@ -54,11 +54,11 @@ pub struct Copy {
     /// random and the keys are digests.
     pub(super) ids: HashMap<MessageKey, Accepted, foldhash::fast::RandomState>,
     pub(crate) budget: Arc<Budget>,
-    /// `None` if the copy is not kept on disk.
-    pub(crate) log: Option<Log>,
+    /// `None` if the copy is not stored on disk.
+    pub(crate) recorder: Option<Recorder>,
 }
 
-impl Copy {
+impl PartitionLog {
     pub fn new(owner: Process, budget: &Arc<Budget>) -> Self {
         Self {
             owner,
@@ -69,7 +69,7 @@ impl Copy {
             horizon: 0,
             ids: HashMap::default(),
             budget: Arc::clone(budget),
-            log: None,
+            recorder: None,
         }
     }
 
@@ -142,11 +142,16 @@ impl Copy {
         let content = Change::Add {
             now,
             streams,
-            rest: Some(self.rest(0)),
+            meta: Some(self.snapshot_meta(0)),
             has_all: true,
         };
         let state = [self.head(), content];
-        self.log = Some(Log::begin(journal, partition, state, self.log.as_ref()));
+        self.recorder = Some(Recorder::begin(
+            journal,
+            partition,
+            state,
+            self.recorder.as_ref(),
+        ));
     }
 
     fn head(&self) -> Change {
@@ -157,29 +162,29 @@ impl Copy {
         }
     }
 
-    /// Adds a change to the journal, if the copy is kept on disk.
-    fn note(&self, change: impl FnOnce() -> Change) {
-        if let Some(log) = &self.log {
-            log.add(change());
+    /// Adds a change to the journal, if the copy is stored on disk.
+    fn record_change(&self, change: impl FnOnce() -> Change) {
+        if let Some(recorder) = &self.recorder {
+            recorder.add(change());
         }
     }
 
     /// Starts an epoch of this owner. `lossy` marks it as *after a loss*.
-    pub(crate) fn open(&mut self, number: Number, lossy: bool) {
-        self.owner = number.owner;
-        self.branch.history.open(number, lossy);
+    pub(crate) fn open(&mut self, ballot: Ballot, lossy: bool) {
+        self.owner = ballot.owner;
+        self.branch.history.open(ballot, lossy);
         self.fill();
     }
 
     /// Begins an empty epoch after a loss. The copy stays as it is.
-    pub(crate) fn mark_loss(&mut self, number: Number) {
-        self.branch.history.open(number, true);
-        self.note(|| self.head());
+    pub(crate) fn mark_loss(&mut self, ballot: Ballot) {
+        self.branch.history.open(ballot, true);
+        self.record_change(|| self.head());
     }
 
     pub(crate) fn fill(&mut self) {
         self.branch.fill();
-        self.note(|| self.head());
+        self.record_change(|| self.head());
     }
 
     /// Begins to follow an owner. The copy lacks the operations after `whole` up to the end of the owner's history.
@@ -197,11 +202,11 @@ impl Copy {
             self.forks.push(old);
         }
         self.owner = owner;
-        self.note(|| self.head());
+        self.record_change(|| self.head());
     }
 
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
-        self.note(|| Change::Apply(now, operation.clone()));
+        self.record_change(|| Change::Apply(now, operation.clone()));
         let is_complete = self.is_complete();
         let epoch = self.branch.history.0.last_mut();
         let epoch = epoch.expect("an open copy has an epoch");
@@ -272,7 +277,7 @@ impl Copy {
             } => {
                 self.raise_floors(missing, at);
                 // An incomplete copy may lack messages of these branches that the owner already had, and an id without
-                // its message would keep the message from being merged. `Rest` brings both.
+                // its message would keep the message from being merged. `SnapshotMeta` brings both.
                 if is_complete {
                     self.forks.extend(branches.iter().cloned());
                     for id in ids {
@@ -425,36 +430,36 @@ impl Copy {
     }
 
     /// Returns everything except the streams. Ids are included only if their messages came after `since`.
-    pub fn rest(&self, since: Offset) -> Rest {
+    pub fn snapshot_meta(&self, since: Offset) -> SnapshotMeta {
         let ids = self.ids.iter().filter(|(_, accepted)| accepted.at > since);
         let floors = self.floors.iter().map(|(hash, floor)| (*hash, *floor));
-        let mut rest = Rest {
+        let mut meta = SnapshotMeta {
             streams: self.streams().map(|(key, _)| stream_hash(key)).collect(),
             floors: floors.collect(),
             horizon: self.horizon,
             ids: ids.map(|(key, accepted)| (*key, accepted.at)).collect(),
             forks: self.forks.clone(),
         };
-        rest.streams.sort_unstable();
-        rest.ids.sort_unstable();
-        rest.floors.sort_unstable();
-        rest
+        meta.streams.sort_unstable();
+        meta.ids.sort_unstable();
+        meta.floors.sort_unstable();
+        meta
     }
 
-    /// Adds a part of another node's copy. `rest` removes streams that the other node does not have. It comes with the
-    /// first part, so that both copies treat new streams alike from then on, and again with the last one.
+    /// Adds a chunk of another node's copy. `meta` removes streams that the other node does not have. It comes with the
+    /// first chunk, so that both copies treat new streams alike from then on, and again with the last one.
     /// Ids and forks are taken over only if `has_all`, because messages may be missing before.
     pub(crate) fn add(
         &mut self,
         now: Millis,
         streams: Vec<StreamState>,
-        rest: Option<Rest>,
+        meta: Option<SnapshotMeta>,
         has_all: bool,
     ) {
-        self.note(|| Change::Add {
+        self.record_change(|| Change::Add {
             now,
             streams: streams.clone(),
-            rest: rest.clone(),
+            meta: meta.clone(),
             has_all,
         });
         for state in streams {
@@ -469,10 +474,10 @@ impl Copy {
             self.take_floor(&state.key);
             self.insert(state.key, stream);
         }
-        let Some(rest) = rest else {
+        let Some(meta) = meta else {
             return;
         };
-        let there: HashSet<StreamHash> = rest.streams.into_iter().collect();
+        let there: HashSet<StreamHash> = meta.streams.into_iter().collect();
         let keys = self.streams().map(|(key, _)| key);
         let gone = keys.filter(|key| !there.contains(&stream_hash(key)));
         let gone: Vec<StreamKey> = gone.cloned().collect();
@@ -482,18 +487,18 @@ impl Copy {
         let before = self.floors.len();
         // Streams that are still to come keep the floor that they had here.
         self.floors.retain(|hash, _| there.contains(hash));
-        self.floors.extend(rest.floors);
+        self.floors.extend(meta.floors);
         (self.budget).replace(floors(before), floors(self.floors.len()));
-        self.horizon = rest.horizon;
+        self.horizon = meta.horizon;
         if !has_all {
             return;
         }
-        for (key, offset) in rest.ids {
+        for (key, offset) in meta.ids {
             if !self.ids.contains_key(&key) {
                 self.remember(key, offset, Author::UNKNOWN);
             }
         }
-        self.forks = rest.forks;
+        self.forks = meta.forks;
     }
 
     /// Returns this copy without everything after its gap, so that it can become the owner's.
@@ -531,13 +536,13 @@ impl Copy {
     }
 }
 
-impl Drop for Copy {
+impl Drop for PartitionLog {
     /// Releases the memory, also in the accounts of authors, and the space on disk.
     fn drop(&mut self) {
         self.streams().for_each(|(key, it)| self.release(key, it));
         self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
-        self.note(|| Change::End);
+        self.record_change(|| Change::End);
     }
 }
 

@@ -7,13 +7,13 @@ use std::collections::{HashMap, HashSet};
 use indexmap::IndexMap;
 
 use super::history::{Branch, Offset, Position, covers};
-use super::log::{Accepted, Copy};
+use super::log::{Accepted, PartitionLog};
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::Operation;
 use super::stream::Entry;
 use crate::id::StreamKey;
 
-impl Copy {
+impl PartitionLog {
     /// Returns the last offset up to which this copy has nothing new for a copy with the branches `known`, its main one
     /// first. Returns `None` if this copy has nothing new at all.
     pub(crate) fn new_after(&self, known: &[Branch]) -> Option<Offset> {
@@ -80,7 +80,7 @@ impl Copy {
 
     /// Returns the operations that complete the merge of `other`, after its messages: read positions, floors, ids and
     /// branches. `known` are the branches that this copy had before the merge.
-    pub(crate) fn missing_rest(&self, known: &[Branch], other: &Self) -> Vec<Operation> {
+    pub(crate) fn missing_meta(&self, known: &[Branch], other: &Self) -> Vec<Operation> {
         let Some(common) = other.new_after(known) else {
             return Vec::new();
         };

@@ -9,7 +9,7 @@ use ring::digest::{Context, SHA256};
 use super::limits::{Author, ENTRY_BYTES, STREAM_BYTES};
 use crate::id::{StreamKey, UserId};
 
-/// A kept message, without its place in a stream. A clone copies no text.
+/// A stored message, without its place in a stream. A clone copies no text.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Message {
     /// Sender, message id and body, one after the other.

@@ -1,7 +1,7 @@
 //! Reads the committed messages of a stream.
 
 use super::history::{Offset, Position};
-use super::log::Copy;
+use super::log::PartitionLog;
 use super::message::Message;
 use super::resume::Resumed;
 use super::stream::Stream;
@@ -9,7 +9,7 @@ use super::stream::Stream;
 /// A stream that this node serves to readers.
 #[derive(Debug, Clone, Copy)]
 pub struct Served<'a> {
-    pub copy: &'a Copy,
+    pub copy: &'a PartitionLog,
     pub stream: Option<&'a Stream>,
     /// Last offset that readers may see.
     pub committed: Offset,

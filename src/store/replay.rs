@@ -6,9 +6,9 @@ use std::sync::atomic::Ordering;
 
 use super::budget::Budget;
 use super::history::Process;
-use super::journal::{Change, Changes, CopyId, Journal, Log};
+use super::journal::{Change, Changes, CopyId, Journal, Recorder};
 use super::limits::Millis;
-use super::log::Copy;
+use super::log::PartitionLog;
 use crate::ring::PartitionId;
 
 /// Makes the copies again from their changes.
@@ -17,7 +17,7 @@ pub struct Replay {
     journal: Arc<Journal>,
     budget: Arc<Budget>,
     clock: u64,
-    copies: BTreeMap<CopyId, (PartitionId, Copy)>,
+    copies: BTreeMap<CopyId, (PartitionId, PartitionLog)>,
 }
 
 impl Replay {
@@ -37,7 +37,7 @@ impl Replay {
         for (id, change) in changes.all {
             self.journal.last_copy.fetch_max(id, Ordering::Relaxed);
             if let Change::Begin(partition) = change {
-                let copy = Copy::new(Process::default(), &self.budget);
+                let copy = PartitionLog::new(Process::default(), &self.budget);
                 self.copies.insert(id, (partition, copy));
                 continue;
             }
@@ -58,19 +58,19 @@ impl Replay {
                 Change::Add {
                     now: at,
                     streams,
-                    rest,
+                    meta,
                     has_all,
-                } => copy.add(now(at), streams, rest, has_all),
+                } => copy.add(now(at), streams, meta, has_all),
                 Change::End => _ = self.copies.remove(&id),
             }
         }
     }
 
     /// Returns all copies that have not ended. Their next changes are recorded.
-    pub fn end(self) -> BTreeMap<PartitionId, Vec<Copy>> {
-        let mut all: BTreeMap<PartitionId, Vec<Copy>> = BTreeMap::new();
+    pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
+        let mut all: BTreeMap<PartitionId, Vec<PartitionLog>> = BTreeMap::new();
         for (id, (partition, mut copy)) in self.copies {
-            copy.log = Some(Log {
+            copy.recorder = Some(Recorder {
                 journal: Arc::clone(&self.journal),
                 copy: id,
                 round: self.journal.round(),

@@ -1,7 +1,7 @@
 //! Finds the place from which a client reads on, and whether it has missed messages.
 
-use super::history::{Branch, History, Number, Offset, Position};
-use super::log::Copy;
+use super::history::{Ballot, Branch, History, Offset, Position};
+use super::log::PartitionLog;
 use super::stream::Entry;
 use crate::id::StreamKey;
 
@@ -47,7 +47,7 @@ pub const OFFSET_END: Offset = 1 << 53;
 impl Resume {
     /// Converts a client's position. [`is_epoch`] must hold for `epoch`, and `offset` must be below [`OFFSET_END`].
     pub fn given(epoch: &str, offset: Offset) -> Self {
-        match Number::parse(epoch) {
+        match Ballot::parse(epoch) {
             Some(epoch) => Self::After(Position { epoch, offset }),
             None => Self::Unknown,
         }
@@ -68,7 +68,7 @@ pub fn is_epoch(text: &str) -> bool {
     (1..=64).contains(&text.len()) && text.bytes().all(is_allowed)
 }
 
-impl Copy {
+impl PartitionLog {
     /// Returns the last committed offset that a client with this position has read.
     pub(crate) fn read_at(
         &self,

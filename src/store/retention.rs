@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use super::history::Offset;
 use super::limits::{FLOOR_BYTES, Millis, StreamLimits};
-use super::log::Copy;
+use super::log::PartitionLog;
 use super::operation::Operation;
 use crate::id::StreamKey;
 
@@ -59,7 +59,7 @@ impl Retention {
     pub fn sweep(
         &mut self,
         now: Millis,
-        copy: &Copy,
+        copy: &PartitionLog,
         committed: Offset,
         policy: &RetentionPolicy,
         limits: impl Fn(&StreamKey) -> StreamLimits,
@@ -104,7 +104,7 @@ struct Marks(VecDeque<(Millis, Offset)>);
 
 impl Marks {
     /// Returns the times of the messages in a copy that another node has owned so far.
-    fn of(copy: &Copy, age: Millis) -> Self {
+    fn of(copy: &PartitionLog, age: Millis) -> Self {
         let entries = copy.streams().flat_map(|(_, stream)| stream.after(0));
         let mut marks: Vec<_> = entries.map(|entry| (entry.offset, entry.at_ms)).collect();
         marks.sort_unstable();
@@ -130,12 +130,12 @@ mod tests {
     use super::*;
     use crate::auth::access::WhenFull;
     use crate::id::UserId;
-    use crate::store::{Message, Number, Process};
+    use crate::store::{Ballot, Message, Process};
 
     #[test]
     fn a_new_owner_knows_the_age_of_the_messages() {
-        let mut copy = Copy::new(Process::default(), &Arc::default());
-        copy.open(Number::after(0, Process::default()), false);
+        let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+        copy.open(Ballot::after(0, Process::default()), false);
         let user = UserId::new("alice").unwrap();
         let inbox = StreamKey::from(&user);
         // The message at offset n is from second n.

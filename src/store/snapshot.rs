@@ -30,7 +30,7 @@ impl StreamState {
 
 /// Everything in a copy except its streams.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Rest {
+pub struct SnapshotMeta {
     pub streams: Vec<StreamHash>,
     pub floors: Vec<(StreamHash, Offset)>,
     /// Floor of all other streams.
@@ -41,10 +41,10 @@ pub struct Rest {
     pub forks: Vec<Branch>,
 }
 
-/// Returns the approximate size of a part of a copy in memory and on the wire, in bytes.
-pub(crate) fn part_size(streams: &[StreamState], rest: Option<&Rest>) -> usize {
-    let rest = rest.map_or(0, |rest| {
-        8 * rest.streams.len() + 16 * rest.floors.len() + 24 * rest.ids.len()
+/// Returns the approximate size of a chunk of a copy in memory and on the wire, in bytes.
+pub(crate) fn chunk_size(streams: &[StreamState], meta: Option<&SnapshotMeta>) -> usize {
+    let meta = meta.map_or(0, |meta| {
+        8 * meta.streams.len() + 16 * meta.floors.len() + 24 * meta.ids.len()
     });
-    rest + streams.iter().map(StreamState::size).sum::<usize>()
+    meta + streams.iter().map(StreamState::size).sum::<usize>()
 }

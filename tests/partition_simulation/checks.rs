@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 
 use ringpost::partition::Partition;
-use ringpost::store::{Copy, Process as Id};
+use ringpost::store::{PartitionLog, Process as Id};
 
 use super::clients::{MessageId, Sent, messages_in};
 use super::difference::difference;
@@ -42,15 +42,15 @@ impl World {
             self.fail(format!("too few copies: {id:?} {copies}"));
         }
         // A newer owner may have removed a copy after its node acknowledged the message to the old owner.
-        let number = |process: &Process| {
+        let ballot = |process: &Process| {
             process.partitions[partition]
                 .config()
-                .map(|config| config.number)
+                .map(|config| config.ballot)
         };
-        let newest = self.processes.values().map(number).max().flatten();
+        let newest = self.processes.values().map(ballot).max().flatten();
         // If a message was dropped before its receipt, new replicas may lack even its id.
         let is_gone = self.dropped.contains(&id);
-        if !is_gone && holders.len() < copies && newest <= number(&self.processes[&node.id]) {
+        if !is_gone && holders.len() < copies && newest <= ballot(&self.processes[&node.id]) {
             self.fail(format!(
                 "receipt names too many copies: {id:?} {copies}, held by {holders:?}"
             ));
@@ -81,7 +81,7 @@ impl World {
     }
 
     /// Checks that every accepted message is in some copy.
-    pub fn check_kept(&mut self) {
+    pub fn check_stored(&mut self) {
         let has_disks = self.sync.is_some();
         if has_disks && self.processes.len() < self.nodes {
             // The missing nodes will return with the messages on their disks.
@@ -105,7 +105,7 @@ impl World {
 
     pub fn check(&mut self) {
         if self.now % 2_000_000 < 100_000 {
-            self.check_kept();
+            self.check_stored();
         }
         let living = self.live_ids();
         let is_noticed = |process: &Process| {
@@ -190,7 +190,7 @@ impl World {
             let processes = self.processes.values();
             let holders = processes
                 .filter_map(|process| Some((process.id, process.partitions[partition].copy()?)));
-            let holders: Vec<(Id, &Copy)> = holders.collect();
+            let holders: Vec<(Id, &PartitionLog)> = holders.collect();
             let owners = self
                 .processes
                 .values()
@@ -229,7 +229,7 @@ impl World {
                 let client = &clients[id.client];
                 client.partition == reader.partition && client.stream == reader.stream
             });
-            // `check_kept` does not check while a node is away, and a drained node does not return.
+            // `check_stored` does not check while a node is away, and a drained node does not return.
             let mut missed = mine.filter(|(id, sent)| {
                 let is_unwritten = is_unwritten(self.sync, &self.deaths, sent);
                 let may_be_lost = sent.is_gone || is_unwritten && !held.contains(id);

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringpost::id::{StreamKey, UserId};
 use ringpost::link::Outcome;
 use ringpost::store::{
-    Copy, Entry, Message, MessageKey, Operation, Position, Process as Id, Resume,
+    Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume,
 };
 
 use super::checks::is_unwritten;
@@ -41,7 +41,7 @@ pub fn stream(number: u64) -> StreamKey {
 }
 
 pub fn messages_in<'a>(
-    copy: &'a Copy,
+    copy: &'a PartitionLog,
     stream: &StreamKey,
 ) -> impl Iterator<Item = MessageId> + use<'a> {
     let stream = copy.stream(stream).into_iter();

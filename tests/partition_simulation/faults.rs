@@ -114,7 +114,7 @@ impl World {
             .map(|process| &process.partitions[partition]);
         let config = machines.find(|machine| machine.is_owner())?.config()?;
         let replicas = config.replicas.iter().map(|replica| replica.node.id);
-        Some((config.number.owner.id, replicas.collect()))
+        Some((config.ballot.owner.id, replicas.collect()))
     }
 
     /// Breaks an owner's connections to its replicas and pauses the owner until another node takes over. Then the old
@@ -196,6 +196,6 @@ impl World {
         self.bury(process);
         let delay = self.rng.below(10_000_000);
         self.after(delay, Event::Start(id));
-        self.check_kept();
+        self.check_stored();
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use ringpost::link;
-use ringpost::partition::{Config, Members, Output, Partition, ReplicaMessage, Step};
+use ringpost::partition::{Configuration, Members, Output, Partition, ReplicaMessage, Step};
 use ringpost::ring::PartitionId;
 use ringpost::store::{Budget, Changes, Journal, Operation, Position, Process as Id, Replay};
 
@@ -128,7 +128,7 @@ pub struct Process {
     ticked: Micros,
     pub view: View,
     min_copies: usize,
-    part_bytes: usize,
+    chunk_bytes: usize,
 }
 
 impl Disk {
@@ -158,7 +158,7 @@ impl Process {
                 .map_or(&[], Vec::as_slice),
             replicas: self.view.replicas.max(1),
             min_copies: self.min_copies,
-            part_bytes: self.part_bytes,
+            chunk_bytes: self.chunk_bytes,
         }
     }
 }
@@ -237,7 +237,7 @@ pub struct World {
     pub latency: Micros,
     /// Maximum wait for a part of a copy while other partitions are copied.
     copying: Micros,
-    part_bytes: usize,
+    chunk_bytes: usize,
     /// One in this many messages drops all earlier ones of its stream, so that streams become empty and fill again.
     pub drops: Option<u64>,
 }
@@ -248,11 +248,11 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
     let latency = rng.pick(&[1500, 1500, 20_000, 200_000]).expect("not empty");
     let copying = rng.pick(&[2000, 100_000, 3_000_000]).expect("not empty");
     let min_copies = rng.pick(&[1, 1, 2]).expect("not empty");
-    let part_bytes = rng.pick(&[50, 500, 65_536]).expect("not empty");
+    let chunk_bytes = rng.pick(&[50, 500, 65_536]).expect("not empty");
     let mut world = World {
         latency,
         copying,
-        part_bytes,
+        chunk_bytes,
         drops: rng.pick(&[None, None, None, Some(1), Some(5)]).flatten(),
         may_reorder: rng.one_in(2),
         rng,
@@ -364,7 +364,7 @@ impl World {
                 .map(|(number, mut partition)| {
                     let number = PartitionId(u16::try_from(number).expect("small"));
                     let copies = copies.remove(&number).unwrap_or_default();
-                    partition.keep(&journal, number, copies, has_loss);
+                    partition.attach_journal(&journal, number, copies, has_loss);
                     partition
                 })
                 .collect();
@@ -384,7 +384,7 @@ impl World {
             ticked: self.now,
             view: View::default(),
             min_copies: self.min_copies,
-            part_bytes: self.part_bytes,
+            chunk_bytes: self.chunk_bytes,
         };
         self.processes.insert(id.id, process);
         for other in self.ids() {
@@ -537,7 +537,7 @@ impl World {
             return;
         };
         let mut cost = match &item {
-            Item::Message(_, _, ReplicaMessage::Part(_)) => 2000,
+            Item::Message(_, _, ReplicaMessage::Snapshot(_)) => 2000,
             Item::Tick => 200,
             _ => 20,
         };
@@ -591,7 +591,7 @@ impl World {
             }
             Item::NextPart(partition, to) => {
                 self.change(id, partition, |p, step| {
-                    p.next_part(step, to);
+                    p.next_chunk(step, to);
                 });
             }
             Item::Written(partition, through) => {
@@ -728,7 +728,7 @@ impl World {
                         None => self.transmit(id.id, to, Item::Message(partition, id, message)),
                     }
                 }
-                Output::WantsPart(to) => {
+                Output::WantsChunk(to) => {
                     // Partitions without an owner are copied first. They wait only for parts that are already on their
                     // way.
                     let has_owner = self.processes[&id.id].partitions[partition]
@@ -827,8 +827,8 @@ impl World {
     fn log_owner(
         &self,
         (id, partition): (Id, usize),
-        before: Option<&Config>,
-        after: Option<&Config>,
+        before: Option<&Configuration>,
+        after: Option<&Configuration>,
     ) {
         if before != after {
             self.log(|| match after {

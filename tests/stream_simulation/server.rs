@@ -10,7 +10,7 @@ use ringpost::auth::login::Principal;
 use ringpost::id::{StreamKey, UserId};
 use ringpost::protocol::{Qos, Recipient, Send};
 use ringpost::router::{Batches, FEED_BYTES, Router, SessionConfig, Taken};
-use ringpost::store::{Copy, Resume};
+use ringpost::store::{PartitionLog, Resume};
 use ringpost::websocket::frame;
 
 use super::client::Say;
@@ -24,7 +24,11 @@ pub fn user_id(user: usize) -> UserId {
 }
 
 /// Passes this node's copy of the stream's partition to `look`, if this node is the owner.
-pub fn owned<R>(router: &Router, key: &StreamKey, look: impl FnOnce(&Copy) -> R) -> Option<R> {
+pub fn owned<R>(
+    router: &Router,
+    key: &StreamKey,
+    look: impl FnOnce(&PartitionLog) -> R,
+) -> Option<R> {
     let partition = router.topology().view.partition(key.as_str());
     router.look_at(partition, |machine| {
         machine.copy().filter(|_| machine.is_owner()).map(look)

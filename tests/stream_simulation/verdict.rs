@@ -1,6 +1,6 @@
 //! Checks after the last fault.
 
-use ringpost::store::Copy;
+use ringpost::store::PartitionLog;
 
 use super::gossip::node_id;
 use super::ledger::Target;
@@ -100,7 +100,7 @@ impl World {
                     }
                     let rooms = machine.copy().filter(|_| machine.is_owner()).into_iter();
                     let mut rooms = rooms
-                        .flat_map(Copy::streams)
+                        .flat_map(PartitionLog::streams)
                         .filter(|(key, _)| key.is_room());
                     if let Some((room, _)) = rooms.find(|(_, stream)| stream.waiting().messages > 0)
                     {

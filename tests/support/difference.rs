@@ -1,16 +1,16 @@
 //! Compares copies of a partition that should be equal.
 
-use ringpost::store::{Copy, StreamState};
+use ringpost::store::{PartitionLog, StreamState};
 
 /// Returns the first difference between two copies. Times are ignored.
-pub fn difference(one: &Copy, other: &Copy) -> Option<String> {
-    let rest = |copy: &Copy| (copy.owner, copy.branch.clone(), copy.rest(0));
-    let (mine, theirs) = (rest(one), rest(other));
+pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
+    let meta = |copy: &PartitionLog| (copy.owner, copy.branch.clone(), copy.snapshot_meta(0));
+    let (mine, theirs) = (meta(one), meta(other));
     if mine != theirs {
         return Some(format!("{mine:?} {theirs:?}"));
     }
-    // The rest names all streams, so both copies have the same ones.
-    let streams = |copy: &Copy| {
+    // The metadata names all streams, so both copies have the same ones.
+    let streams = |copy: &PartitionLog| {
         let all = copy.streams().filter_map(|(key, _)| copy.state_of(0, key));
         let mut streams: Vec<StreamState> = all.collect();
         streams.sort_unstable_by(|one, next| one.key.cmp(&next.key));

@@ -5,11 +5,11 @@ use crate::link::{
     Answer, Append, Delivery, Envelope, InboxReport, Outcome, Question, Registration, Removal,
     Reply, Request, Traced, UserReport, UserSession,
 };
-use crate::partition::{Config, Part, Replica, ReplicaMessage, Report};
+use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Branch, Change, Changes, Entry, Epoch, Eviction, History, Message, Number, Offset, Operation,
-    Position, Process, Rest, Resume, StreamHash, StreamHistory, StreamState,
+    Ballot, Branch, Change, Changes, Entry, Epoch, Eviction, History, Message, Offset, Operation,
+    Position, Process, Resume, SnapshotMeta, StreamHash, StreamHistory, StreamState,
 };
 use crate::subscriptions::roster::{RosterPage, Standing};
 use crate::util::trace::TraceContext;
@@ -29,16 +29,16 @@ pub fn room(name: &str) -> StreamKey {
     StreamKey::Room(RoomName::new(name).unwrap())
 }
 
-pub fn number(round: u32) -> Number {
+pub fn ballot(round: u32) -> Ballot {
     let owner = Process {
         started_ms: 1_732_350_000_123,
         id: 0xfedc_ba98,
     };
-    Number { round, owner }
+    Ballot { round, owner }
 }
 
 pub fn position(offset: Offset) -> Position {
-    let epoch = number(3);
+    let epoch = ballot(3);
     Position { epoch, offset }
 }
 
@@ -326,7 +326,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
 
 pub fn branch() -> Branch {
     let epoch = |round, first, last| Epoch {
-        id: number(round),
+        id: ballot(round),
         first,
         last,
         lossy: round == 4,
@@ -339,14 +339,14 @@ pub fn branch() -> Branch {
     }
 }
 
-pub fn config() -> Config {
+pub fn config() -> Configuration {
     let replica = |round, is_complete| Replica {
-        node: number(round).owner,
+        node: ballot(round).owner,
         is_complete,
     };
-    Config {
-        number: number(7),
-        root: number(1),
+    Configuration {
+        ballot: ballot(7),
+        root: ballot(1),
         replicas: vec![replica(1, true), replica(2, false)],
     }
 }
@@ -364,9 +364,9 @@ pub fn stream() -> StreamState {
     }
 }
 
-pub fn rest() -> Rest {
+pub fn meta() -> SnapshotMeta {
     let key = message().key(&inbox("bob"));
-    Rest {
+    SnapshotMeta {
         streams: vec![StreamHash(1), StreamHash(u64::MAX)],
         floors: vec![(StreamHash(7), 16)],
         horizon: 15,
@@ -378,14 +378,14 @@ pub fn rest() -> Rest {
 /// Returns an entry of the journal with every kind of change.
 pub fn changes() -> Changes {
     let head = Change::Head {
-        owner: number(7).owner,
+        owner: ballot(7).owner,
         branch: branch(),
         forks: vec![branch()],
     };
     let add = Change::Add {
         now: 2000,
         streams: vec![stream()],
-        rest: Some(rest()),
+        meta: Some(meta()),
         has_all: true,
     };
     let apply = Change::Apply(2001, Operation::Barrier);
@@ -466,13 +466,13 @@ fn control() -> Vec<ReplicaMessage> {
             config: config(),
             known: vec![branch(), Branch::default()],
         },
-        ReplicaMessage::Ask {
-            number: number(8),
+        ReplicaMessage::Prepare {
+            ballot: ballot(8),
             newest: Some(config()),
             known: vec![branch()],
         },
         ReplicaMessage::Report(Report {
-            promised: number(0),
+            promised: ballot(0),
             newest: Some(config()),
             branch: Some(branch()),
             has_more: true,
@@ -480,22 +480,22 @@ fn control() -> Vec<ReplicaMessage> {
         }),
         fetch(Vec::new()),
         fetch(vec![Branch::default(), branch()]),
-        ReplicaMessage::Part(Part {
+        ReplicaMessage::Snapshot(SnapshotChunk {
             id: 3,
             branch: Some(branch()),
             end: 301,
             streams: vec![stream()],
-            rest: Some(rest()),
+            meta: Some(meta()),
             is_last: true,
         }),
         ReplicaMessage::Follow {
-            number: number(7),
+            ballot: ballot(7),
             known: vec![branch()],
             whole: 8,
             at_once: true,
         },
         ReplicaMessage::Remove {
-            number: number(7),
+            ballot: ballot(7),
             known: vec![branch()],
         },
     ]

@@ -54,12 +54,12 @@ impl Wire for Change {
             Self::Add {
                 now,
                 streams,
-                rest,
+                meta,
                 has_all,
             } => Kind::Add(change::Add {
                 now_ms: now,
                 streams: streams.into_proto(),
-                meta: rest.map(Wire::into_proto),
+                meta: meta.map(Wire::into_proto),
                 has_all,
             }),
             Self::End => Kind::End(proto::Empty {}),
@@ -78,7 +78,7 @@ impl Wire for Change {
             Kind::Add(it) => Self::Add {
                 now: number(it.now_ms)?,
                 streams: Vec::from_proto(it.streams)?,
-                rest: optional(it.meta)?,
+                meta: optional(it.meta)?,
                 has_all: it.has_all,
             },
             Kind::End(_) => Self::End,

@@ -3,7 +3,7 @@
 use super::field::{ensure, number, optional, required};
 use super::proto::replication::{self, Kind};
 use super::{Wire, WireError, proto};
-use crate::partition::{Config, Part, Replica, ReplicaMessage, Report};
+use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 
 impl Wire for ReplicaMessage {
     type Proto = Kind;
@@ -14,12 +14,12 @@ impl Wire for ReplicaMessage {
                 config: Some(config.into_proto()),
                 known: known.into_proto(),
             }),
-            Self::Ask {
-                number,
+            Self::Prepare {
+                ballot,
                 newest,
                 known,
             } => Kind::Prepare(replication::Prepare {
-                ballot: Some(number.into_proto()),
+                ballot: Some(ballot.into_proto()),
                 newest: newest.map(Wire::into_proto),
                 known: known.into_proto(),
             }),
@@ -28,14 +28,14 @@ impl Wire for ReplicaMessage {
                 id,
                 known: known.into_proto(),
             }),
-            Self::Part(chunk) => Kind::SnapshotChunk(chunk.into_proto()),
+            Self::Snapshot(chunk) => Kind::SnapshotChunk(chunk.into_proto()),
             Self::Follow {
-                number,
+                ballot,
                 known,
                 whole,
                 at_once,
             } => Kind::Follow(replication::Follow {
-                ballot: Some(number.into_proto()),
+                ballot: Some(ballot.into_proto()),
                 known: known.into_proto(),
                 whole,
                 at_once,
@@ -58,8 +58,8 @@ impl Wire for ReplicaMessage {
                 offset,
                 is_complete,
             }),
-            Self::Remove { number, known } => Kind::Remove(replication::Remove {
-                ballot: Some(number.into_proto()),
+            Self::Remove { ballot, known } => Kind::Remove(replication::Remove {
+                ballot: Some(ballot.into_proto()),
                 known: known.into_proto(),
             }),
         }
@@ -71,8 +71,8 @@ impl Wire for ReplicaMessage {
                 config: required(it.config)?,
                 known: Vec::from_proto(it.known)?,
             },
-            Kind::Prepare(it) => Self::Ask {
-                number: required(it.ballot)?,
+            Kind::Prepare(it) => Self::Prepare {
+                ballot: required(it.ballot)?,
                 newest: optional(it.newest)?,
                 known: Vec::from_proto(it.known)?,
             },
@@ -81,9 +81,9 @@ impl Wire for ReplicaMessage {
                 id: it.id,
                 known: Vec::from_proto(it.known)?,
             },
-            Kind::SnapshotChunk(chunk) => Self::Part(Wire::from_proto(chunk)?),
+            Kind::SnapshotChunk(chunk) => Self::Snapshot(Wire::from_proto(chunk)?),
             Kind::Follow(it) => Self::Follow {
-                number: required(it.ballot)?,
+                ballot: required(it.ballot)?,
                 known: Vec::from_proto(it.known)?,
                 whole: number(it.whole)?,
                 at_once: it.at_once,
@@ -99,7 +99,7 @@ impl Wire for ReplicaMessage {
                 is_complete: it.is_complete,
             },
             Kind::Remove(it) => Self::Remove {
-                number: required(it.ballot)?,
+                ballot: required(it.ballot)?,
                 known: Vec::from_proto(it.known)?,
             },
         })
@@ -130,7 +130,7 @@ impl Wire for Report {
     }
 }
 
-impl Wire for Part {
+impl Wire for SnapshotChunk {
     type Proto = replication::SnapshotChunk;
 
     fn into_proto(self) -> Self::Proto {
@@ -139,7 +139,7 @@ impl Wire for Part {
             branch: self.branch.map(Wire::into_proto),
             end: self.end,
             streams: self.streams.into_proto(),
-            meta: self.rest.map(Wire::into_proto),
+            meta: self.meta.map(Wire::into_proto),
             is_last: self.is_last,
         }
     }
@@ -150,18 +150,18 @@ impl Wire for Part {
             branch: optional(proto.branch)?,
             end: number(proto.end)?,
             streams: Vec::from_proto(proto.streams)?,
-            rest: optional(proto.meta)?,
+            meta: optional(proto.meta)?,
             is_last: proto.is_last,
         })
     }
 }
 
-impl Wire for Config {
+impl Wire for Configuration {
     type Proto = proto::Configuration;
 
     fn into_proto(self) -> Self::Proto {
         proto::Configuration {
-            ballot: Some(self.number.into_proto()),
+            ballot: Some(self.ballot.into_proto()),
             root: Some(self.root.into_proto()),
             replicas: self.replicas.into_proto(),
         }
@@ -169,12 +169,12 @@ impl Wire for Config {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let config = Self {
-            number: required(proto.ballot)?,
+            ballot: required(proto.ballot)?,
             root: required(proto.root)?,
             replicas: Vec::from_proto(proto.replicas)?,
         };
         ensure(
-            config.number.round > 0 && config.root.round > 0,
+            config.ballot.round > 0 && config.root.round > 0,
             "configuration",
         )?;
         Ok(config)

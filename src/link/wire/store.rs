@@ -10,8 +10,8 @@ use super::{Wire, WireError, proto};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    Branch, Entry, Epoch, History, Message, MessageKey, Number, Offset, Operation, Position,
-    Process, Rest, StreamHash, StreamState,
+    Ballot, Branch, Entry, Epoch, History, Message, MessageKey, Offset, Operation, Position,
+    Process, SnapshotMeta, StreamHash, StreamState,
 };
 
 /// Returns true if these offsets rise, and are between 1 and `end`.
@@ -114,7 +114,7 @@ impl Wire for Process {
     }
 }
 
-impl Wire for Number {
+impl Wire for Ballot {
     type Proto = proto::Ballot;
 
     fn into_proto(self) -> Self::Proto {
@@ -351,7 +351,7 @@ impl Wire for Entry {
     }
 }
 
-impl Wire for Rest {
+impl Wire for SnapshotMeta {
     type Proto = proto::SnapshotMeta;
 
     fn into_proto(self) -> Self::Proto {

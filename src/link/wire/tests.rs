@@ -6,18 +6,19 @@ use proptest::prelude::*;
 use prost::Message as _;
 
 use super::examples::{
-    branch, changes, config, delivery, envelope, inbox, message, number, position, replicas,
-    replies, requests, rest, stream, user,
+    ballot, branch, changes, config, delivery, envelope, inbox, message, meta, position, replicas,
+    replies, requests, stream, user,
 };
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::{Answer, Append, Delivery, Envelope, Outcome, Registration, Reply, Request};
 use crate::membership::{Identity, Record};
-use crate::partition::{Config, ReplicaMessage};
+use crate::partition::{Configuration, ReplicaMessage};
 use crate::ring::view::{Member, MemberState};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
-    Branch, Changes, Entry, Message, Number, Operation, Process, Rest, StreamHash, StreamState,
+    Ballot, Branch, Changes, Entry, Message, Operation, Process, SnapshotMeta, StreamHash,
+    StreamState,
 };
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
@@ -158,8 +159,8 @@ fn bodies(request: &Request) -> Vec<&[u8]> {
                 });
                 messages.collect()
             }
-            ReplicaMessage::Part(part) => {
-                let entries = part.streams.iter().flat_map(|stream| &stream.entries);
+            ReplicaMessage::Snapshot(chunk) => {
+                let entries = chunk.streams.iter().flat_map(|stream| &stream.entries);
                 entries
                     .map(|entry| entry.message.body().as_bytes())
                     .collect()
@@ -247,8 +248,8 @@ fn invalid_requests_are_refused() {
     assert!(with(|it| it.leaving_ms = u64::MAX).is_err());
 
     let remove = |partition| {
-        let (number, known) = (number(7), Vec::new());
-        let message = ReplicaMessage::Remove { number, known };
+        let (ballot, known) = (ballot(7), Vec::new());
+        let message = ReplicaMessage::Remove { ballot, known };
         let request = Request::Replica(PartitionId(partition), Box::new(message));
         changed(request, |_| {})
     };
@@ -307,16 +308,16 @@ fn invalid_copies_are_refused() {
     assert!(with(|it| it.entries.reverse()).is_err());
     assert!(with(|it| it.entries[0] = Entry::new(0, 7, message(), &[])).is_err());
 
-    let with = |change: fn(&mut Rest)| changed(rest(), change);
+    let with = |change: fn(&mut SnapshotMeta)| changed(meta(), change);
     assert!(with(|_| {}).is_ok());
     assert!(with(|it| it.horizon = 1 << 53).is_err());
     assert!(with(|it| it.ids[0].1 = 1 << 53).is_err());
     assert!(with(|it| it.floors[0].0 = StreamHash(u64::MAX)).is_ok());
 
-    let with = |change: fn(&mut Config)| changed(config(), change);
+    let with = |change: fn(&mut Configuration)| changed(config(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.number = Number::ZERO).is_err());
-    assert!(with(|it| it.root = Number::ZERO).is_err());
+    assert!(with(|it| it.ballot = Ballot::ZERO).is_err());
+    assert!(with(|it| it.root = Ballot::ZERO).is_err());
 
     let with = |change: fn(&mut Branch)| changed(branch(), change);
     assert!(with(|_| {}).is_ok());
@@ -324,7 +325,7 @@ fn invalid_copies_are_refused() {
     assert!(with(|it| it.history.0[1].first = 9).is_err());
     assert!(with(|it| it.history.0[1].last = 7).is_err());
     assert!(with(|it| it.history.0.reverse()).is_err());
-    assert!(with(|it| it.history.0[0].id = Number::ZERO).is_err());
+    assert!(with(|it| it.history.0[0].id = Ballot::ZERO).is_err());
 }
 
 #[test]
@@ -333,8 +334,8 @@ fn an_epoch_given_by_a_client_may_have_any_value() {
         started_ms: u64::MAX,
         id: u32::MAX,
     };
-    let number = Number { round: 0, owner };
-    assert_eq!(decode(&encoded(&number)), Ok(number));
+    let ballot = Ballot { round: 0, owner };
+    assert_eq!(decode(&encoded(&ballot)), Ok(ballot));
 }
 
 fn node(id: &str) -> Member {

@@ -16,10 +16,10 @@ struct Cluster {
     views: BTreeMap<u32, Vec<Process>>,
     under_way: VecDeque<(Process, Process, ReplicaMessage)>,
     blocked: BTreeSet<(u32, u32)>,
-    /// True if parts of copies are lost.
+    /// True if chunks of copies are lost.
     copies_nothing: bool,
     min_copies: usize,
-    part_bytes: usize,
+    chunk_bytes: usize,
     /// Accepted messages, each with the number of copies in its receipt and the time.
     accepted: Vec<(Id, usize, Millis)>,
 }
@@ -39,7 +39,7 @@ impl Cluster {
             blocked: BTreeSet::new(),
             copies_nothing: false,
             min_copies: 1,
-            part_bytes: 64 * 1024,
+            chunk_bytes: 64 * 1024,
             accepted: Vec::new(),
         };
         (1..=nodes).for_each(|id| cluster.start(id));
@@ -95,16 +95,16 @@ impl Cluster {
             preference: &self.views[&id],
             replicas: 2,
             min_copies: self.min_copies,
-            part_bytes: self.part_bytes,
+            chunk_bytes: self.chunk_bytes,
         };
-        let (mut step, mut parts) = (Step::new(members), Step::new(members));
+        let (mut step, mut chunks) = (Step::new(members), Step::new(members));
         change(partition, &mut step);
         for output in &step.out {
-            if let Output::WantsPart(from) = output {
-                partition.next_part(&mut parts, *from);
+            if let Output::WantsChunk(from) = output {
+                partition.next_chunk(&mut chunks, *from);
             }
         }
-        for output in step.out.into_iter().chain(parts.out) {
+        for output in step.out.into_iter().chain(chunks.out) {
             match output {
                 Output::Settled {
                     to,
@@ -112,7 +112,7 @@ impl Cluster {
                     outcomes,
                 } if outcomes == [Outcome::Done] => self.accepted.push((to, copies, self.now)),
                 Output::Send { message, .. }
-                    if self.copies_nothing && matches!(message, ReplicaMessage::Part(_)) => {}
+                    if self.copies_nothing && matches!(message, ReplicaMessage::Snapshot(_)) => {}
                 Output::Send { to, message } => self.under_way.push_back((*me, to, message)),
                 _ => {}
             }
@@ -169,7 +169,7 @@ impl Cluster {
         });
     }
 
-    fn copy(&self, id: u32) -> &Copy {
+    fn copy(&self, id: u32) -> &PartitionLog {
         self.nodes[&id].1.copy().unwrap()
     }
 
@@ -229,7 +229,7 @@ fn a_partition_recovers_if_the_node_that_takes_over_dies() {
     let mut cluster = Cluster::new(4);
     cluster.send(1);
     cluster.run(100);
-    // n4 does not answer, so n2 asks and waits.
+    // n4 does not answer, so n2 campaigns and waits.
     cluster.blocked.insert((4, 2));
     cluster.kill(1);
     cluster.run(500);
@@ -246,7 +246,7 @@ fn a_new_node_waits_for_existing_copies_before_it_becomes_owner() {
     let mut cluster = Cluster::new(3);
     cluster.send(1);
     cluster.run(100);
-    // A new node asks before the others notice that the owner is dead.
+    // A new node campaigns before the others notice that the owner is dead.
     cluster.nodes.remove(&1);
     cluster.start(1);
     let live: Vec<Process> = cluster.nodes.values().map(|(node, _)| *node).collect();
@@ -263,11 +263,11 @@ fn a_member_that_notices_the_death_of_the_owner_later_is_asked_again() {
     let mut cluster = Cluster::new(3);
     cluster.send(1);
     cluster.run(100);
-    // n3 has no copy. It asks while n2, which has one, still takes the owner for alive.
+    // n3 has no copy. It campaigns while n2, which has one, still takes the owner for alive.
     cluster.nodes.remove(&1);
     let live = cluster.nodes.values().map(|(node, _)| *node).collect();
     cluster.views.insert(3, live);
-    cluster.change(3, Partition::ask);
+    cluster.change(3, Partition::campaign);
     cluster.run(100);
     cluster.see_all();
     cluster.run(1000);
@@ -306,12 +306,12 @@ fn a_new_node_does_not_start_an_empty_partition_while_it_connects() {
 }
 
 #[test]
-fn a_higher_number_on_one_disk_does_not_delay_a_restart_of_all_nodes() {
+fn a_higher_ballot_on_one_disk_does_not_delay_a_restart_of_all_nodes() {
     let mut cluster = Cluster::new(3);
     (1..=3).for_each(|id| cluster.start(id));
     cluster.see_all();
     let (member, partition) = cluster.nodes.get_mut(&3).unwrap();
-    partition.promised = Number::after(50, *member);
+    partition.promised = Ballot::after(50, *member);
     cluster.run(1000);
     assert_eq!(cluster.owners(), [1]);
 }
@@ -321,9 +321,9 @@ fn a_replica_that_followed_another_owner_starts_over() {
     let mut cluster = Cluster::new(3);
     let [owner, other] = [1, 3].map(|id| cluster.nodes[&id].0);
     let replica = &mut cluster.nodes.get_mut(&2).unwrap().1;
-    replica.copy = Some(Box::new(Copy::new(other, &Arc::default())));
-    // The owner learns of a higher number and announces itself again.
-    cluster.nodes.get_mut(&3).unwrap().1.promised = Number::after(50, other);
+    replica.copy = Some(Box::new(PartitionLog::new(other, &Arc::default())));
+    // The owner learns of a higher ballot and announces itself again.
+    cluster.nodes.get_mut(&3).unwrap().1.promised = Ballot::after(50, other);
     cluster.change(1, |partition, step| partition.connected(step, other));
     cluster.run(1000);
     assert_eq!(cluster.copy(2).owner, owner);
@@ -487,13 +487,13 @@ fn a_merge_that_a_replica_has_only_partly_is_repeated() {
 }
 
 /// Returns the messages `Remove` and `Follow` of an owner with these branches.
-fn remove_and_follow(number: Number, known: Vec<Branch>, whole: Offset) -> [ReplicaMessage; 2] {
+fn remove_and_follow(ballot: Ballot, known: Vec<Branch>, whole: Offset) -> [ReplicaMessage; 2] {
     let remove = ReplicaMessage::Remove {
-        number,
+        ballot,
         known: known.clone(),
     };
     let follow = ReplicaMessage::Follow {
-        number,
+        ballot,
         known,
         whole,
         at_once: false,
@@ -506,12 +506,12 @@ fn a_replica_refuses_to_continue_a_copy_that_was_removed() {
     let mut cluster = Cluster::new(2);
     cluster.send(1);
     cluster.run(100);
-    let (owner, number) = (
+    let (owner, ballot) = (
         cluster.nodes[&1].0,
-        cluster.nodes[&1].1.config().unwrap().number,
+        cluster.nodes[&1].1.config().unwrap().ballot,
     );
     let known: Vec<Branch> = cluster.copy(1).known().cloned().collect();
-    for message in remove_and_follow(number, known, 1) {
+    for message in remove_and_follow(ballot, known, 1) {
         cluster.change(2, |partition, step| {
             partition.receive(step, owner, message);
         });
@@ -545,7 +545,7 @@ fn a_replica_acknowledges_several_operations_at_once() {
 #[test]
 fn a_transfer_restarts_if_its_source_becomes_complete() {
     let mut cluster = Cluster::new(1);
-    cluster.part_bytes = 1;
+    cluster.chunk_bytes = 1;
     cluster.send(1);
     cluster.run(100);
     (2..=3).for_each(|id| cluster.start(id));
@@ -570,7 +570,7 @@ fn a_transfer_restarts_if_its_source_becomes_complete() {
         cluster.under_way.pop_back().unwrap().2
     };
     let first = fetch(&mut cluster, vec![Branch::default()]);
-    assert!(matches!(first, ReplicaMessage::Part(part) if !part.is_last));
+    assert!(matches!(first, ReplicaMessage::Snapshot(chunk) if !chunk.is_last));
     while copy(&cluster) != Some((true, 1)) {
         cluster.run(10);
     }
@@ -588,9 +588,9 @@ fn a_replica_keeps_its_copy_if_the_owner_lacks_its_messages() {
         id: 3,
     };
     let mut known = Branch::default();
-    known.history.open(Number::after(0, rival), true);
-    let (number, known) = (Number::after(100, rival), vec![known]);
-    for message in remove_and_follow(number, known, 0) {
+    known.history.open(Ballot::after(0, rival), true);
+    let (ballot, known) = (Ballot::after(100, rival), vec![known]);
+    for message in remove_and_follow(ballot, known, 0) {
         cluster.change(2, |partition, step| {
             partition.receive(step, rival, message);
         });
@@ -627,7 +627,7 @@ fn messages_need_min_copies_but_reads_do_not() {
 #[test]
 fn a_replica_becomes_complete_even_if_messages_are_replaced_meanwhile() {
     let mut cluster = Cluster::new(2);
-    cluster.part_bytes = 1;
+    cluster.chunk_bytes = 1;
     cluster.kill(2);
     cluster.send(1);
     cluster.start(2);
@@ -655,10 +655,10 @@ fn an_owner_outbids_a_rival_that_members_may_know() {
         let known = Vec::new();
         ReplicaMessage::Owner { config, known }
     });
-    // The rival has stopped, and reports its last number.
+    // The rival has stopped, and reports its last ballot.
     outbids_after(|config| {
         ReplicaMessage::Report(Report {
-            promised: config.number,
+            promised: config.ballot,
             newest: None,
             branch: None,
             has_more: false,
@@ -668,37 +668,37 @@ fn an_owner_outbids_a_rival_that_members_may_know() {
 }
 
 /// Checks that the owner announces itself again after this news of a rival that another member follows.
-fn outbids_after(news: impl Fn(Config) -> ReplicaMessage) {
+fn outbids_after(news: impl Fn(Configuration) -> ReplicaMessage) {
     let mut cluster = Cluster::new(5);
-    let number = |cluster: &Cluster, id| cluster.nodes[&id].1.config().unwrap().number;
+    let ballot = |cluster: &Cluster, id| cluster.nodes[&id].1.config().unwrap().ballot;
     cluster.block(1, 3);
     cluster.block(1, 4);
     cluster.kill(2);
-    // The owner raises its number for the next replica, which does not answer, and does not announce that number.
-    while number(&cluster, 5) == number(&cluster, 1) {
+    // The owner raises its ballot for the next replica, which does not answer, and does not announce that ballot.
+    while ballot(&cluster, 5) == ballot(&cluster, 1) {
         cluster.run(10);
         assert!(cluster.now < 20_000);
     }
-    let own = number(&cluster, 1);
+    let own = ballot(&cluster, 1);
     let rival = Process {
         started_ms: 0,
         id: 0,
     };
-    let rival = Config {
-        number: Number {
+    let rival = Configuration {
+        ballot: Ballot {
             round: own.round,
             owner: rival,
         },
         root: own,
         replicas: Vec::new(),
     };
-    assert!(number(&cluster, 5) < rival.number && rival.number < own);
+    assert!(ballot(&cluster, 5) < rival.ballot && rival.ballot < own);
     let (config, known) = (rival.clone(), Vec::new());
     let announcement = ReplicaMessage::Owner { config, known };
-    let (from, member) = (rival.number.owner, cluster.nodes[&3].0);
+    let (from, member) = (rival.ballot.owner, cluster.nodes[&3].0);
     cluster.change(5, |it, step| it.receive(step, from, announcement));
     cluster.change(1, |it, step| it.receive(step, member, news(rival.clone())));
     cluster.run(50);
-    assert!(number(&cluster, 5) > rival.number);
+    assert!(ballot(&cluster, 5) > rival.ballot);
     assert_eq!(cluster.owners(), [1]);
 }

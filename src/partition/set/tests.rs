@@ -6,7 +6,7 @@ use crate::config::Shares;
 use crate::id::{Generation, NodeId};
 use crate::partition::context::PartitionConfig;
 use crate::partition::placement::{Owners, Placement};
-use crate::partition::{Part, Report};
+use crate::partition::{Report, SnapshotChunk};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
@@ -190,16 +190,16 @@ fn only_one_transfer_at_a_time_runs_with_each_node() {
     let asked: Vec<_> = effects(&mut partitions)
         .into_iter()
         .filter_map(|effect| match effect {
-            Effect::Send(to, partition, ReplicaMessage::Ask { number, .. }) => {
-                Some((to, partition, number))
+            Effect::Send(to, partition, ReplicaMessage::Prepare { ballot, .. }) => {
+                Some((to, partition, ballot))
             }
             _ => None,
         })
         .collect();
     assert!(asked.len() > 100);
-    let has_more = |number| {
+    let has_more = |ballot| {
         ReplicaMessage::Report(Report {
-            promised: number,
+            promised: ballot,
             newest: None,
             branch: None,
             has_more: true,
@@ -207,20 +207,20 @@ fn only_one_transfer_at_a_time_runs_with_each_node() {
         })
     };
     for node in [n2, n3] {
-        for (_, partition, number) in asked.iter().filter(|(to, ..)| *to == node) {
-            partitions.receive(&world.context(), node, *partition, vec![has_more(*number)]);
+        for (_, partition, ballot) in asked.iter().filter(|(to, ..)| *to == node) {
+            partitions.receive(&world.context(), node, *partition, vec![has_more(*ballot)]);
         }
         let first = fetched(&mut partitions, node);
         assert_eq!(first.len(), 1);
-        let part = ReplicaMessage::Part(Part {
+        let chunk = ReplicaMessage::Snapshot(SnapshotChunk {
             id: 1,
             branch: None,
             end: 0,
             streams: Vec::new(),
-            rest: None,
+            meta: None,
             is_last: true,
         });
-        partitions.receive(&world.context(), node, first[0], vec![part]);
+        partitions.receive(&world.context(), node, first[0], vec![chunk]);
         let second = fetched(&mut partitions, node);
         assert!(second.len() == 1 && second != first);
     }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
     use crate::id::{NodeId, RoomName, SessionId};
     use crate::link::InboxReport;
-    use crate::store::{Number, Position};
+    use crate::store::{Ballot, Position};
     use crate::subscriptions::roster::RosterPage;
 
     fn bob() -> UserId {
@@ -128,7 +128,7 @@ mod tests {
             sessions: vec![session],
             inbox: Some(InboxReport {
                 position: Position {
-                    epoch: Number::ZERO,
+                    epoch: Ballot::ZERO,
                     offset: 9,
                 },
                 acked: 7,

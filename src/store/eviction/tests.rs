@@ -3,7 +3,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 
 use super::super::budget::{Budget, Usage};
-use super::super::history::{Number, Process};
+use super::super::history::{Ballot, Process};
 use super::super::limits::{Author, ID_BYTES};
 use super::super::message::Message;
 use super::*;
@@ -16,7 +16,7 @@ const BUDGET: usize = 160_000;
 struct Node {
     now: Millis,
     budget: Arc<Budget>,
-    copies: Vec<Copy>,
+    copies: Vec<PartitionLog>,
     evictor: Evictor,
     /// A partition whose owner gets no requests.
     unreachable: Option<PartitionId>,
@@ -26,8 +26,8 @@ impl Node {
     fn new(user_percent: u8) -> Self {
         let budget = Arc::new(Budget::new(BUDGET, user_percent));
         let open = |_| {
-            let mut copy = Copy::new(Process::default(), &budget);
-            copy.open(Number::after(0, Process::default()), false);
+            let mut copy = PartitionLog::new(Process::default(), &budget);
+            copy.open(Ballot::after(0, Process::default()), false);
             copy
         };
         Self {
@@ -88,7 +88,7 @@ impl Node {
 
     /// Returns the numbers of the stored messages, in order.
     fn stored(&self) -> Vec<usize> {
-        let streams = self.copies.iter().flat_map(Copy::streams);
+        let streams = self.copies.iter().flat_map(PartitionLog::streams);
         let entries = streams.flat_map(|(_, stream)| stream.after(0));
         let messages = entries.map(|entry| &entry.message);
         let mut numbers: Vec<usize> = messages.map(|it| it.id().parse().unwrap()).collect();

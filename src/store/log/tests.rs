@@ -14,7 +14,7 @@ fn message_from(from: &str) -> Message {
 
 #[test]
 fn the_oldest_floors_are_forgotten_if_there_are_too_many() {
-    let mut copy = Copy::new(Process::default(), &Arc::default());
+    let mut copy = PartitionLog::new(Process::default(), &Arc::default());
     (1..=10).for_each(|floor| copy.set_floor(StreamHash(floor), floor));
     let surplus = [10, 8, 0].map(|max| copy.surplus_floors(max));
     assert_eq!(surplus, [None, Some(6), Some(10)]);
@@ -29,15 +29,15 @@ fn message(id: &str) -> Message {
 }
 
 /// Returns a copy with two messages in room `a`, at offsets 1 and 2.
-fn copy() -> Copy {
-    let mut copy = Copy::new(Process::default(), &Arc::default());
-    copy.open(Number::after(0, Process::default()), false);
+fn copy() -> PartitionLog {
+    let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+    copy.open(Ballot::after(0, Process::default()), false);
     append(&mut copy, "1");
     append(&mut copy, "2");
     copy
 }
 
-fn append(copy: &mut Copy, id: &str) -> Offset {
+fn append(copy: &mut PartitionLog, id: &str) -> Offset {
     let operation = Operation::Append {
         stream: room("a"),
         key: message(id).key(&room("a")),
@@ -47,7 +47,7 @@ fn append(copy: &mut Copy, id: &str) -> Offset {
     copy.apply(0, &operation)
 }
 
-fn remove(copy: &mut Copy, through: Offset) {
+fn remove(copy: &mut PartitionLog, through: Offset) {
     let operation = Operation::Drop {
         stream: room("a"),
         from: None,
@@ -60,7 +60,7 @@ fn remove(copy: &mut Copy, through: Offset) {
 fn after_a_merge_readers_learn_of_messages_dropped_on_the_other_side() {
     let split = |round| {
         let mut copy = copy();
-        copy.open(Number::after(round, Process::default()), false);
+        copy.open(Ballot::after(round, Process::default()), false);
         copy
     };
     let (mut here, mut there) = (split(1), split(2));
@@ -70,7 +70,7 @@ fn after_a_merge_readers_learn_of_messages_dropped_on_the_other_side() {
     there.apply(0, &Operation::ForgetFloors(through + 1));
     remove(&mut here, 2);
     let known: Vec<Branch> = here.known().cloned().collect();
-    for operation in here.missing_rest(&known, &there) {
+    for operation in here.missing_meta(&known, &there) {
         here.apply(0, &operation);
     }
     let resumed = here.resume(&room("a"), seen, here.end(), false);
@@ -82,7 +82,7 @@ fn an_empty_stream_keeps_its_floor_until_a_common_one_replaces_it() {
     let mut copy = copy();
     remove(&mut copy, 2);
     assert!(copy.stream(&room("a")).is_none());
-    let floors = |copy: &Copy| [copy.floor(&room("a")), copy.floor(&room("b"))];
+    let floors = |copy: &PartitionLog| [copy.floor(&room("a")), copy.floor(&room("b"))];
     assert_eq!(floors(&copy), [2, 0]);
     copy.apply(0, &Operation::ForgetFloors(1));
     assert_eq!(floors(&copy), [2, 1]);
@@ -96,7 +96,8 @@ fn an_empty_stream_keeps_its_floor_until_a_common_one_replaces_it() {
 fn a_repeat_is_recognised_until_its_id_is_forgotten() {
     let mut copy = copy();
     remove(&mut copy, 2);
-    let accepted = |copy: &Copy| ["1", "2"].map(|id| copy.accepted(&message(id).key(&room("a"))));
+    let accepted =
+        |copy: &PartitionLog| ["1", "2"].map(|id| copy.accepted(&message(id).key(&room("a"))));
     assert_eq!(accepted(&copy), [Some(1), Some(2)]);
     copy.apply(0, &Operation::ForgetIds(1));
     assert_eq!(accepted(&copy), [None, Some(2)]);
@@ -105,13 +106,13 @@ fn a_repeat_is_recognised_until_its_id_is_forgotten() {
 #[test]
 fn a_reader_learns_whether_messages_after_its_position_are_missing() {
     let mut copy = copy();
-    let recovered = |copy: &Copy, from| {
+    let recovered = |copy: &PartitionLog, from| {
         let resumed = copy.resume(&room("a"), from, copy.end(), false);
         resumed.and_then(|resumed| resumed.recovered)
     };
     let start = Resume::After(Position::START);
     let after = [0, 1, 2].map(|offset| Resume::After(copy.history().position(offset)));
-    let all = |copy: &Copy| after.map(|from| recovered(copy, from));
+    let all = |copy: &PartitionLog| after.map(|from| recovered(copy, from));
     assert_eq!(recovered(&copy, start), Some(true));
     assert_eq!(all(&copy), [Some(true); 3]);
     remove(&mut copy, 1);
@@ -127,15 +128,15 @@ fn a_reader_learns_whether_messages_after_its_position_are_missing() {
         "the room counts as new"
     );
     assert_eq!(recovered(&copy, Resume::Unknown), Some(false));
-    copy.open(Number::after(1, Process::default()), true);
+    copy.open(Ballot::after(1, Process::default()), true);
     assert_eq!(all(&copy), [Some(false); 3], "messages may be lost");
 }
 
 #[test]
 fn copies_return_all_memory_to_the_budget() {
     let budget = Arc::new(Budget::default());
-    let mut copy = Copy::new(Process::default(), &budget);
-    copy.open(Number::after(0, Process::default()), false);
+    let mut copy = PartitionLog::new(Process::default(), &budget);
+    copy.open(Ballot::after(0, Process::default()), false);
     let user = UserId::new("alice").unwrap();
     let messages = ["1", "2", "3"].map(|id| Message::new(&user, id, "1", 0, false));
     let author = messages[0].author;
@@ -175,13 +176,13 @@ fn copies_return_all_memory_to_the_budget() {
 
 #[test]
 fn a_copy_that_follows_many_owners_keeps_few_old_branches() {
-    let mut copy = Copy::new(Process::default(), &Arc::default());
+    let mut copy = PartitionLog::new(Process::default(), &Arc::default());
     let mut history = History::default();
     for round in 0..1000 {
-        let number = Number::after(round, Process::default());
-        history.open(number, false);
+        let ballot = Ballot::after(round, Process::default());
+        history.open(ballot, false);
         history.0.last_mut().unwrap().last += 1;
-        copy.follow(number.owner, history.clone(), history.end());
+        copy.follow(ballot.owner, history.clone(), history.end());
     }
     assert!(copy.forks.len() < 5, "{} branches", copy.forks.len());
 }
@@ -197,16 +198,16 @@ fn an_ack_after_a_split_for_a_message_from_before_it_is_merged() {
         earlier: Vec::new(),
     };
     let read = Operation::Read { stream, through: 1 };
-    let number = |round| Number::after(round, Process::default());
+    let ballot = |round| Ballot::after(round, Process::default());
     let side = |round| {
-        let mut copy = Copy::new(Process::default(), &Arc::default());
-        copy.open(number(0), false);
+        let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+        copy.open(ballot(0), false);
         copy.apply(0, &append);
-        copy.open(number(round), false);
+        copy.open(ballot(round), false);
         copy
     };
     let (one, mut other) = (side(1), side(2));
     other.apply(1, &read);
-    let operations = one.missing_rest(std::slice::from_ref(&one.branch), &other);
+    let operations = one.missing_meta(std::slice::from_ref(&one.branch), &other);
     assert!(operations.contains(&read), "{operations:?}");
 }

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::id::Generation;
-use crate::store::{Message, Number, Process};
+use crate::store::{Ballot, Message, Process};
 
 /// Stands for a `join` of this room and maybe others.
 #[derive(Debug, Clone, Default)]
@@ -38,7 +38,7 @@ fn lobby() -> RoomName {
 
 fn at(offset: u64) -> Position {
     Position {
-        epoch: Number::ZERO,
+        epoch: Ballot::ZERO,
         offset,
     }
 }
@@ -257,7 +257,7 @@ fn a_gap_between_two_pages_is_reported() {
 
 /// Returns a position in another epoch.
 fn elsewhere(offset: u64) -> Position {
-    let epoch = Number {
+    let epoch = Ballot {
         round: 2,
         owner: Process::new(&node("n1"), Generation(1)),
     };
