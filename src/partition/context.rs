@@ -10,16 +10,18 @@ use crate::ring::PartitionId;
 use crate::ring::view::{Member, View};
 use crate::store::{Millis, Process, RetentionPolicy, StreamLimits};
 
+/// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
 pub struct PartitionConfig {
     /// Number of copies below which new messages are refused.
     pub min_copies: usize,
+    /// Limits of an inbox.
     pub inboxes: StreamLimits,
     /// Limits of a room. Its unread messages are those on their way to a node with members.
     pub rooms: StreamLimits,
     /// Time for which repeats of a message are recognised.
     pub ids_ms: Millis,
-    /// Memory for all partitions of the node, in bytes. See [`super::Budget`].
+    /// Memory for all partitions of the node, in bytes. See [`crate::store::Budget`].
     pub node_bytes_max: usize,
     /// Shares of these limits that the messages of one user may fill.
     pub shares: Shares,
@@ -28,8 +30,11 @@ pub struct PartitionConfig {
 /// State of the node that partitions depend on, at one moment.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
+    /// Time of the node's own clock.
     pub now: Duration,
+    /// The members and the ring.
     pub view: &'a View,
+    /// The processes of `view`.
     pub placement: &'a Placement,
     pub owners: &'a Owners,
     pub config: &'a PartitionConfig,
@@ -38,6 +43,7 @@ pub struct Context<'a> {
 }
 
 impl<'a> Context<'a> {
+    /// Returns the partition that a stream belongs to.
     pub fn partition(&self, key: &StreamKey) -> PartitionId {
         self.view.partition(key.as_str())
     }
@@ -50,6 +56,7 @@ impl<'a> Context<'a> {
         on_ring.chain(&all.draining).copied().collect()
     }
 
+    /// Returns the limits of a stream: those of the configuration, unless a rule gives it others.
     pub fn limits(&self, key: &StreamKey) -> StreamLimits {
         let room = match key {
             StreamKey::Room(room) => room,
@@ -82,6 +89,7 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Returns the owner of a partition, unless that is this node; see [`Placement::owner`].
     pub fn owner_elsewhere(&self, partition: PartitionId) -> Option<&'a Member> {
         let owner = self.placement.owner(self.view, self.owners, partition);
         owner.filter(|owner| owner.id != self.view.me)

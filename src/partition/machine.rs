@@ -27,14 +27,18 @@ const FETCH_MS: Millis = 10_000;
 /// Time that a follower waits for the news of a live owner before it passes the configuration on, and between repeats.
 const PASS_MS: Millis = 400;
 
+/// What a node is for a partition.
 #[derive(Debug)]
 enum Role<T> {
+    /// Follows an owner or waits for one, with or without a copy.
     Follower,
     /// Asks all live members for permission to take over.
     Candidate(Box<Candidate>),
+    /// Orders the operations, and serves readers.
     Owner(Box<Owner<T>>),
 }
 
+/// What a candidate has collected in its campaign.
 #[derive(Debug, Default)]
 struct Candidate {
     /// Start of the wait for silent members.
@@ -43,9 +47,14 @@ struct Candidate {
     reports: BTreeMap<Process, Report>,
     /// Members that still follow an owner which this node considers dead. They are asked again.
     refusals: BTreeSet<Process>,
+    /// Copies of other members, to be merged when this node opens the partition.
     copies: Vec<PartitionLog>,
 }
 
+/// The state machine of one node for one partition.
+///
+/// It reads no clock and sends nothing. Each call that can change it gets a [`Step`], which has the time and the members,
+/// and collects the [`Output`]s. `T` identifies a sender that waits for the outcome of its messages.
 #[derive(Debug)]
 pub struct Partition<T> {
     me: Process,
@@ -149,6 +158,7 @@ impl<T> Partition<T> {
 
     // ---- state ---------------------------------------------------------------------------------
 
+    /// Returns this node's copy, in whichever role the node is.
     pub fn copy(&self) -> Option<&PartitionLog> {
         let owned = self.as_owner().map(|owner| &owner.copy);
         owned.or(self.copy.as_deref())
@@ -189,6 +199,7 @@ impl<T> Partition<T> {
         Some((&owner.copy, owner.committed.unwrap_or_default()))
     }
 
+    /// Returns true if this node has opened the partition, and knows of no owner that beats it.
     pub fn is_owner(&self) -> bool {
         self.as_owner().is_some()
     }
@@ -199,6 +210,7 @@ impl<T> Partition<T> {
         self.as_owner().is_some_and(|owner| owner.has_heard_all)
     }
 
+    /// Returns the newest configuration that this node knows.
     pub fn config(&self) -> Option<&Configuration> {
         self.newest.as_ref()
     }
@@ -342,6 +354,7 @@ impl<T> Partition<T> {
         self.request_report(step, node);
     }
 
+    /// Returns the nodes whose snapshots wait for a call of [`Self::next_chunk`].
     pub fn transfers(&self) -> impl Iterator<Item = Process> {
         let incoming = self.incoming.iter();
         let waiting = incoming.filter(|(_, fetch)| fetch.asked.is_none());
@@ -374,6 +387,7 @@ impl<T> Partition<T> {
 
     // ---- other nodes ---------------------------------------------------------------------------
 
+    /// Handles a message from another node. Messages from one node must come in the order in which it sent them.
     pub fn receive(&mut self, step: &mut Step<'_, T>, from: Process, message: ReplicaMessage) {
         match message {
             ReplicaMessage::Append {
@@ -529,6 +543,7 @@ impl<T> Partition<T> {
         branches.any(|branch| !branch.is_covered_by(known))
     }
 
+    /// Describes this node's copies to a node that has the branches `known`.
     fn report(&self, step: &mut Step<'_, T>, to: Process, known: &[Branch], is_refusal: bool) {
         let report = Report {
             promised: self.promised,
@@ -575,6 +590,7 @@ impl<T> Partition<T> {
         step.send(to, ReplicaMessage::Snapshot(chunk));
     }
 
+    /// Handles a chunk. A replica adds it to its own copy; a candidate or an owner collects the copies to merge them.
     fn handle_snapshot(&mut self, step: &mut Step<'_, T>, from: Process, chunk: SnapshotChunk) {
         let asked = self.incoming.get(&from).and_then(|fetch| fetch.asked);
         let asked = asked.filter(|(id, _)| *id == chunk.id);
@@ -649,6 +665,7 @@ impl<T> Partition<T> {
 
     // ---- owners and candidates ---------------------------------------------------------------------
 
+    /// Handles a configuration, which its owner has announced or another node has passed on.
     fn handle_owner(
         &mut self,
         step: &mut Step<'_, T>,
@@ -730,6 +747,7 @@ impl<T> Partition<T> {
         self.incoming.clear();
     }
 
+    /// Answers a candidate: promises its ballot and seals the copy, unless there is a live owner or a higher promise.
     fn handle_prepare(
         &mut self,
         step: &mut Step<'_, T>,
@@ -769,6 +787,7 @@ impl<T> Partition<T> {
         })
     }
 
+    /// Handles a member's answer to `Prepare` or `Owner`, or its refusal of another message.
     fn handle_report(&mut self, step: &mut Step<'_, T>, from: Process, report: Report) {
         if report.is_refusal {
             self.incoming.remove(&from);
@@ -916,6 +935,7 @@ impl<T> Partition<T> {
         self.role = Role::Owner(Box::new(owner));
     }
 
+    /// Campaigns if it is this follower's turn. Else passes the configuration on to the node that should act on it.
     fn look_for_owner(&mut self, step: &mut Step<'_, T>) {
         let newest = self.newest.as_ref();
         let owner = newest.map(|newest| newest.ballot.owner);

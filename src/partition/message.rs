@@ -4,6 +4,7 @@ use crate::store::{
     Ballot, Branch, Offset, Operation, Process, SnapshotMeta, StreamState, chunk_size,
 };
 
+/// A node that follows the owner, and whose acknowledgements count for commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replica {
     pub node: Process,
@@ -49,7 +50,9 @@ impl Configuration {
 pub struct Report {
     /// Highest promised ballot. The member acknowledges nothing under a lower one.
     pub promised: Ballot,
+    /// Newest configuration that the member knows.
     pub newest: Option<Configuration>,
+    /// Branch of the member's copy, if it has one.
     pub branch: Option<Branch>,
     /// True if the member has operations that the receiver lacks. The receiver fetches them, and asks again.
     pub has_more: bool,
@@ -83,6 +86,7 @@ pub enum ReplicaMessage {
         /// copy which gets the chunks: only streams that changed after it are needed.
         known: Vec<Branch>,
     },
+    /// Answers `Fetch`.
     Snapshot(SnapshotChunk),
     /// Makes the receiver a replica, unless it has operations that the owner lacks. It gets all later operations.
     Follow {
@@ -113,10 +117,7 @@ pub enum ReplicaMessage {
         is_complete: bool,
     },
     /// Tells the receiver to delete its copy, unless it has operations that the owner lacks.
-    Remove {
-        ballot: Ballot,
-        known: Vec<Branch>,
-    },
+    Remove { ballot: Ballot, known: Vec<Branch> },
 }
 
 impl ReplicaMessage {
@@ -141,8 +142,10 @@ pub struct SnapshotChunk {
     pub branch: Option<Branch>,
     /// Last operation of the copy at this moment.
     pub end: Offset,
+    /// The next streams that the receiver lacks, each with all its messages.
     pub streams: Vec<StreamState>,
     /// Everything except the streams, in the copy's first and its last chunk. Only the last one has the ids.
     pub meta: Option<SnapshotMeta>,
+    /// True if this chunk ends the last of the copies.
     pub is_last: bool,
 }

@@ -1,7 +1,16 @@
-//! Partitions: how inboxes and rooms are kept, copied and handed over.
+//! Replication: how the partitions are copied, taken over and handed over.
 //!
 //! The ring is cut into equal arcs. All inboxes and rooms on one arc are a *partition*: they have one owner, one order
 //! of operations and one set of copies. `docs/replication.md` describes the protocol, its invariants, and the reasons.
+//! The data of a copy is in [`crate::store`].
+//!
+//! | | |
+//! | --- | --- |
+//! | `message`, `step` | what nodes send each other; the input and output of the state machine |
+//! | `machine` | [`Partition`], the state machine: the roles of follower, candidate and owner, and the election |
+//! | `owner`, `snapshot` | the owner's work; transfers of copies |
+//! | `set` | the partitions of one shard, as the router uses them |
+//! | `placement`, `context` | which node owns which partition; the settings and the state of the node |
 
 mod context;
 mod machine;

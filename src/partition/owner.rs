@@ -40,6 +40,7 @@ struct Peer {
     retry_at: Millis,
 }
 
+/// What the owner knows about a member's copy.
 #[derive(Debug)]
 enum PeerState {
     /// The member has not reported its copies since `since`. The owner last asked at `asked`.
@@ -52,6 +53,7 @@ enum PeerState {
         copy: Option<Branch>,
         merged: Offset,
     },
+    /// The member is a replica, and gets all operations.
     Following(Progress),
 }
 
@@ -62,6 +64,7 @@ impl PeerState {
     }
 }
 
+/// How far a replica is.
 #[derive(Debug)]
 struct Progress {
     /// Round of the last `Follow`.
@@ -77,6 +80,7 @@ struct Progress {
 }
 
 impl Progress {
+    /// Returns true if the replica has the operation at this offset.
     fn holds(&self, offset: Offset) -> bool {
         let is_copied = self.is_complete || offset <= self.whole || offset > self.start;
         is_copied && self.acked >= Some(offset)
@@ -134,6 +138,7 @@ struct OwnDisk {
 /// The owner's work: orders operations, commits them, and brings replicas up to date.
 #[derive(Debug)]
 pub(super) struct Owner<T> {
+    /// The present configuration. Its ballot names this node.
     pub(super) config: Configuration,
     /// The last ballot that was announced to all members. [`Self::follow`] takes a higher one without an announcement.
     pub(super) announced: Ballot,
@@ -146,10 +151,13 @@ pub(super) struct Owner<T> {
     peers: Vec<Peer>,
     /// True if every live member has reported its copies or has had [`PATIENCE_MS`] to do so.
     pub(super) has_heard_all: bool,
+    /// Senders whose messages are not committed yet, in the order of their arrival.
     pub(super) waiters: VecDeque<Waiter<T>>,
+    /// Uncommitted operations with their streams, whose readers are woken by the commit.
     changed: VecDeque<(Offset, StreamKey)>,
     /// Number of replicas that an operation waits for.
     wanted: usize,
+    /// Time since which fewer replicas than `wanted` count.
     short_since: Option<Millis>,
     /// Operation by which all wanted replicas must prove that they live, before the owner removes other copies.
     barrier: Option<Offset>,
@@ -217,6 +225,7 @@ impl<T> Owner<T> {
         self.following().filter_map(|(_, progress)| progress.acked)
     }
 
+    /// Applies an operation and sends it to the replicas. Returns its offset. [`Self::commit`] has to follow.
     pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
         let offset = self.copy.apply(step.now, operation);
         if let Some(stream) = operation.stream() {
@@ -291,6 +300,7 @@ impl<T> Owner<T> {
         self.announce(step);
     }
 
+    /// Sends the configuration to all live members.
     pub(super) fn announce(&mut self, step: &mut Step<'_, T>) {
         self.announced = self.config.ballot;
         for &to in step.live.iter().filter(|&&node| node != self.me()) {
@@ -298,12 +308,14 @@ impl<T> Owner<T> {
         }
     }
 
+    /// Sends the configuration to one member, which answers with a report.
     pub(super) fn announce_to(&self, step: &mut Step<'_, T>, to: Process) {
         let config = self.config.clone();
         let known = self.copy.known().cloned().collect();
         step.send(to, ReplicaMessage::Owner { config, known });
     }
 
+    /// Appends everything that other copies have and the owner's lacks.
     pub(super) fn merge(&mut self, step: &mut Step<'_, T>, others: &[PartitionLog]) {
         let known: Vec<Branch> = self.copy.known().cloned().collect();
         for operation in self.copy.missing_messages(others) {
@@ -459,6 +471,7 @@ impl<T> Owner<T> {
         self.hand_over(now, first.filter(|&first| has_all && first != me))
     }
 
+    /// Returns true if everything is committed, and exactly the wanted nodes have complete copies.
     pub(super) fn is_settled(&self, members: &Members<'_>) -> bool {
         let end = Some(self.copy.end());
         let home = members.wanted();
@@ -478,11 +491,13 @@ impl<T> Owner<T> {
             && self.peers.iter().all(is_settled)
     }
 
+    /// Returns true if there are as many complete copies as wanted, on whichever nodes.
     pub(super) fn has_copies(&self, members: &Members<'_>) -> bool {
         let complete = self.following().filter(|(_, p)| p.is_complete);
         1 + complete.count() >= members.wanted().len()
     }
 
+    /// Announces a new configuration if the replicas that count have changed.
     fn update_config(&mut self, step: &mut Step<'_, T>) {
         let counted = self.following().filter(|(_, p)| p.acked.is_some());
         let replicas = counted.map(|(node, progress)| Replica {

@@ -9,6 +9,7 @@ use crate::store::Process;
 /// The owners of all partitions, as this node knows them. Every message reads the table without a lock.
 #[derive(Debug)]
 pub struct Owners {
+    /// The partitions of the cluster. The table has an entry for each.
     pub partitions: Partitions,
     table: Box<[AtomicU64]>,
 }
@@ -19,6 +20,7 @@ fn fingerprint(process: Process) -> u64 {
 }
 
 impl Owners {
+    /// Creates a table in which no owner is known.
     pub fn new(partitions: Partitions) -> Self {
         Self {
             partitions,
@@ -38,6 +40,7 @@ impl Owners {
     }
 }
 
+/// The members of one [`View`] as processes. It is computed once for each view, and must be used only with that view.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placement {
     /// Processes in the order of the view's members.
@@ -53,6 +56,7 @@ pub struct Placement {
 }
 
 impl Placement {
+    /// Computes the processes of a view.
     pub fn new(view: &View) -> Self {
         let mut all = Self {
             replicas: 1,
@@ -76,6 +80,7 @@ impl Placement {
         all
     }
 
+    /// Returns the member that is this process, or `None` if the view has no such member or another generation of it.
     pub fn member<'a>(&self, view: &'a View, process: Process) -> Option<&'a Member> {
         let place = self.processes.iter().position(|known| *known == process)?;
         view.members.get(place)

@@ -29,8 +29,10 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
 #[derive(Debug)]
 pub enum Effect<T> {
+    /// Send a message about a partition to another node.
     Send(Process, PartitionId, ReplicaMessage),
     Answer(T, Outcome, Answer),
+    /// Wake the readers of this stream: more of it is committed.
     Committed(StreamKey),
     /// Tell a sender that its message with this id was read in this inbox. Only messages with `notify` cause this.
     Read(UserId, Box<str>, StreamKey),
@@ -40,6 +42,7 @@ pub enum Effect<T> {
     Evicted(usize),
     /// Count unread messages that a full inbox has dropped for newer ones.
     Displaced(usize),
+    /// Report a replica that was left out because it does not acknowledge.
     Silent(Process),
 }
 
@@ -59,13 +62,20 @@ enum Unwritten<T> {
     Own(Position),
 }
 
+/// The partitions of one shard of a node, and what they share: the queues of transfers, the wait for the disk, and the
+/// measured delays of other nodes.
+///
+/// After each call that changes it, the caller takes all effects with [`Self::next_effect`]. `T` identifies a sender that
+/// waits for the outcome of its messages.
 #[derive(Debug)]
 pub struct PartitionSet<T> {
     me: Process,
     partitions: Partitions,
+    /// This shard has the partitions `first`, `first + step`, and so on.
     first: usize,
     step: usize,
     all: Vec<Partition<T>>,
+    /// Partitions that are not settled. Only these get ticks.
     active: BTreeSet<PartitionId>,
     /// The partitions that this node serves and that have something which can expire.
     retention: BTreeMap<PartitionId, Retention>,
@@ -120,6 +130,7 @@ impl<T> PartitionSet<T> {
         }
     }
 
+    /// Takes the oldest effect. Effects must be carried out in this order.
     pub fn next_effect(&mut self) -> Option<Effect<T>> {
         self.effects.pop_front()
     }
@@ -154,6 +165,7 @@ impl<T> PartitionSet<T> {
         self.partitions.all().skip(self.first).step_by(self.step)
     }
 
+    /// Returns a partition, which must belong to this shard.
     pub fn of(&self, partition: PartitionId) -> &Partition<T> {
         &self.all[self.place(partition)]
     }
@@ -246,6 +258,7 @@ impl<T> PartitionSet<T> {
         self.journal = Some(Arc::clone(journal));
     }
 
+    /// Writes a partition's copies to the journal again; see [`Partition::record_again`].
     pub fn record_again(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let place = self.place(partition);
         self.all[place].record_again(millis(ctx.now));
@@ -375,6 +388,7 @@ impl<T> PartitionSet<T> {
         }
     }
 
+    /// Handles a change of the members or of the ring.
     pub fn on_view(&mut self, ctx: &Context<'_>) {
         let is_live = |node: &Process| ctx.placement.live.contains(node);
         self.transfers.retain(|node, _| is_live(node));

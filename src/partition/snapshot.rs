@@ -8,7 +8,9 @@ use crate::store::{Branch, Millis, Offset, PartitionLog};
 /// A transfer of another node's copies to this one. A replica adds them to its own copy; a candidate or owner merges them.
 #[derive(Debug, Default)]
 pub(super) struct IncomingSnapshot {
+    /// The copies that have arrived so far, the last one perhaps in part. Empty at a replica.
     pub(super) copies: Vec<PartitionLog>,
+    /// True once the first request is sent.
     pub(super) has_begun: bool,
     /// Id and time of the request that has no answer yet.
     pub(super) asked: Option<(u32, Millis)>,

@@ -11,6 +11,7 @@ const SLOW_MAX_MS: Millis = 6000;
 /// The members and the ring's order for one partition, at one moment.
 #[derive(Debug, Clone, Copy)]
 pub struct Members<'a> {
+    /// Time of the node's own clock.
     pub now: Millis,
     /// All live members, this node included.
     pub live: &'a [Process],
@@ -45,15 +46,18 @@ impl<'a> Members<'a> {
 #[derive(Debug)]
 pub struct Step<'a, T> {
     members: Members<'a>,
+    /// What the caller has to do, in this order.
     pub out: Vec<Output<T>>,
 }
 
 impl<'a, T> Step<'a, T> {
+    /// Begins a step without outputs.
     pub fn new(members: Members<'a>) -> Self {
         let out = Vec::new();
         Self { members, out }
     }
 
+    /// Adds the output that sends a message.
     pub(super) fn send(&mut self, to: Process, message: ReplicaMessage) {
         self.out.push(Output::Send { to, message });
     }
@@ -70,6 +74,7 @@ impl<'a, T> std::ops::Deref for Step<'a, T> {
 /// An action for the caller. `T` identifies a sender that waits for the outcome of its message.
 #[derive(Debug)]
 pub enum Output<T> {
+    /// Send a message to another node, after all earlier ones to that node.
     Send {
         to: Process,
         message: ReplicaMessage,

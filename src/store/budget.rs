@@ -59,6 +59,7 @@ impl Usage {
         }
     }
 
+    /// Returns the sum of promised data and history.
     pub const fn total(self) -> usize {
         self.promised + self.history
     }
@@ -148,6 +149,7 @@ impl Budget {
         self.waits.load(Ordering::Relaxed)
     }
 
+    /// Returns the memory that the messages and ids of one author take.
     pub(super) fn usage_of(&self, author: Author) -> Usage {
         let usage = self.users_with(author).usage.get(&author).copied();
         usage.unwrap_or_default()

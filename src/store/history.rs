@@ -23,6 +23,7 @@ pub struct Process {
 }
 
 impl Process {
+    /// Returns the process of a node in one generation.
     pub fn new(node: &NodeId, generation: Generation) -> Self {
         let hash = xxh3_64(node.as_str().as_bytes());
         Self {
@@ -50,6 +51,7 @@ impl fmt::Debug for Process {
 pub struct Ballot {
     /// Increases with every change.
     pub round: u32,
+    /// The process that owns the partition under this ballot, or wants to.
     pub owner: Process,
 }
 
@@ -63,6 +65,7 @@ impl Ballot {
         },
     };
 
+    /// Returns the ballot of `owner` in the round after `round`.
     pub fn after(round: u32, owner: Process) -> Self {
         // A faulty peer may send the last round. No healthy cluster gets there.
         let round = round.saturating_add(1);
@@ -103,6 +106,7 @@ impl fmt::Debug for Ballot {
 pub struct Position {
     /// Epoch of the operation, or a later epoch of the same history.
     pub epoch: Ballot,
+    /// Offset of the operation in its partition. The offsets of one stream have gaps.
     pub offset: Offset,
 }
 
@@ -125,6 +129,7 @@ impl fmt::Debug for Position {
 pub struct Epoch {
     /// The ballot under which the owner opened the partition.
     pub id: Ballot,
+    /// The first operation.
     pub first: Offset,
     /// The last operation; `first` - 1 if there is none yet.
     pub last: Offset,
@@ -151,6 +156,7 @@ impl fmt::Debug for Epoch {
 pub struct History(pub Vec<Epoch>);
 
 impl History {
+    /// Returns the offset of the last operation, or 0 if there is none.
     pub fn end(&self) -> Offset {
         self.0.last().map_or(0, |epoch| epoch.last)
     }
@@ -180,6 +186,7 @@ impl History {
         self.0.iter().rev().find(|epoch| epoch.id == id)
     }
 
+    /// Returns true if this history has the operation at exactly this epoch and offset.
     pub fn has(&self, at: Position) -> bool {
         self.epoch(at.epoch)
             .is_some_and(|epoch| epoch.has(at.offset))
@@ -191,6 +198,7 @@ impl History {
         at == Position::START || epoch.is_some_and(|epoch| at.offset <= epoch.last)
     }
 
+    /// Returns the position of an operation in the epoch that appended it, unless that epoch is forgotten.
     pub fn operation(&self, offset: Offset) -> Option<Position> {
         let epoch = self.0.iter().rev().find(|epoch| epoch.has(offset))?.id;
         Some(Position { epoch, offset })
@@ -226,6 +234,7 @@ impl History {
 /// A history, and the part of it that a copy has. An incomplete copy has a gap between `whole` and `tail`.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Branch {
+    /// The epochs that led to the copy.
     pub history: History,
     /// The copy has every operation up to here.
     pub whole: Offset,
@@ -244,6 +253,7 @@ impl fmt::Debug for Branch {
 }
 
 impl Branch {
+    /// Returns true if the copy lacks operations of its history.
     pub fn has_gap(&self) -> bool {
         self.tail > 0
     }

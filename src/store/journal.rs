@@ -13,6 +13,7 @@ use crate::util::lock::locked;
 /// Identifies a copy among all that a node has ever had.
 pub type CopyId = u64;
 
+/// One change of one copy: a record of the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// The copy begins. It is empty.
@@ -38,6 +39,7 @@ pub enum Change {
     End,
 }
 
+/// Changes that are written to the disk together.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Changes {
     /// Wall clock at the time 0 of the node, in milliseconds since the Unix epoch.
@@ -69,6 +71,7 @@ const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
 #[derive(Debug, Default)]
 pub struct Journal {
     waiting: Mutex<Waiting>,
+    /// Highest id that a copy has got.
     pub(super) last_copy: AtomicU64,
     /// Number of changes so far. This and `round` change only under the lock of `waiting`.
     count: AtomicU64,
@@ -89,6 +92,7 @@ struct Waiting {
 }
 
 impl Journal {
+    /// Creates an empty journal. See [`Self::is_strict`].
     pub fn new(is_strict: bool) -> Self {
         Self {
             is_strict,
@@ -104,26 +108,32 @@ impl Journal {
         (changes, self.count(), self.round())
     }
 
+    /// Returns the number of changes so far. What waits for the disk remembers it, and compares it with [`Self::written`].
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Acquire)
     }
 
+    /// Returns the [`Self::count`] up to which the changes are on disk.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
     }
 
+    /// Records that the changes up to this count, from [`Self::take`], are on disk.
     pub fn set_written(&self, count: u64) {
         self.written.store(count, Ordering::Release);
     }
 
+    /// Returns how often changes were given up. When it rises, all copies have to be recorded again.
     pub fn round(&self) -> u32 {
         self.round.load(Ordering::Acquire)
     }
 
+    /// Returns true if so many bytes wait that they should be written before more are added.
     pub fn is_long(&self) -> bool {
         locked(&self.waiting).bytes > URGENT_BYTES
     }
 
+    /// Asks for the waiting changes to be written at once; see [`Self::take_urgency`].
     pub fn hurry(&self) {
         self.is_urgent.store(true, Ordering::Release);
     }
@@ -135,6 +145,7 @@ impl Journal {
         is_awaited || (is_urgent && self.is_urgent.swap(false, Ordering::AcqRel))
     }
 
+    /// Records whether the disk has failed; see [`Self::refuses`].
     pub fn set_failed(&self, has_failed: bool) {
         self.has_failed.store(has_failed, Ordering::Release);
     }
@@ -144,7 +155,7 @@ impl Journal {
         self.is_strict && self.has_failed.load(Ordering::Acquire)
     }
 
-    /// Drops the changes that wait. [`super::Partition::record_again`] must be called for all partitions.
+    /// Drops the changes that wait. All copies have to be recorded again.
     pub fn give_up(&self) {
         self.drop_waiting(&mut locked(&self.waiting));
     }
@@ -188,10 +199,12 @@ impl Journal {
     }
 }
 
+/// The handle by which one copy writes to the journal.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     pub(super) journal: Arc<Journal>,
     pub(super) copy: CopyId,
+    /// The [`Journal::round`] in which the copy's records begin. In later rounds its changes are ignored.
     pub(super) round: u32,
 }
 
@@ -214,6 +227,7 @@ impl Recorder {
         }
     }
 
+    /// Adds a change of the copy to the journal.
     pub fn add(&self, change: Change) {
         self.journal.add(Some(self.round), [(self.copy, change)]);
     }

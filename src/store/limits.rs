@@ -36,6 +36,7 @@ impl Author {
     /// Author of an id that came from another node without its message.
     pub const UNKNOWN: Self = Self(1);
 
+    /// Returns the author of a user's messages.
     pub fn user(name: &str) -> Self {
         static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let hash = u32::try_from(KEY.hash_one(name) >> 32).unwrap_or_default();
@@ -81,6 +82,7 @@ pub struct Amount {
 pub struct StreamLimits {
     /// Maximum number of unread messages.
     pub waiting_max: usize,
+    /// Maximum size of all unread messages, in bytes.
     pub waiting_bytes_max: usize,
     /// Maximum number of read messages that are stored. Up to 1/64 more wait until they are dropped together.
     pub read_max: usize,
@@ -136,11 +138,13 @@ pub struct Recent {
 }
 
 impl Recent {
+    /// Counts a message in the present period.
     pub fn count(&mut self, author: Author) {
         self.all[0] += 1;
         self.by_author.entry(author).or_default()[0] += 1;
     }
 
+    /// Returns the number of recent messages of one author, or of all.
     pub fn of(&self, author: Option<Author>) -> usize {
         let counts = match author {
             None => Some(&self.all),
@@ -149,6 +153,7 @@ impl Recent {
         counts.map_or(0, |counts| counts.iter().sum::<u32>() as usize)
     }
 
+    /// Begins a new period, and forgets the oldest one.
     pub fn next_period(&mut self) {
         let next = |counts: &mut [u32; PERIODS]| {
             counts.rotate_right(1);

@@ -38,13 +38,19 @@ pub(super) struct Accepted {
     author: Author,
 }
 
+/// One node's copy of a partition: the state that the operations of its branch have led to.
+///
+/// The operations themselves are not stored, so a copy that is behind catches up from a snapshot. All memory of a copy
+/// counts in the node's [`Budget`] until the copy is dropped.
 #[derive(Debug)]
 pub struct PartitionLog {
     /// Process that writes to this copy.
     pub owner: Process,
+    /// The history of this copy, and the part of it that the copy has.
     pub branch: Branch,
     /// Other branches of which this copy has the messages: merged ones, and what it had before it followed its owner.
     pub(super) forks: Vec<Branch>,
+    /// The streams that have messages.
     pub(super) streams: Streams,
     /// Floors of empty streams, by the hash of the stream's name.
     pub(super) floors: HashMap<StreamHash, Offset>,
@@ -53,12 +59,14 @@ pub struct PartitionLog {
     /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because the hash function is
     /// random and the keys are digests.
     pub(super) ids: HashMap<MessageKey, Accepted, foldhash::fast::RandomState>,
+    /// The memory of the node, which all its copies share.
     pub(crate) budget: Arc<Budget>,
     /// `None` if the copy is not stored on disk.
     pub(crate) recorder: Option<Recorder>,
 }
 
 impl PartitionLog {
+    /// Creates an empty copy without an epoch. It takes operations once it is opened or follows an owner.
     pub fn new(owner: Process, budget: &Arc<Budget>) -> Self {
         Self {
             owner,
@@ -73,10 +81,12 @@ impl PartitionLog {
         }
     }
 
+    /// Returns the offset of the last operation.
     pub fn end(&self) -> Offset {
         self.branch.history.end()
     }
 
+    /// Returns the epochs that led to this copy.
     pub fn history(&self) -> &History {
         &self.branch.history
     }
@@ -91,10 +101,12 @@ impl PartitionLog {
         !self.branch.has_gap()
     }
 
+    /// Returns a stream, or `None` if it has no messages.
     pub fn stream(&self, key: &StreamKey) -> Option<&Stream> {
         self.streams.get(key)
     }
 
+    /// Returns all streams that have messages, in an order that differs from run to run.
     pub fn streams(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
         self.streams.iter()
     }
@@ -182,6 +194,7 @@ impl PartitionLog {
         self.record_change(|| self.head());
     }
 
+    /// Records that the copy has everything that was in its gap.
     pub(crate) fn fill(&mut self) {
         self.branch.fill();
         self.record_change(|| self.head());
@@ -205,6 +218,7 @@ impl PartitionLog {
         self.record_change(|| self.head());
     }
 
+    /// Applies the next operation of the last epoch, and returns its offset. The copy must have an epoch.
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
         self.record_change(|| Change::Apply(now, operation.clone()));
         let is_complete = self.is_complete();
@@ -408,6 +422,7 @@ impl PartitionLog {
         }
     }
 
+    /// Returns the streams that an operation after `offset` has changed, sorted.
     pub(crate) fn changed_after(&self, offset: Offset) -> Vec<StreamKey> {
         let changed = self.streams().filter(|(_, stream)| stream.last > offset);
         // The order must not depend on the hash map: simulations with the same seed have to run alike.
@@ -416,6 +431,7 @@ impl PartitionLog {
         keys
     }
 
+    /// Returns a stream as a snapshot has it, or `None` if it has no messages.
     pub fn state_of(&self, now: Millis, key: &StreamKey) -> Option<StreamState> {
         let stream = self.streams.get(key)?;
         Some(StreamState {
@@ -529,7 +545,8 @@ impl PartitionLog {
         copy
     }
 
-    /// See [`super::Partition::mark_delivered`]. Only the owner keeps this.
+    /// Marks the messages of a room up to `through` as delivered. Returns true if that is new. This is no operation, so
+    /// only the owner knows it.
     pub(crate) fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let stream = self.streams.get_mut(room);
         stream.is_some_and(|stream| stream.mark_read(through) > 0)

@@ -56,6 +56,7 @@ impl Message {
         self.author = Author::BACKEND;
     }
 
+    /// Returns true if a backend has sent the message in the sender's name.
     pub fn is_of_backend(&self) -> bool {
         self.author == Author::BACKEND
     }
@@ -64,18 +65,22 @@ impl Message {
         usize::from(self.id_at) + usize::from(self.id_bytes)
     }
 
+    /// Returns the sender's user id as text.
     pub fn from(&self) -> &str {
         &self.text[..usize::from(self.id_at)]
     }
 
+    /// Returns the sender.
     pub fn sender(&self) -> UserId {
         UserId::new(self.from()).expect("the sender was checked before")
     }
 
+    /// Returns the id that the sender gave the message.
     pub fn id(&self) -> &str {
         &self.text[usize::from(self.id_at)..self.body_at()]
     }
 
+    /// Returns the body, which is JSON text.
     pub fn body(&self) -> &str {
         &self.text[self.body_at()..]
     }
@@ -85,6 +90,7 @@ impl Message {
         &self.text
     }
 
+    /// Returns the size of the body in bytes.
     pub fn body_len(&self) -> usize {
         self.text.len() - self.body_at()
     }
@@ -95,6 +101,7 @@ impl Message {
         Self::joined(self.from(), self.id(), "", self.ts_ms, self.notify)
     }
 
+    /// Returns the key of this message in a stream. Each call computes a SHA-256.
     pub fn key(&self, stream: &StreamKey) -> MessageKey {
         MessageKey::new(stream, self.from(), self.id())
     }
@@ -125,6 +132,7 @@ impl fmt::Debug for Message {
 pub struct MessageKey(pub [u8; 16]);
 
 impl MessageKey {
+    /// Computes the key of the message that `from` sends to `stream` with this id.
     pub fn new(stream: &StreamKey, from: &str, id: &str) -> Self {
         Self(digest(stream, &[from, id]))
     }
@@ -134,6 +142,7 @@ impl MessageKey {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamHash(pub u64);
 
+/// Computes the hash of a stream's name.
 pub(super) fn stream_hash(stream: &StreamKey) -> StreamHash {
     StreamHash(u64::from_le_bytes(digest(stream, &[])))
 }

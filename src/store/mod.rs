@@ -1,4 +1,18 @@
 //! The data of one partition: its inboxes and rooms, their limits, and their journal for the disk.
+//!
+//! A [`PartitionLog`] is one node's copy of a partition. It has a [`Stream`] for each inbox and room with [`Message`]s, and
+//! changes only by [`Operation`]s and by snapshots. This module knows nothing of owners and replicas: `partition` decides
+//! which copy gets which operation.
+//!
+//! | | |
+//! | --- | --- |
+//! | `message`, `stream`, `operation`, `log` | the data, and how it changes |
+//! | `history` | epochs, positions, and the part of a history that a copy has |
+//! | `resume`, `read` | where a client goes on, and what it gets |
+//! | `snapshot`, `merge` | what one copy takes from another |
+//! | `limits`, `budget` | what a stream and a node may hold |
+//! | `retention`, `eviction` | what goes because it is old, or because memory is short |
+//! | `journal`, `replay` | the changes for the disk, and the copies that they restore |
 
 mod budget;
 mod eviction;

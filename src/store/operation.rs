@@ -7,8 +7,10 @@ use super::history::{Branch, Offset, Position};
 use super::message::{Message, MessageKey, StreamHash};
 use crate::id::{StreamKey, UserId};
 
+/// A change of a partition. Each operation takes the next offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
+    /// Adds a message at the end of a stream, and remembers its key.
     Append {
         stream: StreamKey,
         key: MessageKey,

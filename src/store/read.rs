@@ -9,24 +9,29 @@ use super::stream::Stream;
 /// A stream that this node serves to readers.
 #[derive(Debug, Clone, Copy)]
 pub struct Served<'a> {
+    /// The owner's copy of the stream's partition.
     pub copy: &'a PartitionLog,
+    /// `None` if the stream has no messages.
     pub stream: Option<&'a Stream>,
     /// Last offset that readers may see.
     pub committed: Offset,
 }
 
 impl Served<'_> {
+    /// Returns the position that clients get for an offset.
     pub fn position(&self, offset: Offset) -> Position {
         self.copy.history().position(offset)
     }
 }
 
+/// A page of a stream's messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamHistory {
     /// The requested position in the current history.
     pub position: Position,
     /// True if no message after the position is missing.
     pub recovered: bool,
+    /// The messages with their offsets, the oldest first.
     pub messages: Vec<(Offset, Message)>,
     /// Position from which to read on.
     pub upto: Position,

@@ -31,7 +31,9 @@ impl StreamState {
 /// Everything in a copy except its streams.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SnapshotMeta {
+    /// All streams that have messages, sorted. The receiver removes its others.
     pub streams: Vec<StreamHash>,
+    /// Floors of empty streams, sorted.
     pub floors: Vec<(StreamHash, Offset)>,
     /// Floor of all other streams.
     pub horizon: Offset,

@@ -16,8 +16,10 @@ use crate::config::Shares;
 use crate::id::StreamKey;
 use crate::link::Outcome;
 
+/// A message at its place in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
+    /// Offset of the operation that appended the message.
     pub offset: Offset,
     /// Time when the message was accepted.
     pub at_ms: Millis,
@@ -28,6 +30,7 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Creates an entry. `earlier` are the positions that the message had in merged histories.
     pub fn new(offset: Offset, at_ms: Millis, message: Message, earlier: &[Position]) -> Self {
         let mut entry = Self {
             offset,
@@ -49,10 +52,12 @@ impl Entry {
         }
     }
 
+    /// Returns the positions that the message had in merged histories.
     pub fn earlier(&self) -> &[Position] {
         self.earlier.as_ref().map_or(&[], |earlier| earlier)
     }
 
+    /// Adds those of the positions that the entry does not have yet.
     pub(super) fn add_earlier(&mut self, positions: &[Position]) {
         if !positions.is_empty() {
             let earlier = self.earlier.get_or_insert_default();
@@ -68,6 +73,7 @@ impl Entry {
 /// An inbox or room with messages.
 #[derive(Debug, Clone, Default)]
 pub struct Stream {
+    /// The messages, by rising offset.
     pub(super) entries: VecDeque<Entry>,
     /// Offset up to which the user has read. In a room: up to which every node with members has the messages.
     pub read: Offset,
@@ -75,6 +81,7 @@ pub struct Stream {
     pub(super) floor: Offset,
     /// Last operation that changed this stream.
     pub(crate) last: Offset,
+    /// True if `floor` is a message of this stream, and not the common floor.
     pub(super) has_dropped: bool,
     bytes: u32,
     read_messages: u32,
@@ -93,6 +100,7 @@ impl Stream {
         }
     }
 
+    /// Returns the messages after an offset, the oldest first.
     pub fn after(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.range(self.index_after(offset)..)
     }
@@ -137,6 +145,7 @@ impl Stream {
         (self.entries.iter()).take_while(move |entry| entry.offset <= end)
     }
 
+    /// Returns [`Self::taken`], divided into promised data and history.
     pub(super) fn usage(&self, key: &StreamKey) -> Usage {
         let waiting = self.waiting();
         if key.is_room() || waiting.messages == 0 {
@@ -215,6 +224,7 @@ impl Stream {
         self.entries.iter().filter(is_theirs).count()
     }
 
+    /// Adds a new message, and counts it as recent.
     pub(super) fn append(&mut self, entry: Entry) {
         if self.entries.len() >= USER_MESSAGES_MIN {
             self.count_recent();
@@ -284,6 +294,7 @@ impl Stream {
         last
     }
 
+    /// Returns the last message that has reached the maximum age.
     pub(super) fn expired(&self, now: Millis, limits: &StreamLimits) -> Option<Offset> {
         let is_old = |entry: &&Entry| entry.at_ms + limits.age_max_ms <= now;
         let last = self.entries.iter().take_while(is_old).last();
