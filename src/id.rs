@@ -55,6 +55,7 @@ impl UserId {
         Ok(Self(user.into()))
     }
 
+    /// Checks a user id as [`Self::new`] does, without an allocation.
     pub(crate) fn check(user: &str) -> Result<(), InvalidId> {
         check(user, 256, |c| !c.is_control())
     }

@@ -309,6 +309,7 @@ const OPEN: &str = "anybody who reaches it could join the ring and read messages
                     --peer-ca, --peer-cert and --peer-key; or use a loopback address, or set --insecure-peers if \
                     only the cluster is on that network";
 
+/// Returns true if only this machine can reach the address.
 pub(super) fn is_local(address: SocketAddr) -> bool {
     address.ip().to_canonical().is_loopback()
 }

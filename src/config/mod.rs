@@ -749,6 +749,7 @@ pub struct ConfigError {
 }
 
 impl ConfigError {
+    /// Creates the error for a setting, with the refused value.
     pub(crate) fn new(key: &'static str, value: impl Display, reason: impl Into<String>) -> Self {
         let (value, reason) = (value.to_string(), reason.into());
         Self { key, value, reason }

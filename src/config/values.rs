@@ -88,6 +88,7 @@ pub(crate) fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, String> 
     }
 }
 
+/// Reads the value of `--sync`: `always`, or a duration.
 pub(super) fn sync(text: &str) -> Result<DiskSync, &'static str> {
     match parse_duration(text) {
         _ if text == "always" => Ok(DiskSync::Always),
@@ -96,16 +97,19 @@ pub(super) fn sync(text: &str) -> Result<DiskSync, &'static str> {
     }
 }
 
+/// Reads a whole number that fits into `T`.
 pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     let number: u64 = (text.parse()).map_err(|_| "it must be a whole number, 0 or more")?;
     let bits = 8 * size_of::<T>();
     T::try_from(number).map_err(|_| format!("it is too large; at most 2^{bits} - 1 would fit"))
 }
 
+/// Reads the name of a node.
 pub(super) fn node_id(text: &str) -> Result<NodeId, String> {
     NodeId::new(text).map_err(|error| format!("{error}; use 1 to 64 of A-Z a-z 0-9 . _ -"))
 }
 
+/// Reads `IP:PORT`. Names are not resolved.
 pub(super) fn socket_address(text: &str) -> Result<SocketAddr, &'static str> {
     let address = text.parse();
     address.map_err(|_| "it must be IP:PORT, such as 127.0.0.1:7001 or [::1]:0")
@@ -120,11 +124,13 @@ pub fn parts(text: &str) -> Vec<&str> {
     parts.filter(|part| !part.is_empty()).collect()
 }
 
+/// Reads a list; see [`parts`].
 pub(super) fn list<T: FromStr<Err: ToString>>(text: &str) -> Result<Vec<T>, String> {
     let value = |part: &str| part.parse().map_err(|error: T::Err| error.to_string());
     parts(text).into_iter().map(value).collect()
 }
 
+/// Reads a list of networks. An address stands for the network that has only this address.
 pub(super) fn networks(text: &str) -> Result<Vec<IpNet>, String> {
     let network = |text: &String| {
         let network = text.parse().or_else(|_| text.parse().map(IpAddr::into));

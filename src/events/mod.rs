@@ -55,6 +55,7 @@ const FULL_USERS: usize = 1024;
 /// Estimated memory of an event without its texts, in bytes.
 const EVENT_BYTES: usize = 256;
 
+/// Something that has happened to a user, for the backend.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Event {
     /// Counts the events of this node since it started. Node id, generation and number are unique for ever.
@@ -75,6 +76,7 @@ pub enum What {
 }
 
 impl What {
+    /// Returns the kind by which settings and requests name the event.
     pub fn kind(&self) -> WebhookEvent {
         match self {
             Self::Connected(_) => WebhookEvent::Connected,
@@ -126,11 +128,13 @@ impl Event {
     }
 }
 
+/// Returns the JSON body of a request with these events.
 pub fn body(node: &NodeId, generation: Generation, events: &[Arc<Event>]) -> Vec<u8> {
     let events = events.iter().map(|event| event.json(node, generation));
     Object::empty().list("events", events).end()
 }
 
+/// The header field that has the signature of a request.
 pub const HEADER: &str = "ringpost-signature";
 
 /// Returns the value of [`HEADER`], in the format that Stripe uses: the time in Unix seconds, and the HMAC-SHA256 of the
@@ -146,6 +150,7 @@ pub fn header(secret: &[u8], unix_seconds: u64, body: &[u8]) -> String {
     value
 }
 
+/// The limits of a [`Lane`].
 #[derive(Debug, Clone, Copy)]
 pub struct LaneConfig {
     /// Maximum size of the queued events, in bytes. A full lane drops the newest events of the sender who has most.
@@ -295,6 +300,7 @@ impl Pause {
     }
 }
 
+/// What a lane has done with a new event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pushed {
     Queued,
@@ -306,6 +312,7 @@ pub enum Pushed {
     NoRoom,
 }
 
+/// What a lane wants its shell to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
     /// Send these events, then call [`Lane::settle`].
@@ -354,6 +361,7 @@ pub struct Settled {
 }
 
 impl Lane {
+    /// Creates an empty lane.
     pub fn new(config: LaneConfig) -> Self {
         Self {
             config,
@@ -378,6 +386,7 @@ impl Lane {
         self.events.len()
     }
 
+    /// Queues an event. A full lane makes space at the cost of the sender who has most.
     pub fn push(&mut self, now: Instant, event: Event) -> Pushed {
         if matches!(event.what, What::InboxFull(_)) && self.is_known_full(now, &event.user) {
             return Pushed::Like;

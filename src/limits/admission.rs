@@ -45,8 +45,10 @@ struct Address {
     connects: Used,
 }
 
+/// What happens to a new connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
+    /// Serve it.
     Admitted,
     /// Answer that there are too many.
     Over(Limit),
@@ -54,15 +56,19 @@ pub enum Verdict {
     Dropped(Limit),
 }
 
+/// The limit that a connection exceeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Limit {
+    /// Open connections of the node.
     Node,
+    /// Open connections of the address.
     Address,
     /// New connections or handshakes of the address in a time.
     Rate,
 }
 
 impl Admission {
+    /// Creates the state of a node without connections.
     pub fn new(config: &Config) -> Self {
         let limits = &config.limits;
         let (rate, burst) = (limits.handshake_rate, limits.handshake_burst);
@@ -107,6 +113,7 @@ impl Admission {
         Verdict::Over(limit)
     }
 
+    /// Records the end of a connection. `verdict` is what [`Self::open`] has returned for it.
     pub fn close(&mut self, from: IpAddr, verdict: Verdict, now: Duration) {
         match verdict {
             Verdict::Dropped(_) => {}

@@ -11,8 +11,11 @@ use super::rate::{Rate, Used};
 use crate::protocol::Request;
 use crate::store::StreamHistory;
 
+/// Decoding a frame.
 pub const FRAME: u32 = 1;
+/// Answering a ping.
 pub const PING: u32 = 8;
+/// Joining or leaving one room.
 pub const ROOM: u32 = 32;
 /// A message that the message rate counts.
 pub const MESSAGE: u32 = 64;
@@ -79,6 +82,7 @@ pub fn of_roster(users: usize) -> u32 {
     times(users, USER / 2)
 }
 
+/// The cost of work whose time was measured.
 pub fn of_time(time: Duration) -> u32 {
     u32::try_from(time.as_nanos() / 100).unwrap_or(u32::MAX)
 }
@@ -109,6 +113,7 @@ pub fn burst(rooms: usize) -> u32 {
     times(rooms, ROOM).max(64 * ROOM)
 }
 
+/// The work that one session has caused, in its present turn and towards its rate.
 #[derive(Debug, Default)]
 pub struct Work {
     turn: u32,

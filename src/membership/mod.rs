@@ -69,6 +69,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 pub struct Identity(Arc<Member>);
 
 impl Identity {
+    /// Returns the identity of a member, whatever its state is.
     pub fn new(node: Member) -> Self {
         let state = MemberState::Alive;
         Self(Arc::new(Member { state, ..node }))
@@ -79,6 +80,7 @@ impl Identity {
         (self.generation, &self.peer) > (other.generation, &other.peer)
     }
 
+    /// Returns the next revision of this identity, with a change.
     #[must_use]
     pub fn revised(&self, change: impl FnOnce(&mut Member)) -> Self {
         let mut node = Member::clone(self);
@@ -115,6 +117,7 @@ impl foca::Identity for Identity {
     }
 }
 
+/// What gossip says about one member: its identity, its incarnation and its state.
 pub type Record = foca::Member<Identity>;
 
 /// The records that were refused since the last report.
@@ -341,6 +344,7 @@ pub enum Output {
     },
 }
 
+/// The receiver of an exchange.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Target {
     /// The seed with this index, at all addresses to which its name resolves.
@@ -349,6 +353,7 @@ pub enum Target {
     Peer(Arc<str>),
 }
 
+/// One side of an exchange of records, the request or its answer.
 #[derive(Debug, Clone)]
 pub struct Exchange {
     /// The sender: alive, or down if it leaves.
@@ -360,6 +365,10 @@ pub struct Exchange {
     pub members: Vec<Record>,
 }
 
+/// The state machine of membership on one node. `C` encodes foca's packets.
+///
+/// The caller passes events to [`Self::handle`], calls [`Self::on_timeout`] at [`Self::next_deadline`], and after each call
+/// takes all outputs with [`Self::poll_output`].
 pub struct Membership<C: foca::Codec<Identity>> {
     foca: Foca<Identity, Watched<C>, StdRng, NoCustomBroadcast>,
     watch: Arc<Mutex<Watch>>,
@@ -450,10 +459,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
+    /// Returns the present members and their ring.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.view)
     }
 
+    /// Returns this node as the others see it.
     pub fn identity(&self) -> &Identity {
         self.foca.identity()
     }
@@ -463,6 +474,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.watch().refused.take()
     }
 
+    /// Takes the oldest task for the caller.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.effects.outputs.pop_front()
     }
@@ -473,6 +485,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         (!self.left).then_some(timer.min(self.exchange_at))
     }
 
+    /// Handles an event. A node that has left ignores all events.
     pub fn handle(&mut self, now: Duration, input: Input) {
         if self.left {
             return;
@@ -518,6 +531,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.settle();
     }
 
+    /// Does the work that is due: probes, gossip and exchanges.
     pub fn on_timeout(&mut self, now: Duration) {
         if self.left {
             return;
@@ -659,6 +673,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         }
     }
 
+    /// Handles the request of an exchange, and returns the answer.
     pub fn exchange_asked(&mut self, now: Duration, asked: Exchange) -> Exchange {
         let known = asked.digest;
         if !self.left {

@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::id::NodeId;
 
+/// Points on the ring for each unit of a node's weight.
 pub const POINTS_PER_WEIGHT: usize = 1024;
 
 /// Longest preference list: an owner and up to seven successors.
@@ -53,10 +54,12 @@ impl Partitions {
     /// 0.1 ms of processor time per partition, so more would make starts slow. Debug builds are slower, and have 1,024.
     pub const DEFAULT: Self = Self(if cfg!(debug_assertions) { 10 } else { 12 });
 
+    /// Returns the number of partitions.
     pub const fn count(self) -> u16 {
         1 << self.0
     }
 
+    /// Returns all partitions, clockwise.
     pub fn all(self) -> impl DoubleEndedIterator<Item = PartitionId> + ExactSizeIterator {
         (0..self.count()).map(PartitionId)
     }
@@ -77,6 +80,7 @@ impl Partitions {
 pub struct PartitionId(pub u16);
 
 impl PartitionId {
+    /// Returns the partition as an index, below [`Partitions::count`].
     pub fn get(self) -> usize {
         usize::from(self.0)
     }
@@ -100,6 +104,7 @@ impl fmt::Display for Digest {
 pub struct Seed(pub u64);
 
 impl Seed {
+    /// Derives the seed from the name of the cluster.
     pub fn of_cluster(name: &str) -> Self {
         Self(xxh3_64(name.as_bytes()))
     }
@@ -110,11 +115,13 @@ impl Seed {
     }
 }
 
+/// The consistent hash ring, compiled into a table with the order of preference of each partition. It never changes.
 pub struct Ring {
     seed: Seed,
     partitions: Partitions,
     /// All nodes, sorted by id.
     pub nodes: Vec<RingNode>,
+    /// Equal on two nodes if their rings are equal.
     pub digest: Digest,
     /// The list of each partition, one after the other: the owner, then the next distinct nodes clockwise.
     lists: Vec<NodeIndex>,

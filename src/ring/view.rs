@@ -54,6 +54,8 @@ pub struct View {
 }
 
 impl View {
+    /// Creates the view of the node `me`. The ring has the members that are neither down nor draining, whose ids must
+    /// differ.
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut places, mut nodes) = (Vec::new(), Vec::new());
@@ -104,6 +106,7 @@ impl View {
         places.map(|place| &self.members[place])
     }
 
+    /// Returns the partition of a user id or room name.
     #[inline]
     pub fn partition(&self, name: &str) -> PartitionId {
         self.ring.partition(name.as_bytes())
@@ -115,6 +118,7 @@ impl View {
         indexes.map(|index| self.places[usize::from(*index)])
     }
 
+    /// Returns a member, also one that is down.
     pub fn member(&self, id: &NodeId) -> Option<&Member> {
         let place = self.members.binary_search_by(|m| m.id.cmp(id)).ok()?;
         self.members.get(place)

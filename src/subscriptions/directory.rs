@@ -21,6 +21,7 @@ pub const DELIVERY_BYTES: usize = 32 * 1024;
 const BUSY_MIN: Duration = Duration::from_millis(50);
 const BUSY_MAX: Duration = Duration::from_secs(1);
 
+/// The readers on this node, and the subscribers of the streams that this node owns, for one shard.
 #[derive(Debug)]
 pub struct Directory<S> {
     me: NodeId,
@@ -59,6 +60,7 @@ pub struct Reader<S> {
     /// Set if the session has to move to another node, and true once it was told. The owner has to know of the move
     /// before: its limit of sessions ignores the session for a while, because the replacement connects before it ends.
     pub leaving: Option<bool>,
+    /// Number of the reader's last registration. Deliveries and answers with another one are outdated.
     pub nonce: u64,
 }
 
@@ -72,6 +74,7 @@ impl<S> Default for Entry<S> {
 }
 
 impl<S> Directory<S> {
+    /// Creates the empty directory of the node `me`.
     pub fn new(me: NodeId) -> Self {
         Self {
             me,
@@ -118,20 +121,24 @@ impl<S> Directory<S> {
         reader.owner
     }
 
+    /// Returns a reader on this node, unless it has ended.
     pub fn reader_mut(&mut self, key: &StreamKey, id: SessionId) -> Option<&mut Reader<S>> {
         let readers = &mut self.by_key.get_mut(key)?.readers;
         readers.iter_mut().find(|reader| reader.id == id)
     }
 
+    /// Returns the readers of a stream on this node.
     pub fn readers(&self, key: &StreamKey) -> &[Reader<S>] {
         self.by_key.get(key).map_or(&[], |entry| &entry.readers)
     }
 
+    /// Returns the sessions that read an inbox on this node.
     pub fn sessions(&self) -> impl Iterator<Item = &S> {
         let readers = self.by_key.values().flat_map(|entry| &entry.readers);
         readers.filter_map(|reader| reader.session.as_ref())
     }
 
+    /// Returns the readers for which `is_wanted` is true, given their stream and the owner at which they registered last.
     pub fn readers_of(
         &self,
         is_wanted: impl Fn(&StreamKey, Option<&NodeId>) -> bool,
@@ -195,6 +202,7 @@ impl<S> Directory<S> {
         }
     }
 
+    /// Removes a subscriber, if there is one.
     pub fn unregister(&mut self, key: &StreamKey, node: &NodeId, session: SessionId) {
         let mut subscribers = self.subscribers(key).iter();
         let place = subscribers.position(|it| it.session == session && it.node == *node);
@@ -206,10 +214,12 @@ impl<S> Directory<S> {
         }
     }
 
+    /// Returns the subscribers of a stream that this node owns.
     pub fn subscribers(&self, key: &StreamKey) -> &[Subscriber] {
         self.by_key.get(key).map_or(&[], |entry| &entry.subscribers)
     }
 
+    /// Like [`Self::subscribers`], to change their progress.
     pub fn subscribers_mut(&mut self, key: &StreamKey) -> &mut [Subscriber] {
         let entry = self.by_key.get_mut(key);
         entry.map_or(&mut [], |entry| &mut entry.subscribers)
@@ -235,6 +245,7 @@ impl<S> Directory<S> {
         !self.subscribers(key).is_empty()
     }
 
+    /// Returns the streams that have subscribers, and for which `is_wanted` is true.
     pub fn subscribed(&self, is_wanted: impl Fn(&StreamKey) -> bool) -> Vec<StreamKey> {
         let entries = self.by_key.iter();
         let wanted = entries.filter(|(key, it)| !it.subscribers.is_empty() && is_wanted(key));
@@ -296,6 +307,7 @@ pub struct Subscriber {
     pub progress: Option<Progress>,
 }
 
+/// How far the owner has delivered a stream's stored messages to one subscriber.
 #[derive(Debug)]
 pub struct Progress {
     /// Offset up to which the reader has everything that it wants, and the messages that it had seen before.
@@ -315,6 +327,7 @@ pub struct Progress {
 }
 
 impl Progress {
+    /// Begins the deliveries at the place from which the reader resumes.
     pub fn new(resumed: Resumed, served: &Served<'_>, key: &StreamKey) -> Self {
         Self {
             confirmed: served.position(resumed.cursor),

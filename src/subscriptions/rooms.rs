@@ -52,6 +52,7 @@ const MEMBER: usize = 16;
 /// missing; `None` if the client gave none.
 pub type Joined = (Position, Option<bool>);
 
+/// The rooms that have members on this node, for one shard.
 #[derive(Debug)]
 pub struct Rooms<H, J, R = ()> {
     pub by_name: Map<RoomName, Room<H, J, R>>,
@@ -61,6 +62,7 @@ pub struct Rooms<H, J, R = ()> {
     outdated: Set<(RoomName, NodeId)>,
 }
 
+/// One room on this node: its members here, and the messages that they still have to get.
 #[derive(Debug)]
 pub struct Room<H, J, R = ()> {
     members: Map<SessionId, Member<H, J>>,
@@ -109,6 +111,7 @@ enum Stage {
     },
 }
 
+/// An entry in the queue of a room.
 #[derive(Debug)]
 pub struct Posted<R> {
     pub content: Content,
@@ -118,6 +121,7 @@ pub struct Posted<R> {
     receipt: Option<R>,
 }
 
+/// The messages of an entry in the queue.
 #[derive(Debug)]
 pub enum Content {
     /// A kept message, and its frame, which is encoded on first use.
@@ -276,6 +280,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
         }
     }
 
+    /// Records that a node needs a full report about a room.
     pub fn outdate(&mut self, name: &RoomName, node: &NodeId) {
         self.outdated.insert((name.clone(), node.clone()));
     }
@@ -287,6 +292,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
         (self.outdated).extend(rooms.map(|(name, _)| (name.clone(), node.clone())));
     }
 
+    /// Takes the full reports that are due. A node that is no holder any more gets an empty one.
     pub fn take_reports(&mut self) -> Vec<Report> {
         let outdated = std::mem::take(&mut self.outdated).into_iter();
         let reports = outdated.map(|(room, to)| {
@@ -302,6 +308,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
 }
 
 impl<H: Clone, J, R> Room<H, J, R> {
+    /// Returns true if a session of the user on this node is in the room.
     pub fn has(&self, user: &UserId) -> bool {
         self.seats.contains_key(user)
     }
@@ -328,14 +335,17 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.waiting.is_empty() && self.is_quiet()
     }
 
+    /// Returns the sessions of all members, also those that are still joining.
     pub fn sessions(&self) -> impl ExactSizeIterator<Item = SessionId> {
         self.members.keys().copied()
     }
 
+    /// Returns the handle of a member.
     pub fn member(&self, id: SessionId) -> Option<&H> {
         self.members.get(&id).map(|member| &member.handle)
     }
 
+    /// Returns the members that get new messages from the queue, each with its user.
     pub fn live(&self) -> impl Iterator<Item = (&H, &UserId)> {
         let members = self.members.values();
         let live = members.filter(|member| matches!(member.stage, Stage::Live { .. }));
@@ -478,6 +488,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     // ---- fan-out --------------------------------------------------------------------------------
 
+    /// Returns true if no message waits for members.
     pub fn is_quiet(&self) -> bool {
         self.queue.is_empty()
     }

@@ -15,6 +15,7 @@ use crate::util::map::{Map, Set};
 /// A user who comes back within this time has not left. A guess: a reconnect with a redirect and some back-off.
 pub const LEAVE_AFTER: Duration = Duration::from_secs(5);
 
+/// The users in the rooms of which this node is a holder, for one shard.
 #[derive(Debug, Default)]
 pub struct Rosters {
     by_room: Map<RoomName, Roster>,
@@ -50,6 +51,7 @@ pub enum Standing {
     Left,
 }
 
+/// A user who has joined or left a room, seen over all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub room: RoomName,
@@ -188,6 +190,7 @@ impl Rosters {
         }
     }
 
+    /// Returns the number of users in a room, without those that may have left.
     pub fn count(&self, room: &RoomName) -> u64 {
         self.by_room.get(room).map_or(0, |it| it.present as u64)
     }

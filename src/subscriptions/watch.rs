@@ -69,6 +69,7 @@ impl<H: Clone> Watches<H> {
         is_last && self.by_key.swap_remove(key).is_some()
     }
 
+    /// Returns the sessions that subscribe to a key.
     pub fn watchers(&self, key: &StreamKey) -> impl Iterator<Item = &H> {
         let watch = self.by_key.get(key).into_iter();
         watch.flat_map(|watch| watch.watchers.values().map(|(handle, _)| handle))
@@ -82,6 +83,7 @@ impl<H: Clone> Watches<H> {
         due.into_iter().collect()
     }
 
+    /// Records the owner that is asked about a key; see [`Self::ask_again`].
     pub fn asking(&mut self, key: &StreamKey, owner: NodeId) {
         if let Some(watch) = self.by_key.get_mut(key) {
             watch.owner = Some(owner);
@@ -133,6 +135,7 @@ impl<H: Clone> Watches<H> {
         (self.unasked).extend(stale.map(|(key, _)| (Duration::ZERO, key.clone())));
     }
 
+    /// Returns true if no session subscribes to anything.
     pub fn is_empty(&self) -> bool {
         self.by_key.is_empty()
     }

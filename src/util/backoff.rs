@@ -32,6 +32,7 @@ impl Backoff {
         self.min + ceiling.saturating_sub(self.min).mul_f64(part)
     }
 
+    /// Begins again with the shortest delays, after a success.
     pub fn reset(&mut self) {
         self.ceiling = self.first;
     }

@@ -4,5 +4,7 @@
 
 use std::hash::RandomState;
 
+/// A hash map in the order of insertion, so that simulations with the same seed run alike.
 pub type Map<K, V> = indexmap::IndexMap<K, V, RandomState>;
+/// A hash set in the order of insertion; see [`Map`].
 pub type Set<K> = indexmap::IndexSet<K, RandomState>;

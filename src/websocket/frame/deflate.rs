@@ -130,6 +130,7 @@ pub(super) const fn deflated_bytes_max(bytes_max: usize) -> usize {
     bytes_max.saturating_add(bytes_max / 1024 + 64)
 }
 
+/// A complete message that is still compressed. The caller decides when and on which thread it is inflated.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deflated {
     pub(super) is_text: bool,

@@ -135,6 +135,7 @@ struct Message {
 }
 
 impl Decoder {
+    /// Creates a decoder for the frames that a client sends. `takes_deflated` is true if compression was agreed.
     pub fn of_client(takes_deflated: bool) -> Self {
         Self {
             takes_deflated,
@@ -142,6 +143,7 @@ impl Decoder {
         }
     }
 
+    /// Creates a decoder for the frames that a server sends, which are not masked.
     pub fn of_server() -> Self {
         Self {
             is_of_server: true,
@@ -405,6 +407,7 @@ pub fn text(payload: &[u8]) -> Bytes {
     frame(OpCode::Text, payload)
 }
 
+/// A binary message.
 pub fn binary(payload: &[u8]) -> Bytes {
     frame(OpCode::Binary, payload)
 }
@@ -414,6 +417,7 @@ pub fn ping(payload: &[u8]) -> Bytes {
     frame(OpCode::Ping, payload)
 }
 
+/// A pong, with the payload of the ping that it answers.
 pub fn pong(payload: &[u8]) -> Bytes {
     frame(OpCode::Pong, payload)
 }

@@ -52,6 +52,7 @@ pub struct Rejection {
 }
 
 impl Rejection {
+    /// Creates a rejection with this HTTP status. The client sees the message.
     pub fn new(status: u16, message: impl Into<String>) -> Self {
         Self {
             status,

@@ -74,6 +74,7 @@ impl Query {
         Ok(query)
     }
 
+    /// Returns the decoded value of the first parameter with this name. Refuses a broken escape or UTF-8 in that value.
     pub(crate) fn parameter(raw: &str, name: &str) -> Result<Option<Bytes>, Rejection> {
         let mut pairs = raw.split('&').filter_map(|pair| pair.split_once('='));
         let value = pairs.find_map(|(key, value)| (key == name).then(|| decode(value)));

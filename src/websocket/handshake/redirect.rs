@@ -39,12 +39,14 @@ pub fn target_url(advertised_url: &str, onward_query: &str) -> String {
     format!("{}/ws?{onward_query}", advertised_url.trim_end_matches('/'))
 }
 
+/// Returns the `Location` of a redirect to a `ws` or `wss` URL, in the configured form.
 pub fn location(url: &str, form: RedirectLocation) -> String {
     let relative = (url.strip_prefix("ws:")).or_else(|| url.strip_prefix("wss:"));
     let relative = relative.filter(|_| form == RedirectLocation::SchemeRelative);
     relative.unwrap_or(url).to_owned()
 }
 
+/// The JSON body of an HTTP redirect.
 pub fn redirect_body(node: &NodeId, url: &str) -> Vec<u8> {
     let object = Object::empty().text("node", node.as_str());
     object.text("url", url).end()
