@@ -5,8 +5,8 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::docs::book::root;
-use crate::docs::place::{Place, Running};
+use crate::docs::markdown::root;
+use crate::docs::sandbox::{Running, Sandbox};
 use crate::docs::snippets::{SECRET, signed, taking_tokens};
 use crate::support::wait::{PATIENCE, wait_until};
 use crate::support::{Client, Cluster, Signal, http};
@@ -63,7 +63,7 @@ impl Heard {
 
 /// Two clients of the same library that write to each other and to a room.
 struct Talk {
-    place: Place,
+    sandbox: Sandbox,
     users: [Running; 2],
 }
 
@@ -72,25 +72,25 @@ impl Talk {
 
     /// Starts both clients. `urls` has the scheme and the last path segment of each client's URL.
     fn start(command: &str, file: &str, urls: [(&str, &str); 2]) -> Option<Self> {
-        if !Place::can_run(command) {
+        if !Sandbox::can_run(command) {
             return None;
         }
         let cluster = taking_tokens(Cluster::reserve(3)).with(&["--compression", "auto"]);
-        let mut place = Place::new(cluster.started());
+        let mut sandbox = Sandbox::new(cluster.started());
         let program = fs::read_to_string(root().join("tests/nodes/centrifugo").join(file));
-        place.write(file, &program.expect("a program"));
+        sandbox.write(file, &program.expect("a program"));
         let mut start = |index: usize, encoding| {
             let (user, peer) = (Self::USERS[index], Self::USERS[1 - index]);
             let rights = json!({"sub": user, "rooms": {"talk": "rw"}, "users": {peer: "w"}});
-            let address = place.cluster.nodes[index].listen;
+            let address = sandbox.cluster.nodes[index].listen;
             let url = format!("{}://{address}/connection/{}", urls[index].0, urls[index].1);
-            place.start(&format!(
+            sandbox.start(&format!(
                 "{command} {url} {} {peer} {encoding}",
                 signed(rights)
             ))
         };
         let users = [start(0, "json"), start(1, "protobuf")];
-        let mut talk = Self { place, users };
+        let mut talk = Self { sandbox, users };
         talk.wait_for_more();
         Some(talk)
     }
@@ -111,7 +111,7 @@ impl Talk {
         let stop =
             |user| json!({"from": "backend", "to": {"user": user}, "id": user, "body": "stop"});
         let stop = json!(Self::USERS.map(stop)).to_string();
-        let admin = self.place.cluster.nodes[0].admin;
+        let admin = self.sandbox.cluster.nodes[0].admin;
         let answer = http::call(admin, ("POST", "/v1/send"), &[], stop.as_bytes());
         assert_eq!(answer.expect("an answer").status, 200);
         wait_until(3 * PATIENCE, "both clients have stopped writing", || {
@@ -171,7 +171,7 @@ fn survives_crashes_and_restarts(command: &str, file: &str, urls: [(&str, &str);
         (1, Signal::Terminate),
         (2, Signal::Terminate),
     ] {
-        let cluster = &mut talk.place.cluster;
+        let cluster = &mut talk.sandbox.cluster;
         cluster.nodes[node].signal(signal);
         if signal == Signal::Terminate {
             cluster.nodes[node].wait_exit(3 * PATIENCE);
@@ -225,21 +225,21 @@ fn emulation_requests_need_an_existing_session() {
 
 #[test]
 fn the_javascript_client_can_do_what_its_tokens_allow() {
-    if !Place::can_run("node features.mjs") {
+    if !Sandbox::can_run("node features.mjs") {
         return;
     }
     let cluster = taking_tokens(Cluster::reserve(1)).started();
-    let mut place = Place::new(cluster);
+    let mut sandbox = Sandbox::new(cluster);
     let program = fs::read_to_string(root().join("tests/nodes/centrifugo/features.mjs"));
-    place.write("features.mjs", &program.expect("a program"));
-    let address = place.cluster.nodes[0].listen;
+    sandbox.write("features.mjs", &program.expect("a program"));
+    let address = sandbox.cluster.nodes[0].listen;
     let rights = json!({"sub": "alice", "rooms": {"open": "rw"}, "channels": ["news"], "subs": {"team": {}}});
     let expired = issuer::sign_with_secret(
         SECRET,
         &json!({"sub": "alice", "exp": issuer::now() - 3600}),
     );
     let subscription = signed(json!({"sub": "alice", "channel": "private"}));
-    let mut running = place.start(&format!(
+    let mut running = sandbox.start(&format!(
         "node features.mjs ws://{address}/connection/websocket {} {expired} {subscription}",
         signed(rights)
     ));

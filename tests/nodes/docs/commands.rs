@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use super::book::{Block, read};
+use super::markdown::{Block, read};
 use super::matching::shows;
-use super::place::{Place, Running};
+use super::sandbox::{Running, Sandbox};
 use crate::support::http;
 use crate::support::wait::{PATIENCE, wait_until};
 use crate::support::{Cluster, View};
@@ -57,27 +57,27 @@ fn steps(block: &Block) -> Vec<Step> {
 
 /// Runs all blocks of a document, except `no-test` blocks.
 fn run(name: &str, cluster: Cluster) {
-    let mut place = Place::new(cluster);
+    let mut sandbox = Sandbox::new(cluster);
     let mut started = Vec::new();
     for block in read(name).blocks {
         if block.has("no-test") {
             continue;
         }
         if let Some(file) = block.value("file") {
-            place.write(file, &block.text);
+            sandbox.write(file, &block.text);
             continue;
         }
         if block.language == "sh" || block.language == "console" {
             for step in steps(&block) {
                 println!("{name}, line {}: {}", block.line, step.command.trim_end());
-                if Place::can_run(&step.command) {
-                    let step = with_pids(&place, &started, step);
-                    run_step(&mut place, &block, &step);
+                if Sandbox::can_run(&step.command) {
+                    let step = with_pids(&sandbox, &started, step);
+                    run_step(&mut sandbox, &block, &step);
                     let ids = ids_started(&step.command);
-                    settle(&place, &ids);
+                    settle(&sandbox, &ids);
                     started.extend(ids);
                     if step.command.starts_with("kill ") {
-                        wait_for_its_end(&place, &started);
+                        wait_for_its_end(&sandbox, &started);
                     }
                 }
             }
@@ -85,10 +85,10 @@ fn run(name: &str, cluster: Cluster) {
     }
 }
 
-fn run_step(place: &mut Place, block: &Block, step: &Step) {
+fn run_step(sandbox: &mut Sandbox, block: &Block, step: &Step) {
     let at = format!("{}, line {}: {}", block.document, block.line, step.command);
-    let shown = place.localised(&step.shown);
-    let mut running = place.start(&step.command);
+    let shown = sandbox.localised(&step.shown);
+    let mut running = sandbox.start(&step.command);
     if block.has("until-output") {
         expect(&mut running, &at, |running| {
             let over = running.status().is_some();
@@ -96,7 +96,7 @@ fn run_step(place: &mut Place, block: &Block, step: &Step) {
             assert!(there || !over, "{at} has ended:\n{}", running.output());
             there
         });
-        place.end(running);
+        sandbox.end(running);
         return;
     }
     let by = Instant::now() + 3 * PATIENCE;
@@ -107,7 +107,7 @@ fn run_step(place: &mut Place, block: &Block, step: &Step) {
         if shows(&running.output(), &shown) || !only_looks(&step.command) || Instant::now() > by {
             break;
         }
-        running = place.start(&step.command);
+        running = sandbox.start(&step.command);
     }
     // Jobs in the background may print their output later.
     expect(&mut running, &at, |running| {
@@ -128,11 +128,11 @@ fn expect(running: &mut Running, at: &str, mut condition: impl FnMut(&mut Runnin
 }
 
 /// Replaces the job of a `kill` command by its process id, because each command runs in a shell of its own.
-fn with_pids(place: &Place, started: &[String], mut step: Step) -> Step {
+fn with_pids(sandbox: &Sandbox, started: &[String], mut step: Step) -> Step {
     for (job, id) in (1..).zip(started) {
         let name = format!("%{job}\n");
         if step.command.starts_with("kill ") && step.command.contains(&name) {
-            let pid = place.pid_of(id).expect("the node runs");
+            let pid = sandbox.pid_of(id).expect("the node runs");
             step.command = step.command.replace(&name, &format!("{pid}\n"));
         }
     }
@@ -153,7 +153,7 @@ fn ids_started(command: &str) -> Vec<String> {
 }
 
 /// Waits until the started nodes have found each other, as a reader of the document would.
-fn settle(place: &Place, ids: &[String]) {
+fn settle(sandbox: &Sandbox, ids: &[String]) {
     let number = |id: &String| {
         id.strip_prefix('n')
             .and_then(|number| number.parse::<usize>().ok())
@@ -162,7 +162,7 @@ fn settle(place: &Place, ids: &[String]) {
     let what = "the nodes of the document see each other";
     wait_until(3 * PATIENCE, what, || {
         together.iter().all(|node| {
-            let node = &place.cluster.nodes[node - 1];
+            let node = &sandbox.cluster.nodes[node - 1];
             let ready = http::get(node.admin, "/readyz").is_ok_and(|answer| answer.status == 200);
             let sees_all = |view: View| ids.iter().all(|id| view.state(id) == "alive");
             ready && node.view().is_some_and(sees_all)
@@ -171,16 +171,16 @@ fn settle(place: &Place, ids: &[String]) {
     // A node with another name has a cluster of its own, and the addresses of the fourth node.
     if together.is_empty() && !ids.is_empty() {
         wait_until(3 * PATIENCE, "the node of the document is ready", || {
-            let fourth = place.cluster.nodes[3].admin;
+            let fourth = sandbox.cluster.nodes[3].admin;
             http::get(fourth, "/readyz").is_ok_and(|answer| answer.status == 200)
         });
     }
 }
 
 /// Waits until the first node considers a killed node down. The document says that this takes a few seconds.
-fn wait_for_its_end(place: &Place, started: &[String]) {
-    let first = &place.cluster.nodes[0];
-    let gone = |id: &&String| id.starts_with('n') && place.pid_of(id).is_none();
+fn wait_for_its_end(sandbox: &Sandbox, started: &[String]) {
+    let first = &sandbox.cluster.nodes[0];
+    let gone = |id: &&String| id.starts_with('n') && sandbox.pid_of(id).is_none();
     wait_until(
         3 * PATIENCE,
         "the first node considers the killed node down",

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::book::documents;
+use super::markdown::documents;
 use crate::support::node::BINARY;
 
 #[test]

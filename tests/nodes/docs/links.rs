@@ -2,7 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::book::{Document, documents, read, root};
+use super::markdown::{Document, documents, read, root};
 
 /// Documents with links, in addition to [`documents`].
 const OTHERS: [&str; 4] = [

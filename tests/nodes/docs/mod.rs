@@ -13,21 +13,21 @@
 //! The tests need `RINGPOST_PYTHON`, `node` with `RINGPOST_JS_TOOLS`, `go`, `RINGPOST_CHROMIUM`, and the proxies in
 //! `RINGPOST_PROXIES`.
 
-pub mod book;
 mod browser;
 mod commands;
-mod crowd;
-mod door;
 mod files;
 mod links;
+mod many_clients;
+pub mod markdown;
 mod matching;
-pub mod place;
 mod proxies;
+pub mod sandbox;
 pub mod snippets;
 mod start;
+mod stub_server;
 mod tables;
 
-use book::{Block, documents, root};
+use markdown::{Block, documents, root};
 
 /// Maximum number of `no-test` blocks in all documents together.
 const NOT_RUN_MAX: usize = 16;

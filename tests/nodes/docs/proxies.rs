@@ -9,9 +9,9 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, 
 use ringpost::protocol::api::route::CLIENT_PATHS;
 use serde_json::json;
 
-use super::book::{read, root};
-use super::crowd::{Crowd, Kind};
-use super::place::Place;
+use super::many_clients::{Kind, ManyClients};
+use super::markdown::{read, root};
+use super::sandbox::Sandbox;
 use super::snippets::{signed, taking_tokens};
 use crate::support::cluster::free_addresses;
 use crate::support::wait::{PATIENCE, promised, wait_until, within};
@@ -107,7 +107,7 @@ impl Proxy {
         let mut places = own
             .into_iter()
             .chain(system)
-            .map(|place| place.join(self.name()));
+            .map(|sandbox| sandbox.join(self.name()));
         places.find(|program| program.is_file())
     }
 }
@@ -119,7 +119,7 @@ fn folder() -> PathBuf {
 
 /// Three nodes behind a proxy.
 struct Scene {
-    place: Place,
+    sandbox: Sandbox,
     /// URL of the proxy.
     url: String,
 }
@@ -132,16 +132,17 @@ impl Scene {
             skipped(&format!("{} is missing (RINGPOST_PROXIES)", proxy.name()));
             return None;
         };
-        let mut place = Place::new(taking_tokens(Cluster::reserve(3)));
-        write_certificates(&place);
-        let [at, ..] = free_addresses(place.cluster.ip);
+        let mut sandbox = Sandbox::new(taking_tokens(Cluster::reserve(3)));
+        write_certificates(&sandbox);
+        let [at, ..] = free_addresses(sandbox.cluster.ip);
         let url = format!("wss://{at}");
         let tls = [
             ("--tls-cert", "chat.example.pem"),
             ("--tls-key", "chat.example.key"),
         ];
-        let tls = tls.map(|(flag, file)| [flag.to_owned(), place.path(file).display().to_string()]);
-        for node in &mut place.cluster.nodes {
+        let tls =
+            tls.map(|(flag, file)| [flag.to_owned(), sandbox.path(file).display().to_string()]);
+        for node in &mut sandbox.cluster.nodes {
             let path = if with_paths {
                 format!("/{}", node.id)
             } else {
@@ -157,16 +158,16 @@ impl Scene {
                 node.args.extend(tls.iter().flatten().cloned());
             }
         }
-        place.cluster.start_in_order(&[0, 1, 2]);
-        place.cluster.wait_settled(3 * PATIENCE);
+        sandbox.cluster.start_in_order(&[0, 1, 2]);
+        sandbox.cluster.wait_settled(3 * PATIENCE);
         for block in read("docs/proxies.md").blocks {
             if let Some(name) = block.value("file") {
-                place.write(name, &localised(&block.text, &place, at));
+                sandbox.write(name, &localised(&block.text, &sandbox, at));
             }
         }
         let (arguments, files) = proxy.arguments();
         for (name, text) in files {
-            place.write(name, &text.replace("IP", &place.cluster.ip.to_string()));
+            sandbox.write(name, &text.replace("IP", &sandbox.cluster.ip.to_string()));
         }
         // `.ci/run tools` unpacks the libraries beside the program.
         let libraries = format!(
@@ -174,13 +175,13 @@ impl Scene {
             folder().display()
         );
         let command = format!("{libraries} exec '{}' {arguments}", program.display());
-        let mut running = place.start(&command);
+        let mut running = sandbox.start(&command);
         wait_until(3 * PATIENCE, "the proxy listens", || {
             let output = running.output();
             assert!(running.status().is_none(), "the proxy has ended:\n{output}");
             TcpStream::connect(at).is_ok()
         });
-        Some(Self { place, url })
+        Some(Self { sandbox, url })
     }
 
     /// Asserts that the nodes limit each client by its real address, even if the client sends `X-Forwarded-For`.
@@ -188,7 +189,7 @@ impl Scene {
         let url = self.url.replace("wss:", "https:");
         let mut ask = |from: &str| {
             let curl = "curl -s --cacert ca.pem -o /dev/null -w '%{http_code} ' -H 'X-Forwarded-For: 192.0.2.7'";
-            let mut running = self.place.start(&format!(
+            let mut running = self.sandbox.start(&format!(
                 "{curl} --interface {from} '{url}/locate?n=[1-30]' || true"
             ));
             wait_until(3 * PATIENCE, "curl has ended", || {
@@ -209,13 +210,13 @@ impl Scene {
     /// Asserts that every path of clients works below each of these prefixes. The replies in responses without an end are
     /// short, so they do not arrive if the proxy buffers them.
     fn assert_passes_all_paths(&mut self, prefixes: &[&str]) {
-        self.place.write("paths.mjs", include_str!("paths.mjs"));
+        self.sandbox.write("paths.mjs", include_str!("paths.mjs"));
         let token = signed(json!({"sub": "walker", "users": {"*": "w"}}));
         let url = self.url.replace("wss:", "https:");
         let urls = prefixes.iter().map(|prefix| format!("{url}{prefix}"));
         let (paths, urls) = (CLIENT_PATHS.join(","), urls.collect::<Vec<_>>().join(" "));
         let command = format!("NODE_EXTRA_CA_CERTS=ca.pem node paths.mjs {token} {paths} {urls}");
-        let mut running = self.place.start(&command);
+        let mut running = self.sandbox.start(&command);
         let has_ended = within(3 * PATIENCE, || running.status().is_some());
         let works = has_ended.is_some() && running.status().is_some_and(|it| it.success());
         assert!(
@@ -227,7 +228,7 @@ impl Scene {
 
     /// Drains a node and starts it again.
     fn restart(&mut self, index: usize) {
-        let cluster = &mut self.place.cluster;
+        let cluster = &mut self.sandbox.cluster;
         cluster.nodes[index].signal(Signal::Terminate);
         let status = cluster.nodes[index].wait_exit(4 * PATIENCE);
         assert!(status.success(), "{status}");
@@ -237,9 +238,9 @@ impl Scene {
 }
 
 /// Replaces the addresses and directories in a file of the document.
-fn localised(text: &str, place: &Place, at: SocketAddr) -> String {
+fn localised(text: &str, sandbox: &Sandbox, at: SocketAddr) -> String {
     let mut text = text.replace("/etc/ssl/", "").replace("/etc/traefik/", "");
-    for (number, node) in (1..).zip(&place.cluster.nodes) {
+    for (number, node) in (1..).zip(&sandbox.cluster.nodes) {
         text = text.replace(&format!("10.0.0.{number}:7001"), &node.listen.to_string());
     }
     // The addresses to listen on, for nginx, HAProxy, Caddy and Traefik.
@@ -255,7 +256,7 @@ fn localised(text: &str, place: &Place, at: SocketAddr) -> String {
 }
 
 /// Writes the certificates and keys of a CA and of the proxy. Clients trust this CA.
-fn write_certificates(place: &Place) {
+fn write_certificates(sandbox: &Sandbox) {
     let mut params = CertificateParams::default();
     params
         .distinguished_name
@@ -264,16 +265,16 @@ fn write_certificates(place: &Place) {
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     let [authority_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
     let authority = params.self_signed(&authority_key).expect("a certificate");
-    place.write("ca.pem", &authority.pem());
-    place.write("ca.key", &authority_key.serialize_pem());
+    sandbox.write("ca.pem", &authority.pem());
+    sandbox.write("ca.key", &authority_key.serialize_pem());
     let issuer = Issuer::new(params, authority_key);
-    let mut params = CertificateParams::new([place.cluster.ip.to_string()]).expect("an address");
+    let mut params = CertificateParams::new([sandbox.cluster.ip.to_string()]).expect("an address");
     params.use_authority_key_identifier_extension = true;
     let certificate = params.signed_by(&key, &issuer).expect("a certificate");
     let (certificate, key) = (certificate.pem(), key.serialize_pem());
-    place.write("chat.example.pem", &certificate);
-    place.write("chat.example.key", &key);
-    place.write("chat.example.both.pem", &(certificate + &key));
+    sandbox.write("chat.example.pem", &certificate);
+    sandbox.write("chat.example.key", &key);
+    sandbox.write("chat.example.both.pem", &(certificate + &key));
 }
 
 /// Restarts a node while clients of three libraries use the proxy. One of the libraries does not follow redirects.
@@ -287,12 +288,12 @@ fn serves(proxy: Proxy) {
     let Some(mut scene) = Scene::start(proxy, with_paths) else {
         return;
     };
-    let mut crowd = Crowd::start(&mut scene.place, &scene.url, &kinds, 3);
+    let mut clients = ManyClients::start(&mut scene.sandbox, &scene.url, &kinds, 3);
     scene.restart(1);
     if with_paths {
-        crowd.wait_home(&scene.place);
+        clients.wait_home(&scene.sandbox);
     }
-    crowd.finish(&scene.place, break_max());
+    clients.finish(&scene.sandbox, break_max());
     scene.assert_passes_all_paths(if with_paths { &["", "/n2"] } else { &[""] });
     if cfg!(target_os = "linux") {
         scene.assert_names_clients();
@@ -301,14 +302,14 @@ fn serves(proxy: Proxy) {
 
 #[test]
 fn the_documented_command_for_a_node_behind_a_proxy_is_valid() {
-    let mut place = Place::new(Cluster::reserve(1));
+    let mut sandbox = Sandbox::new(Cluster::reserve(1));
     for name in ["cluster-secret", "jwt-secret"] {
-        place.write(name, &"0123456789abcdef".repeat(4));
+        sandbox.write(name, &"0123456789abcdef".repeat(4));
     }
     let blocks = read("docs/proxies.md").blocks;
     let command = blocks.iter().find(|block| block.language == "sh");
     let command = command.expect("a command").text.trim_end();
-    let mut running = place.start(&format!("{command} --check"));
+    let mut running = sandbox.start(&format!("{command} --check"));
     wait_until(PATIENCE, "the configuration is checked", || {
         running.status().is_some()
     });
@@ -350,9 +351,9 @@ fn a_hundred_clients_behind_one_url_survive_a_rolling_restart() {
     let Some(mut scene) = Scene::start(Proxy::Nginx, false) else {
         return;
     };
-    let crowd = Crowd::start(&mut scene.place, &scene.url, &kinds, 25);
+    let clients = ManyClients::start(&mut scene.sandbox, &scene.url, &kinds, 25);
     for index in 0..3 {
         scene.restart(index);
     }
-    crowd.finish(&scene.place, break_max());
+    clients.finish(&scene.sandbox, break_max());
 }

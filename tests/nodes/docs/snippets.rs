@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::book::{read, root};
 use super::browser;
-use super::door::{self, UNAUTHORIZED};
-use super::place::Place;
+use super::markdown::{read, root};
+use super::sandbox::Sandbox;
+use super::stub_server::{self, UNAUTHORIZED};
 use crate::support::client::Client;
 use crate::support::wait::{PATIENCE, wait_until, within};
 use crate::support::{Cluster, Signal};
@@ -69,7 +69,7 @@ fn user_with_a_token(cluster: &Cluster, node: usize, prefix: &str) -> String {
 /// Three nodes and two users. The client connects to the first node. The second node owns the client's user, and the
 /// test kills it. The first node owns the friend, to whom the client writes.
 struct Scene {
-    place: Place,
+    sandbox: Sandbox,
     user: String,
     friend: String,
     tokens: bool,
@@ -91,14 +91,14 @@ impl Scene {
     }
 
     fn of(cluster: Cluster, user: String, friend: String, tokens: bool) -> Self {
-        let place = Place::new(cluster);
+        let sandbox = Sandbox::new(cluster);
         for block in read("docs/snippets.md").blocks {
             if let Some(file) = block.value("file") {
-                place.write(file, &block.text);
+                sandbox.write(file, &block.text);
             }
         }
         Self {
-            place,
+            sandbox,
             user,
             friend,
             tokens,
@@ -107,7 +107,7 @@ impl Scene {
 
     /// Returns the arguments of the client: the URL, the friend, and the token if the nodes need one.
     fn arguments(&self) -> String {
-        let node = &self.place.cluster.nodes[0];
+        let node = &self.sandbox.cluster.nodes[0];
         if self.tokens {
             let token = token(&self.user);
             return format!("'ws://{}/ws' {} {token}", node.listen, self.friend);
@@ -117,7 +117,7 @@ impl Scene {
 
     /// Returns the URL to which the friend connects.
     fn url_of_friend(&self) -> String {
-        let node = &self.place.cluster.nodes[0];
+        let node = &self.sandbox.cluster.nodes[0];
         if self.tokens {
             return format!("ws://{}/ws?token={}", node.listen, token(&self.friend));
         }
@@ -153,13 +153,13 @@ impl Scene {
         self.talk(&mut friend, "one");
         wait_for(printed, &line(&self.friend, "one"), 1);
 
-        let cluster = &mut self.place.cluster;
+        let cluster = &mut self.sandbox.cluster;
         cluster.nodes[1].signal(Signal::Kill);
         cluster.wait_down("n2", 3 * PATIENCE);
         self.talk(&mut friend, "two");
         wait_for(printed, &line(&self.friend, "two"), 1);
 
-        let cluster = &mut self.place.cluster;
+        let cluster = &mut self.sandbox.cluster;
         cluster.nodes[1].start();
         cluster.wait_settled(3 * PATIENCE);
         wait_for(printed, "welcome n2", 2);
@@ -204,12 +204,12 @@ fn wait_longer_for(deadline: Duration, printed: &mut Printed<'_>, line: &str, ti
 
 /// Runs [`Scene::play`] with the client that this command starts.
 fn survives_a_crash(command: &str, scene: fn() -> Scene) {
-    if !Place::can_run(command) {
+    if !Sandbox::can_run(command) {
         return;
     }
     let mut scene = scene();
     let line = format!("{command} {}", scene.arguments());
-    let mut running = scene.place.start(&line);
+    let mut running = scene.sandbox.start(&line);
     scene.play(&mut || {
         assert!(
             running.status().is_none(),
@@ -218,7 +218,7 @@ fn survives_a_crash(command: &str, scene: fn() -> Scene) {
         );
         running.output()
     });
-    scene.place.end(running);
+    scene.sandbox.end(running);
 }
 
 #[test]
@@ -254,18 +254,18 @@ fn the_browser_client_survives_a_crash() {
     let mut scene = Scene::with_tokens();
     let token = token(&scene.user);
     let query = format!("?user={}&to={}&token={token}", scene.user, scene.friend);
-    let files = ["index.html", "page.js"].map(|name| (name, scene.place.path(name)));
-    let page = browser::Page::open(&chromium, scene.place.cluster.ip, &files, &query);
+    let files = ["index.html", "page.js"].map(|name| (name, scene.sandbox.path(name)));
+    let page = browser::Page::open(&chromium, scene.sandbox.cluster.ip, &files, &query);
     scene.play(&mut || page.printed());
 }
 
 #[test]
 fn clients_give_up_after_a_refusal() {
     let mut scene = Scene::new();
-    let nobody = scene.place.cluster.nodes[0].url("");
+    let nobody = scene.sandbox.cluster.nodes[0].url("");
     for command in PROGRAMS {
-        if Place::can_run(command) {
-            let mut running = scene.place.start(&format!("{command} '{nobody}' bob"));
+        if Sandbox::can_run(command) {
+            let mut running = scene.sandbox.start(&format!("{command} '{nobody}' bob"));
             let what = format!("{command} gives up");
             wait_until(12 * PATIENCE, &what, || running.status().is_some());
             let status = running.status().expect("an exit status");
@@ -277,19 +277,19 @@ fn clients_give_up_after_a_refusal() {
 #[test]
 fn clients_retry_after_a_broken_handshake_and_after_an_expired_ticket() {
     let mut scene = Scene::new();
-    let node = scene.place.cluster.nodes[1].url(&scene.user);
+    let node = scene.sandbox.cluster.nodes[1].url(&scene.user);
     let owner = format!(
         "HTTP/1.1 307 Temporary Redirect\r\nLocation: {}\r\n",
         node.trim_start_matches("ws:")
     );
     for command in PROGRAMS {
-        if Place::can_run(command) {
-            let door = door::open(scene.place.cluster.ip, &["", UNAUTHORIZED, &owner]);
-            let line = format!("{command} 'ws://{door}/ws' {}", scene.friend);
-            let mut running = scene.place.start(&line);
+        if Sandbox::can_run(command) {
+            let stub = stub_server::open(scene.sandbox.cluster.ip, &["", UNAUTHORIZED, &owner]);
+            let line = format!("{command} 'ws://{stub}/ws' {}", scene.friend);
+            let mut running = scene.sandbox.start(&line);
             wait_for_start(&mut || running.output(), "welcome n2");
             assert!(running.status().is_none(), "{}", running.output());
-            scene.place.end(running);
+            scene.sandbox.end(running);
         }
     }
 }
@@ -300,19 +300,19 @@ fn the_browser_client_asks_for_a_new_url_after_an_expired_ticket() {
         return skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
     };
     let scene = Scene::of(with_tokens(1), "alice".into(), "bob".into(), true);
-    let (node, place) = (&scene.place.cluster.nodes[0], &scene.place);
+    let (node, sandbox) = (&scene.sandbox.cluster.nodes[0], &scene.sandbox);
     let located = |proof: &str| {
         let url = json!({"url": format!("ws://{}/ws?hop=1&{proof}", node.listen)});
         format!("HTTP/1.1 200 OK\r\nAccess-Control-Allow-Origin: *\r\n\r\n{url}")
     };
     let good = format!("token={}", token("alice"));
     let answers = [located("ticket=late"), located(&good)];
-    let door = door::open(place.cluster.ip, &answers.each_ref().map(String::as_str));
-    let page = fs::read_to_string(place.path("page.js")).expect("a page");
-    let page = page.replace(&node.listen.to_string(), &door.to_string());
-    place.write("page.js", &page);
-    let files = ["index.html", "page.js"].map(|name| (name, place.path(name)));
-    let page = browser::Page::open(&chromium, place.cluster.ip, &files, "?user=alice&to=bob");
+    let stub = stub_server::open(sandbox.cluster.ip, &answers.each_ref().map(String::as_str));
+    let page = fs::read_to_string(sandbox.path("page.js")).expect("a page");
+    let page = page.replace(&node.listen.to_string(), &stub.to_string());
+    sandbox.write("page.js", &page);
+    let files = ["index.html", "page.js"].map(|name| (name, sandbox.path(name)));
+    let page = browser::Page::open(&chromium, sandbox.cluster.ip, &files, "?user=alice&to=bob");
     wait_for_start(&mut || page.printed(), "welcome n1");
 }
 

@@ -4,9 +4,9 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::book::{read, root};
 use super::browser::{self, Page};
-use super::place::Place;
+use super::markdown::{read, root};
+use super::sandbox::Sandbox;
 use crate::support::wait::{PATIENCE, wait_until};
 use crate::support::{Cluster, http, node, skipped};
 
@@ -15,12 +15,12 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
     let Some(chromium) = browser::chromium() else {
         return skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
     };
-    let place = Place::new(Cluster::of(1, &[]));
+    let sandbox = Sandbox::new(Cluster::of(1, &[]));
     let blocks = read("docs/start.md").blocks;
     let page = blocks
         .iter()
         .find(|block| block.value("file") == Some("chat.html"));
-    place.write("index.html", &page.expect("a page").text);
+    sandbox.write("index.html", &page.expect("a page").text);
     let client = fs::read_dir(root().join("clients/js/src")).expect("a directory");
     let client = client.map(|entry| entry.expect("an entry").path());
     let mut files: Vec<_> = client
@@ -29,13 +29,13 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
             (format!("clients/js/src/{name}"), path.clone())
         })
         .collect();
-    files.push(("index.html".to_owned(), place.path("index.html")));
+    files.push(("index.html".to_owned(), sandbox.path("index.html")));
     let files: Vec<_> = (files
         .iter()
         .map(|(name, path)| (name.as_str(), path.clone())))
     .collect();
 
-    let node = &place.cluster.nodes[0];
+    let node = &sandbox.cluster.nodes[0];
     let line = [
         "send",
         "--node",
@@ -48,7 +48,7 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
     ];
     let (said, done) = node::run(&line);
     assert!(done, "{said}");
-    let _page = Page::open(&chromium, place.cluster.ip, &files, "?user=alice");
+    let _page = Page::open(&chromium, sandbox.cluster.ip, &files, "?user=alice");
     let acked = || {
         let user = http::get(node.admin, "/v1/users/alice").map(|answer| answer.json());
         user.is_ok_and(|user: Value| user["inbox"]["acked"].as_u64() > Some(0))

@@ -6,7 +6,7 @@ use std::process::Command;
 use clap::ValueEnum as _;
 use ringpost::error::{CloseCode, ErrorCode, close_means_reconnect};
 
-use super::book::{documents, read};
+use super::markdown::{documents, read};
 use crate::support::Cluster;
 use crate::support::node::BINARY;
 
@@ -141,11 +141,11 @@ fn every_setting_is_documented_with_its_default() {
             .iter()
             .find(|row| row[0].starts_with('`') && flags_in(&row[0]).contains(flag));
         let row = row.unwrap_or_else(|| panic!("no table has a row of {flag}"));
-        let place = row[0]
+        let sandbox = row[0]
             .split(',')
             .position(|cell| flags_in(cell).contains(flag));
         let shown: Vec<&str> = row[1].split(", ").collect();
-        let shown = shown.get(place.unwrap_or(0)).unwrap_or(&shown[0]);
+        let shown = shown.get(sandbox.unwrap_or(0)).unwrap_or(&shown[0]);
         let shown = shown.trim_matches('`');
         let same = shown == default
             || shown.starts_with(&format!("{default}:"))

@@ -6,9 +6,9 @@ mod events;
 mod everyone;
 mod joining;
 mod presence;
+mod reconnecting_client;
 mod sending;
 mod surviving;
-mod wanderer;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::wanderer::Crowd;
+use super::reconnecting_client::ReconnectingClients;
 use super::{assert_no_message, join, message, present, send, session_at};
 use crate::support::{Client, Cluster, PATIENCE, Signal, promised, wait_until};
 
@@ -31,16 +31,16 @@ fn addresses(cluster: &Cluster) -> Vec<SocketAddr> {
 fn nothing_is_lost_when_the_owner_is_killed_under_load() {
     let mut cluster = Cluster::of(3, &KEEPS_ALL);
     let room = cluster.user_of(0, "room");
-    let crowd = Crowd::start(addresses(&cluster), &room, 6, 3);
+    let clients = ReconnectingClients::start(addresses(&cluster), &room, 6, 3);
     for index in [0, 1] {
-        crowd.wait_for_more(100);
+        clients.wait_for_more(100);
         cluster.nodes[index].signal(Signal::Kill);
-        crowd.wait_for_more(100);
+        clients.wait_for_more(100);
         cluster.nodes[index].start();
         cluster.wait_settled(promised(COPIED));
     }
-    crowd.wait_for_more(100);
-    crowd.finish();
+    clients.wait_for_more(100);
+    clients.finish();
 }
 
 #[test]
@@ -48,18 +48,18 @@ fn members_that_reconnect_lose_nothing_in_a_rolling_restart() {
     let arguments = [&KEEPS_ALL[..], &["--drain-timeout", "4s"]].concat();
     let mut cluster = Cluster::of(3, &arguments);
     let room = cluster.user_of(1, "room");
-    let crowd = Crowd::start(addresses(&cluster), &room, 6, 3);
+    let clients = ReconnectingClients::start(addresses(&cluster), &room, 6, 3);
     for index in 0..3 {
-        crowd.wait_for_more(50);
+        clients.wait_for_more(50);
         cluster.nodes[index].signal(Signal::Terminate);
         let status = cluster.nodes[index].wait_exit(promised(DRAINED));
         assert_eq!(status.code(), Some(0));
-        crowd.wait_for_more(20);
+        clients.wait_for_more(20);
         cluster.nodes[index].start();
         cluster.wait_settled(promised(COPIED));
     }
-    crowd.wait_for_more(50);
-    crowd.finish();
+    clients.wait_for_more(50);
+    clients.finish();
 }
 
 #[test]

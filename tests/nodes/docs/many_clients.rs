@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::book::{read, root};
 use super::browser::{Page, chromium};
-use super::place::{Place, Running};
+use super::markdown::{read, root};
+use super::sandbox::{Running, Sandbox};
 use super::snippets::signed;
 use crate::support::wait::{PATIENCE, wait_until, within};
 use crate::support::{http, skipped};
@@ -41,8 +41,8 @@ impl Kind {
     /// Returns the command without the URL and the users.
     fn command(self) -> String {
         match self {
-            Self::Websockets => "python crowd.py with_websockets.py".to_owned(),
-            Self::Ws => "node crowd.mjs with_ws.mjs".to_owned(),
+            Self::Websockets => "python snippet.py with_websockets.py".to_owned(),
+            Self::Ws => "node snippet.mjs with_ws.mjs".to_owned(),
             Self::Node => {
                 let client = root().join("clients/js/src/index.js");
                 format!("node ours.mjs '{}'", client.display())
@@ -57,7 +57,7 @@ impl Kind {
             skipped("Chromium is not installed (RINGPOST_CHROMIUM)");
             return false;
         }
-        Place::can_run(&self.command())
+        Sandbox::can_run(&self.command())
     }
 }
 
@@ -105,40 +105,46 @@ impl Life {
 }
 
 /// The running clients. One more client, the intruder, sends requests that its token does not allow.
-pub struct Crowd {
+pub struct ManyClients {
     kinds: Vec<Kind>,
     size: usize,
     programs: Vec<Program>,
 }
 
-impl Crowd {
+impl ManyClients {
     /// Starts `each` clients of each kind, and waits until all of them have received a message.
     #[track_caller]
-    pub fn start(place: &mut Place, url: &str, kinds: &[Kind], each: usize) -> Self {
-        for name in ["crowd.py", "crowd.mjs", "ours.js", "ours.mjs", "index.html"] {
-            let text = fs::read_to_string(root().join("tests/nodes/docs/crowd").join(name));
-            place.write(name, &text.expect("a program"));
+    pub fn start(sandbox: &mut Sandbox, url: &str, kinds: &[Kind], each: usize) -> Self {
+        for name in [
+            "snippet.py",
+            "snippet.mjs",
+            "ours.js",
+            "ours.mjs",
+            "index.html",
+        ] {
+            let text = fs::read_to_string(root().join("tests/nodes/docs/many_clients").join(name));
+            sandbox.write(name, &text.expect("a program"));
         }
         for block in read("docs/snippets.md").blocks {
             if let Some(file) = block.value("file").filter(|file| file.starts_with("with_")) {
-                place.write(file, &block.text);
+                sandbox.write(file, &block.text);
             }
         }
         let secret =
             json!({"from": "backend", "to": {"room": "desk"}, "id": "s", "body": "secret"});
-        tell(place, &[secret]);
+        tell(sandbox, &[secret]);
         let token = signed(json!({"sub": "intruder"}));
         let intruder = json!({"token": token, "victim": name(0), "room": "desk"});
-        place.write("intruder.json", &intruder.to_string());
+        sandbox.write("intruder.json", &intruder.to_string());
         let size = kinds.len() * each;
         let mut programs = Vec::new();
         for (index, &kind) in kinds.iter().enumerate() {
             let users = (index..size).step_by(kinds.len());
             let users: Vec<_> = users.map(|user| member(user, size)).collect();
             let file = format!("{kind:?}.json");
-            place.write(&file, &json!(users).to_string());
+            sandbox.write(&file, &json!(users).to_string());
             programs.push(if kind == Kind::Chromium {
-                Program::Page(open_page(place, url, &file))
+                Program::Page(open_page(sandbox, url, &file))
             } else {
                 let trust = "SSL_CERT_FILE=ca.pem NODE_EXTRA_CA_CERTS=ca.pem";
                 let command = format!(
@@ -146,19 +152,19 @@ impl Crowd {
                     kind.command(),
                     kind.path()
                 );
-                Program::Command(place.start(&command))
+                Program::Command(sandbox.start(&command))
             });
         }
         let kinds = kinds.to_vec();
-        let mut crowd = Self {
+        let mut clients = Self {
             kinds,
             size,
             programs,
         };
         wait_until(12 * PATIENCE, "every client has received a message", || {
-            crowd.lives().0.iter().all(|life| !life.got.is_empty())
+            clients.lives().0.iter().all(|life| !life.got.is_empty())
         });
-        crowd
+        clients
     }
 
     /// Returns the parsed output of all clients, and the lines of the intruder.
@@ -196,9 +202,9 @@ impl Crowd {
 
     /// Waits until all clients that follow redirects are connected to the owners of their users.
     #[track_caller]
-    pub fn wait_home(&mut self, place: &Place) {
+    pub fn wait_home(&mut self, sandbox: &Sandbox) {
         let kinds = self.kinds.clone();
-        let node = place.cluster.running().next().expect("a node runs");
+        let node = sandbox.cluster.running().next().expect("a node runs");
         let owners = (0..self.size).map(|user| {
             let answer = node.get_admin(&format!("/v1/users/{}", name(user))).json();
             answer["owner"].as_str().map(ToOwned::to_owned)
@@ -217,9 +223,9 @@ impl Crowd {
 
     /// Stops the clients, waits until all messages have arrived, and checks the output.
     #[track_caller]
-    pub fn finish(mut self, place: &Place, break_max: Duration) {
+    pub fn finish(mut self, sandbox: &Sandbox, break_max: Duration) {
         let stop = |user| json!({"from": "backend", "to": {"user": name(user)}, "id": name(user), "body": "stop"});
-        tell(place, &(0..self.size).map(stop).collect::<Vec<_>>());
+        tell(sandbox, &(0..self.size).map(stop).collect::<Vec<_>>());
         let size = self.size;
         // The checks below report messages that are still missing.
         let _ = within(3 * PATIENCE, || {
@@ -288,28 +294,33 @@ fn member(user: usize, size: usize) -> Value {
 }
 
 /// Opens one page for all these users.
-fn open_page(place: &Place, url: &str, users: &str) -> Page {
+fn open_page(sandbox: &Sandbox, url: &str, users: &str) -> Page {
     let source = root().join("clients/js/src");
     let modules = fs::read_dir(&source).expect("a directory").flatten();
     let modules = modules.map(|module| {
         let name = module.file_name().into_string().expect("UTF-8");
         (format!("src/{name}"), module.path())
     });
-    let own = ["index.html", "ours.js"].map(|name| (name.to_owned(), place.path(name)));
-    let users = ("users.json".to_owned(), place.path(users));
+    let own = ["index.html", "ours.js"].map(|name| (name.to_owned(), sandbox.path(name)));
+    let users = ("users.json".to_owned(), sandbox.path(users));
     let files: Vec<_> = modules.chain(own).chain([users]).collect();
     let files: Vec<_> = files
         .iter()
         .map(|(name, path)| (name.as_str(), path.clone()))
         .collect();
     let chromium = chromium().expect("a browser");
-    Page::open(&chromium, place.cluster.ip, &files, &format!("?url={url}"))
+    Page::open(
+        &chromium,
+        sandbox.cluster.ip,
+        &files,
+        &format!("?url={url}"),
+    )
 }
 
 /// Sends these messages through the backend API.
 #[track_caller]
-fn tell(place: &Place, messages: &[Value]) {
-    let node = place.cluster.running().next().expect("a node runs");
+fn tell(sandbox: &Sandbox, messages: &[Value]) {
+    let node = sandbox.cluster.running().next().expect("a node runs");
     let body = json!(messages).to_string();
     let answer = http::call(node.admin, ("POST", "/v1/send"), &[], body.as_bytes());
     let receipts = answer.expect("an answer").json();

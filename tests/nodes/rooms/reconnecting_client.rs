@@ -58,7 +58,7 @@ struct Told {
 }
 
 /// The members and senders of a room, each with its own thread.
-pub struct Crowd {
+pub struct ReconnectingClients {
     members: Vec<Arc<Mutex<Has>>>,
     senders: Vec<Arc<Mutex<Told>>>,
     shared: Arc<Shared>,
@@ -82,7 +82,7 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Crowd {
+impl ReconnectingClients {
     /// Starts the members, waits until all have joined the room, and starts the senders.
     #[track_caller]
     pub fn start(nodes: Vec<SocketAddr>, room: &str, members: usize, senders: usize) -> Self {
@@ -92,7 +92,7 @@ impl Crowd {
             sending: AtomicBool::new(true),
             over: AtomicBool::new(false),
         });
-        let mut crowd = Self {
+        let mut clients = Self {
             members: Vec::new(),
             senders: Vec::new(),
             shared: Arc::clone(&shared),
@@ -100,26 +100,26 @@ impl Crowd {
         };
         for number in 0..members {
             let has = Arc::new(Mutex::new(Has::default()));
-            crowd.members.push(Arc::clone(&has));
+            clients.members.push(Arc::clone(&has));
             let shared = Arc::clone(&shared);
-            crowd
+            clients
                 .threads
                 .push(thread::spawn(move || shared.be_member(number, &has)));
         }
-        let all_in = || crowd.members.iter().all(|has| locked(has).joins > 0);
+        let all_in = || clients.members.iter().all(|has| locked(has).joins > 0);
         assert!(
             within(PATIENCE, all_in).is_some(),
             "not all members have joined"
         );
         for number in 0..senders {
             let told = Arc::new(Mutex::new(Told::default()));
-            crowd.senders.push(Arc::clone(&told));
+            clients.senders.push(Arc::clone(&told));
             let shared = Arc::clone(&shared);
-            crowd
+            clients
                 .threads
                 .push(thread::spawn(move || shared.be_sender(number, &told)));
         }
-        crowd
+        clients
     }
 
     /// Waits until every sender has `count` more accepted messages.
@@ -209,7 +209,7 @@ impl Crowd {
     }
 }
 
-impl Drop for Crowd {
+impl Drop for ReconnectingClients {
     fn drop(&mut self) {
         self.end();
     }
@@ -240,7 +240,7 @@ impl Shared {
         }
     }
 
-    /// Calls `step` until it returns `None`, then reconnects. Goes on until the crowd ends.
+    /// Calls `step` until it returns `None`, then reconnects. Goes on until the clients ends.
     fn live(
         &self,
         user: &str,

@@ -11,7 +11,7 @@ use crate::support::node::BINARY;
 use crate::support::{insisting, skipped};
 
 /// The directory of a document, with the processes that run in it.
-pub struct Place {
+pub struct Sandbox {
     pub cluster: Cluster,
     directory: PathBuf,
     groups: Vec<u32>,
@@ -36,9 +36,9 @@ impl Running {
     }
 }
 
-impl Place {
+impl Sandbox {
     pub fn new(cluster: Cluster) -> Self {
-        let directory = cluster.directory.join("place");
+        let directory = cluster.directory.join("sandbox");
         fs::create_dir_all(directory.join("bin")).expect("a new directory");
         let link = |target: &Path, name: &str| {
             symlink(target, directory.join(name)).expect("a new link");
@@ -187,7 +187,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Sandbox {
     fn drop(&mut self) {
         for group in &self.groups {
             end_group(*group);
@@ -226,7 +226,7 @@ fn python() -> Option<PathBuf> {
 
 /// Returns the directory with `ws` and `centrifuge` if `node` is installed.
 fn node_modules() -> Option<PathBuf> {
-    let beside = super::book::root().join("target/js-tools");
+    let beside = super::markdown::root().join("target/js-tools");
     let tools = std::env::var("RINGPOST_JS_TOOLS").map_or(beside, PathBuf::from);
     let modules = tools.join("node_modules");
     (modules.join("centrifuge").is_dir() && succeeds("node", &["--version"])).then_some(modules)

@@ -1,6 +1,6 @@
 // Runs the `ws` client of docs/snippets.md for many users. Each user keeps writing to another one.
 //
-// The arguments and the output are those of crowd.py.
+// The arguments and the output are those of snippet.py.
 
 import { readFileSync, writeFileSync } from "node:fs";
 

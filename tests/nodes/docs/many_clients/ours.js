@@ -2,7 +2,7 @@
 
 const sleep = (seconds) => new Promise((resolve) => setTimeout(resolve, seconds * 1000));
 
-/** Keeps writing to another user. The output has the format of crowd.py. */
+/** Keeps writing to another user. The output has the format of snippet.py. */
 export function live(connect, options, { user, to, token, pause }) {
   const say = (text) => console.log(`${Date.now()} ${user} ${text}`);
   const client = connect({ ...options, token });
