@@ -78,7 +78,7 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await cluster.join();
       await page.until("n4 is up", `${column("State")}.length === 4 && ${parts} === 4 && ${EVENTS}.includes("n4 is up")`);
       await cluster.settled();
-      await page.until("all copies are made", `${TOTALS}["To copy"] === "0"`);
+      await page.until("all copies are made", `${TOTALS}["Under-replicated"] === "0"`);
       await cluster.nodes[1].kill();
       await page.until("n2 is down", `${column("State")}[1] === "down" && ${parts} === 3 && ${EVENTS}.includes("n2 is down")`);
       await page.picture(artefact("dashboard-crash"));
@@ -140,7 +140,7 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       const isRate = (name, rate) => `/^(${rate})\\d\\/s$/.test(${TOTALS}["${name}"])`;
       await page.until("rates", `${isRate("Messages in", "9|10")} && ${isRate("Messages out", "19|20")}`);
       const totals = await page.run(TOTALS);
-      const others = ["Nodes alive", "To copy", "Sessions here", "Without receipt"].map((name) => totals[name]);
+      const others = ["Nodes alive", "Under-replicated", "Sessions here", "Pending sends"].map((name) => totals[name]);
       assert.deepEqual(others, ["10 of 12", "6", "1,002", "7"]);
       const states = await page.run(column("State"));
       assert.deepEqual([states[0], states[7], states[9], states[11]], ["alive", "suspect", "down", "draining"]);

@@ -53,7 +53,7 @@ async function poll() {
 }
 
 /** @param {Member[]} members */
-const toCopy = (members) => members.reduce((sum, member) => sum + member.under_replicated, 0);
+const underReplicated = (members) => members.reduce((sum, member) => sum + member.under_replicated, 0);
 
 /** @param {Member[]} members @param {string} text the metrics */
 function drawTotals(members, text) {
@@ -71,12 +71,12 @@ function drawTotals(members, text) {
   /** @type {[string, string, boolean?][]} */
   const totals = [
     ["Nodes alive", alive === members.length ? count(alive) : `${count(alive)} of ${count(members.length)}`, alive < members.length],
-    ["To copy", count(toCopy(members)), toCopy(members) > 0],
+    ["Under-replicated", count(underReplicated(members)), underReplicated(members) > 0],
     ["Sessions here", count(value("sessions"))],
     ["Messages in", rate("messages_in_total", "messages_of_backends_total")],
     ["Messages out", rate("messages_out_total")],
     ["Forwarded", rate("forwarded_total")],
-    ["Without receipt", count(value("messages_pending"))],
+    ["Pending sends", count(value("messages_pending"))],
     ["Bytes stored", count(value("inbox_bytes"))],
   ];
   const boxes = totals.map(([name, total, isBad]) => make("div", isBad ? "total bad" : "total", make("dt", "", name), make("dd", "", total)));
@@ -134,7 +134,7 @@ const WORDS = { alive: "is up", draining: "is stopping and moves its users", sus
 /** Lists the changes since the last answer. @param {Member[]} members */
 function noteChanges(members) {
   const now = new Map(members.map((member) => [member.id, `${member.id} ${WORDS[stateOf(member)]}`]));
-  now.set("", toCopy(members) ? "copies are missing" : "all messages have their copies");
+  now.set("", underReplicated(members) ? "copies are missing" : "all messages have their copies");
   const changes = [...now].filter(([id, text]) => known.size > 0 && known.get(id) !== text);
   known = now;
   const time = new Date().toLocaleTimeString("en-GB");
