@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, Parts};
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Builder;
-use hyper::{Request, Response, StatusCode};
+use hyper::{HeaderMap, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
@@ -19,7 +19,7 @@ use super::error::Error;
 use super::messages::Redirect;
 use crate::net::tls::{Advice, Socket, dial};
 use crate::util::json::parse_value;
-use crate::websocket::handshake::{SUBPROTOCOL_JSON, accept};
+use crate::websocket::handshake::{SUBPROTOCOL_JSON, upgrade_headers};
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -44,6 +44,9 @@ pub async fn get(
 }
 
 /// Requests an upgrade to WebSocket. Returns the socket and the bytes that followed the server's 101, or a redirect.
+///
+/// fastwebsockets makes the key and the answer that it must get. Its `handshake::client` cannot make the request: of any
+/// other answer than 101 it returns only the status, and a redirect or a refusal is in the headers and the body.
 pub(super) async fn upgrade(
     target: &Target,
     path: &str,
@@ -60,8 +63,8 @@ pub(super) async fn upgrade(
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return redirect(target, response).await.map(Err);
     }
-    let accepted = response.headers().get(header::SEC_WEBSOCKET_ACCEPT);
-    if accepted.is_none_or(|accepted| accepted.as_bytes() != accept(&key).as_bytes()) {
+    let accept = |headers: &HeaderMap| headers.get(header::SEC_WEBSOCKET_ACCEPT).cloned();
+    if accept(response.headers()) != accept(&upgrade_headers(&key)) {
         let reason = "is not a WebSocket server: Sec-WebSocket-Accept is wrong";
         return Err(Error::strange(target, reason));
     }

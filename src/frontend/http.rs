@@ -292,14 +292,11 @@ impl Admitted {
         let may_compress = self.server.config.compression == Compression::Auto;
         let agreed = may_compress.then(|| handshake::agree_compression(&head.headers));
         let (deflate, extensions) = agreed.flatten().unzip();
-        let mut headers = vec![
-            ("upgrade", "websocket"),
-            ("connection", "Upgrade"),
-            ("sec-websocket-accept", &*upgrade.accept),
-        ];
+        let mut headers = Vec::new();
         headers.extend((upgrade.subprotocol).map(|name| ("sec-websocket-protocol", name)));
         headers.extend((extensions.as_deref()).map(|names| ("sec-websocket-extensions", names)));
-        let response = response(101, &headers, Bytes::new());
+        let mut response = response(101, &headers, Bytes::new());
+        response.headers_mut().extend(upgrade.headers.clone());
         (response, Some(Accepted { next, deflate }))
     }
 

@@ -7,15 +7,13 @@ pub mod origin;
 pub mod query;
 pub mod redirect;
 
-use base64::Engine;
 use hyper::header::{
     AUTHORIZATION, AsHeaderName, CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue,
     SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
     TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, Method, Response, Version};
-use sha1::{Digest, Sha1};
+use hyper::{HeaderMap, Method, Request, Response, Version};
 
 use super::frame::Deflate;
 use crate::auth::login::Hidden;
@@ -27,9 +25,6 @@ pub use redirect::RedirectMode;
 /// The subprotocol of JSON text messages, and the default.
 pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";
 
-/// The suffix of the key in `Sec-WebSocket-Accept` (RFC 6455, 1.3).
-const ACCEPT_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-
 const DEFLATE: &str = "permessage-deflate";
 
 /// Prefix of a subprotocol that carries a token.
@@ -38,7 +33,8 @@ const BEARER_SUBPROTOCOL: &str = "ringpost.bearer.";
 /// The header fields of the answer to a valid handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upgrade {
-    pub accept: String,
+    /// `Upgrade`, `Connection` and `Sec-WebSocket-Accept`.
+    pub headers: HeaderMap,
     /// `Sec-WebSocket-Protocol`, if the client has offered a supported one.
     pub subprotocol: Option<&'static str>,
 }
@@ -109,7 +105,7 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
         let mut offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
         let known = |name| supported.iter().copied().find(|it| *it == name);
         return Ok(Upgrade {
-            accept: accept(key),
+            headers: upgrade_headers(key),
             subprotocol: offered.find_map(known),
         });
     } else {
@@ -184,10 +180,18 @@ fn window_bits(value: &str) -> Option<u8> {
     is_valid.then_some(bits)
 }
 
-/// Computes `Sec-WebSocket-Accept` (RFC 6455, section 4.2.2).
-pub(crate) fn accept(key: &str) -> String {
-    let digest = Sha1::new().chain_update(key).chain_update(ACCEPT_GUID);
-    base64::engine::general_purpose::STANDARD.encode(digest.finalize())
+/// Returns the header fields with which fastwebsockets accepts a handshake that has this key (RFC 6455, 4.2.2).
+///
+/// The library's future for the upgraded socket is not used: it has a read buffer of 8 KiB, also while it is idle.
+pub(crate) fn upgrade_headers(key: &str) -> HeaderMap {
+    let request = Request::builder()
+        .header(SEC_WEBSOCKET_VERSION, "13")
+        .header(SEC_WEBSOCKET_KEY, key)
+        .body(())
+        .expect("a key is base64");
+    let upgraded = fastwebsockets::upgrade::upgrade(request);
+    let (response, _socket) = upgraded.expect("the request has a key and the version");
+    response.into_parts().0.headers
 }
 
 /// Returns whether a text is the base64 of 16 bytes. Some clients use random letters, so unused bits have any value.

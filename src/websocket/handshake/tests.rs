@@ -1,3 +1,4 @@
+use base64::Engine as _;
 use hyper::Request;
 use hyper::header::HeaderValue;
 use proptest::prelude::*;
@@ -40,8 +41,20 @@ fn check(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, Rejection> 
 
 #[test]
 fn the_example_of_the_rfc_is_accepted() {
+    let headers = [
+        ("upgrade", "websocket"),
+        ("connection", "upgrade"),
+        ("sec-websocket-accept", "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
+    ];
+    let headers = headers.map(|(name, value)| {
+        (
+            HeaderName::from_static(name),
+            HeaderValue::from_static(value),
+        )
+    });
+    let headers = HeaderMap::from_iter(headers);
     let upgrade = Upgrade {
-        accept: "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=".to_owned(),
+        headers,
         subprotocol: None,
     };
     assert_eq!(check(&[], &[]), Ok(upgrade));
