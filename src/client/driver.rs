@@ -1,16 +1,15 @@
 //! The tasks behind a client: one for the time, and one for each connection.
 
-use std::fmt::Display;
-use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use hyper::header::HeaderValue;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf, copy, sink, split};
-use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, sink, split};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::{timeout, timeout_at};
+use tokio::time::{self, timeout_at};
+use tokio_util::io::InspectReader;
 
 use super::address::Target;
 use super::error::Error;
@@ -18,14 +17,14 @@ use super::http;
 use super::machine::{Attempt, ConnectionId, Input, Machine};
 use super::messages::{ServerMessage, parse};
 use super::options::{Options, Token};
-use crate::net::tls::Socket;
+use super::websocket::{self, Reader, Received};
+use crate::error::CloseCode;
 use crate::runtime::tasks::Tasks;
 use crate::util::lock::locked_ignoring_poison;
-use crate::websocket::frame::{self, Decoder, Event, FrameLimits};
 
-/// Space for a read, in bytes. Unused space is never touched, so an idle connection needs only a page of it.
-const READ_BYTES: usize = 16 * 1024;
-const FRAGMENTS_MAX: usize = 4096;
+/// Close codes of RFC 6455, 7.4.1. The second one stands for a Close without a code, and is never sent.
+const NORMAL_CLOSURE: u16 = 1000;
+const NO_STATUS: u16 = 1005;
 /// Maximum time from sending Close to the end of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,13 +39,13 @@ pub(super) struct Shared {
     pub permits: Arc<Semaphore>,
     /// Sent only to the nodes that the program named.
     authorization: Option<HeaderValue>,
-    limits: FrameLimits,
+    message_bytes_max: usize,
     /// Stopped when the program has dropped the client.
     pub tasks: Tasks,
 }
 
 pub(super) fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
+    time::Instant::now().into_std()
 }
 
 impl Shared {
@@ -58,10 +57,7 @@ impl Shared {
             earlier: Notify::new(),
             permits: Arc::new(Semaphore::new(permits)),
             authorization: authorization.transpose()?,
-            limits: FrameLimits {
-                message_bytes_max: options.message_bytes_max,
-                fragments_max: FRAGMENTS_MAX,
-            },
+            message_bytes_max: options.message_bytes_max,
             tasks: Tasks::default(),
             machine: Mutex::new(Machine::new(now(), nodes, options, rand::random())),
         });
@@ -126,115 +122,90 @@ impl Shared {
                 return tell(Input::Ended(error));
             }
         };
-        let (mut reader, mut writer) = split(socket);
-        let (pings, pinged) = watch::channel(Bytes::new());
-        let mut unsent = BytesMut::new();
-        let close = tokio::select! {
-            (error, close) = self.read(id, node, &mut reader, received.into(), pings) => {
-                tell(Input::Ended(error));
-                close
+        let (mut incoming, mut outgoing) = split(socket);
+        let halves = (&mut incoming, &mut outgoing);
+        if let Some(close_by) = self.converse(&mut attempt, received, halves).await {
+            // The node closes the connection when it has our Close. After the timeout the socket is closed anyway.
+            let _ = timeout_at(close_by, async {
+                copy(&mut incoming, &mut sink()).await?;
+                outgoing.shutdown().await
+            })
+            .await;
+        }
+    }
+
+    /// Reads and writes frames, beginning with the bytes that were `received` with the handshake. If it ends with our
+    /// Close, returns the time until which the node may take to close the connection.
+    async fn converse(
+        self: &Arc<Self>,
+        attempt: &mut Attempt,
+        received: Bytes,
+        (incoming, outgoing): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    ) -> Option<time::Instant> {
+        let (id, node, texts) = (attempt.id, &attempt.node, &mut attempt.texts);
+        let tell = |input| self.with(|machine| machine.handle(now(), id, input));
+        // A large message may take long, so any bytes show that the node lives.
+        let heard = InspectReader::new(received.as_ref().chain(incoming), |bytes: &[u8]| {
+            if !bytes.is_empty() {
+                tell(Input::Heard);
             }
-            written = write(&mut writer, &mut unsent, texts, pinged) => match written {
-                Ok(()) => frame::close(Some(1000), ""),
-                Err(error) => return tell(Input::Ended(Error::broken(node, error))),
+        });
+        let (reader, writer) = websocket::halves(heard, outgoing, self.message_bytes_max);
+        let (pings, pinged) = watch::channel(Bytes::new());
+        // Pinned, so that it can finish its frame when the reader has ended.
+        let mut writing = pin!(writer.run(texts, pinged));
+        let (writer, code) = tokio::select! {
+            (error, code) = self.read(id, node, reader, pings) => {
+                tell(Input::Ended(error));
+                (None, code)
+            }
+            written = &mut writing => match written {
+                Ok(writer) => (Some(writer), Some(NORMAL_CLOSURE)),
+                Err(error) => { tell(Input::Ended(Error::broken(node, error))); return None; }
             }
         };
         let goodbye = async {
-            unsent.extend_from_slice(&frame::masked(&close, rand::random()));
-            writer.write_all_buf(&mut unsent).await?;
-            writer.flush().await?;
-            // The node closes the connection when it has our Close.
-            copy(&mut reader, &mut sink()).await?;
-            writer.shutdown().await
+            let writer = match writer {
+                Some(writer) => writer,
+                None => writing.await?,
+            };
+            writer.close(code).await
         };
-        // After the timeout the socket is closed anyway.
-        let _ = timeout(CLOSE_TIMEOUT, goodbye).await;
+        let close_by = time::Instant::now() + CLOSE_TIMEOUT;
+        let closed = timeout_at(close_by, goodbye).await;
+        matches!(closed, Ok(Ok(()))).then_some(close_by)
     }
 
-    /// Reads and handles messages until the connection has ended. Returns the reason, and our Close.
+    /// Reads and handles messages until the connection has ended. Returns the reason, and the code of our Close.
     async fn read(
         self: &Arc<Self>,
         id: ConnectionId,
         node: &Target,
-        socket: &mut ReadHalf<Socket>,
-        mut received: BytesMut,
+        mut reader: Reader<impl AsyncRead + Unpin>,
         pings: watch::Sender<Bytes>,
-    ) -> (Error, Bytes) {
-        let mut decoder = Decoder::of_server();
-        let broken = |reason: &dyn Display| (Error::broken(node, reason), frame::close(None, ""));
+    ) -> (Error, Option<u16>) {
         loop {
-            let mut inputs = Vec::new();
-            if received.is_empty() {
-                received.reserve(READ_BYTES);
-                match socket.read_buf(&mut received).await {
-                    Ok(0) => return broken(&"it ended without a Close"),
-                    Ok(_) => inputs.push(Input::Heard),
-                    Err(error) => return broken(&error),
+            let received = match reader.next().await {
+                Ok(received) => received,
+                Err(error) => {
+                    let code = error.close_code().map(CloseCode::number);
+                    return (Error::broken(node, error), code);
                 }
-            }
-            // These bytes wait here, and others at the node, while the program has not taken enough events.
+            };
+            // This waits here, and the rest at the node, while the program has not taken enough events.
             let may_read = self.until(|machine| machine.may_read(id).then_some(()));
             may_read.await;
-            let mut end = None;
-            for event in decoder.decode(&self.limits, &mut received) {
-                match event {
-                    Ok(Event::Text(text)) => {
-                        // The decoder has checked that it is UTF-8.
-                        let text = String::from_utf8(text.into()).unwrap_or_default();
-                        inputs.push(Input::Text(parse(&text), text));
-                    }
-                    Ok(Event::Ping(payload)) => _ = pings.send_replace(payload),
-                    Ok(Event::Close(said)) => {
-                        let answer = frame::close(said.as_ref().map(|(code, _)| *code), "");
-                        let (code, reason) = said.unwrap_or((1005, String::new()));
-                        let node = node.clone();
-                        end = Some((Error::Closed { node, code, reason }, answer));
-                    }
-                    // This subprotocol has no binary messages, and this client agrees to no compression.
-                    Ok(Event::Binary(_) | Event::Deflated(_) | Event::Pong(_)) => {}
-                    Err(violation) => {
-                        let reason = format!("it broke the WebSocket protocol: {violation}");
-                        let close = frame::close(Some(violation.code.number()), violation.reason);
-                        end = Some((Error::broken(node, reason), close));
-                    }
+            match received {
+                Received::Text(text) => {
+                    let input = Input::Text(parse(&text), text);
+                    self.with(|machine| machine.handle(now(), id, input));
+                }
+                Received::Ping(payload) => _ = pings.send_replace(payload),
+                Received::Close { code: sent, reason } => {
+                    let (node, code) = (node.clone(), sent.unwrap_or(NO_STATUS));
+                    return (Error::Closed { node, code, reason }, sent);
                 }
             }
-            received.clear();
-            self.with(|machine| {
-                for input in inputs {
-                    machine.handle(now(), id, input);
-                }
-            });
-            if let Some(end) = end {
-                return end;
-            }
         }
-    }
-}
-
-/// Writes texts until their queue has ended, and answers pings. `unsent` has the rest if the future is dropped.
-async fn write(
-    socket: &mut WriteHalf<Socket>,
-    unsent: &mut BytesMut,
-    texts: &mut UnboundedReceiver<Bytes>,
-    mut pings: watch::Receiver<Bytes>,
-) -> io::Result<()> {
-    loop {
-        let mut next = tokio::select! {
-            text = texts.recv() => match text {
-                Some(text) => Some(frame::text(&text)),
-                None => return Ok(()),
-            },
-            // A node that pings faster than it reads gets one answer to many pings.
-            Ok(()) = pings.changed() => Some(frame::pong(&pings.borrow_and_update())),
-        };
-        while let Some(frame) = next {
-            unsent.extend_from_slice(&frame::masked(&frame, rand::random()));
-            next = texts.try_recv().ok().map(|text| frame::text(&text));
-        }
-        socket.write_all_buf(unsent).await?;
-        socket.flush().await?;
-        // Frees the memory of large messages.
-        *unsent = BytesMut::new();
     }
 }

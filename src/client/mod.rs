@@ -37,6 +37,7 @@ pub mod http;
 mod machine;
 mod messages;
 mod options;
+mod websocket;
 
 pub use crate::net::tls::{InvalidCertificates, RootCertificates, Socket};
 pub use crate::protocol::Qos;

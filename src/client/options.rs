@@ -37,8 +37,8 @@ pub struct Options {
     /// Maximum number of requests without a receipt, at least 1; further ones wait. After a reconnect all of them are
     /// sent again at once, so keep this below the nodes' `--message-burst`.
     pub outstanding_max: usize,
-    /// Number of events that may wait for the program, at least 1. Then the client stops reading; it keeps what it has
-    /// read, at most 16 KiB and one message more.
+    /// Number of events that may wait for the program, at least 1. Then the client stops reading; it holds one more
+    /// message, and the bytes that were read with it.
     pub events_ahead: usize,
     /// Number of messages that are remembered at least, to drop repeats, for the inbox and for each room. The default is
     /// a guess: more than can be repeated after a break. With 0 the program gets all repeats.
