@@ -14,9 +14,10 @@ use super::driver::{Shared, now};
 use super::error::{Error, Failure, SendError};
 use super::machine::{Caller, Kind, Machine, Outcome};
 use super::messages::{Event, History, Joined, Position, Receipt};
-use super::messages::{Recipient, RoomPage, Stats, request};
+use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{Options, SendOptions};
-use crate::protocol::{Object, Qos, is_request_id};
+use super::requests::Request;
+use crate::protocol::{Qos, is_request_id};
 
 /// A client of a cluster: a connection for one user, which moves between nodes as needed.
 ///
@@ -98,13 +99,15 @@ impl Client {
         }
         let kept = options.qos == Qos::AtLeastOnce && *to != Recipient::Everyone;
         let kind = if kept { Kind::Other } else { Kind::AtMostOnce };
-        let text = request("send", &id)
-            .field("to", to)
-            .field("body", &body)
-            .field("qos", u8::from(kept))
-            .maybe("notify", options.notify.then_some(true))
-            .maybe("echo", (!options.echo).then_some(false))
-            .end();
+        let request = Request::Send {
+            id: &id,
+            to,
+            body: &body,
+            qos: kept.into(),
+            notify: options.notify.then_some(true),
+            echo: (!options.echo).then_some(false),
+        };
+        let text = request.encode();
         let send = |machine: &mut Machine, caller| {
             machine.request(&id, text, kind, caller)?;
             if let (Recipient::Room(room), false) = (to, options.echo) {
@@ -121,7 +124,9 @@ impl Client {
     /// # Errors
     /// [`SendError`]. The request is repeated after a reconnect.
     pub async fn presence(&self, users: &[&str]) -> Result<HashMap<String, bool>, SendError> {
-        let reply = self.query("presence", Kind::Other, |it| it.field("users", users));
+        let reply = self.query(Kind::Other, |id| {
+            Request::UserPresence { id, users }.encode()
+        });
         reply.await?.online.ok_or_else(odd)
     }
 
@@ -190,8 +195,9 @@ impl Client {
     /// # Errors
     /// [`SendError`]. The request is repeated after a reconnect.
     pub async fn room_page(&self, room: &str, after: Option<&str>) -> Result<RoomPage, SendError> {
-        let fill = |it: Object| it.text("room", room).maybe("after", after);
-        let reply = self.query("presence", Kind::Other, fill);
+        let reply = self.query(Kind::Other, |id| {
+            Request::RoomPresence { id, room, after }.encode()
+        });
         serde_json::from_str(&reply.await?.json).map_err(|_| odd())
     }
 
@@ -206,11 +212,15 @@ impl Client {
         before: Option<&Position>,
         limit: u32,
     ) -> Result<History, SendError> {
-        let fill = |it: Object| {
-            let it = it.text("stream", stream);
-            it.maybe("before", before).field("limit", limit)
-        };
-        let reply = self.query("history", Kind::Other, fill);
+        let reply = self.query(Kind::Other, |id| {
+            Request::History {
+                id,
+                stream,
+                before,
+                limit,
+            }
+            .encode()
+        });
         reply.await?.history().ok_or_else(odd)
     }
 
@@ -226,16 +236,17 @@ impl Client {
     ) -> Result<String, SendError> {
         let argument = serde_json::value::to_raw_value(argument);
         let argument = argument.map_err(|error| SendError::Body(error.to_string()))?;
-        let fill = |it: Object| it.text("method", method).raw("body", argument.get());
-        let reply = self.query("call", Kind::AtMostOnce, fill);
+        let body = &*argument;
+        let reply = self.query(Kind::AtMostOnce, |id| {
+            Request::Call { id, method, body }.encode()
+        });
         reply.await?.body.ok_or_else(odd)
     }
 
     /// Makes a request of this type, to which `fill` adds the fields, and waits for its reply.
-    async fn query(&self, name: &str, kind: Kind, fill: impl FnOnce(Object) -> Object) -> Outcome {
-        let ask = |machine: &mut Machine, id: &str, caller| {
-            machine.request(id, fill(request(name, id)).end(), kind, caller)
-        };
+    async fn query(&self, kind: Kind, encode: impl FnOnce(&str) -> Vec<u8>) -> Outcome {
+        let ask =
+            |machine: &mut Machine, id: &str, caller| machine.request(id, encode(id), kind, caller);
         self.ask(ask).await
     }
 

@@ -1,4 +1,4 @@
-//! The requests to nodes and their messages, and the events, messages and receipts that the program gets from them.
+//! The messages of nodes, and the events, messages and receipts that the program gets from them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::{Error, Failure};
-use crate::protocol::Object;
 
 /// An event of a client. Events come in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -216,14 +215,6 @@ pub struct Stats {
     pub repeats_dropped: u64,
 }
 
-pub(super) fn request(kind: &str, id: &str) -> Object {
-    Object::empty().text("type", kind).text("id", id)
-}
-
-pub(super) fn join(object: Object, room: &str, since: Option<&Position>) -> Object {
-    object.text("room", room).maybe("since", since)
-}
-
 /// A message of a node.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
@@ -349,21 +340,6 @@ mod tests {
         match parse(text) {
             Ok(ServerMessage::Reply(reply)) => *reply,
             other => panic!("{text}: {other:?}"),
-        }
-    }
-
-    #[test]
-    fn joins_are_encoded_as_the_protocol_defines() {
-        let since = Position::new("e-1", 7);
-        for (since, text) in [
-            (None, r#"{"type":"join","id":"j","room":"a\"b"}"#),
-            (
-                Some(&since),
-                r#"{"type":"join","id":"j","room":"a\"b","since":{"epoch":"e-1","offset":7}}"#,
-            ),
-        ] {
-            let request = join(request("join", "j"), "a\"b", since).end();
-            assert_eq!(String::from_utf8(request).unwrap(), text);
         }
     }
 

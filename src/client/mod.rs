@@ -37,6 +37,7 @@ pub mod http;
 mod machine;
 mod messages;
 mod options;
+mod requests;
 mod websocket;
 
 pub use crate::net::tls::{InvalidCertificates, RootCertificates, Socket};

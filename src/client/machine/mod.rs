@@ -23,10 +23,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::address::{Target, encoded};
 use super::error::{Error, Failure, SendError};
 use super::messages::{Event, Message, Position, Stats};
-use super::messages::{Redirect, Reply, ServerMessage, Welcome, join, request};
+use super::messages::{Redirect, Reply, ServerMessage, Welcome};
 use super::options::Options;
+use super::requests::{Request, RoomToJoin};
 use crate::error::{CloseCode, close_means_reconnect};
-use crate::protocol::Object;
 use crate::util::backoff::Backoff;
 use progress::{Acks, Seen, Stream};
 
@@ -539,15 +539,22 @@ impl Machine {
 
     fn write_ack(&mut self) {
         if let Some(Position { epoch, offset }) = self.acks.take() {
-            let ack = Object::empty().text("type", "ack").text("stream", "inbox");
-            self.write(ack.text("epoch", &epoch).field("offset", offset));
+            let (stream, epoch) = ("inbox", &*epoch);
+            self.write(
+                Request::Ack {
+                    stream,
+                    epoch,
+                    offset,
+                }
+                .encode(),
+            );
         }
     }
 
     /// Writes a request that has no reply, or whose reply is not for the program.
-    fn write(&self, request: Object) {
+    fn write(&self, text: Vec<u8>) {
         if let Some(current) = &self.current {
-            let _ = current.texts.send(request.end().into());
+            let _ = current.texts.send(text.into());
         }
     }
 
@@ -628,7 +635,7 @@ impl Machine {
         // The node's silence means nothing while the client does not read.
         current.heard = now;
         current.answer_by = reads.then_some(now + PING_TIMEOUT);
-        self.write(Object::empty().text("type", "ping"));
+        self.write(Request::Ping.encode());
     }
 
     fn try_next(&mut self, now: Instant) {
@@ -807,14 +814,18 @@ impl Machine {
     ) -> Result<(), SendError> {
         let joined = self.rooms.get(room);
         let arrived = joined.and_then(|room| room.stream.arrived.as_ref());
-        let text = join(request("join", id), room, since.or(arrived)).end();
+        let to_join = RoomToJoin {
+            room,
+            since: since.or(arrived),
+        };
+        let text = Request::Join { id, room: to_join }.encode();
         let (room, rewinds) = (room.to_owned(), since.is_some());
         self.request(id, text, Kind::Join { room, rewinds }, caller)
     }
 
     /// Leaves a room. The program gets none of its messages from here on.
     pub fn leave(&mut self, id: &str, room: &str, caller: Caller) -> Result<(), SendError> {
-        let text = request("leave", id).text("room", room).end();
+        let text = Request::Leave { id, room }.encode();
         self.request(id, text, Kind::Leave(room.to_owned()), caller)?;
         self.forget(room);
         Ok(())
@@ -872,8 +883,11 @@ impl Machine {
             let (mut list, mut bytes) = (Vec::new(), LIST_BYTES);
             let rooms = self.rooms.iter_mut();
             for (name, room) in rooms.filter(|(_, room)| room.stage == Stage::Out) {
-                let item = join(Object::empty(), name, room.stream.arrived.as_ref()).end();
-                bytes += item.len() + 1;
+                let item = RoomToJoin {
+                    room: name,
+                    since: room.stream.arrived.as_ref(),
+                };
+                bytes += item.size();
                 if bytes > bytes_max && !list.is_empty() {
                     break;
                 }
@@ -883,7 +897,12 @@ impl Machine {
             if list.is_empty() {
                 return;
             }
-            self.write(request("join", &id).list("rooms", list));
+            let text = Request::Rejoin {
+                id: &id,
+                rooms: list,
+            }
+            .encode();
+            self.write(text);
         }
     }
 
