@@ -9,8 +9,8 @@ use ringpost::id::UserId;
 use ringpost::util::json::parse_object;
 
 use super::args::{AccessAction, AccessArgs};
+use super::outcome::{Outcome, refused};
 use super::output::print;
-use super::{Outcome, refused};
 
 pub fn run(args: &AccessArgs) -> Outcome {
     let (is_allowed, reason) = decide(args).map_err(refused)?;

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Parser};
 use ringpost::Config;
-use ringpost::client::{RootCertificates, Target, Token as UserToken};
 use ringpost::config::parse_duration;
 use ringpost::id::{RoomName, UserId};
 
+use super::address::{AdminAddress, ClientAddress};
 use super::bench::BenchArgs;
 use super::manual::{CompletionsArgs, ManArgs};
 use super::output::LogFormat;
@@ -293,47 +293,4 @@ pub enum AccessAction {
     Send,
     /// See who is in a room, or whether a user is online
     Presence,
-}
-
-/// Reads the file of `--ca`.
-pub fn root_certificates(path: &str) -> Result<RootCertificates, String> {
-    let pem = std::fs::read(path).map_err(|error| format!("it cannot be read ({error})"))?;
-    RootCertificates::from_pem(&pem).map_err(|error| error.to_string())
-}
-
-/// The address of a node for operators, and how to trust it.
-#[derive(Debug, Args)]
-pub struct AdminAddress {
-    /// A node's admin address (--admin-listen): http://host:port or host:port; with TLS https://host:port
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7201")]
-    node: Target,
-
-    /// Root certificates in PEM that an https:// node's must be signed by. Default: the system's
-    #[arg(long, value_name = "FILE", value_parser = root_certificates)]
-    ca: Option<RootCertificates>,
-}
-
-impl AdminAddress {
-    pub fn node(&self) -> Target {
-        let roots = self.ca.clone().unwrap_or_default();
-        self.node.clone().trusting(&roots)
-    }
-}
-
-/// The address of a node for clients, and how client and node authenticate each other.
-#[derive(Debug, Args)]
-pub struct ClientAddress {
-    /// A node's client address (--listen): ws://host:port, http://host:port or host:port; with TLS wss://host:port or
-    /// https://host:port
-    #[arg(long, value_name = "URL", default_value = "ws://127.0.0.1:7001")]
-    pub node: Target,
-
-    /// Root certificates in PEM that a wss:// node's must be signed by. Default: the system's
-    #[arg(long, value_name = "FILE", value_parser = root_certificates)]
-    pub ca: Option<RootCertificates>,
-
-    /// The user's token, if the nodes need one. Safer in the environment, because other users of the machine see
-    /// command lines
-    #[arg(long, env = "RINGPOST_TOKEN", hide_env_values = true)]
-    pub token: Option<UserToken>,
 }

@@ -5,31 +5,17 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use hyper::header::HeaderValue;
-use ringpost::client::{Client, Error, Options, Recipient, SendError, SendOptions};
+use ringpost::client::{Client, Options, Recipient, SendError, SendOptions};
 use ringpost::client::{Target, Token, encoded, http};
 use ringpost::util::json::parse_value;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
 use tokio::time::timeout;
 
+use super::address::sentence;
 use super::args::{HealthArgs, LocateArgs, SendArgs, StatusArgs};
+use super::outcome::{Outcome, refused};
 use super::output::{complain, print, printable, table};
-use super::{Outcome, refused};
-
-/// Explains why a node could not be asked. Where its own sentence is rather for authors of clients, there is another.
-pub fn sentence(error: &Error, has_credential: bool) -> String {
-    const ADDRESS: &str = "has no such path: status and health take an admin address (--admin-listen of the node), \
-                           other commands a client address (--listen)";
-    const CREDENTIAL: &str = "answered 401 Unauthorized: give the user's token by --token or RINGPOST_TOKEN, or for \
-                              status a key of its --api-keys-file by --api-key-file";
-    match error {
-        Error::Refused { node, status, .. } if *status == 404 => format!("{node} {ADDRESS}"),
-        Error::Refused { node, status, .. } if *status == 401 && !has_credential => {
-            format!("{node} {CREDENTIAL}")
-        }
-        _ => error.to_string(),
-    }
-}
 
 /// Sends a GET request and returns the body of the answer. An error is one sentence.
 async fn ask(

@@ -8,7 +8,7 @@ use clap::{Args, Command};
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-use super::Outcome;
+use super::outcome::Outcome;
 use super::output::print;
 
 /// Print the completions of a shell.

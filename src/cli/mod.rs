@@ -3,11 +3,14 @@
 //! Exit codes: 0 done, 1 failed, 2 refused before anything was tried.
 
 mod access;
-mod args;
+mod address;
+pub mod args;
 mod ask;
 mod bench;
 mod demo;
 mod manual;
+mod open_files;
+mod outcome;
 pub mod output;
 mod serve;
 mod settings;
@@ -18,10 +21,11 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 use args::Cli;
-pub use args::DemoArgs;
+use outcome::{Failure, Outcome, refused};
 use output::{complain, flush_log};
 use settings::Settings;
 
+/// Runs the command that the arguments of the process name.
 pub fn main() -> ExitCode {
     // The log has the panic, and must be flushed after it, too.
     let outcome = std::panic::catch_unwind(run).unwrap_or(Ok(ExitCode::FAILURE));
@@ -49,25 +53,6 @@ fn run() -> Outcome {
     }
 }
 
-pub type Outcome = Result<ExitCode, Failure>;
-
-/// The exit code of a command that failed, and the reason in one sentence.
-pub struct Failure {
-    code: u8,
-    sentence: String,
-}
-
-impl From<String> for Failure {
-    fn from(sentence: String) -> Self {
-        Self { code: 1, sentence }
-    }
-}
-
-/// The failure of a command that tried nothing.
-fn refused(sentence: String) -> Failure {
-    Failure { code: 2, sentence }
-}
-
 fn on_runtime(command: impl Future<Output = Outcome>) -> Outcome {
     let runtime = tokio::runtime::Runtime::new()
         .map_err(|error| format!("the runtime cannot be started: {error}"))?;
@@ -75,18 +60,4 @@ fn on_runtime(command: impl Future<Output = Outcome>) -> Outcome {
     // A name look-up that hangs must not delay the exit.
     runtime.shutdown_background();
     outcome
-}
-
-/// Raises the limit of open files as far as the system allows. Returns a sentence if connections need more.
-fn raise_open_files(connections: usize) -> Option<String> {
-    /// Files besides connections: a node's own files, links to peers, calls of the API.
-    const OTHERS: u64 = 1024;
-    let wanted = connections as u64 + OTHERS;
-    let allowed = rlimit::increase_nofile_limit(u64::MAX).ok()?;
-    (allowed < wanted).then(|| {
-        format!(
-            "this process may open {allowed} files, and {connections} connections need {wanted}: raise the hard limit \
-             (ulimit -Hn, LimitNOFILE=)"
-        )
-    })
 }

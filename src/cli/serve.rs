@@ -12,11 +12,13 @@ use tokio::sync::mpsc;
 use tracing::{error, info, warn};
 use tracing_subscriber::filter::LevelFilter;
 
+use super::access;
 use super::args::ServeArgs;
+use super::open_files::raise_open_files;
+use super::outcome::{Outcome, refused};
 use super::output::{complain_as, flush_log, log_filter, print, print_in_background, start_log};
 use super::settings::{Settings, misspelt};
 use super::signals::{reload_signals, signals};
-use super::{Outcome, access, raise_open_files, refused};
 
 /// Checks the configuration, and runs the node until it ends unless only the check was asked for.
 pub async fn run(args: ServeArgs, settings: &Settings) -> Outcome {

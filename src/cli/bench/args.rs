@@ -8,7 +8,7 @@ use ringpost::client::{RootCertificates, Target};
 use ringpost::config::parse_duration;
 use serde::Serialize;
 
-use crate::cli::args::root_certificates;
+use crate::cli::address::root_certificates;
 
 /// The least `--size`: enough for the longest numbers in a body.
 pub const BODY_BYTES_MIN: usize = 48;

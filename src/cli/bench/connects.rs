@@ -12,11 +12,12 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::args::{BenchArgs, Mode};
+use super::clients::{code, sentence, stats};
+use super::progress::Progress;
 use super::report::{
     Codes, LATENCIES, Latencies, latency, line, listed, micros, per_second, show, sum,
 };
-use super::{Progress, code, sentence, stats};
-use crate::cli::Outcome;
+use crate::cli::outcome::Outcome;
 
 #[derive(Default)]
 struct Counts {

@@ -15,10 +15,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::args::{BenchArgs, Mode};
+use super::clients::{code, sentence, stats};
 use super::ledger::{Arrivals, Numbers, Pairing, compare};
+use super::progress::Progress;
 use super::report::{Counts, Figure, micros, per_second, sum};
-use super::{Progress, code, sentence, stats};
-use crate::cli::Outcome;
+use crate::cli::outcome::Outcome;
 
 /// For so long a failed message keeps its place in the window, so that its sender does not spin. A guess.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);
@@ -61,7 +62,7 @@ pub async fn run(args: BenchArgs, progress: &mut Progress) -> Outcome {
     let pairing = Pairing::new(senders, recipients.len(), receivers);
     let clients = tokio::select! {
         opened = open_all(&args, &recipients) => opened?,
-        _ = progress.signals.recv() => return Err("interrupted while connecting".to_owned().into()),
+        () = progress.signalled() => return Err("interrupted while connecting".to_owned().into()),
     };
     let test = Arc::new(Test {
         run: rand::random(),

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::args::{BenchArgs, Mode};
 use super::ledger::Findings;
-use crate::cli::Outcome;
+use crate::cli::outcome::Outcome;
 use crate::cli::output::print;
 
 /// Number of failures by their codes.

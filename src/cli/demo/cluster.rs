@@ -12,8 +12,9 @@ use ringpost::{Config, Node};
 use serde::Serialize;
 use tokio::sync::watch;
 
-use super::CLUSTER;
-
+/// The cluster's name, which seeds the ring. With it the page's first users, alice and bob, have different owners.
+pub const CLUSTER: &str = "demo-7";
+/// Maximum number of nodes, with those that the page adds.
 pub const NODES_MAX: u16 = 8;
 /// Maximum time for a drain. Users have five seconds to move after a redirect.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);

@@ -12,14 +12,11 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::cli::DemoArgs;
+use crate::cli::args::DemoArgs;
 use crate::cli::output::{LogFormat, print_in_background, start_log};
 use crate::cli::signals::signals;
 use cluster::Cluster;
 use page::Page;
-
-/// The cluster's name, which seeds the ring. With it the page's first users, alice and bob, have different owners.
-const CLUSTER: &str = "demo-7";
 
 pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
     start_log(LevelFilter::WARN, LogFormat::Text)?;
@@ -62,8 +59,7 @@ mod tests {
     use ringpost::id::NodeId;
     use ringpost::ring::{Partitions, Ring, RingNode, Seed};
 
-    use super::cluster::NODES_MAX;
-    use super::*;
+    use super::cluster::{CLUSTER, NODES_MAX};
 
     fn owner(cluster: &str, nodes: &[u16], user: &str) -> usize {
         let nodes = nodes.iter().map(|number| RingNode {

@@ -20,8 +20,7 @@ use ringpost::websocket::handshake::origin::Origin;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
-use super::CLUSTER;
-use super::cluster::{Cluster, Machine, State};
+use super::cluster::{CLUSTER, Cluster, Machine, State};
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
