@@ -12,6 +12,7 @@ use super::args::{AccessAction, AccessArgs};
 use super::outcome::{Outcome, refused};
 use super::output::print;
 
+/// Prints the decision. Exits with 0 if the action is allowed, else with 1.
 pub fn run(args: &AccessArgs) -> Outcome {
     let (is_allowed, reason) = decide(args).map_err(refused)?;
     print(&reason);
@@ -57,6 +58,7 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), String> {
     Ok((decision.verdict == Verdict::Allowed, decision.to_string()))
 }
 
+/// Reads a file of access rules. The error is one sentence.
 pub fn rules(path: &Path) -> Result<Rules, String> {
     let text = std::fs::read_to_string(path);
     let text = text.map_err(|error| format!("it cannot be read ({error})"));

@@ -285,6 +285,7 @@ pub struct AccessArgs {
     pub to: Option<UserId>,
 }
 
+/// The action that `ringpost access` asks about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum AccessAction {
     /// Be in a room, and read its history

@@ -62,6 +62,7 @@ pub async fn locate(args: LocateArgs) -> Outcome {
     Ok(code)
 }
 
+/// `ringpost status`: prints the cluster as one node sees it.
 pub async fn status(args: StatusArgs) -> Outcome {
     let node = args.server.node();
     let key = args.api_key_file.as_deref().map(authorization);
@@ -74,6 +75,7 @@ pub async fn status(args: StatusArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+/// `ringpost health`: prints whether one node lives, or is ready.
 pub async fn health(args: HealthArgs) -> Outcome {
     let path = if args.ready { "/readyz" } else { "/healthz" };
     print(&ask(&args.server.node(), path, None, args.timeout).await?);
@@ -137,6 +139,7 @@ fn shown(cluster: &Value) -> String {
     parts.join("\n")
 }
 
+/// `ringpost send`: sends one message, and prints its receipt.
 pub async fn send(args: SendArgs) -> Outcome {
     if args.everyone && args.qos == Some(1) {
         let reason = "--everyone goes with --qos 0 only: what goes to everyone is not kept";

@@ -40,6 +40,7 @@ pub struct ManArgs {
     pub out: PathBuf,
 }
 
+/// `ringpost completions`: prints the script for a shell.
 pub fn completions(args: &CompletionsArgs, mut command: Command) -> ExitCode {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "ringpost", &mut script);
@@ -47,6 +48,7 @@ pub fn completions(args: &CompletionsArgs, mut command: Command) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+/// `ringpost man`: writes a manual page for the command and for each subcommand.
 pub fn pages(args: &ManArgs, command: Command) -> Outcome {
     let refuse = |error: io::Error| format!("{} cannot be written: {error}", args.out.display());
     std::fs::create_dir_all(&args.out).map_err(refuse)?;

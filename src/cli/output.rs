@@ -43,6 +43,7 @@ pub fn print(text: &str) {
     let _ = writeln!(out, "{}", text.trim_end_matches('\n')).and_then(|()| out.flush());
 }
 
+/// Prints one sentence to standard error, behind the program's name.
 pub fn complain(sentence: &str) {
     complain_as("ringpost: ", sentence);
 }
@@ -75,6 +76,7 @@ pub fn table<const N: usize>(headings: [&str; N], rows: &[[String; N]]) -> Strin
     lines().map(line).collect()
 }
 
+/// The form of the log on standard error.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum LogFormat {
     /// Lines for people.

@@ -55,6 +55,7 @@ impl Target {
         self.authority.host().trim_matches(['[', ']'])
     }
 
+    /// Returns the port, or the default of the scheme.
     pub(super) fn port(&self) -> u16 {
         let default = if self.tls { 443 } else { 80 };
         self.authority.port_u16().unwrap_or(default)

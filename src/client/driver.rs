@@ -28,6 +28,7 @@ const NO_STATUS: u16 = 1005;
 /// Maximum time from sending Close to the end of the connection.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The state machine of a client, which its handles and its tasks share.
 #[derive(Debug)]
 pub(super) struct Shared {
     machine: Mutex<Machine>,
@@ -44,11 +45,13 @@ pub(super) struct Shared {
     pub tasks: Tasks,
 }
 
+/// Reads Tokio's clock, which tests can pause.
 pub(super) fn now() -> Instant {
     time::Instant::now().into_std()
 }
 
 impl Shared {
+    /// Creates the machine and starts its tasks. Fails if the token cannot be sent in a header.
     pub fn start(nodes: Vec<Target>, options: Options) -> Result<Arc<Self>, Error> {
         let authorization = options.token.as_ref().map(Token::authorization);
         let permits = options.outstanding_max.clamp(1, Semaphore::MAX_PERMITS);

@@ -67,11 +67,13 @@ pub enum Error {
 }
 
 impl Error {
+    /// The error for an answer that no node would give.
     pub(super) fn strange(node: &Target, reason: impl Into<String>) -> Self {
         let (node, reason) = (node.clone(), reason.into());
         Self::Strange { node, reason }
     }
 
+    /// The error for a connection that has ended without a Close.
     pub(super) fn broken(node: &Target, reason: impl Display) -> Self {
         let (node, reason) = (node.clone(), reason.to_string());
         Self::Broken { node, reason }

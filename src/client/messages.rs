@@ -249,6 +249,7 @@ pub(super) enum ServerMessage {
     Other,
 }
 
+/// The first message of a session.
 #[derive(Debug, Deserialize)]
 pub(super) struct Welcome {
     pub node: String,
@@ -261,6 +262,7 @@ pub(super) struct Welcome {
     pub max_message_bytes: Option<usize>,
 }
 
+/// Tells the client to continue at another node.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Redirect {
@@ -296,6 +298,7 @@ pub(super) struct Reply {
 }
 
 impl Reply {
+    /// Returns the page, if this is the reply to `history`.
     pub fn history(self) -> Option<History> {
         let (messages, more) = (self.messages?, self.more);
         Some(History { messages, more })
@@ -311,6 +314,7 @@ impl Reply {
     }
 }
 
+/// Parses a text message of a node.
 pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
     #[derive(Deserialize)]
     struct Typed {

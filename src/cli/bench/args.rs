@@ -149,6 +149,7 @@ pub struct BenchArgs {
     pub yes: bool,
 }
 
+/// The kind of load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
@@ -163,6 +164,7 @@ pub enum Mode {
 }
 
 impl BenchArgs {
+    /// Returns the most connections that the test has open at once.
     pub fn connections_max(&self) -> usize {
         match self.mode {
             Mode::Closed | Mode::Open => self.senders.get() + self.receivers.get(),
@@ -170,6 +172,7 @@ impl BenchArgs {
         }
     }
 
+    /// Returns the name of a user or room. Runs with different seeds share no names.
     pub fn name(&self, kind: &str, number: usize) -> String {
         format!("{}-{}-{kind}{number}", self.user_prefix, self.seed)
     }

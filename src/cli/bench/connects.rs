@@ -32,6 +32,7 @@ struct Counts {
     why: String,
 }
 
+/// Runs the mode `idle` or `storm`, and prints its report.
 pub async fn run(args: &BenchArgs, progress: &mut Progress) -> Outcome {
     let started = Instant::now();
     let counts = &RefCell::new(Counts::default());

@@ -26,6 +26,7 @@ impl Pairing {
         }
     }
 
+    /// Returns the user or room that a sender's message with this number goes to.
     pub fn target(&self, sender: usize, number: usize) -> usize {
         let first = sender * self.targets / self.senders;
         (first + number % self.fan_out) % self.targets
@@ -66,6 +67,7 @@ impl Numbers {
     }
 }
 
+/// The messages that one receiver has got.
 #[derive(Debug, Default)]
 pub struct Arrivals {
     senders: HashMap<usize, FromSender>,
@@ -112,6 +114,7 @@ impl Arrivals {
     }
 }
 
+/// The differences between accepted and delivered messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Findings {
     /// Deliveries of accepted messages that never came.

@@ -50,6 +50,7 @@ struct Test {
     finished: CancellationToken,
 }
 
+/// Runs the mode `closed` or `open`, and prints its report.
 pub async fn run(args: BenchArgs, progress: &mut Progress) -> Outcome {
     let (senders, receivers) = (args.senders.get(), args.receivers.get());
     let to_room = |room| Recipient::Room(args.name("room", room));

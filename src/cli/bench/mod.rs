@@ -18,6 +18,7 @@ use super::open_files::raise_open_files;
 use super::outcome::{Outcome, refused};
 use super::output::complain;
 
+/// Checks the flags, runs the load test, and prints its report.
 pub async fn run(args: BenchArgs) -> Outcome {
     args.check().map_err(refused)?;
     if let Some(sentence) = raise_open_files(args.connections_max()) {

@@ -33,6 +33,7 @@ impl Latencies {
         [0.5, 0.9, 0.99, 0.999, 1.0].map(|quantile| self.0.value_at_quantile(quantile))
     }
 
+    /// Returns the count and the percentiles, in microseconds.
     pub fn json(&self) -> Value {
         let [p50, p90, p99, p99_9, max] = self.percentiles();
         json!({"count": self.0.len(), "p50": p50, "p90": p90, "p99": p99, "p99_9": p99_9, "max": max})
@@ -72,6 +73,7 @@ pub struct Counts {
 }
 
 impl Counts {
+    /// Returns the number of sent messages that have no receipt.
     pub fn unanswered(&self) -> u64 {
         self.sent.total - self.accepted.total - sum(&self.failures)
     }
@@ -172,6 +174,7 @@ fn remove_nulls(json: &mut Value) {
     }
 }
 
+/// Returns whole microseconds, at most `u64::MAX`.
 pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
@@ -182,15 +185,18 @@ pub fn per_second(number: u64, time: Duration) -> f64 {
     number as f64 / time.as_secs_f64().max(f64::MIN_POSITIVE)
 }
 
+/// Adds up the counts of all codes.
 pub fn sum(codes: &Codes) -> u64 {
     codes.values().sum()
 }
 
+/// Lists each code with its count, on one line.
 pub fn listed(codes: &Codes) -> String {
     let listed = |(code, number)| format!("  {code} {number}");
     codes.iter().map(listed).collect()
 }
 
+/// Returns a line of the report, with the value in its column.
 pub fn line(name: &str, value: impl Display) -> String {
     format!("{name:<15}  {value}\n")
 }
@@ -199,6 +205,7 @@ pub fn line(name: &str, value: impl Display) -> String {
 pub const LATENCIES: &str =
     "\nLATENCY IN MS           P50       P90       P99     P99.9       MAX\n";
 
+/// Returns a line of percentiles, in milliseconds.
 pub fn latency(name: &str, latencies: &Latencies) -> String {
     let cells = latencies.percentiles();
     let cells = cells.map(|us| format!("{:>6}.{:03}", us / 1000, us % 1000));

@@ -19,6 +19,7 @@ pub const NODES_MAX: u16 = 8;
 /// Maximum time for a drain. Users have five seconds to move after a redirect.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 
+/// What a node is doing, as the page shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
@@ -32,6 +33,7 @@ pub enum State {
     Stopped,
 }
 
+/// The place of one node. It keeps its id and ports when the node is stopped and started again.
 #[derive(Debug)]
 pub struct Machine {
     pub config: Config,
@@ -66,6 +68,7 @@ impl Cluster {
         (self.0.iter()).filter(|machine| machine.state() != State::Absent)
     }
 
+    /// Starts the first node that was not added yet. The error is a sentence for the page.
     pub async fn add(&self) -> Result<(), String> {
         let machine = self.0.iter().find(|it| it.state() == State::Absent);
         let full = || format!("there are {NODES_MAX} nodes already, and more are not shown here");

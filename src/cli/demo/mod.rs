@@ -18,6 +18,7 @@ use crate::cli::signals::signals;
 use cluster::Cluster;
 use page::Page;
 
+/// Starts the nodes and serves the page, until a signal comes.
 pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
     start_log(LevelFilter::WARN, LogFormat::Text)?;
     let mut signals = signals();

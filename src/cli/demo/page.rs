@@ -29,6 +29,7 @@ const ADMIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of equal parts of the circle whose owner the page gets. The ring's 4,096 partitions would be too narrow to see.
 const PARTS: u32 = 720;
 
+/// The web server of the demonstration.
 pub struct Page {
     pub cluster: Cluster,
     pub origins: Vec<Origin>,
@@ -57,6 +58,7 @@ impl Page {
         )
     }
 
+    /// Answers requests until the process ends.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) {
         loop {
             let Ok((stream, _)) = listener.accept().await else {

@@ -60,6 +60,7 @@ fn after(now: Instant, wait: Duration) -> Instant {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConnectionId(u64);
 
+/// A connection that the machine wants the driver to make.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub id: ConnectionId,
@@ -71,6 +72,7 @@ pub(super) struct Attempt {
     pub texts: UnboundedReceiver<Bytes>,
 }
 
+/// What has happened on a connection.
 #[derive(Debug)]
 pub(super) enum Input {
     /// Bytes have arrived.
@@ -81,6 +83,7 @@ pub(super) enum Input {
     Ended(Error),
 }
 
+/// The reply to a request, or the reason why it has failed.
 pub(super) type Outcome = Result<Box<Reply>, SendError>;
 
 /// Waits for an outcome, and has a permit for one request.
@@ -161,6 +164,7 @@ enum Stage {
     In,
 }
 
+/// All state of a client. It gets the time and the input of connections, and decides what to write and when to connect.
 #[derive(Debug)]
 pub(super) struct Machine {
     options: Options,
@@ -278,6 +282,7 @@ impl Machine {
         Ok(())
     }
 
+    /// Gives the next event to the program. From then on its message may be acknowledged.
     pub fn take_event(&mut self, now: Instant) -> Option<Event> {
         let event = self.events.pop_front()?;
         if let Event::Message(message) = &event
@@ -831,6 +836,7 @@ impl Machine {
         Ok(())
     }
 
+    /// Returns the position of the last message of a room that the program has taken.
     pub fn room_position(&self, room: &str) -> Option<&Position> {
         self.rooms.get(room)?.stream.taken.as_ref()
     }

@@ -26,6 +26,7 @@ pub(in crate::client) struct Stream {
 }
 
 impl Stream {
+    /// Begins after `resume`, and recognises repeats of at least the last `seen_max` messages.
     pub fn new(seen_max: usize, resume: Option<Position>) -> Self {
         Self {
             seen: Seen::new(seen_max),
@@ -76,6 +77,7 @@ pub(in crate::client) struct Seen {
 }
 
 impl Seen {
+    /// Remembers between `names_max` and twice as many names.
     pub fn new(names_max: usize) -> Self {
         Self {
             names_max,
@@ -87,6 +89,7 @@ impl Seen {
         self.names.contains(name)
     }
 
+    /// Remembers a name. Returns whether it is new.
     pub fn insert(&mut self, name: String) -> bool {
         let new = self.names.insert(name);
         if self.names.len() > self.names_max.saturating_mul(2) {
