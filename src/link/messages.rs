@@ -1,0 +1,330 @@
+//! What nodes ask of each other, and what they answer. [`super::wire`] converts these types to and from protobuf.
+
+use bytes::Bytes;
+
+use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::partition::ReplicaMessage;
+use crate::protocol::Page;
+use crate::ring::view::Member;
+use crate::ring::{Digest, PartitionId};
+use crate::store::{Eviction, Message, MessageKey, Offset, Position, Resume, StreamHistory};
+use crate::subscriptions::roster::{RosterPage, Standing};
+use crate::util::trace::TraceContext;
+use crate::websocket::frame;
+
+/// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
+pub const HOPS_MAX: u8 = 4;
+
+/// A node in one generation, from a start to its end. State from earlier generations is gone.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PeerId {
+    pub node: NodeId,
+    pub generation: Generation,
+}
+
+impl From<&Member> for PeerId {
+    fn from(member: &Member) -> Self {
+        Self {
+            node: member.id.clone(),
+            generation: member.generation,
+        }
+    }
+}
+
+/// Messages that are not kept, or a notice, on their way to a stream's sessions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Envelope {
+    pub to: StreamKey,
+    /// The WebSocket frames for the sessions, one behind the other. The sender's node makes them; others pass them on.
+    pub frames: Bytes,
+    /// Size of the messages' bodies. A notice has 0.
+    pub body_bytes: usize,
+    /// The sender's session, if it does not want its own message.
+    pub except: Option<SessionId>,
+    /// Number of steps between nodes so far, at most [`HOPS_MAX`].
+    pub hops: u8,
+    /// True if the owner has sent this to a node where the user is a guest, which does not forward it.
+    pub to_guests: bool,
+    pub trace: Option<Box<Traced>>,
+}
+
+impl Envelope {
+    /// Returns the number of messages. A notice has 0.
+    pub fn messages(&self) -> u64 {
+        let frames = Some(&self.frames).filter(|_| self.body_bytes > 0);
+        frames.map_or(0, |frames| frame::each(frames).count() as u64)
+    }
+}
+
+/// A message that belongs to a trace, for the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Traced {
+    pub context: TraceContext,
+    /// The sender's id for the message, 1 to 64 bytes.
+    pub id: Box<str>,
+}
+
+/// Messages of one sender for a stream, on their way to the owner. The owner accepts them only in this order.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Append {
+    pub to: StreamKey,
+    /// At least one message.
+    pub messages: Vec<Message>,
+    /// The sender's message before these, if it had no outcome yet.
+    pub previous: Option<MessageKey>,
+    /// Trace of the first message.
+    pub trace: Option<Box<TraceContext>>,
+}
+
+/// Kept messages that a backend asks to remove.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Removal {
+    AllIn(StreamKey),
+    SentBy(UserId),
+}
+
+/// A reader that registers at the owner of its stream: a session for an inbox, or a node for its members of a room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Registration {
+    pub key: StreamKey,
+    pub session: SessionId,
+    /// Grows with each registration of the reader. Deliveries name it.
+    pub nonce: u64,
+    /// Start of the session in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    /// Place after which the reader continues. `None` if it only wants messages that are not kept.
+    pub resume: Option<Resume>,
+    /// True if no owner has admitted the session yet. The limit of sessions applies to it.
+    pub new: bool,
+    /// Time in milliseconds for which that limit ignores the session, because it was told to move. 0 if it counts.
+    pub leaving_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Delivery {
+    pub key: StreamKey,
+    pub session: SessionId,
+    pub nonce: u64,
+    /// Position of the reader before these messages, as the owner knows it.
+    pub after: Position,
+    /// The position after the last message.
+    pub position: Position,
+    /// The messages, in order, with their offsets. None if the reader has missed the last ones.
+    pub messages: Vec<(Offset, Message)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UserSession {
+    pub node: NodeId,
+    pub session: SessionId,
+    /// Start of the session in milliseconds since the Unix epoch, or 0 if it is unknown.
+    pub since_ms: u64,
+}
+
+/// State of a user, as the owner knows it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct UserReport {
+    /// All sessions, in the order of their nodes.
+    pub sessions: Vec<UserSession>,
+    /// State of the inbox. `None` if it never had a message.
+    pub inbox: Option<InboxReport>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct InboxReport {
+    /// Position up to which everything is committed.
+    pub position: Position,
+    /// Offset up to which everything is acked.
+    pub acked: u64,
+    /// Number of kept messages that are not acked.
+    pub waiting: u64,
+}
+
+/// A question about users or a room, for their owner.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Question {
+    /// Asks which of these users are online. The receiver owns all of them.
+    Online(Vec<UserId>),
+    Sessions(UserId),
+    /// Asks for the messages after a position, in a stream that the receiver owns.
+    History {
+        key: StreamKey,
+        /// The position. `None` if the client gave one that no node gave out.
+        at: Option<Position>,
+        /// If not 0, asks for this number of messages before the position instead, or for the last ones of all.
+        latest: u32,
+    },
+    Roster {
+        room: RoomName,
+        /// Last user of the previous page, if there was one.
+        after: Option<UserId>,
+        max: u32,
+    },
+}
+
+impl Question {
+    pub fn page(key: StreamKey, page: Page) -> Self {
+        let latest = if page.is_latest { page.limit.max(1) } else { 0 };
+        let at = page.at;
+        Self::History { key, at, latest }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request {
+    Envelope(Envelope),
+    Append(Append),
+    /// Carries a message about a partition. Gets no reply.
+    Replica(PartitionId, Box<ReplicaMessage>),
+    Register(Registration),
+    /// Removes a reader that has ended. Gets no reply.
+    Unregister(StreamKey, SessionId),
+    Deliver(Delivery),
+    /// Marks the inbox of a user whom the receiver owns as read up to a position. Gets no reply.
+    Ack(UserId, Position),
+    /// Asks the owner of a partition to remove history, because the sender is short of memory. Gets no reply.
+    Evict(Eviction),
+    /// Reports how many streams of the sender wait for a copy on this ring. Gets no reply.
+    UnderReplicated(u64, Digest),
+    Ask(Question),
+    /// Reports users of the sender in a room whose members the receiver keeps.
+    Members {
+        room: RoomName,
+        /// True if this report replaces all earlier ones of the sender about the room.
+        whole: bool,
+        /// The users. If `whole` is set, only those who are in the room.
+        users: Vec<(UserId, Standing)>,
+    },
+    /// Asks for the presence of a user or room that the receiver owns, now and whenever it changes.
+    Watch {
+        key: StreamKey,
+        /// Ends the subscription instead. Then it gets no reply.
+        ends: bool,
+    },
+    /// Reports a changed presence to a node that watches it or has members of the room. Gets no reply.
+    Presence {
+        key: StreamKey,
+        /// Number of users in the room. For a user 1 if online, else 0.
+        count: u64,
+        /// The user who has joined the room (`true`) or left it, if known. The receiver also tells its members.
+        who: Option<(UserId, bool)>,
+    },
+    /// Delivers a message to all sessions of the receiver. Gets no reply.
+    Broadcast {
+        frame: Bytes,
+        body_bytes: usize,
+    },
+    /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no reply.
+    Replace(UserId, SessionId),
+    Remove {
+        removal: Removal,
+        /// Place of the partition where the search for the messages of one sender starts.
+        from: u32,
+    },
+    /// Closes the receiver's sessions of a user, whichever node owns the user.
+    Disconnect {
+        user: UserId,
+        /// Latest start of the sessions to close, in Unix milliseconds. Set when the request is repeated for a lost
+        /// member. `None` closes all sessions.
+        begun_by_ms: Option<u64>,
+    },
+    /// Gives a command to the receiver's session with this secret name, whose client has no WebSocket.
+    Command([u8; 16], Box<[u8]>),
+}
+
+impl Request {
+    /// Returns true for a client's message on its way to the owner. Only these requests count in the window.
+    pub fn is_message(&self) -> bool {
+        match self {
+            Self::Envelope(envelope) => !envelope.to_guests,
+            Self::Append(_) => true,
+            _ => false,
+        }
+    }
+
+    pub fn size(&self) -> usize {
+        const FIXED: usize = 64;
+        const NAME: usize = 32;
+        let size = |message: &Message| FIXED + message.size();
+        let content = match self {
+            Self::Envelope(envelope) => envelope.frames.len(),
+            Self::Broadcast { frame, .. } => frame.len(),
+            Self::Append(append) => append.messages.iter().map(size).sum(),
+            Self::Command(_, command) => command.len(),
+            Self::Replica(_, message) => message.size(),
+            Self::Deliver(it) => it.messages.iter().map(|(_, it)| size(it)).sum(),
+            Self::Members { users, .. } => NAME * users.len(),
+            Self::Ask(Question::Online(users)) => NAME * users.len(),
+            _ => 0,
+        };
+        FIXED + content
+    }
+}
+
+/// The outcome of a request. All but `Done` and `Unknown` mean that nothing was done; a removal may be done in part.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The request was carried out. An envelope has reached at least one session.
+    Done,
+    Offline,
+    /// The node that could do it cannot be reached.
+    Unreachable,
+    /// The request may or may not have been carried out.
+    Unknown,
+    /// Another node owns the user, as far as the receiver knows.
+    NotOwner,
+    /// The receiver cannot do it yet. A retry after a short time makes sense.
+    Busy,
+    /// The previous message has not arrived.
+    OutOfOrder,
+    InboxFull,
+    /// The sender has filled its share of the user's inbox.
+    OverInboxShare,
+    /// The owner's node has no memory left for kept messages.
+    NodeFull,
+    /// The sender has filled its share of that memory.
+    OverNodeShare,
+    /// The room got too many messages within the time in which repeats are recognised.
+    RateLimited,
+    /// The user has the maximum number of sessions.
+    TooMany,
+    /// The message was accepted before.
+    Repeated,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Answer {
+    #[default]
+    None,
+    /// Answers [`Question::Online`], in the order of its users.
+    Online(Vec<bool>),
+    /// Answers [`Request::Append`], with the number of copies of the accepted messages and the outcome of each message.
+    Appended {
+        copies: u8,
+        outcomes: Vec<Outcome>,
+    },
+    Registered {
+        position: Position,
+        /// See [`crate::store::Resumed::recovered`].
+        recovered: Option<bool>,
+    },
+    Sessions(UserReport),
+    Closed(u64),
+    /// Answers [`Request::Watch`] with a number of users.
+    Count(u64),
+    Removed {
+        messages: u64,
+        /// Place of the partition where the search has to go on, or 0 after the last one.
+        next: u32,
+    },
+    History(Box<StreamHistory>),
+    Roster(RosterPage),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reply {
+    /// The request's number within its stream.
+    pub seq: u64,
+    pub outcome: Outcome,
+    pub answer: Answer,
+}
