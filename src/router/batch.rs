@@ -6,13 +6,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 
-use super::messages::{Sender, random_id};
-use super::peers::Origin;
-use super::{Router, Session};
-use crate::id::StreamKey;
+use super::session::Session;
+use super::state::Router;
+use super::state::origin::{Origin, Sender};
+use crate::id::{StreamKey, UserId};
 use crate::link::{Envelope, Source};
 use crate::protocol::Send;
 use crate::store::Message;
+use crate::util::trace::TraceContext;
 
 /// A batch with so many bytes of frames is sent. An estimate: about what one write to a client takes.
 const FULL_BYTES: usize = 16 * 1024;
@@ -145,4 +146,34 @@ impl Router {
         });
         self.route(batch.envelope, origin);
     }
+
+    /// Makes the message to be kept.
+    pub(super) fn kept(&self, from: &UserId, send: &Send<'_>) -> Message {
+        Message::new(from, &send.id, send.body, self.clock.unix_ms(), send.notify)
+    }
+
+    /// Sends kept messages after the earlier ones in their send queue. `trace` is that of the first one.
+    pub(super) fn send_in_send_queue(
+        &self,
+        send_queue: (StreamKey, Source),
+        messages: impl IntoIterator<Item = (Sender, Message)>,
+        trace: Option<TraceContext>,
+    ) {
+        self.with_shard(&send_queue.0.clone(), |shard, ctx, _| {
+            let deadline = ctx.now + self.config.node.limits.request_timeout;
+            (shard.send_queues).push(send_queue, messages, trace.map(Box::new), deadline);
+        });
+    }
+
+    /// Counts messages of a client.
+    pub(super) fn count_received(&self, messages: u64, body_bytes: usize) {
+        self.counters.messages_in.add_many(messages);
+        (self.counters.received_bytes).add_many(body_bytes as u64);
+    }
+}
+
+/// Returns an id for a message that came without one. Recipients recognise repeats by the sender and the id. 48 bits are
+/// enough for that.
+pub(super) fn random_id() -> u64 {
+    rand::random::<u64>() >> 16
 }

@@ -1,64 +1,183 @@
-//! Decides when a member of a room may fetch a page of missed messages.
+//! Members of a room catch up: they fetch the messages that they have missed, page by page.
 //!
 //! A page that a client has asked for with `since` is a *replay*, and counts for its user. Other pages are needed because
 //! of what others send. They count against one budget of the node, which each tick refills. The rooms of a session take
 //! turns, and so do the sessions that wait for the node's budget.
 
-use std::collections::VecDeque;
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::vec;
 
-use super::{FEED_BYTES, Router, Session};
-use crate::id::{RoomName, SessionId, StreamKey};
+use super::config::FEED_BYTES;
+use super::fan_out::told;
+use super::session::Session;
+use super::state::Router;
+use super::state::catch_ups::TICK_WORK;
+use super::state::join::Ticket;
+use super::state::origin::Origin;
+use super::state::room_turns::RoomTurns;
+use super::state::shard::{LocalRooms, Shard};
+use crate::error::ErrorCode;
+use crate::id::{RoomName, SessionId, Shown, StreamKey};
 use crate::limits::work;
-use crate::subscriptions::rooms::{Fetch, JOINING_PAGES_MAX, PAGE_BYTES, PAGES_MAX, Purpose};
+use crate::link::{Answer, Question, Request};
+use crate::partition::Context;
+use crate::protocol::Reply;
+use crate::store::{Position, StreamHistory};
+use crate::subscriptions::rooms::{Fetch, JOINING_PAGES_MAX, PAGE_BYTES, PAGES_MAX, Purpose, Room};
 use crate::util::lock::locked;
-use crate::util::map::Set;
 
-/// The node's budget for one tick, in units of [`work`]: 4 MiB of large messages, or about 6,000 small ones.
-const TICK_WORK: i64 = 64 * 1024;
 /// The work that is charged for a fetch until its page has arrived. Most pages are nearly empty.
 const FETCH_WORK: u32 = 4 * work::PAGE;
 /// A user's debt of work up to which a `join` fetches its first pages at once, because it has a deadline.
 const JOINING_DEBT_MAX: Duration = Duration::from_secs(1);
 
-/// The node's budget for pages that are no replay, and the sessions that wait.
-#[derive(Debug, Default)]
-pub(super) struct CatchUps {
-    /// Work that is charged and not yet paid by a tick.
-    spent: i64,
-    /// Sessions with space in their outbox and a room that waits, each once. An ended one is dropped at its turn.
-    sessions: VecDeque<Arc<Session>>,
-    queued: Set<SessionId>,
-}
-
-/// The rooms of one session that wait for their next page.
-#[derive(Debug, Default)]
-pub(super) struct RoomTurns {
-    /// The next one first. Only rooms that the session is in.
-    rooms: Set<RoomName>,
-    /// When the user's debt, as the waiting replay has found it, is paid.
-    replay_at: Option<Duration>,
-}
-
-impl RoomTurns {
-    pub fn remove(&mut self, room: &RoomName) {
-        self.rooms.shift_remove(room);
-    }
-
-    /// Returns whether a replay may go on. It waits only for the debt that it has found, so that other sessions of the
-    /// user cannot hold it up for ever.
-    fn may_replay(&mut self, debt: Duration, now: Duration) -> bool {
-        let may = debt.is_zero() || *self.replay_at.get_or_insert(now + debt) <= now;
-        if may {
-            self.replay_at = None;
-        }
-        may
-    }
-}
-
 impl Router {
+    /// Lets members in and fetches missed messages, as far as possible: for all members, or only for `one`. Returns
+    /// whether a member has to wait for a page.
+    pub(super) fn settle_room(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        one: Option<SessionId>,
+    ) -> bool {
+        let key = StreamKey::Room(room.clone());
+        let (mut progress, waits) = (true, Cell::new(false));
+        // Members can join only after this node has subscribed to the room.
+        while let (true, Some(live)) = (progress, shard.directory.live_position(&key)) {
+            progress = false;
+            let Some(known) = shard.rooms.by_name.get(room) else {
+                return false;
+            };
+            let has_room = |session: &Arc<Session>, purpose| {
+                let may = self.may_fetch(session, room, purpose);
+                waits.set(waits.get() || !may);
+                may
+            };
+            // One member after the other, so that each page is charged before the next one is allowed.
+            for id in one.map_or_else(|| known.waiting().collect(), |id| vec![id]) {
+                let known = shard.rooms.by_name.get_mut(room);
+                let fetches =
+                    known.map(|it| it.advance((live, Some(id)), has_room, Ticket::let_in));
+                for fetch in fetches.into_iter().flatten() {
+                    progress |= self.fetch(shard, ctx, room, fetch);
+                }
+            }
+        }
+        shard.rooms.settled(room);
+        waits.get()
+    }
+
+    /// Fetches messages that a member has missed. Returns whether they have arrived already.
+    fn fetch(&self, shard: &mut Shard, ctx: &Context<'_>, room: &RoomName, fetch: Fetch) -> bool {
+        let key = StreamKey::Room(room.clone());
+        let known = shard.rooms.by_name.get(room);
+        let Some(session) = known.and_then(|it| it.member(fetch.session)).cloned() else {
+            return false;
+        };
+        let Some(owner) = ctx.owner_elsewhere(ctx.partition(&key)) else {
+            let page = shard
+                .streams
+                .history(ctx, &key, fetch.from, PAGE_BYTES)
+                .ok();
+            return self.take_page(shard, room, (&session, &fetch), page);
+        };
+        let question = Question::History {
+            key: key.clone(),
+            at: fetch.from.position(),
+            latest: 0,
+        };
+        let estimate = self.begin_fetch(&session, &fetch);
+        let (name, waiting) = (room.clone(), Arc::clone(&session));
+        let origin = Origin::then(move |router, _, answer| {
+            let mut page = match answer {
+                Answer::History(history) => Some(*history),
+                _ => None,
+            };
+            router.end_fetch(&waiting, &fetch, estimate);
+            // Many pages may be under way. Those that find the outbox full are fetched again.
+            if let Some(unused) = page.take_if(|_| waiting.is_lagging()) {
+                router.charge_page(&waiting, &fetch, work::of_history(&unused), false);
+            }
+            let has_page = page.is_some();
+            router.with_shard(&key, |shard, ctx, _| {
+                // A failed fetch is repeated on the next tick.
+                if router.take_page(shard, &name, (&waiting, &fetch), page) {
+                    router.settle_room(shard, ctx, &name, Some(fetch.session));
+                }
+            });
+            if has_page {
+                // The estimate is free again: for this session's other rooms, and for other sessions.
+                router.feed_rooms(&waiting);
+                router.feed_waiting_sessions(2);
+            }
+        });
+        if (self.push_to(&owner.id, Request::Ask(question), Some(origin))).is_err() {
+            self.end_fetch(&session, &fetch, estimate);
+            self.take_page(shard, room, (&session, &fetch), None);
+        }
+        false
+    }
+
+    /// Handles the answer to a fetch; `page` is `None` if the fetch has failed. Returns whether there is a page.
+    fn take_page(
+        &self,
+        shard: &mut Shard,
+        room: &RoomName,
+        (waiting, fetch): (&Session, &Fetch),
+        page: Option<StreamHistory>,
+    ) -> bool {
+        let key = StreamKey::Room(room.clone());
+        let is_there = page.is_some();
+        let live = shard.directory.live_position(&key);
+        let known = shard.rooms.by_name.get_mut(room);
+        let taken = known.and_then(|it| it.fetched(fetch, page.as_ref(), live, Ticket::let_in));
+        let cost = page.as_ref().map_or(0, work::of_history);
+        self.charge_page(waiting, fetch, cost, taken.is_some());
+        let (Some((session, gap)), Some(page)) = (taken, page) else {
+            return is_there;
+        };
+        if gap {
+            self.tell_gap(room, [&session]);
+        }
+        let epoch = page.upto.epoch;
+        for (offset, message) in page.messages {
+            if !session.is_muted(&key, message.from(), message.id()) {
+                let reply = told(&key, &message, Some(Position { epoch, offset }));
+                let taken = session.push_paced(&reply.frame());
+                (self.counters).handed(u64::from(taken), 1, message.body_len());
+            }
+        }
+        true
+    }
+
+    /// Tells all live members of a room that messages may be missing.
+    pub(super) fn room_has_gap(&self, rooms: &LocalRooms, key: &StreamKey) {
+        let StreamKey::Room(name) = key else { return };
+        let members = rooms.by_name.get(name).into_iter().flat_map(Room::live);
+        self.tell_gap(name, members.map(|(session, _)| session));
+    }
+
+    fn tell_gap<'a>(&self, room: &RoomName, members: impl IntoIterator<Item = &'a Arc<Session>>) {
+        let error = Reply::RoomError {
+            room,
+            code: ErrorCode::Unknown,
+            message: &format!("messages of the room {room} may be missing"),
+        };
+        let frame = error.frame();
+        for session in members {
+            session.pass_on(&frame);
+        }
+        self.counters.room_gaps.add();
+        if let Some(count) = locked(&self.gap_warnings).allow() {
+            tracing::warn!(node = %self.me, room = %Shown::new(room.as_str()), count,
+                "members of a room may have missed messages");
+        }
+    }
+
     /// Returns whether a session may fetch a page of a room now. If not, the room waits for its turn.
     pub(super) fn may_fetch(&self, session: &Arc<Session>, room: &RoomName, why: Purpose) -> bool {
         let pages = session.pending().1 / PAGE_BYTES;

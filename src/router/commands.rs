@@ -13,8 +13,8 @@ use bytes::Bytes;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::Router;
-use super::peers::Origin;
+use super::state::Router;
+use super::state::origin::Origin;
 use crate::id::NodeId;
 use crate::link::{Outcome, Request};
 use crate::util::lock::locked;

@@ -10,6 +10,7 @@ use crate::auth::access::{Access, WhenFull};
 use crate::config::{Config, millis};
 use crate::partition::PartitionConfig;
 use crate::store::StreamLimits;
+use crate::subscriptions::directory::DELIVERY_BYTES;
 use crate::subscriptions::rooms::FAN_OUT_WORK;
 
 #[derive(Debug, Clone)]
@@ -23,6 +24,9 @@ pub struct RouterConfig {
     pub access: Arc<ArcSwap<Access>>,
 }
 
+/// With so many queued bytes, a session gets no earlier messages of rooms until its client has read more. With half of
+/// them, it gets no kept messages of its inbox.
+pub const FEED_BYTES: usize = 2 * DELIVERY_BYTES;
 /// Maximum number of a room's messages that a node with members has not received, a guess. At this limit senders wait.
 const ROOM_UNDELIVERED_MAX: usize = 8192;
 /// Maximum size of these messages.

@@ -1,7 +1,8 @@
 //! Evicts history when memory runs short. [`Evictor`](crate::store::Evictor) chooses the messages; this module
 //! shows it the shards, and brings its requests to the owners.
 
-use super::{Router, Shard};
+use super::state::Router;
+use super::state::shard::Shard;
 use crate::config::millis;
 use crate::id::StreamKey;
 use crate::link::Request;

@@ -1,10 +1,10 @@
-//! Inboxes and rooms that are also kept on disk.
+//! What the data directory needs of the shards: they get their copies back at the start, and learn what was written.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
-use super::Router;
+use super::state::Router;
 use crate::config::millis;
 use crate::ring::PartitionId;
 use crate::store::{Journal, PartitionLog, Replay};
@@ -40,14 +40,6 @@ impl Router {
         self.writer_wakes.notified().await;
     }
 
-    pub(super) fn wake_writer(&self) {
-        if let Some(journal) = &self.journal
-            && journal.take_urgency()
-        {
-            self.writer_wakes.notify_one();
-        }
-    }
-
     /// Continues with what has waited for the disk.
     pub fn changes_written(&self) {
         self.with_each_shard(|shard, ctx, _| shard.streams.changes_written(ctx));
@@ -63,22 +55,5 @@ impl Router {
     /// Returns whether this node can accept no messages because they cannot be written.
     pub(super) fn lacks_disk(&self) -> bool {
         self.journal.iter().any(|journal| journal.refuses())
-    }
-
-    pub(super) fn may_take_over(&self) -> bool {
-        self.has_joined() && self.has_met.load(Ordering::Relaxed)
-    }
-
-    /// Returns true once, when this node may begin to take over partitions.
-    pub(super) fn has_just_met(&self) -> bool {
-        // If other members serve messages, there is nothing to wait for.
-        let has_owner = |id| self.look_at(id, |it| it.owner().is_some());
-        let is_formed =
-            || locked(&self.forming_until).is_none_or(|until| self.since_start() >= until);
-        let has_enough = || self.journal.is_none() || self.has_company();
-        self.has_joined()
-            && !self.has_met.load(Ordering::Relaxed)
-            && (is_formed() && has_enough() || self.partitions().any(has_owner))
-            && !self.has_met.swap(true, Ordering::Relaxed)
     }
 }

@@ -1,107 +1,29 @@
-//! Presence: who is online or in a room, for questions and for subscriptions. Owners report changes to the nodes of
-//! subscribed sessions, and joins and leaves to the members of a room.
+//! Subscriptions to presence. Owners report changes to the nodes of subscribed sessions, and joins and leaves to the
+//! members of a room.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use super::peers::Origin;
-use super::rooms::{Ticket, other_subscriptions};
-use super::{Router, Session, Shard};
+use super::session::Session;
+use super::state::Router;
+use super::state::join::Ticket;
+use super::state::origin::Origin;
+use super::state::shard::{Shard, other_subscriptions};
 use crate::config::RoomConfig;
 use crate::error::{ErrorCode, Refusal};
-use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::limits::work;
-use crate::link::{Answer, Outcome, Question, Request};
+use crate::id::{NodeId, StreamKey, UserId};
+use crate::link::{Answer, Outcome, Request};
 use crate::partition::Context;
 use crate::protocol::Reply;
-use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::store::share;
 use crate::subscriptions::roster::Change;
-use crate::util::lock::locked;
 
 /// Maximum number of presence subscriptions of one session. A guess at the size of a few requests.
 const WATCHED_MAX: usize = 1024;
-
-/// A client's presence request, shared by the questions to all owners. The last one drops it and so answers the client.
-#[derive(Debug)]
-struct Gather {
-    session: Arc<Session>,
-    id: Box<str>,
-    /// Number of users in the request.
-    users: usize,
-    online: Mutex<Vec<(UserId, bool)>>,
-}
-
-impl Drop for Gather {
-    fn drop(&mut self) {
-        let (id, known) = (&self.id, locked(&self.online));
-        if known.len() == self.users {
-            let online = known.iter().map(|(user, online)| (user, *online));
-            let online = &online.collect::<Vec<_>>();
-            (self.session).tell(&Reply::Presence { id, online });
-        } else {
-            (self.session).unanswered(id, "a user's node did not answer");
-        }
-    }
-}
+/// Memory for a room with one member on all nodes together, in bytes. Measured with three nodes. A presence
+/// subscription counts as much.
+pub(super) const ROOM_BYTES: usize = 4096;
 
 impl Router {
-    /// Answers a client's question who of `users` is online. The answer goes to the client's outbox, now or later.
-    pub fn presence(&self, session: &Arc<Session>, id: &str, users: Vec<UserId>) {
-        let gather = Arc::new(Gather {
-            session: Arc::clone(session),
-            id: Box::from(id),
-            users: users.len(),
-            online: Mutex::default(),
-        });
-        let mut by_owner: BTreeMap<NodeId, Vec<UserId>> = BTreeMap::new();
-        let topology = self.topology.load();
-        for user in users {
-            let part = by_owner.entry(topology.owner(user.as_str()));
-            part.or_default().push(user);
-        }
-        for (owner, users) in by_owner {
-            let (gather, question) = (Arc::clone(&gather), Question::Online(users.clone()));
-            let origin = Origin::then(move |_, _, answer| {
-                if let Answer::Online(online) = answer {
-                    locked(&gather.online).extend(users.into_iter().zip(online));
-                }
-            });
-            self.ask(&owner, question, origin, self.deadline());
-        }
-    }
-
-    /// Answers a client's question about the users in a room. The answer goes to the client's outbox, now or later.
-    pub fn room_presence(
-        &self,
-        session: &Arc<Session>,
-        id: &str,
-        room: RoomName,
-        after: Option<UserId>,
-    ) {
-        let owner = self.topology.load().owner(room.as_str());
-        let question = Question::Roster {
-            room: room.clone(),
-            after,
-            max: ROOM_USERS_MAX,
-        };
-        let (session, id) = (Arc::clone(session), Box::<str>::from(id));
-        let estimate = work::of_roster(ROOM_USERS_MAX as usize);
-        let estimate = self.begin_page(&session, estimate);
-        let origin = Origin::then(move |router, _, answer| {
-            let mut cost = 0;
-            if let Answer::Roster(page) = &answer {
-                let (id, room) = (&id, &room);
-                let frame = Reply::RoomPresence { id, room, page }.frame();
-                cost = work::of_roster(page.users.len()) + work::of_message(frame.len());
-                session.push_paced(&frame);
-            } else {
-                session.unanswered(&id, "the room's node did not answer");
-            }
-            router.end_page(&session, estimate, cost);
-        });
-        self.ask(&owner, question, origin, self.deadline());
-    }
-
     /// Subscribes a client to changes of presence, or unsubscribes it. Refuses, without any change, if the session or
     /// its user would have too many subscriptions.
     pub fn watch(
@@ -153,6 +75,12 @@ impl Router {
             format!("at most {WATCHED_MAX} presence subscriptions")
         };
         Err(Refusal::new(ErrorCode::NotAllowed, message))
+    }
+
+    /// Returns the user's share: the number of rooms and presence subscriptions of all its sessions on this node.
+    pub(super) fn subscriptions_max(&self) -> usize {
+        let streams = &self.config.streams;
+        share(streams.node_bytes_max, streams.shares.user_of_node) / ROOM_BYTES
     }
 
     /// Removes a session's subscription to a key, and that of this node if it was the last one.
@@ -287,24 +215,7 @@ impl Router {
             self.ask_owner(shard, ctx, &key);
         }
     }
-}
 
-/// Returns whether members are told who joins and leaves a room with this number of users.
-fn announces(ctx: &Context<'_>, room: &StreamKey, users: u64) -> bool {
-    let options = ctx.rules.options_of(room.as_str());
-    let wanted = options.and_then(|options| options.announce);
-    users <= RoomConfig::ANNOUNCED_USERS_MAX && wanted.unwrap_or(true)
-}
-
-/// Returns the number of users in a room, or 1 for a user who is online. This node must be the owner.
-fn present(shard: &Shard, key: &StreamKey) -> u64 {
-    match key {
-        StreamKey::Inbox(_) => u64::from(shard.directory.is_online(key)),
-        StreamKey::Room(room) => shard.rosters.count(room),
-    }
-}
-
-impl Router {
     /// Handles an owner's answer; `count` is `None` if the question has failed.
     fn tell_answer(
         &self,
@@ -332,5 +243,20 @@ impl Router {
         for session in sessions {
             session.offer_event(encoded.get_or_insert_with(|| event.frame()), &self.counters);
         }
+    }
+}
+
+/// Returns whether members are told who joins and leaves a room with this number of users.
+fn announces(ctx: &Context<'_>, room: &StreamKey, users: u64) -> bool {
+    let options = ctx.rules.options_of(room.as_str());
+    let wanted = options.and_then(|options| options.announce);
+    users <= RoomConfig::ANNOUNCED_USERS_MAX && wanted.unwrap_or(true)
+}
+
+/// Returns the number of users in a room, or 1 for a user who is online. This node must be the owner.
+fn present(shard: &Shard, key: &StreamKey) -> u64 {
+    match key {
+        StreamKey::Inbox(_) => u64::from(shard.directory.is_online(key)),
+        StreamKey::Room(room) => shard.rosters.count(room),
     }
 }

@@ -3,82 +3,28 @@
 //! owner, the same requests are handled at once, without a link.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::messages::members_moved;
-use super::peers::Origin;
-use super::{Router, Session, SessionConfig, Shard};
+use super::session::Session;
+use super::state::Router;
+use super::state::origin::Origin;
+use super::state::shard::{Shard, members_moved};
 use crate::config::AtSessionLimit;
 use crate::error::{CloseCode, ErrorCode};
-use crate::id::{NodeId, RoomName, SessionId, StreamKey};
-use crate::limits::work;
-use crate::link::{Answer, Outcome, Question, Registration, Request};
+use crate::id::{NodeId, SessionId, StreamKey};
+use crate::link::{Answer, Outcome, Registration, Request};
 use crate::partition::Context;
-use crate::protocol::{PAGE_MESSAGES_MAX, Page, Reply};
+use crate::protocol::{Reason, Reply};
 use crate::store::Resume;
 use crate::subscriptions::directory::{Progress, Subscriber};
-use crate::subscriptions::rooms::PAGE_BYTES;
+use crate::util::lock::locked;
 
-/// Time in which a node registers its room members again after a lost registration or a new connection. A guess.
-const REGISTER_TIME: Duration = Duration::from_secs(1);
-
-impl Shard {
-    /// Keeps undelivered messages of a room that has lost a subscriber, because its node may register it again.
-    pub fn await_members(&mut self, now: Duration, room: StreamKey) {
-        self.hungry.insert(room.clone());
-        self.awaited.insert(room, now + REGISTER_TIME);
-    }
-
-    /// Closes a session of this node because a newer one of the same user replaces it.
-    pub fn replace_session(&mut self, inbox: &StreamKey, id: SessionId) {
-        let reader = self.directory.reader_mut(inbox, id);
-        if let Some(session) = reader.and_then(|reader| reader.session.as_ref()) {
-            let reason = "replaced by a newer session";
-            session.outbox().finish(CloseCode::Replaced, reason);
-        }
-    }
-}
+/// Clients that are told to move do so at random moments within this time, in milliseconds.
+const MOVE_SPREAD_MS: u64 = 1000;
+/// Minimum time that a guest stays where it is. Until then some nodes may not know the user's current owner yet.
+pub(super) const GUEST_TIME: Duration = Duration::from_secs(2);
 
 impl Router {
-    /// Opens a session. This node accepts it once the owner of its user has registered it.
-    pub fn open(&self, config: SessionConfig) -> Arc<Session> {
-        let resume = (!config.is_raw).then_some(config.resume);
-        let outbound_bytes_max = self.config.node.limits.outbound_bytes_max;
-        let id = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
-        let user = &config.principal.user;
-        let budget = (self.shard(&user.into()).user_budgets).open(user);
-        let session = Arc::new(Session::new(id, config, outbound_bytes_max, budget));
-        self.counters.sessions_opened.add();
-        let inbox = &session.inbox;
-        self.with_shard(inbox, |shard, ctx, _| {
-            let reader = (id, self.clock.unix_ms());
-            (shard.directory).open(inbox, reader, Some(Arc::clone(&session)), resume);
-            self.register(shard, ctx, inbox, id);
-            if !ctx.is_mine(inbox) {
-                self.guest_came(&session);
-            }
-        });
-        self.check_token(&session);
-        session
-    }
-
-    /// Removes an ended session. Repeated calls have no effect.
-    pub fn close(&self, session: &Session) {
-        if session.gone.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        self.counters.sessions_closed.add();
-        self.cancel_check(session);
-        self.leave_all(session);
-        let inbox = &session.inbox;
-        self.with_shard(inbox, |shard, _, _| {
-            self.close_reader(shard, inbox, session.id());
-            shard.user_budgets.close(session.user());
-        });
-        self.tell_disconnected(session);
-    }
-
     /// Removes a reader of this node, here and at the owner of its stream.
     pub(super) fn close_reader(&self, shard: &mut Shard, key: &StreamKey, id: SessionId) {
         if let Some(owner) = shard.directory.close(key, id) {
@@ -342,35 +288,32 @@ impl Router {
         }
     }
 
-    /// Answers a client's question for stored messages of a room or of its user's inbox, now or later.
-    pub fn history(&self, session: &Arc<Session>, id: &str, room: Option<RoomName>, page: Page) {
-        let key = room.map_or_else(|| session.inbox.clone(), StreamKey::Room);
-        let owner = self.topology.load().owner(key.as_str());
-        let question = Question::page(key.clone(), page);
-        let (session, id) = (Arc::clone(session), Box::<str>::from(id));
-        // After a position the owner sends a whole page, whatever the limit is.
-        let messages = if page.is_latest {
-            page.limit
-        } else {
-            PAGE_MESSAGES_MAX
-        };
-        let estimate = work::of_stored(messages as usize, PAGE_BYTES);
-        let estimate = self.begin_page(&session, estimate);
-        let origin = Origin::then(move |router, _, answer| {
-            let mut cost = 0;
-            if let Answer::History(history) = &answer {
-                let (id, key, page) = (&id, &key, &page.of(history));
-                let frame = Reply::History { id, key, page }.frame();
-                // The frame repeats the room's name for each message, and may be much larger than the messages.
-                cost = work::of_history(history)
-                    .max(work::of_stored(page.messages.len(), frame.len()));
-                session.push_paced(&frame);
-            } else {
-                session.unanswered(&id, "the node that owns the messages did not answer");
-            }
-            router.end_page(&session, estimate, cost);
-        });
-        self.ask(&owner, question, origin, self.deadline());
+    /// Remembers a guest. If the session still is a guest after [`GUEST_TIME`], it is told to move.
+    pub(super) fn guest_came(&self, session: &Arc<Session>) {
+        if session.may_move && !self.is_draining() {
+            let guest = (self.clock.now() + GUEST_TIME, Arc::downgrade(session));
+            locked(&self.guests).push_back(guest);
+        }
+    }
+
+    /// Redirects a session that must move, as its user's owner already knows. Returns whether the session was told.
+    pub(super) fn redirect(&self, session: &Session) -> bool {
+        let (mut reason, mut after_ms) = (Reason::Drain, 0);
+        if !self.is_draining() {
+            (reason, after_ms) = (Reason::Moved, rand::random_range(0..=MOVE_SPREAD_MS));
+        }
+        let (principal, onward) = (session.principal(), &*session.onward);
+        let topology = self.topology.load();
+        let owner = topology.destination(session.user().as_str());
+        let url = owner.and_then(|owner| self.onward_url(&principal, owner, onward, after_ms));
+        url.is_some_and(|url| {
+            self.counters.moves.add();
+            session.tell(&Reply::Redirect {
+                url: &url,
+                reason,
+                after_ms: Some(after_ms),
+            })
+        })
     }
 }
 

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::{Router, Session};
+use super::session::Session;
+use super::state::Router;
 use crate::auth::access::{Answers, Basis, Change, Lease, Leased, Question, Subject, Verdict};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::SessionId;

@@ -4,7 +4,8 @@ use std::iter;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
-use super::{Router, Topology};
+use super::state::Router;
+use super::state::topology::Topology;
 use crate::auth::login::ticket::TICKET_MS;
 use crate::auth::login::{BadTicket, Principal, SpentTickets, TicketKey};
 use crate::config::Redirect;

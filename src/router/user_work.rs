@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::{Router, Session};
+use super::session::Session;
+use super::state::Router;
 
 impl Router {
     /// Charges work to the session's user. Returns the time until the user is within the limit again.

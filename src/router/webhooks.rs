@@ -8,14 +8,13 @@ use tokio::sync::Notify;
 use tokio::time::timeout_at;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::messages::Waiter;
-use super::rebalance::wait_for;
-use super::{Router, Session, Shard};
+use super::drain::wait_for;
+use super::session::Session;
+use super::state::Router;
+use super::state::origin::{Waiter, Watched};
 use crate::config::WebhookEvent;
 use crate::events::{Event, Health, LANES, Lane, LaneConfig, Next, Pushed, Verdict, What, body};
 use crate::id::{Generation, NodeId, StreamKey, UserId};
-use crate::link::{Answer, Outcome};
-use crate::partition::Context;
 use crate::store::Message;
 use crate::util::lock::locked;
 use crate::util::log_throttle::LogThrottle;
@@ -38,14 +37,6 @@ struct Slot {
     lane: Mutex<Lane>,
     /// Notified when an event was queued, or a pause was shortened.
     wake: Notify,
-}
-
-/// Messages whose outcomes may cause events.
-#[derive(Debug)]
-pub struct Watched {
-    waiter: Waiter,
-    to: StreamKey,
-    messages: Vec<Message>,
 }
 
 impl Webhooks {
@@ -100,7 +91,7 @@ impl Router {
         self.webhooks.as_ref().map_or(0, |hooks| hooks.queued())
     }
 
-    fn tell(&self, user: &UserId, what: What) {
+    pub(super) fn tell(&self, user: &UserId, what: What) {
         let is_wanted = self.config.node.webhook.events.contains(&what.kind());
         let Some(webhooks) = self.webhooks.as_deref().filter(|_| is_wanted) else {
             return;
@@ -157,35 +148,6 @@ impl Router {
             to: to.clone(),
             messages: messages.to_vec(),
         }))
-    }
-
-    /// Queues events for the outcomes of messages if necessary, and then tells the waiter.
-    pub(super) fn answer_watched(
-        &self,
-        shard: &mut Shard,
-        ctx: &Context<'_>,
-        watched: Watched,
-        outcome: Outcome,
-        answer: Answer,
-    ) {
-        let to = &watched.to;
-        if let StreamKey::Inbox(user) = to
-            && let Answer::Appended { outcomes, .. } = &answer
-        {
-            let (directory, messages) = (&shard.directory, watched.messages);
-            let is_offline = !directory.is_online(to) && directory.readers(to).is_empty();
-            for (message, outcome) in messages.into_iter().zip(outcomes) {
-                let what = match outcome {
-                    Outcome::InboxFull | Outcome::NodeFull => {
-                        What::InboxFull(Box::new(message.without_body()))
-                    }
-                    Outcome::Done if is_offline => What::OfflineMessage(Box::new(message)),
-                    _ => continue,
-                };
-                self.tell(user, what);
-            }
-        }
-        self.answer_waiter(shard, ctx, watched.waiter, outcome, answer);
     }
 
     /// Records the outcome of a lane's current request. `why` is the reason for the log.

@@ -1,10 +1,10 @@
-//! Readiness of this node, and the number of inboxes and rooms that lack copies.
+//! How far replication is: when this node may take over partitions, and how many streams lack copies.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::Router;
+use super::state::Router;
 use crate::id::NodeId;
 use crate::link::Request;
 use crate::ring::view::MemberState;
@@ -14,64 +14,21 @@ use crate::util::lock::locked;
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
 impl Router {
-    /// Starts a cluster with this node as its first member. [`Self::publish`] joins an existing cluster.
-    pub fn join(&self) {
-        self.updates.fetch_add(1, Ordering::AcqRel);
-        if !self.joined.swap(true, Ordering::AcqRel) {
-            self.update_shards(true);
-        }
-        self.updates.fetch_sub(1, Ordering::AcqRel);
+    pub(super) fn may_take_over(&self) -> bool {
+        self.has_joined() && self.has_met.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the node has joined or started a cluster.
-    pub fn has_joined(&self) -> bool {
-        self.joined.load(Ordering::Acquire)
-    }
-
-    /// Records whether the network threads stand still. Returns whether they did before.
-    pub(crate) fn set_stalled(&self, is_stalled: bool) -> bool {
-        self.stalled.swap(is_stalled, Ordering::Relaxed)
-    }
-
-    /// Returns the reason why the node cannot serve anybody and should be restarted, or `None` if it is healthy.
-    pub fn why_not_healthy(&self) -> Option<&'static str> {
-        (self.stalled.load(Ordering::Relaxed)).then_some("the network threads stand still")
-    }
-
-    /// Returns the reason why the node is not ready for clients, or `None` if it is. Once the node has taken over its
-    /// partitions, it stays ready until it drains: trouble on other nodes is no reason to avoid this one.
-    pub fn why_not_ready(&self) -> Option<&'static str> {
-        if let Some(why) = self.why_not_healthy() {
-            Some(why)
-        } else if self.is_draining() {
-            Some("draining")
-        } else if self.has_wrong_clock() {
-            Some("the clocks of this node and of the other nodes differ by more than a day")
-        } else if !self.has_joined() {
-            Some("no other node has answered yet")
-        } else if self.lacks_disk() {
-            Some("the data directory cannot be written")
-        } else if self.taken_over.load(Ordering::Relaxed) {
-            None
-        } else if !self.has_company() {
-            Some("fewer members are alive than --min-members")
-        } else {
-            Some("streams are being taken over")
-        }
-    }
-
-    /// Returns whether this node is the only live member although its seeds name others.
-    pub fn is_alone_in_spite_of_seeds(&self) -> bool {
-        self.topology.load().links().next().is_none() && locked(&self.failed_seeds).list().len() > 0
-    }
-
-    /// Returns whether this node's clock is probably wrong. Other nodes must refuse it for its clock, and either it
-    /// has not joined a cluster yet, or more nodes refuse it than are in its cluster.
-    pub fn has_wrong_clock(&self) -> bool {
-        let failed = locked(&self.failed_seeds);
-        let refusals: usize = failed.list().map(|(_, it)| it.clocks).sum();
-        let nodes = self.topology.load().links().count() + 1;
-        refusals > 0 && (!self.has_joined() || refusals > nodes)
+    /// Returns true once, when this node may begin to take over partitions.
+    pub(super) fn has_just_met(&self) -> bool {
+        // If other members serve messages, there is nothing to wait for.
+        let has_owner = |id| self.look_at(id, |it| it.owner().is_some());
+        let is_formed =
+            || locked(&self.forming_until).is_none_or(|until| self.since_start() >= until);
+        let has_enough = || self.journal.is_none() || self.has_company();
+        self.has_joined()
+            && !self.has_met.load(Ordering::Relaxed)
+            && (is_formed() && has_enough() || self.partitions().any(has_owner))
+            && !self.has_met.swap(true, Ordering::Relaxed)
     }
 
     /// Returns whether enough members are alive for this node to become ready.

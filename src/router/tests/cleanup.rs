@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::tests::{later, session, starting_with};
-use super::*;
-use crate::id::{RoomName, UserId};
+use super::{later, session, starting_with};
+use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::link::Outcome;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
+use crate::router::Router;
 use crate::util::lock::locked;
 
 /// Prefix of all names in these tests.

@@ -1,13 +1,15 @@
 //! What others send to a session whose client reads slowly: it is dropped or held back, and the session stays open.
 
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use serde_json::Value;
 
-use super::tests::{Hand, later, session, starting_with};
-use super::*;
+use super::{Hand, later, session, starting_with};
 use crate::id::{RoomName, UserId};
 use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, Send};
+use crate::router::{Router, Session};
 use crate::store::Resume;
 use crate::websocket::frame;
 

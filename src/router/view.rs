@@ -1,14 +1,13 @@
-//! An immutable snapshot of the members, the ring and the links, and the change to a new one.
+//! Applies a new view of the members to the links and the shards.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::{PeerLink, Router};
-use crate::id::NodeId;
+use super::state::Router;
+use super::state::peer_link::PeerLink;
+use super::state::topology::Topology;
 use crate::link::{Envelope, Link, Outcome, Request};
-use crate::partition::{Owners, Placement};
-use crate::ring::PartitionId;
 use crate::ring::view::{Member, MemberState, View};
 use crate::util::lock::locked;
 
@@ -16,76 +15,16 @@ use crate::util::lock::locked;
 /// would soon move again, together with their clients.
 const FORMING: Duration = Duration::from_millis(250);
 
-/// A view with the link to each of its members.
-#[derive(Debug)]
-pub struct Topology {
-    pub view: Arc<View>,
-    /// The members as processes of the replication protocol.
-    pub placement: Placement,
-    owners: Arc<Owners>,
-    /// The link to each member of the view, in the same order. `None` for this node and for members that are down.
-    links: Vec<Option<Arc<PeerLink>>>,
-}
-
-impl Topology {
-    pub(super) fn alone(view: Arc<View>, owners: &Arc<Owners>) -> Self {
-        Self {
-            placement: Placement::new(&view),
-            view,
-            owners: Arc::clone(owners),
-            links: Vec::new(),
-        }
-    }
-
-    /// Returns the owner of a user or room, or `None` if it is this node, as on a node that is not on a ring yet.
-    pub fn owner_elsewhere(&self, name: &str) -> Option<&Member> {
-        let partition = self.view.partition(name);
-        let owner = self.placement.owner(&self.view, &self.owners, partition);
-        owner.filter(|owner| owner.id != self.view.me)
-    }
-
-    /// Returns the owner of a user or room, which may be this node.
-    pub(super) fn owner(&self, name: &str) -> NodeId {
-        let owner = self.owner_elsewhere(name);
-        owner.map_or_else(|| self.view.me.clone(), |member| member.id.clone())
-    }
-
-    /// Returns the node where a user's clients should connect: the owner, or its successor if it drains. `None`: here.
-    pub fn destination(&self, user: &str) -> Option<&Member> {
-        let partition = self.view.partition(user);
-        let owner = self.placement.owner(&self.view, &self.owners, partition);
-        let owner = owner.filter(|owner| !owner.draining);
-        let destination = owner.or_else(|| self.view.owner(user));
-        destination.filter(|member| member.id != self.view.me)
-    }
-
-    pub fn is_mine(&self, user: &str) -> bool {
-        self.owner_elsewhere(user).is_none()
-    }
-
-    /// Returns the link to the owner of a partition, or `None` like [`Self::owner_elsewhere`].
-    pub(super) fn link_to_owner(&self, partition: PartitionId) -> Option<&Arc<PeerLink>> {
-        let place = self.placement.place(&self.view, &self.owners, partition)?;
-        self.links.get(place)?.as_ref()
-    }
-
-    pub fn link(&self, node: &NodeId) -> Option<&Arc<PeerLink>> {
-        let members = &self.view.members;
-        let index = members.binary_search_by(|m| m.id.cmp(node)).ok()?;
-        self.links.get(index)?.as_ref()
-    }
-
-    pub fn links(&self) -> impl Iterator<Item = &Arc<PeerLink>> {
-        self.links.iter().flatten()
-    }
-
-    /// Returns whether a client that is redirected to this node can probably reach it.
-    pub fn is_reachable(&self, node: &NodeId) -> bool {
-        self.link(node).is_some_and(|link| link.is_reachable())
-    }
-}
-
 impl Router {
+    /// Starts a cluster with this node as its first member. [`Self::publish`] joins an existing cluster.
+    pub fn join(&self) {
+        self.updates.fetch_add(1, Ordering::AcqRel);
+        if !self.joined.swap(true, Ordering::AcqRel) {
+            self.update_shards(true);
+        }
+        self.updates.fetch_sub(1, Ordering::AcqRel);
+    }
+
     /// Applies a new view: opens and closes links, sets the owner of every session, and routes requests again that
     /// waited for lost members. Calls must not overlap.
     pub fn publish(&self, view: Arc<View>) -> Arc<Topology> {

@@ -1,9 +1,11 @@
-use super::counting_tests::{link, message, user_elsewhere};
-use super::tests::{doubtful, session, user_of, written};
-use super::*;
-use crate::id::UserId;
+use std::sync::Arc;
+
+use super::counting::{link, message, user_elsewhere};
+use super::{doubtful, session, user_of, written};
+use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Outcome, Reply as Said, Request};
 use crate::protocol::{Qos, Recipient, Send};
+use crate::router::{Batches, PeerLink, Router, Session};
 use crate::websocket::frame;
 
 /// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.

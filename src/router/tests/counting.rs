@@ -3,15 +3,17 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path as File;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::tests::{Hand, doubtful, doubtful_with, later, session, user_of, view};
-use super::*;
-use crate::id::UserId;
-use crate::link::{Answer, Outcome, Reply as Said, Request};
+use super::{Hand, doubtful, doubtful_with, later, session, user_of, view};
+use crate::id::{StreamKey, UserId};
+use crate::link::{Answer, Envelope, Outcome, Reply as Said, Request};
+use crate::metrics::counters::Histogram;
 use crate::protocol::{Qos, Recipient, Send};
 use crate::ring::view::Member;
 use crate::ring::view::MemberState::{Alive, Down, Suspect};
+use crate::router::{BOUNDS, Counters, PeerLink, Router};
 use crate::util::lock::locked;
 use crate::websocket::frame;
 

@@ -1,16 +1,18 @@
 //! Two nodes with a slow connection: their readiness, and the copies of messages.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use super::counting_tests::{link, message};
-use super::peers::Origin;
-use super::tests::{Hand, node, session, view_of};
-use super::*;
-use crate::id::{StreamKey, UserId};
+use super::counting::{link, message};
+use super::{Hand, node, session, view_of};
+use crate::id::{NodeId, StreamKey, UserId};
 use crate::link::{Answer, Append, Outcome, Reply as Said, Request};
 use crate::protocol::{Qos, Recipient};
+use crate::router::state::origin::Origin;
+use crate::router::{Clock as _, ReplyQueue, Router, Session};
 use crate::util::lock::locked;
 
 const STEP: Duration = Duration::from_millis(10);

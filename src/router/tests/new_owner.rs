@@ -1,151 +1,15 @@
 //! Answers of a new owner, before it knows all sessions and has the streams. Also the requests of a node to
 //! the owner of a room.
 
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::*;
-use crate::auth::login::Principal;
-use crate::config::{Config, Shares};
-use crate::id::{RoomName, SessionId, UserId};
+use super::{doubtful, doubtful_with, later, session, user_of, view, written};
+use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{Answer, Outcome, Question, Registration, Reply as Said, Request};
-use crate::partition::PartitionConfig;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
-use crate::ring::view::{Member, MemberState};
-use crate::ring::{Partitions, Seed};
-use crate::store::{Ballot, Position, Resume, StreamHistory, StreamLimits};
+use crate::router::Router;
+use crate::store::{Ballot, Position, Resume, StreamHistory};
 use crate::util::lock::locked;
-
-const LIMITS: StreamLimits = StreamLimits {
-    waiting_max: 100,
-    waiting_bytes_max: 1 << 20,
-    read_max: 100,
-    read_bytes_max: 1 << 20,
-    age_max_ms: 3_600_000,
-    ids_max: 1000,
-    when_full: crate::auth::access::WhenFull::Refuse,
-};
-
-pub(crate) fn view(names: &[&str]) -> Arc<View> {
-    view_of("n1", names)
-}
-
-/// Returns the view of another node with the same members.
-pub(super) fn view_of(me: &str, names: &[&str]) -> Arc<View> {
-    let members = names.iter().map(|name| Member {
-        id: NodeId::new(name).unwrap(),
-        generation: Generation(1),
-        revision: 0,
-        peer: "127.0.0.1:1".into(),
-        url: format!("ws://{name}:2").into(),
-        weight: 1,
-        replicas: 2,
-        draining: false,
-        leaving: false,
-        state: MemberState::Alive,
-    });
-    let me = NodeId::new(me).unwrap();
-    let mut view = View::new(me, Seed(7), Partitions(10), members.collect());
-    view.accepted = names.len() > 1;
-    Arc::new(view)
-}
-
-/// A clock that the test advances.
-#[derive(Debug)]
-pub(super) struct Hand(Instant, pub(super) Mutex<Duration>);
-
-impl Hand {
-    pub(super) fn new() -> Self {
-        Self(SystemClock.now(), Mutex::default())
-    }
-}
-
-impl Clock for Hand {
-    fn now(&self) -> Instant {
-        self.0 + *locked(&self.1)
-    }
-
-    fn unix_ms(&self) -> u64 {
-        1_732_350_000_000
-    }
-}
-
-/// Returns a node that knows another one, which has not sent anything yet.
-pub(super) fn doubtful() -> (Router, Arc<Hand>) {
-    doubtful_with(1 << 20)
-}
-
-/// Like [`doubtful`], with a limit in bytes for the queue to the other node.
-pub(super) fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<Hand>) {
-    let (router, clock) = starting_with(queue_bytes_max);
-    router.publish(view(&["n1", "n2"]));
-    (router, clock)
-}
-
-/// Returns a node that knows no other one.
-pub(super) fn starting_with(queue_bytes_max: usize) -> (Router, Arc<Hand>) {
-    let clock = Arc::new(Hand::new());
-    let router = node(&view(&["n1"]), queue_bytes_max, &clock);
-    (router, clock)
-}
-
-/// Returns a node with this view.
-pub(super) fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<Hand>) -> Router {
-    let mut settings = Config::new(view.me.clone());
-    settings.limits.peer_window = 10;
-    settings.limits.peer_queue_bytes_max = queue_bytes_max;
-    settings.limits.sessions_per_user_max = 1;
-    let mut config = RouterConfig::new(&settings, Arc::default());
-    config.streams = PartitionConfig {
-        min_copies: 1,
-        inboxes: LIMITS,
-        rooms: LIMITS,
-        ids_ms: 600_000,
-        node_bytes_max: 1 << 24,
-        shares: Shares {
-            user_of_node: 100,
-            user_of_inbox: 100,
-        },
-    };
-    Router::new(Arc::clone(view), config, 1, Arc::<Hand>::clone(clock))
-}
-
-/// Advances the time in steps, with ticks.
-pub(super) fn later(router: &Router, clock: &Hand, by: Duration) {
-    let steps = by.as_millis().div_ceil(250).max(1);
-    for _ in 0..steps {
-        *locked(&clock.1) += by / u32::try_from(steps).unwrap();
-        // One tick handles only some of the partitions.
-        (0..5).for_each(|_| router.tick());
-    }
-}
-
-/// Returns a user whom this node owns.
-pub(super) fn user_of(router: &Router) -> UserId {
-    let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
-    let mut mine = users.filter(|user| router.topology().is_mine(user.as_str()));
-    mine.next().unwrap()
-}
-
-pub(super) fn session(router: &Router, user: &UserId) -> Arc<Session> {
-    router.open(SessionConfig {
-        principal: Principal::believed(user.clone()),
-        onward: "user=u".into(),
-        is_raw: false,
-        resume: Resume::Unread,
-        may_move: true,
-    })
-}
-
-/// Takes everything that was written to a session.
-pub(super) fn written(session: &Session) -> String {
-    let taken = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()));
-    let Poll::Ready((frames, _)) = taken else {
-        return String::new();
-    };
-    let texts = frames.iter().map(|frame| String::from_utf8_lossy(frame));
-    texts.collect()
-}
 
 fn other() -> NodeId {
     NodeId::new("n2").unwrap()

@@ -1,14 +1,22 @@
 //! Concurrent joins and leaves of one session. In the end, the members of a room match the session's own rooms.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
-use super::*;
-use crate::id::{SessionId, StreamKey};
-use crate::router::tests::{doubtful, session, starting_with, user_of, view};
+use tokio::sync::oneshot;
+
+use super::{doubtful, session, starting_with, user_of, view};
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, SessionId, StreamKey};
+use crate::protocol::JoinRoom;
+use crate::router::presence::ROOM_BYTES;
+use crate::router::state::join::{JoinAnswer, JoinRequest, Ticket};
+use crate::router::{Router, Session};
+use crate::store::Position;
 use crate::util::lock::locked;
 
 /// More time than another thread needs to wait for the lock of a shard.

@@ -1,0 +1,120 @@
+//! Stores messages (`qos` 1): takes them from their send queue to the owner of their stream, and the outcome back.
+//!
+//! The caller of each function holds the lock of the stream's shard.
+
+use super::state::Router;
+use super::state::origin::{Origin, Sender, Waiter, Watched};
+use super::state::shard::Shard;
+use crate::events::What;
+use crate::id::StreamKey;
+use crate::link::{Answer, Append, Item, Outcome, Request, Ticket};
+use crate::metrics::counters::Histogram;
+use crate::partition::Context;
+use crate::store::Message;
+
+impl Router {
+    /// Sends messages of a send queue to the owner of their stream.
+    pub(super) fn attempt(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        append: Append,
+        ticket: Ticket,
+    ) {
+        let Some(owner) = ctx.owner_elsewhere(ctx.partition(&append.to)) else {
+            return self.append(shard, ctx, append, Waiter::SendQueue(ticket));
+        };
+        let count = append.messages.len() as u64;
+        let bytes = append.messages.iter().map(Message::body_len).sum();
+        let (request, origin) = (Request::Append(append), Some(Origin::Append(ticket)));
+        if let Err(Some(Origin::Append(ticket))) = self.push_to(&owner.id, request, origin) {
+            // The messages have not failed yet: the send queue waits and tries again.
+            let busy = (Outcome::Busy, &Answer::None);
+            shard.send_queues.outcome(ctx.now, &ticket, busy, |_, _| ());
+        } else {
+            self.counters.sent_on(count, bytes);
+        }
+    }
+
+    /// Appends messages to a stream that this node owns. `waiter` gets the outcome.
+    pub(super) fn append(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        append: Append,
+        waiter: Waiter,
+    ) {
+        self.log_trace(append.trace.as_deref(), append.messages[0].id());
+        let waiter = self.watched(&append.to, &append.messages, waiter);
+        (shard.streams).append(ctx, &append.to, append.messages, append.previous, waiter);
+    }
+
+    pub(super) fn answer_waiter(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        waiter: Waiter,
+        outcome: Outcome,
+        answer: Answer,
+    ) {
+        match waiter {
+            Waiter::ReplyTo(reply_to) => reply_to.answer(outcome, answer),
+            Waiter::SendQueue(ticket) => {
+                self.answer_send_queue(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
+            }
+            Waiter::Removal(part) => part.settle(outcome),
+            Waiter::Watched(it) => self.answer_watched(shard, ctx, *it, outcome, answer),
+        }
+    }
+
+    /// Queues events for the outcomes of messages if necessary, and then tells the waiter.
+    pub(super) fn answer_watched(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        watched: Watched,
+        outcome: Outcome,
+        answer: Answer,
+    ) {
+        let to = &watched.to;
+        if let StreamKey::Inbox(user) = to
+            && let Answer::Appended { outcomes, .. } = &answer
+        {
+            let (directory, messages) = (&shard.directory, watched.messages);
+            let is_offline = !directory.is_online(to) && directory.readers(to).is_empty();
+            for (message, outcome) in messages.into_iter().zip(outcomes) {
+                let what = match outcome {
+                    Outcome::InboxFull | Outcome::NodeFull => {
+                        What::InboxFull(Box::new(message.without_body()))
+                    }
+                    Outcome::Done if is_offline => What::OfflineMessage(Box::new(message)),
+                    _ => continue,
+                };
+                self.tell(user, what);
+            }
+        }
+        self.answer_waiter(shard, ctx, watched.waiter, outcome, answer);
+    }
+
+    /// Handles the outcome of a send queue's attempt. `deliveries` records the time of accepted messages.
+    pub(super) fn answer_send_queue(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        ticket: &Ticket,
+        outcome: Outcome,
+        answer: &Answer,
+        deliveries: &Histogram,
+    ) {
+        // Messages that were sent together and have the same outcome get their receipts together.
+        let (mut alike, mut last) = (Vec::<Item<Sender>>::new(), outcome);
+        (shard.send_queues).outcome(ctx.now, ticket, (outcome, answer), |item, outcome| {
+            if (alike.first()).is_some_and(|it| (it.deadline, last) != (item.deadline, outcome)) {
+                self.tell_sender(std::mem::take(&mut alike), last, answer, deliveries);
+            }
+            last = outcome;
+            alike.push(item);
+        });
+        self.tell_sender(alike, last, answer, deliveries);
+    }
+}

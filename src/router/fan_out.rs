@@ -1,0 +1,116 @@
+//! Gives the messages of a room to its members on this node.
+//!
+//! A message to many members takes several turns, and others can use the lock and the thread in between.
+
+use std::sync::Arc;
+
+use super::session::{Queued, Session};
+use super::state::Router;
+use super::state::join::Ticket;
+use super::state::origin::Origin;
+use super::state::shard::{LocalRoom, LocalRooms, room_at};
+use crate::id::StreamKey;
+use crate::link::{Envelope, Outcome};
+use crate::protocol::{self, Reply};
+use crate::store::{Message, Position};
+use crate::subscriptions::rooms::{Content, Posted};
+use crate::util::lock::locked;
+
+impl Router {
+    /// Posts messages to a room, and sends them to as many members as one turn allows.
+    pub(super) fn post(
+        &self,
+        rooms: &mut LocalRooms,
+        key: &StreamKey,
+        post: impl FnOnce(&mut LocalRoom),
+    ) {
+        let Some(room) = room_at(rooms, key) else {
+            return;
+        };
+        let was_quiet = room.is_quiet();
+        post(room);
+        // A room that already had messages to send has its next turn scheduled.
+        if was_quiet {
+            self.fan_out(rooms, key);
+        }
+    }
+
+    /// Posts a `qos` 0 message to a room. The sender gets the receipt once the members have the message, so it cannot
+    /// send faster than they receive. If the room is full, the message is refused. Returns whether it was posted.
+    pub(super) fn post_unkept(
+        &self,
+        rooms: &mut LocalRooms,
+        envelope: &Envelope,
+        origin: &mut Option<Origin>,
+    ) -> bool {
+        if room_at(rooms, &envelope.to).is_some_and(|room| !room.takes_more_unkept()) {
+            (self.counters.room_messages_dropped).add_many(envelope.messages());
+            self.settle(origin.take(), Outcome::Busy, None);
+            return false;
+        }
+        self.post(rooms, &envelope.to, |room| {
+            let messages = envelope.messages();
+            // Members that still catch up get nothing from the queue.
+            for session in room.behind(Ticket::let_in) {
+                let taken = self.offer_to_member(session, envelope, messages);
+                (self.counters).handed(taken.into(), messages, envelope.body_bytes);
+            }
+            let content = Content::Unkept(envelope.clone(), messages);
+            room.post(content, None, origin.take().map(Box::new));
+        });
+        true
+    }
+
+    /// Gives the `messages` of an envelope to a member, unless it has sent them or reads too slowly. Returns whether it did.
+    fn offer_to_member(&self, session: &Session, envelope: &Envelope, messages: u64) -> bool {
+        envelope.except != Some(session.id())
+            && session.offer_enveloped(&envelope.frames, messages, &self.counters) == Queued::Yes
+    }
+
+    pub(super) fn fan_out(&self, rooms: &mut LocalRooms, key: &StreamKey) {
+        let Some(room) = room_at(rooms, key) else {
+            return;
+        };
+        let (mut taken, mut bytes) = (0, 0);
+        let give = |session: &Arc<Session>, posted: &mut Posted<_>| {
+            let (is_taken, messages, body_bytes) = match &mut posted.content {
+                Content::Kept(message, encoded) => (
+                    !session.is_muted(key, message.from(), message.id())
+                        && session.push_paced(
+                            encoded.get_or_insert_with(|| told(key, message, posted.at).frame()),
+                        ),
+                    1,
+                    message.body_len(),
+                ),
+                Content::Unkept(it, messages) => (
+                    self.offer_to_member(session, it, *messages),
+                    *messages,
+                    it.body_bytes,
+                ),
+            };
+            if is_taken {
+                taken += messages;
+                bytes += body_bytes as u64;
+            }
+        };
+        // Settling these origins takes no other shard's lock.
+        let sent = |origin: Box<Origin>| self.settle(Some(*origin), Outcome::Done, None);
+        let behind = room.behind_count();
+        let unfinished = room.fan_out(self.config.fan_out_work, |it| it.is_lagging(), give, sent);
+        if let (lagging @ 1.., StreamKey::Room(name)) = (room.behind_count() - behind, key) {
+            self.counters.slow_reader_catch_ups.add_many(lagging as u64);
+            rooms.settled(name);
+        }
+        self.counters.messages_out.add_many(taken);
+        self.counters.delivered_bytes.add_many(bytes);
+        if unfinished {
+            locked(&self.unfinished).push_back(key.clone());
+            self.fan_out_wakes.notify_one();
+        }
+    }
+}
+
+/// Returns the client's frame for a message. `at` is the position of a stored message.
+pub(super) fn told<'a>(to: &'a StreamKey, message: &'a Message, at: Option<Position>) -> Reply<'a> {
+    Reply::Message(protocol::Message::of(to, message, at))
+}

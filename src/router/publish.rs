@@ -1,0 +1,57 @@
+//! Takes a message from a client, and starts it on its way.
+
+use std::sync::Arc;
+
+use super::batch::{Batches, random_id};
+use super::session::Session;
+use super::state::Router;
+use crate::error::ErrorCode;
+use crate::protocol::{Qos, Receipt, Recipient, Send, check_promise};
+
+impl Router {
+    /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
+    pub fn send(&self, session: &Arc<Session>, send: &Send<'_>) {
+        let mut batches = Batches::default();
+        self.enqueue(session, send, &mut batches);
+        self.flush_batches(session, &mut batches);
+    }
+
+    /// Like [`Self::send`], but the message may wait in `batches` until the next [`Self::flush_batches`].
+    pub fn enqueue(&self, session: &Arc<Session>, send: &Send<'_>, batches: &mut Batches) {
+        if let (Recipient::Stream(to), Qos::AtMostOnce) = (&send.to, send.qos) {
+            return self.batch_unkept(session, to, send, batches);
+        }
+        self.count_received(1, send.body.len());
+        match &send.to {
+            Recipient::Stream(to) => {
+                if session.may_use(&send.id, to) {
+                    if !send.echo {
+                        session.mute(to, &send.id);
+                    }
+                    session.add_pending(send.body.len());
+                    self.batch_kept(session, to, send, batches);
+                } else {
+                    session.fail(&send.id, ErrorCode::IdReused);
+                }
+            }
+            Recipient::Everyone => {
+                self.flush_batches(session, batches);
+                let id = match &*send.id {
+                    "" => &random_id().to_string(),
+                    id => id,
+                };
+                self.broadcast(session.user(), id, send.body);
+                if !send.id.is_empty() {
+                    session.tell_receipt(&send.id, &Receipt::Sent);
+                }
+            }
+        }
+    }
+
+    /// Sends a client's message that a handler has changed, like [`Self::send`].
+    pub(crate) fn send_rewritten(&self, session: &Arc<Session>, mut send: Send<'_>) {
+        send.notify &= check_promise(&send.to, send.qos, true).is_ok();
+        // The program may send to everyone, even if its clients may not.
+        self.send(session, &send);
+    }
+}

@@ -1,0 +1,239 @@
+//! Questions for the owner of a user or room, which may be this node: presence, sessions and history.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use tokio::sync::oneshot;
+
+use super::session::Session;
+use super::state::Router;
+use super::state::origin::Origin;
+use super::state::replies::ReplyTo;
+use crate::id::{NodeId, RoomName, StreamKey, UserId};
+use crate::limits::work;
+use crate::link::{Answer, InboxReport, Outcome, Question, Request, UserReport, UserSession};
+use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::protocol::{PAGE_MESSAGES_MAX, Page, Reply};
+use crate::store::Resume;
+use crate::subscriptions::rooms::PAGE_BYTES;
+use crate::util::lock::locked;
+
+/// A client's presence request, shared by the questions to all owners. The last one drops it and so answers the client.
+#[derive(Debug)]
+struct Gather {
+    session: Arc<Session>,
+    id: Box<str>,
+    /// Number of users in the request.
+    users: usize,
+    online: Mutex<Vec<(UserId, bool)>>,
+}
+
+impl Drop for Gather {
+    fn drop(&mut self) {
+        let (id, known) = (&self.id, locked(&self.online));
+        if known.len() == self.users {
+            let online = known.iter().map(|(user, online)| (user, *online));
+            let online = &online.collect::<Vec<_>>();
+            (self.session).tell(&Reply::Presence { id, online });
+        } else {
+            (self.session).unanswered(id, "a user's node did not answer");
+        }
+    }
+}
+
+impl Router {
+    /// Answers a client's question who of `users` is online. The answer goes to the client's outbox, now or later.
+    pub fn presence(&self, session: &Arc<Session>, id: &str, users: Vec<UserId>) {
+        let gather = Arc::new(Gather {
+            session: Arc::clone(session),
+            id: Box::from(id),
+            users: users.len(),
+            online: Mutex::default(),
+        });
+        let mut by_owner: BTreeMap<NodeId, Vec<UserId>> = BTreeMap::new();
+        let topology = self.topology.load();
+        for user in users {
+            let part = by_owner.entry(topology.owner(user.as_str()));
+            part.or_default().push(user);
+        }
+        for (owner, users) in by_owner {
+            let (gather, question) = (Arc::clone(&gather), Question::Online(users.clone()));
+            let origin = Origin::then(move |_, _, answer| {
+                if let Answer::Online(online) = answer {
+                    locked(&gather.online).extend(users.into_iter().zip(online));
+                }
+            });
+            self.ask(&owner, question, origin, self.deadline());
+        }
+    }
+
+    /// Answers a client's question about the users in a room. The answer goes to the client's outbox, now or later.
+    pub fn room_presence(
+        &self,
+        session: &Arc<Session>,
+        id: &str,
+        room: RoomName,
+        after: Option<UserId>,
+    ) {
+        let owner = self.topology.load().owner(room.as_str());
+        let question = Question::Roster {
+            room: room.clone(),
+            after,
+            max: ROOM_USERS_MAX,
+        };
+        let (session, id) = (Arc::clone(session), Box::<str>::from(id));
+        let estimate = work::of_roster(ROOM_USERS_MAX as usize);
+        let estimate = self.begin_page(&session, estimate);
+        let origin = Origin::then(move |router, _, answer| {
+            let mut cost = 0;
+            if let Answer::Roster(page) = &answer {
+                let (id, room) = (&id, &room);
+                let frame = Reply::RoomPresence { id, room, page }.frame();
+                cost = work::of_roster(page.users.len()) + work::of_message(frame.len());
+                session.push_paced(&frame);
+            } else {
+                session.unanswered(&id, "the room's node did not answer");
+            }
+            router.end_page(&session, estimate, cost);
+        });
+        self.ask(&owner, question, origin, self.deadline());
+    }
+
+    /// Answers a client's question for stored messages of a room or of its user's inbox, now or later.
+    pub fn history(&self, session: &Arc<Session>, id: &str, room: Option<RoomName>, page: Page) {
+        let key = room.map_or_else(|| session.inbox.clone(), StreamKey::Room);
+        let owner = self.topology.load().owner(key.as_str());
+        let question = Question::page(key.clone(), page);
+        let (session, id) = (Arc::clone(session), Box::<str>::from(id));
+        // After a position the owner sends a whole page, whatever the limit is.
+        let messages = if page.is_latest {
+            page.limit
+        } else {
+            PAGE_MESSAGES_MAX
+        };
+        let estimate = work::of_stored(messages as usize, PAGE_BYTES);
+        let estimate = self.begin_page(&session, estimate);
+        let origin = Origin::then(move |router, _, answer| {
+            let mut cost = 0;
+            if let Answer::History(history) = &answer {
+                let (id, key, page) = (&id, &key, &page.of(history));
+                let frame = Reply::History { id, key, page }.frame();
+                // The frame repeats the room's name for each message, and may be much larger than the messages.
+                cost = work::of_history(history)
+                    .max(work::of_stored(page.messages.len(), frame.len()));
+                session.push_paced(&frame);
+            } else {
+                session.unanswered(&id, "the node that owns the messages did not answer");
+            }
+            router.end_page(&session, estimate, cost);
+        });
+        self.ask(&owner, question, origin, self.deadline());
+    }
+
+    /// Asks an owner, which may be this node. The caller must not hold a shard's lock.
+    pub(super) fn ask(
+        &self,
+        owner: &NodeId,
+        question: Question,
+        origin: Origin,
+        deadline: Instant,
+    ) {
+        if *owner == self.me {
+            let (outcome, answer) = self.answer(question);
+            return self.settle_with(origin, outcome, answer, None);
+        }
+        self.request(owner, Request::Ask(question), origin, deadline);
+    }
+
+    /// Queues a request to another node, also while there is no connection. The origin gets the outcome.
+    pub(super) fn request(
+        &self,
+        node: &NodeId,
+        request: Request,
+        origin: Origin,
+        deadline: Instant,
+    ) {
+        let refused = match self.topology.load().link(node) {
+            None => Some(origin),
+            Some(link) => link.push(request, Some(origin), deadline).err().flatten(),
+        };
+        self.settle(refused, Outcome::Unreachable, None);
+    }
+
+    /// Sends a request to another node and waits for the answer. Without an answer from the node, the outcome is `Unreachable` or `Unknown`.
+    pub(super) fn request_of_task(
+        &self,
+        node: &NodeId,
+        request: Request,
+        deadline: Instant,
+    ) -> oneshot::Receiver<(Outcome, Answer)> {
+        let (reply_to, answer) = oneshot::channel();
+        let origin = Origin::ReplyTo(ReplyTo::Task(reply_to));
+        self.request(node, request, origin, deadline);
+        answer
+    }
+
+    /// Answers a question about users or a room, if this node may serve them.
+    pub(super) fn answer(&self, question: Question) -> (Outcome, Answer) {
+        let answer = match question {
+            Question::Online(users) => {
+                let online = users.iter().map(|user| {
+                    let inbox = StreamKey::from(user);
+                    self.with_shard(&inbox, |shard, ctx, _| {
+                        (ctx.may_serve(&inbox)).then(|| shard.directory.is_online(&inbox))
+                    })
+                });
+                online.collect::<Option<_>>().map(Answer::Online)
+            }
+            Question::Sessions(user) => self.known_user(&user).map(Answer::Sessions),
+            Question::Roster { room, after, max } => {
+                let key = StreamKey::Room(room.clone());
+                let max = usize::try_from(max.min(ROOM_USERS_MAX)).unwrap_or(usize::MAX);
+                let page = self.with_shard(&key, |shard, ctx, _| {
+                    (ctx.may_serve(&key)).then(|| shard.rosters.page(&room, after.as_ref(), max))
+                });
+                page.map(Answer::Roster)
+            }
+            Question::History { key, at, latest } => {
+                let resume = at.map_or(Resume::Unknown, Resume::After);
+                let page = self.with_shard(&key, |shard, ctx, _| match latest as usize {
+                    0 => shard.streams.history(ctx, &key, resume, PAGE_BYTES),
+                    count => (shard.streams).latest(ctx, &key, at, (count, PAGE_BYTES)),
+                });
+                return match page {
+                    Ok(page) => (Outcome::Done, Answer::History(Box::new(page))),
+                    Err(outcome) => (outcome, Answer::None),
+                };
+            }
+        };
+        answer.map_or((Outcome::NotOwner, Answer::None), |it| (Outcome::Done, it))
+    }
+
+    /// Returns the sessions and the state of the inbox of a user, or `None` if this node may not serve the user.
+    pub(super) fn known_user(&self, user: &UserId) -> Option<UserReport> {
+        let inbox = StreamKey::from(user);
+        self.with_shard(&inbox, |shard, ctx, _| {
+            if !ctx.may_serve(&inbox) {
+                return None;
+            }
+            let open = self.open_sessions(shard, &inbox).into_iter();
+            let open = open.map(|it| UserSession {
+                node: it.node.clone(),
+                session: it.session,
+                since_ms: it.since_ms,
+            });
+            let mut sessions: Vec<_> = open.collect();
+            sessions.sort();
+            let served = shard.streams.served(ctx, &inbox);
+            let inbox = served
+                .filter(|served| served.copy.last_dropped(&inbox) > 0 || served.stream.is_some());
+            let inbox = inbox.map(|served| InboxReport {
+                position: served.position(served.committed),
+                acked: served.stream.map_or(served.committed, |it| it.read),
+                waiting: (served.stream).map_or(0, |it| it.waiting().messages as u64),
+            });
+            Some(UserReport { sessions, inbox })
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! Receipts: tells the sender of a message its outcome, and counts and times it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use super::state::Router;
+use super::state::origin::Sender;
+use crate::error::ErrorCode;
+use crate::id::Shown;
+use crate::link::{Answer, Item, Outcome};
+use crate::metrics::counters::Histogram;
+use crate::protocol::{Receipt, receipts};
+use crate::util::lock::locked;
+
+impl Router {
+    /// Sends the receipts of messages that have the same send queue, deadline and outcome.
+    pub(super) fn tell_sender(
+        &self,
+        items: Vec<Item<Sender>>,
+        outcome: Outcome,
+        answer: &Answer,
+        deliveries: &Histogram,
+    ) {
+        let Some(first) = items.first() else { return };
+        let (count, left) = (
+            items.len() as u64,
+            first.deadline.saturating_sub(self.since_start()),
+        );
+        let took = self.config.node.limits.request_timeout.saturating_sub(left);
+        self.timings.receipts[1].record_many(took, count);
+        let (code, mut is_refused) = (self.error_of(outcome, count), false);
+        let receipt = if let (None, &Answer::Appended { copies, .. }) = (code, answer) {
+            let duplicate = outcome == Outcome::Repeated;
+            if duplicate {
+                self.counters.repeats.add_many(count);
+            } else {
+                self.counters.accepted.add_many(count);
+                deliveries.record_many(took, count);
+            }
+            Receipt::Accepted { copies, duplicate }
+        } else {
+            let code = code.unwrap_or(ErrorCode::Unknown);
+            is_refused = code != ErrorCode::Unknown;
+            if outcome == Outcome::OverNodeShare
+                && let Some(refused) = locked(&self.over_share).allow()
+            {
+                tracing::warn!(node = %self.me, user = %Shown::new(first.message.from()), refused,
+                    "a user's messages have filled its share of a node's memory; more are refused");
+            }
+            let message = why(outcome, code).into();
+            Receipt::Failed { code, message }
+        };
+        let session = match &first.sender {
+            Sender::Session(session) => Some(Arc::clone(session)),
+            Sender::Backend(_) => None,
+        };
+        let ids = items.iter().map(|item| item.message.id());
+        let frames = session.map(|session| (session, receipts(ids, &receipt)));
+        // The id of a refused message may be used for another recipient.
+        for Item {
+            sender, message, ..
+        } in items
+        {
+            match sender {
+                Sender::Session(session) => {
+                    if is_refused {
+                        session.free(message.id());
+                    }
+                    session.take_pending(message.body_len());
+                }
+                Sender::Backend(pending) => pending.settle(receipt.clone()),
+            }
+        }
+        if let Some((session, frames)) = frames {
+            session.pass_on(&frames);
+        }
+    }
+
+    /// Records the receipts of `qos` 0 messages, and their delivery on `path` unless it failed. Returns their receipt.
+    pub(super) fn unkept_receipt(
+        &self,
+        (taken, messages): (Instant, usize),
+        path: Option<&Histogram>,
+        outcome: Outcome,
+    ) -> Receipt {
+        let (took, count) = (self.since(taken), messages as u64);
+        let code = self.error_of(outcome, count);
+        self.timings.receipts[0].record_many(took, count);
+        if let Some(path) = path.filter(|_| code.is_none()) {
+            path.record_many(took, count);
+        }
+        code.map_or(Receipt::Sent, Into::into)
+    }
+
+    /// Returns the client's error code for an outcome, or `None` for success. Counts it as the error of `messages` messages.
+    pub(super) fn error_of(&self, outcome: Outcome, messages: u64) -> Option<ErrorCode> {
+        let (code, counter) = match outcome {
+            Outcome::Done | Outcome::Repeated => return None,
+            Outcome::Offline => (ErrorCode::Offline, &self.counters.offline),
+            Outcome::Unknown => (ErrorCode::Unknown, &self.counters.unknown),
+            Outcome::InboxFull | Outcome::NodeFull => {
+                (ErrorCode::InboxFull, &self.counters.messages_inbox_full)
+            }
+            Outcome::OverInboxShare | Outcome::OverNodeShare => {
+                (ErrorCode::InboxFull, &self.counters.messages_over_share)
+            }
+            Outcome::RateLimited => (
+                ErrorCode::RateLimited,
+                &self.counters.messages_over_room_rate,
+            ),
+            Outcome::Unreachable
+            | Outcome::TooMany
+            | Outcome::NotOwner
+            | Outcome::Busy
+            | Outcome::OutOfOrder => (ErrorCode::Unreachable, &self.counters.unreachable),
+        };
+        counter.add_many(messages);
+        Some(code)
+    }
+}
+
+/// Returns the explanation for the sender of a refused message.
+fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
+    match outcome {
+        Outcome::OverInboxShare => {
+            "your messages have filled your share of the recipient's inbox; it takes more once the recipient has \
+             acked some"
+        }
+        Outcome::NodeFull => "the recipient's node has no memory left for more messages",
+        Outcome::OverNodeShare => {
+            "your unread messages have filled your share of the memory of the recipient's node; it takes more once \
+             some of them are acked or too old"
+        }
+        _ => code.message(),
+    }
+}

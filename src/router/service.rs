@@ -1,0 +1,223 @@
+//! Requests from backends: to send messages in a user's name, to list and close sessions, and to remove stored
+//! messages. Messages from backends at this node in one user's name to one recipient share a send queue, and stay in order.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::state::Router;
+use super::state::origin::{Origin, Pending, Sender};
+use super::state::peer_link::PeerLink;
+use super::state::replies::ReplyTo;
+use crate::error::ErrorCode;
+use crate::id::{NodeId, RoomName, StreamKey, UserId};
+use crate::link::{Answer, Outcome, Question, Removal, Request, Source, UserReport};
+use crate::protocol::{Messages, Page, Qos, Receipt, Recipient, Send};
+use crate::subscriptions::roster::RosterPage;
+use crate::util::trace::TraceContext;
+
+/// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
+pub(super) const ROOM_BYTES: usize = 64 * 1024 * 1024;
+/// Approximate memory of a message in addition to its body, in bytes.
+const MESSAGE_BYTES: usize = 256;
+/// Pause before a question is repeated, because a new view may lead to an answer.
+const ASK_AGAIN: Duration = Duration::from_millis(50);
+
+impl Router {
+    /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.
+    /// Only the owner of the stream recognises repeats, so one id may go to several recipients.
+    pub(crate) fn send_of_backend(
+        &self,
+        from: &UserId,
+        send: &Send<'_>,
+        trace: Option<TraceContext>,
+    ) -> oneshot::Receiver<Receipt> {
+        self.counters.messages_of_backends.add();
+        let bytes = send.body.len() as u64;
+        self.counters.received_bytes.add_many(bytes);
+        let (sender, receipt) = oneshot::channel();
+        let room = match self.room_for(send) {
+            Ok(room) => room,
+            Err(code) => {
+                // The caller holds the receiver.
+                let _ = sender.send(code.into());
+                return receipt;
+            }
+        };
+        let pending = Box::new(Pending {
+            receipt: sender,
+            _room: room,
+        });
+        match (&send.to, send.qos) {
+            (Recipient::Stream(to), Qos::AtLeastOnce) => {
+                let mut message = self.kept(from, send);
+                message.mark_of_backend();
+                let send_queue = (to.clone(), Source::Backends(from.clone()));
+                self.send_in_send_queue(send_queue, [(Sender::Backend(pending), message)], trace);
+            }
+            (Recipient::Stream(to), Qos::AtMostOnce) => {
+                let taken = self.clock.now();
+                let origin = Origin::Backend { pending, taken };
+                self.route(self.envelope(from, to, send, trace), Some(origin));
+            }
+            (Recipient::Everyone, _) => {
+                self.broadcast(from, &send.id, send.body);
+                pending.settle(Receipt::Sent);
+            }
+        }
+        receipt
+    }
+
+    fn room_for(&self, send: &Send<'_>) -> Result<OwnedSemaphorePermit, ErrorCode> {
+        let bytes = u32::try_from(MESSAGE_BYTES + send.body.len()).unwrap_or(u32::MAX);
+        let room = Arc::clone(&self.backend_capacity).try_acquire_many_owned(bytes);
+        room.map_err(|_| ErrorCode::RateLimited)
+    }
+
+    /// Returns the sessions and the state of the inbox of a user, as known to the user's owner.
+    pub(crate) async fn user(&self, user: &UserId) -> Result<UserReport, ErrorCode> {
+        let question = Question::Sessions(user.clone());
+        match self.ask_owner_of(user.as_str(), question).await? {
+            Answer::Sessions(known) => Ok(known),
+            _ => Err(ErrorCode::Unreachable),
+        }
+    }
+
+    /// Returns the users in a room, as known to its owner: at most `max` users whose ids sort after `after`.
+    pub(crate) async fn room(
+        &self,
+        room: &RoomName,
+        after: Option<&UserId>,
+        max: u32,
+    ) -> Result<RosterPage, ErrorCode> {
+        let question = Question::Roster {
+            room: room.clone(),
+            after: after.cloned(),
+            max,
+        };
+        match self.ask_owner_of(room.as_str(), question).await? {
+            Answer::Roster(page) => Ok(page),
+            _ => Err(ErrorCode::Unreachable),
+        }
+    }
+
+    pub(crate) async fn messages(
+        &self,
+        key: &StreamKey,
+        page: Page,
+    ) -> Result<Messages, ErrorCode> {
+        let question = Question::page(key.clone(), page);
+        match self.ask_owner_of(key.as_str(), question).await? {
+            Answer::History(history) => Ok(page.of(&history)),
+            _ => Err(ErrorCode::Unreachable),
+        }
+    }
+
+    /// Asks the owner of a user or room, which may change meanwhile, until it answers or the request timeout is over.
+    async fn ask_owner_of(&self, name: &str, question: Question) -> Result<Answer, ErrorCode> {
+        let deadline = self.deadline();
+        loop {
+            let (reply_to, answer) = oneshot::channel();
+            let owner = self.topology.load().owner(name);
+            let origin = Origin::ReplyTo(ReplyTo::Task(reply_to));
+            self.ask(&owner, question.clone(), origin, deadline);
+            if let Ok((Outcome::Done, answer)) = answer.await {
+                return Ok(answer);
+            }
+            self.pause(deadline, ErrorCode::Unreachable).await?;
+        }
+    }
+
+    /// Closes every session of a user with 4510, and returns their number. Asks all members, because right after a ring
+    /// change the owner may not know all sessions yet. Fails with [`ErrorCode::Unknown`] if a member has not answered
+    /// in time. The other members have closed their sessions.
+    pub(crate) async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
+        let mut closed = self.close_sessions_of(user, None);
+        let deadline = self.deadline();
+        self.remember_disconnect(user);
+        let node = |link: &Arc<PeerLink>| link.node().clone();
+        let mut members: Vec<_> = self.topology.load().links().map(node).collect();
+        let (user, begun_by_ms) = (user.clone(), None);
+        let request = Request::Disconnect { user, begun_by_ms };
+        loop {
+            let ask = |node| self.request_of_task(node, request.clone(), deadline);
+            let mut answers = join_all(members.iter().map(ask)).await.into_iter();
+            members.retain(|node| match answers.next() {
+                Some(Ok((Outcome::Done, Answer::Closed(sessions)))) => {
+                    closed += sessions;
+                    false
+                }
+                _ => self.topology.load().link(node).is_some(),
+            });
+            if members.is_empty() {
+                return Ok(closed);
+            }
+            self.pause(deadline, ErrorCode::Unknown).await?;
+        }
+    }
+
+    /// Removes stored messages on all nodes and returns their number. The copies of all members are removed by then. A repeat of a
+    /// removed message within the dedupe window does not bring it back. Fails with [`ErrorCode::Unknown`] if a node has
+    /// not answered in time. The other nodes have removed their messages.
+    pub(crate) async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
+        let (deadline, mut removed) = (self.deadline(), 0);
+        loop {
+            let topology = self.topology.load_full();
+            let nodes: Vec<NodeId> = match removal {
+                Removal::AllIn(key) => vec![topology.owner(key.as_str())],
+                Removal::SentBy(_) => {
+                    let others = topology.links().map(|link| link.node());
+                    others.chain([&self.me]).cloned().collect()
+                }
+            };
+            let mut is_done = true;
+            for answer in join_all(nodes.iter().map(|node| self.remove_at(node, removal))).await {
+                removed += answer.0;
+                is_done &= answer.1;
+            }
+            // A new view may have changed the owners of streams.
+            if is_done && Arc::ptr_eq(&self.topology.load(), &topology) {
+                return Ok(removed);
+            }
+            self.pause(deadline, ErrorCode::Unknown).await?;
+        }
+    }
+
+    /// Removes the messages in a node's streams. Returns their number, and whether the node has searched all streams.
+    async fn remove_at(&self, node: &NodeId, removal: &Removal) -> (u64, bool) {
+        let (mut removed, mut is_done, mut from) = (0, true, 0);
+        loop {
+            let answer = if *node == self.me {
+                let (reply_to, answer) = oneshot::channel();
+                self.remove_here(removal, from, ReplyTo::Task(reply_to));
+                tokio::task::yield_now().await;
+                answer
+            } else {
+                let removal = removal.clone();
+                let request = Request::Remove { removal, from };
+                self.request_of_task(node, request, self.deadline())
+            };
+            let Ok((outcome, Answer::Removed { messages, next })) = answer.await else {
+                return (removed, false);
+            };
+            removed += messages;
+            is_done &= outcome == Outcome::Done;
+            // The places of an honest node rise until the search ends.
+            if next <= from {
+                return (removed, is_done && next == 0);
+            }
+            from = next;
+        }
+    }
+
+    /// Waits before the next try. Fails with `late` if the deadline is too close.
+    async fn pause(&self, deadline: Instant, late: ErrorCode) -> Result<(), ErrorCode> {
+        if self.clock.now() + ASK_AGAIN >= deadline {
+            return Err(late);
+        }
+        tokio::time::sleep(ASK_AGAIN).await;
+        Ok(())
+    }
+}

@@ -1,0 +1,81 @@
+//! The life of a session in the router: it opens, reads and acknowledges its inbox, and closes.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::session::{Session, SessionConfig};
+use super::state::Router;
+use crate::id::SessionId;
+use crate::link::Request;
+use crate::store::Position;
+use crate::util::lock::locked;
+
+impl Router {
+    /// Opens a session. This node accepts it once the owner of its user has registered it.
+    pub fn open(&self, config: SessionConfig) -> Arc<Session> {
+        let resume = (!config.is_raw).then_some(config.resume);
+        let outbound_bytes_max = self.config.node.limits.outbound_bytes_max;
+        let id = SessionId(self.next_session.fetch_add(1, Ordering::Relaxed));
+        let user = &config.principal.user;
+        let budget = (self.shard(&user.into()).user_budgets).open(user);
+        let session = Arc::new(Session::new(id, config, outbound_bytes_max, budget));
+        self.counters.sessions_opened.add();
+        let inbox = &session.inbox;
+        self.with_shard(inbox, |shard, ctx, _| {
+            let reader = (id, self.clock.unix_ms());
+            (shard.directory).open(inbox, reader, Some(Arc::clone(&session)), resume);
+            self.register(shard, ctx, inbox, id);
+            if !ctx.is_mine(inbox) {
+                self.guest_came(&session);
+            }
+        });
+        self.check_token(&session);
+        session
+    }
+
+    /// Continues to feed a session after its client has read more.
+    pub fn feed_session(&self, session: &Session) {
+        self.feed_rooms(session);
+        let inbox = &session.inbox;
+        self.with_shard(inbox, |shard, ctx, _| self.feed_readers(shard, ctx, inbox));
+    }
+
+    /// Handles a client's acknowledgement of everything up to a position.
+    pub fn ack(&self, session: &Session, position: Position) {
+        let inbox = &session.inbox;
+        self.with_shard(inbox, |shard, ctx, topology| {
+            let Some(owner) = ctx.owner_elsewhere(ctx.partition(inbox)) else {
+                return shard.streams.ack(ctx, inbox, position);
+            };
+            // The next acknowledgement makes up for a lost one. Half of the queue is reserved for other requests.
+            if (topology.link(&owner.id)).is_some_and(|link| link.lock().has_room()) {
+                let user = session.user().clone();
+                let _ = self.push_to(&owner.id, Request::Ack(user, position), None);
+            }
+        });
+    }
+
+    /// Removes an ended session. Repeated calls have no effect.
+    pub fn close(&self, session: &Session) {
+        if session.gone.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        self.counters.sessions_closed.add();
+        self.cancel_check(session);
+        self.leave_all(session);
+        let inbox = &session.inbox;
+        self.with_shard(inbox, |shard, _, _| {
+            self.close_reader(shard, inbox, session.id());
+            shard.user_budgets.close(session.user());
+        });
+        self.tell_disconnected(session);
+    }
+
+    pub(super) fn sessions(&self) -> Vec<Arc<Session>> {
+        let mut all = Vec::new();
+        for shard in &self.shards {
+            all.extend(locked(shard).directory.sessions().cloned());
+        }
+        all
+    }
+}

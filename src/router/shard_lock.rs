@@ -1,0 +1,115 @@
+//! Runs work under the lock of a shard, and carries out its effects before the lock is released.
+
+use std::time::Duration;
+
+use super::state::Router;
+use super::state::shard::{Locked, Shard};
+use super::state::topology::Topology;
+use crate::id::StreamKey;
+use crate::link::{Envelope, Request};
+use crate::partition::{Context, Effect, ReplicaMessage};
+use crate::protocol::Reply;
+use crate::util::lock::locked;
+
+/// Maximum time of a replication message in a link's queue. The replication protocol has timeouts of its own.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl Router {
+    /// Calls `f` with the shard of a key and its context, and then carries out the effects.
+    pub(super) fn with_shard<R>(
+        &self,
+        key: &StreamKey,
+        f: impl FnOnce(&mut Shard, &Context<'_>, &Topology) -> R,
+    ) -> R {
+        self.with_locked(self.mutex_of_key(key), f)
+    }
+
+    /// Calls `f` with each shard in turn, like [`Self::with_shard`].
+    pub(super) fn with_each_shard(&self, mut f: impl FnMut(&mut Shard, &Context<'_>, &Topology)) {
+        for shard in &self.shards {
+            self.with_locked(shard, &mut f);
+        }
+    }
+
+    pub(super) fn with_locked<R>(
+        &self,
+        shard: &Locked,
+        f: impl FnOnce(&mut Shard, &Context<'_>, &Topology) -> R,
+    ) -> R {
+        let mut shard = locked(shard);
+        // Load the topology under the shard's lock: a newer one is applied to this shard after the lock is released.
+        let topology = self.topology.load();
+        let access = self.config.access.load();
+        let ctx = Context {
+            now: self.since_start(),
+            view: &topology.view,
+            placement: &topology.placement,
+            owners: &self.owners,
+            config: &self.config.streams,
+            rules: &access.rules,
+        };
+        let result = f(&mut shard, &ctx, &topology);
+        self.carry_out(&mut shard, &ctx, &topology);
+        let notices = std::mem::take(&mut shard.notices);
+        drop(shard);
+        self.wake_writer();
+        for notice in notices {
+            self.route(notice, None);
+        }
+        result
+    }
+
+    /// Carries out the effects of the streams, and sends the messages of the send queues, until nothing is left.
+    fn carry_out(&self, shard: &mut Shard, ctx: &Context<'_>, topology: &Topology) {
+        loop {
+            let Some(effect) = shard.streams.next_effect() else {
+                let Some((append, ticket)) = shard.send_queues.next_attempt() else {
+                    return;
+                };
+                self.attempt(shard, ctx, append, ticket);
+                continue;
+            };
+            match effect {
+                Effect::Send(to, partition, message) => {
+                    let member = ctx.placement.member(ctx.view, to);
+                    let link = member.and_then(|member| topology.link(&member.id));
+                    // Without a connection drop the message: each new connection begins by comparing both copies.
+                    if let Some(link) = link.filter(|link| link.is_connected()) {
+                        let now = self.clock.now();
+                        if let ReplicaMessage::Append { offset, .. } = message {
+                            shard.copying.get_or_insert((to, partition, offset, now));
+                        }
+                        let request = Request::Replica(partition, Box::new(message));
+                        let _ = link.push(request, None, now + REPLICA_TIMEOUT);
+                    }
+                }
+                Effect::Answer(to, outcome, answer) => {
+                    self.answer_waiter(shard, ctx, to, outcome, answer);
+                }
+                Effect::Committed(key) => self.feed(shard, ctx, &key),
+                Effect::Read(sender, id, by) => {
+                    if let StreamKey::Inbox(user) = &by {
+                        shard.notices.push(Envelope {
+                            to: StreamKey::Inbox(sender),
+                            frames: Reply::Delivered { id: &id, user }.frame(),
+                            body_bytes: 0,
+                            except: None,
+                            hops: 0,
+                            to_guests: false,
+                            trace: None,
+                        });
+                    }
+                }
+                Effect::Expired(count) => self.counters.expired.add_many(count as u64),
+                Effect::Evicted(count) => self.counters.history_evicted.add_many(count as u64),
+                Effect::Displaced(count) => self.counters.unread_dropped.add_many(count as u64),
+                Effect::Silent(process) => {
+                    self.counters.holders_passed_over.add();
+                    let peer = ctx.placement.member(ctx.view, process);
+                    tracing::debug!(node = %self.me, peer = ?peer.map(|member| &member.id),
+                        "a replica does not acknowledge; another node takes its place");
+                }
+            }
+        }
+    }
+}

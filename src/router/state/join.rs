@@ -1,0 +1,121 @@
+//! A `join` in progress, which collects the outcomes of its rooms for one answer.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+use std::vec;
+
+use tokio::sync::oneshot;
+
+use crate::error::{ErrorCode, Refusal};
+use crate::id::RoomName;
+use crate::protocol::{JoinRoom, Reply};
+use crate::router::session::Session;
+use crate::subscriptions::rooms;
+use crate::util::lock::locked;
+
+/// The rooms of a `join` that are still to be joined. See [`Router::join_next`].
+#[derive(Debug)]
+pub struct Joining {
+    pub(in crate::router) request: Arc<JoinRequest>,
+    pub(in crate::router) rooms: vec::IntoIter<(usize, JoinRoom)>,
+}
+
+#[derive(Debug)]
+pub struct JoinRequest {
+    pub session: Arc<Session>,
+    pub rooms: Vec<RoomName>,
+    pub deadline: Instant,
+    pub outcomes: Mutex<Outcomes>,
+}
+
+impl JoinRequest {
+    pub fn answer_if_done(&self, outcomes: &mut Outcomes) {
+        let Some(answer) = outcomes.answer.take_if(|_| outcomes.left == 0) else {
+            return;
+        };
+        let done = self.rooms.iter().zip(outcomes.by_room.iter().flatten());
+        let done = done.map(|(room, outcome)| (room, outcome.as_ref().map(|joined| *joined)));
+        let done: Vec<_> = done.collect();
+        let (id, single) = match answer {
+            JoinAnswer::Client { ref id, single } => (id, single),
+            JoinAnswer::Program(answer) => {
+                let failed = done.iter().find_map(|(_, outcome)| outcome.err());
+                // The program may have stopped waiting.
+                let _ = answer.send(failed.map_or(Ok(()), |refusal| Err(refusal.code)));
+                return;
+            }
+        };
+        let reply = match done[..] {
+            [(_, Err(refusal))] if single => return self.session.fail(id, refusal.clone()),
+            [(_, Ok(start))] if single => Reply::Joined { id, start },
+            _ => Reply::JoinedAll { id, rooms: &done },
+        };
+        self.session.tell(&reply);
+    }
+}
+
+#[derive(Debug)]
+pub struct Outcomes {
+    pub by_room: Vec<Option<Joined>>,
+    /// Number of rooms without an outcome. Stored, because counting 1,000 rooms 1,000 times would be slow.
+    pub left: usize,
+    /// `None` once the answer is sent.
+    pub answer: Option<JoinAnswer>,
+}
+
+#[derive(Debug)]
+pub enum JoinAnswer {
+    /// The client, with the id of its request. `single` if the request names one room, not a list.
+    Client { id: Box<str>, single: bool },
+    /// The program, which joins one room at a time.
+    Program(oneshot::Sender<Result<(), ErrorCode>>),
+}
+
+type Joined = Result<rooms::Joined, Refusal>;
+
+/// A single room of a `join`. If a ticket is dropped before it is settled, the outcome is `unknown`.
+#[derive(Debug)]
+pub struct Ticket {
+    pub request: Arc<JoinRequest>,
+    pub index: usize,
+    /// Earlier joins of the session and room, the oldest first. All get one outcome, at the latest when the time of the
+    /// first one is over.
+    pub earlier: Vec<Self>,
+}
+
+impl Ticket {
+    /// Gives up the join if its deadline has passed, and returns whether it has. The session leaves the room before
+    /// the client is told, because the client may join again at once.
+    pub fn give_up(&self, now: Instant) -> bool {
+        let late = self.earlier.first().unwrap_or(self).request.deadline <= now;
+        if late {
+            self.request.session.leave(&self.request.rooms[self.index]);
+            self.settle(Err(ErrorCode::Unreachable.into()));
+        }
+        late
+    }
+
+    /// Records the outcome of the room if there is one. Returns whether the `join` and earlier ones are answered.
+    pub fn let_in(&self, outcome: Option<rooms::Joined>) -> bool {
+        if let Some(joined) = outcome {
+            self.settle(Ok(joined));
+        }
+        locked(&self.request.outcomes).left == 0 && self.earlier.iter().all(|it| it.let_in(None))
+    }
+
+    fn settle(&self, outcome: Joined) {
+        (self.earlier.iter()).for_each(|earlier| earlier.settle(outcome.clone()));
+        let mut outcomes = locked(&self.request.outcomes);
+        if outcomes.by_room[self.index].is_none() {
+            outcomes.by_room[self.index] = Some(outcome);
+            outcomes.left -= 1;
+            self.request.answer_if_done(&mut outcomes);
+        }
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        self.settle(Err(ErrorCode::Unknown.into()));
+    }
+}

@@ -1,0 +1,70 @@
+//! Where the answer to a request goes: to a task of this node, or back over the connection of a peer.
+
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+use futures_util::task::AtomicWaker;
+use tokio::sync::oneshot;
+
+use crate::link::{Answer, Outcome, Reply};
+use crate::util::lock::locked;
+
+/// Where the answer to a request goes.
+#[derive(Debug)]
+pub enum ReplyTo {
+    Task(oneshot::Sender<(Outcome, Answer)>),
+    /// Another node, with the queue for the answer and the number of the request on that connection.
+    Peer(Arc<ReplyQueue>, u64),
+}
+
+impl ReplyTo {
+    pub fn answer(self, outcome: Outcome, answer: Answer) {
+        match self {
+            // A task may have stopped waiting.
+            Self::Task(reply_to) => drop(reply_to.send((outcome, answer))),
+            Self::Peer(replies, seq) => replies.push(seq, outcome, answer),
+        }
+    }
+}
+
+/// The answers to one connection of a peer. While too many wait, the peer's requests are not read.
+#[derive(Debug, Default)]
+pub struct ReplyQueue {
+    replies: Mutex<Vec<Reply>>,
+    sender: AtomicWaker,
+}
+
+impl ReplyQueue {
+    /// Queues an answer. Requests with number 0 need none.
+    pub fn push(&self, seq: u64, outcome: Outcome, answer: Answer) {
+        if seq != 0 {
+            locked(&self.replies).push(Reply {
+                seq,
+                outcome,
+                answer,
+            });
+            self.sender.wake();
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        locked(&self.replies).len()
+    }
+
+    pub fn take(&self) -> Vec<Reply> {
+        std::mem::take(&mut *locked(&self.replies))
+    }
+
+    /// Like [`Self::take`]. If there are none, wakes the caller when there are some.
+    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<Vec<Reply>> {
+        self.sender.register(cx.waker());
+        unless_empty(self.take())
+    }
+}
+
+pub fn unless_empty<T>(items: Vec<T>) -> Poll<Vec<T>> {
+    if items.is_empty() {
+        return Poll::Pending;
+    }
+    Poll::Ready(items)
+}

@@ -1,0 +1,103 @@
+//! The state of the keys that share one lock.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::join::Ticket;
+use super::origin::{Origin, Sender, Waiter};
+use crate::error::CloseCode;
+use crate::id::{NodeId, SessionId, StreamKey};
+use crate::limits::user_work::UserBudgets;
+use crate::link::{Envelope, SendQueues};
+use crate::partition::PartitionSet;
+use crate::ring::PartitionId;
+use crate::router::session::{Session, Subscriptions};
+use crate::store::{Offset, Position, Process, Resume};
+use crate::subscriptions::directory::Directory;
+use crate::subscriptions::rooms::{Room, Rooms};
+use crate::subscriptions::roster::Rosters;
+use crate::subscriptions::watch::Watches;
+use crate::util::map::{Map, Set};
+
+/// Id of the reader that all members of a room share. Session ids are smaller.
+pub const MEMBERS: SessionId = SessionId(u64::MAX);
+/// Time in which a node registers its room members again after a lost registration or a new connection. A guess.
+const REGISTER_TIME: Duration = Duration::from_secs(1);
+
+pub type LocalRooms = Rooms<Arc<Session>, Ticket, Box<Origin>>;
+
+pub type LocalRoom = Room<Arc<Session>, Ticket, Box<Origin>>;
+
+/// The state of all keys in one shard: streams, their readers and messages on the way to them.
+#[derive(Debug)]
+pub struct Shard {
+    pub directory: Directory<Arc<Session>>,
+    pub streams: PartitionSet<Waiter>,
+    /// Messages from this node's sessions and backends to these keys, in order.
+    pub send_queues: SendQueues<Sender>,
+    pub rooms: LocalRooms,
+    /// Users in the rooms for which this node is a holder.
+    pub rosters: Rosters,
+    pub watches: Watches<Arc<Session>>,
+    /// Nodes with presence subscriptions to keys that this node owns.
+    pub watchers: Set<(StreamKey, NodeId)>,
+    /// Streams to feed again on the next tick, because a delivery has failed or a room has lost a subscriber.
+    pub hungry: Set<StreamKey>,
+    /// Rooms that wait, until the given time, for nodes to register their members again. Until then, undelivered
+    /// messages must not count as history.
+    pub awaited: Map<StreamKey, Duration>,
+    /// The operation whose replication time is being measured, and when it was sent. Only one is measured at a time.
+    pub copying: Option<(Process, PartitionId, Offset, Instant)>,
+    /// Notices for users of other shards, which are sent once the lock is released.
+    pub notices: Vec<Envelope>,
+    pub user_budgets: UserBudgets,
+}
+
+impl Shard {
+    /// Keeps undelivered messages of a room that has lost a subscriber, because its node may register it again.
+    pub fn await_members(&mut self, now: Duration, room: StreamKey) {
+        self.hungry.insert(room.clone());
+        self.awaited.insert(room, now + REGISTER_TIME);
+    }
+
+    /// Closes a session of this node because a newer one of the same user replaces it.
+    pub fn replace_session(&mut self, inbox: &StreamKey, id: SessionId) {
+        let reader = self.directory.reader_mut(inbox, id);
+        if let Some(session) = reader.and_then(|reader| reader.session.as_ref()) {
+            let reason = "replaced by a newer session";
+            session.outbox().finish(CloseCode::Replaced, reason);
+        }
+    }
+}
+
+pub type Locked = Mutex<Shard>;
+
+/// Counts the rooms and presence subscriptions of the user's other sessions. `shard` is that of the user.
+pub fn other_subscriptions(shard: &Shard, session: &Session) -> Subscriptions {
+    let readers = shard.directory.readers(&session.inbox).iter();
+    let others = readers.filter(|reader| reader.id != session.id());
+    let mut sum = Subscriptions::default();
+    for other in others.filter_map(|reader| reader.session.as_ref()) {
+        let Subscriptions { rooms, watched } = other.subscriptions();
+        sum.rooms += rooms;
+        sum.watched += watched;
+    }
+    sum
+}
+
+/// Tells a room that this node continues in another epoch of the stream. Its members may have to catch up.
+pub fn members_moved(rooms: &mut LocalRooms, key: &StreamKey, from: Resume, to: Position) {
+    if let (StreamKey::Room(name), Some(from)) = (key, from.position())
+        && from.epoch != to.epoch
+    {
+        rooms.node_moved(name, from);
+    }
+}
+
+/// Returns a room with members on this node. Inboxes have none.
+pub fn room_at<'r>(rooms: &'r mut LocalRooms, key: &StreamKey) -> Option<&'r mut LocalRoom> {
+    match key {
+        StreamKey::Room(name) => rooms.by_name.get_mut(name),
+        StreamKey::Inbox(_) => None,
+    }
+}

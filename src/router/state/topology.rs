@@ -1,0 +1,81 @@
+//! An immutable snapshot of the members, the ring and the links.
+
+use std::sync::Arc;
+
+use super::peer_link::PeerLink;
+use crate::id::NodeId;
+use crate::partition::{Owners, Placement};
+use crate::ring::PartitionId;
+use crate::ring::view::{Member, View};
+
+/// A view with the link to each of its members.
+#[derive(Debug)]
+pub struct Topology {
+    pub view: Arc<View>,
+    /// The members as processes of the replication protocol.
+    pub placement: Placement,
+    pub(in crate::router) owners: Arc<Owners>,
+    /// The link to each member of the view, in the same order. `None` for this node and for members that are down.
+    pub(in crate::router) links: Vec<Option<Arc<PeerLink>>>,
+}
+
+impl Topology {
+    pub(in crate::router) fn alone(view: Arc<View>, owners: &Arc<Owners>) -> Self {
+        Self {
+            placement: Placement::new(&view),
+            view,
+            owners: Arc::clone(owners),
+            links: Vec::new(),
+        }
+    }
+
+    /// Returns the owner of a user or room, or `None` if it is this node, as on a node that is not on a ring yet.
+    pub fn owner_elsewhere(&self, name: &str) -> Option<&Member> {
+        let partition = self.view.partition(name);
+        let owner = self.placement.owner(&self.view, &self.owners, partition);
+        owner.filter(|owner| owner.id != self.view.me)
+    }
+
+    /// Returns the owner of a user or room, which may be this node.
+    pub(in crate::router) fn owner(&self, name: &str) -> NodeId {
+        let owner = self.owner_elsewhere(name);
+        owner.map_or_else(|| self.view.me.clone(), |member| member.id.clone())
+    }
+
+    /// Returns the node where a user's clients should connect: the owner, or its successor if it drains. `None`: here.
+    pub fn destination(&self, user: &str) -> Option<&Member> {
+        let partition = self.view.partition(user);
+        let owner = self.placement.owner(&self.view, &self.owners, partition);
+        let owner = owner.filter(|owner| !owner.draining);
+        let destination = owner.or_else(|| self.view.owner(user));
+        destination.filter(|member| member.id != self.view.me)
+    }
+
+    pub fn is_mine(&self, user: &str) -> bool {
+        self.owner_elsewhere(user).is_none()
+    }
+
+    /// Returns the link to the owner of a partition, or `None` like [`Self::owner_elsewhere`].
+    pub(in crate::router) fn link_to_owner(
+        &self,
+        partition: PartitionId,
+    ) -> Option<&Arc<PeerLink>> {
+        let place = self.placement.place(&self.view, &self.owners, partition)?;
+        self.links.get(place)?.as_ref()
+    }
+
+    pub fn link(&self, node: &NodeId) -> Option<&Arc<PeerLink>> {
+        let members = &self.view.members;
+        let index = members.binary_search_by(|m| m.id.cmp(node)).ok()?;
+        self.links.get(index)?.as_ref()
+    }
+
+    pub fn links(&self) -> impl Iterator<Item = &Arc<PeerLink>> {
+        self.links.iter().flatten()
+    }
+
+    /// Returns whether a client that is redirected to this node can probably reach it.
+    pub fn is_reachable(&self, node: &NodeId) -> bool {
+        self.link(node).is_some_and(|link| link.is_reachable())
+    }
+}

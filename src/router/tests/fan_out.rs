@@ -1,0 +1,55 @@
+//! Messages to large rooms.
+
+use std::time::Duration;
+
+use super::{later, session, starting_with};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
+
+const MEMBERS: u64 = 500;
+const TURN_MAX: u64 = 100;
+
+#[test]
+fn a_message_to_a_large_room_is_distributed_in_small_turns() {
+    let (router, clock) = starting_with(1 << 20);
+    router.join();
+    later(&router, &clock, Duration::from_millis(250));
+    let room = RoomName::new("lobby").unwrap();
+    let join = |number| {
+        let member = session(&router, &UserId::new(&format!("u{number}")).unwrap());
+        let join = Join {
+            id: "j".into(),
+            rooms: vec![JoinRoom::new(room.clone(), None)],
+            single: true,
+        };
+        let mut joining = router
+            .begin_join(&member, join)
+            .expect("the session may join");
+        while router.join_next(&mut joining) {}
+        member
+    };
+    let members: Vec<_> = (0..MEMBERS).map(join).collect();
+    let handed = || router.counters.messages_out.get();
+    for (id, qos) in [("m1", Qos::AtLeastOnce), ("m2", Qos::AtMostOnce)] {
+        let before = handed();
+        let send = Send {
+            id: id.into(),
+            to: Recipient::Stream(StreamKey::Room(room.clone())),
+            body: "1",
+            qos,
+            notify: false,
+            echo: true,
+        };
+        router.send(&members[0], &send);
+        let mut last = before;
+        loop {
+            let new = handed() - last;
+            assert!(new <= TURN_MAX, "{new} members in one turn");
+            last += new;
+            if !router.fan_out_next() {
+                break;
+            }
+        }
+        assert_eq!(last - before, MEMBERS);
+    }
+}

@@ -1,0 +1,76 @@
+//! The removal of stored messages.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use tokio::sync::oneshot;
+
+use super::{session, starting_with};
+use crate::id::{StreamKey, UserId};
+use crate::link::{Answer, Outcome, Removal};
+use crate::protocol::{Qos, Recipient, Send};
+use crate::router::state::removal::RemovalPart;
+use crate::router::state::replies::ReplyTo;
+use crate::router::{Clock, SystemClock};
+
+/// A clock that advances by a millisecond with each call.
+#[derive(Debug)]
+struct Looked(Instant, AtomicU64);
+
+impl Clock for Looked {
+    fn now(&self) -> Instant {
+        self.0 + Duration::from_millis(self.1.fetch_add(1, Ordering::Relaxed))
+    }
+
+    fn unix_ms(&self) -> u64 {
+        1_732_350_000_000
+    }
+}
+
+const INBOXES: u64 = 100;
+
+#[tokio::test]
+async fn the_messages_of_one_sender_are_removed_in_small_steps() {
+    let (mut router, _) = starting_with(1 << 20);
+    router.join();
+    let spammer = UserId::new("spammer").unwrap();
+    let sender = session(&router, &spammer);
+    for number in 0..INBOXES {
+        let to = StreamKey::Inbox(UserId::new(&format!("u{number}")).unwrap());
+        let send = Send {
+            id: number.to_string().into(),
+            to: Recipient::Stream(to),
+            body: "1",
+            qos: Qos::AtLeastOnce,
+            notify: false,
+            echo: true,
+        };
+        router.send(&sender, &send);
+    }
+    router.clock = Arc::new(Looked(SystemClock.now(), AtomicU64::new(0)));
+    let removal = Removal::SentBy(spammer);
+    let (reply_to, first) = oneshot::channel();
+    router.remove_here(&removal, 0, ReplyTo::Task(reply_to));
+    let Ok((Outcome::Done, Answer::Removed { messages, next })) = first.await else {
+        panic!("the first step has failed");
+    };
+    assert!(messages < INBOXES && next > 0);
+    assert_eq!(router.remove(&removal).await, Ok(INBOXES - messages));
+    assert_eq!(router.remove(&removal).await, Ok(0));
+}
+
+#[test]
+fn a_removal_with_an_unfinished_part_fails() {
+    let (reply_to, mut answer) = oneshot::channel();
+    let first = RemovalPart::first(ReplyTo::Task(reply_to));
+    first.another(3).settle(Outcome::Done);
+    drop(first.another(5));
+    first.settle(Outcome::Done);
+    let (messages, next) = (3, 0);
+    let answer = answer.try_recv();
+    assert_eq!(
+        answer,
+        Ok((Outcome::Busy, Answer::Removed { messages, next }))
+    );
+}

@@ -1,0 +1,103 @@
+//! The work that no request starts: the periodic tick, and the further turns of large rooms.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use super::readers::owner_of;
+use super::state::Router;
+use super::state::origin::Sender;
+use crate::id::{NodeId, StreamKey};
+use crate::link::Answer;
+use crate::util::lock::locked;
+
+/// Interval between calls of [`Router::tick`].
+pub const TICK: Duration = Duration::from_millis(50);
+/// Number of ticks between two counts of under-replicated streams.
+const REPORT_TICKS: u32 = 4;
+
+impl Router {
+    /// Applies timeouts, retries what has failed, and tells the next few sessions to move.
+    pub fn tick(&self) {
+        let now = self.clock.now();
+        for link in self.topology.load_full().links() {
+            let expired = link.with_window(|link| link.expire(now));
+            for (origin, outcome) in expired {
+                self.settle(Some(origin), outcome, Some(link.node()));
+            }
+        }
+        self.update_shards(self.has_just_met());
+        self.tick_catch_ups();
+        self.route_early();
+        self.evict_history();
+        // The count takes longer than the rest while many partitions move.
+        let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
+        if ticks.is_multiple_of(REPORT_TICKS) {
+            self.report_waiting();
+        }
+        self.move_some(now);
+    }
+
+    /// Does the work of all shards that is due. `news` is true if there is a new view.
+    pub(super) fn update_shards(&self, news: bool) {
+        self.with_each_shard(|shard, ctx, topology| {
+            if news {
+                let is_live = |node: &NodeId| topology.link(node).is_some();
+                // These rooms may have waited for subscribers that are gone now.
+                (shard.hungry).extend(shard.directory.retain_nodes(is_live));
+            }
+            let has_moved = shard.streams.take_moved() || news;
+            if has_moved {
+                // Register the readers whose streams have another owner now.
+                let is_outdated =
+                    |key: &StreamKey, it: Option<&NodeId>| it != Some(owner_of(ctx, key));
+                for (key, id) in shard.directory.readers_of(is_outdated) {
+                    self.register(shard, ctx, &key, id);
+                }
+                shard.streams.readers_registered();
+            }
+            match (self.may_take_over(), news) {
+                (true, true) => shard.streams.on_view(ctx),
+                (true, false) => shard.streams.tick(ctx),
+                (false, _) => {}
+            }
+            self.serve_opened(shard, ctx);
+            shard.awaited.retain(|_, until| ctx.now < *until);
+            for key in std::mem::take(&mut shard.hungry) {
+                self.feed(shard, ctx, &key);
+            }
+            // A backend may not repeat its message, so the message is always sent.
+            let is_gone = |it: &Sender| matches!(it, Sender::Session(it) if it.is_gone());
+            for (item, outcome) in shard.send_queues.tick(ctx.now, news, is_gone) {
+                self.tell_sender(vec![item], outcome, &Answer::None, &self.timings.local);
+            }
+            if has_moved {
+                self.rooms_on_view(shard, ctx, topology);
+            }
+            self.tick_rooms(shard, ctx);
+            self.tick_watches(shard, ctx);
+            shard.user_budgets.expire(ctx.now);
+        });
+    }
+
+    /// Runs the next turn of the room that has waited longest. Returns whether there was one.
+    pub fn fan_out_next(&self) -> bool {
+        let next = locked(&self.unfinished).pop_front();
+        let Some(key) = next else { return false };
+        self.with_shard(&key, |shard, ctx, _| {
+            self.fan_out(&mut shard.rooms, &key);
+            // The room may have space for more messages now.
+            self.feed_readers(shard, ctx, &key);
+        });
+        true
+    }
+
+    /// Runs the turns of all rooms, and yields to other tasks in between. Never returns.
+    pub async fn keep_fanning_out(&self) {
+        loop {
+            self.fan_out_wakes.notified().await;
+            while self.fan_out_next() {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}

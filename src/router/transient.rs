@@ -1,0 +1,261 @@
+//! Transient messages (`qos` 0) and notices, which are delivered at once or not at all.
+//!
+//! An envelope travels to the owner of its stream, and from there to the other nodes that have readers.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+
+use super::session::{Queued, Session};
+use super::state::Router;
+use super::state::held::BYTES_MAX;
+use super::state::origin::{GuestCopies, Origin};
+use super::state::peer_link::PeerLink;
+use super::state::topology::Topology;
+use crate::id::{StreamKey, UserId};
+use crate::link::{Envelope, HOPS_MAX, Outcome, Request, Traced};
+use crate::protocol::{self, Reply, Send};
+use crate::ring::PartitionId;
+use crate::util::lock::locked;
+use crate::util::trace::TraceContext;
+
+impl Router {
+    /// Returns a message that is not kept, to a stream or to everyone.
+    pub(super) fn unkept<'a>(
+        &self,
+        from: &'a UserId,
+        to: Option<&'a StreamKey>,
+        id: &'a str,
+        body: &'a str,
+    ) -> protocol::Message<'a> {
+        protocol::Message {
+            position: None,
+            id,
+            from: from.as_str(),
+            to,
+            body,
+            ts: self.clock.unix_ms(),
+        }
+    }
+
+    /// Makes the envelope of a `qos` 0 message.
+    pub(super) fn envelope(
+        &self,
+        from: &UserId,
+        to: &StreamKey,
+        send: &Send<'_>,
+        trace: Option<TraceContext>,
+    ) -> Envelope {
+        let message = self.unkept(from, Some(to), &send.id, send.body);
+        Envelope {
+            to: to.clone(),
+            frames: Reply::Message(message).frame(),
+            body_bytes: send.body.len(),
+            except: None,
+            hops: 0,
+            to_guests: false,
+            trace: trace.map(|context| {
+                let id = Box::from(&*send.id);
+                Box::new(Traced { context, id })
+            }),
+        }
+    }
+
+    /// Delivers an envelope to the sessions here, or forwards it to the next node.
+    pub(super) fn route(&self, envelope: Envelope, origin: Option<Origin>) {
+        self.route_until(envelope, origin, None);
+    }
+
+    /// Like [`Self::route`], for a message that has waited before, and may do so `until` then.
+    pub(super) fn route_until(
+        &self,
+        envelope: Envelope,
+        origin: Option<Origin>,
+        until: Option<Instant>,
+    ) {
+        let topology = self.topology.load();
+        let partition = topology.view.partition(envelope.to.as_str());
+        let owner = topology.link_to_owner(partition);
+        let Some(owner) = owner.filter(|_| !envelope.to_guests) else {
+            if let Some((envelope, origin)) = self.put_off(partition, envelope, origin, until) {
+                self.deliver(&topology, partition, &envelope, origin);
+            }
+            return;
+        };
+        if envelope.hops > 0 {
+            self.counters.strays.add_many(envelope.messages());
+        }
+        self.forward(Some(owner), envelope, origin);
+    }
+
+    fn forward(
+        &self,
+        link: Option<&Arc<PeerLink>>,
+        mut envelope: Envelope,
+        mut origin: Option<Origin>,
+    ) {
+        let (messages, bytes, to_guests) =
+            (envelope.messages(), envelope.body_bytes, envelope.to_guests);
+        if let Some(link) = link.filter(|_| envelope.hops < HOPS_MAX) {
+            envelope.hops += 1;
+            match link.push(Request::Envelope(envelope), origin, self.deadline()) {
+                Ok(()) => return self.counters.sent_on(messages, bytes),
+                Err(unsent) => origin = unsent,
+            }
+        }
+        let messages = if to_guests { 0 } else { messages };
+        self.settle_unkept(messages, origin, Outcome::Unreachable);
+    }
+
+    /// Delivers an envelope to the stream's subscribers on this node. The owner also sends it to those on other nodes.
+    fn deliver(
+        &self,
+        topology: &Topology,
+        partition: PartitionId,
+        envelope: &Envelope,
+        mut origin: Option<Origin>,
+    ) {
+        if let Some(traced) = &envelope.trace {
+            self.log_trace(Some(&traced.context), &traced.id);
+        }
+        let (to, to_guests) = (&envelope.to, envelope.to_guests);
+        let (mut handed, mut nodes, messages) = (0, Vec::new(), envelope.messages());
+        let mut here = Outcome::Offline;
+        {
+            let shard = &mut *locked(self.mutex_of(partition));
+            for reader in shard.directory.readers(to) {
+                // The members of a room may get the message later, so the room takes the origin and answers it then.
+                if let Some(session) = &reader.session {
+                    match session.offer_enveloped(&envelope.frames, messages, &self.counters) {
+                        Queued::Yes => handed += 1,
+                        Queued::Dropped => here = Outcome::Busy,
+                        Queued::Closed => {}
+                    }
+                } else if !self.post_unkept(&mut shard.rooms, envelope, &mut origin) {
+                    // The room was full. Do not forward the message, because the sender may repeat it.
+                    return;
+                }
+            }
+            if !to_guests {
+                nodes = shard.directory.guest_nodes(to);
+            }
+        }
+        self.counters.handed(handed, messages, envelope.body_bytes);
+        // A message to a room counts as sent even if the room is empty.
+        let sent = handed > 0 || to.is_room();
+        let outcome = if sent || !nodes.is_empty() {
+            Outcome::Done
+        } else if to_guests || self.owners.is_ready(partition) {
+            here
+        } else {
+            // Other nodes may have sessions that they have not registered here yet.
+            Outcome::Unreachable
+        };
+        // If a session here has the message, the receipt does not depend on the guests.
+        if sent || nodes.is_empty() {
+            let messages = if to_guests { 0 } else { messages };
+            self.settle_unkept(messages, origin.take(), outcome);
+        }
+        let copies = origin.map(|origin| {
+            let sent = self.clock.now();
+            Arc::new(GuestCopies::new(nodes.len(), here, origin, sent))
+        });
+        for node in &nodes {
+            let mut copy = envelope.clone();
+            copy.to_guests = true;
+            let origin = copies.clone().map(Origin::Guests);
+            self.forward(topology.link(node), copy, origin);
+        }
+    }
+
+    /// Reports an outcome to the origin. Messages without an origin are only counted.
+    fn settle_unkept(&self, messages: u64, origin: Option<Origin>, outcome: Outcome) {
+        if origin.is_none() {
+            self.error_of(outcome, messages);
+        }
+        self.settle(origin, outcome, None);
+    }
+
+    /// Lets a message wait if readers of its stream may be missing. Returns the message if it must not wait. `until` is
+    /// the end of its wait if it has waited before.
+    pub(super) fn put_off(
+        &self,
+        partition: PartitionId,
+        envelope: Envelope,
+        origin: Option<Origin>,
+        until: Option<Instant>,
+    ) -> Option<(Envelope, Option<Origin>)> {
+        let to = &envelope.to;
+        // A user who is online may get the message at once, but a room may have members everywhere.
+        let has_reader = || !to.is_room() && self.shard(to).directory.is_read(to);
+        if envelope.to_guests || self.owners.is_ready(partition) || has_reader() {
+            return Some((envelope, origin));
+        }
+        let (now, limits) = (self.clock.now(), &self.config.node.limits);
+        // The sender's node waits for the whole timeout.
+        let until = until.unwrap_or(now + limits.request_timeout / 2);
+        let mut early = locked(&self.early);
+        let bytes = early.bytes + envelope.frames.len();
+        // Messages to other owners need most of the window.
+        let is_full = bytes > BYTES_MAX || early.waiting.len() >= limits.peer_window / 4;
+        if now >= until || is_full {
+            return Some((envelope, origin));
+        }
+        early.bytes = bytes;
+        early.waiting.push((envelope, origin, until));
+        None
+    }
+
+    /// Tries again to deliver the messages that wait.
+    pub(super) fn route_early(&self) {
+        let early = std::mem::take(&mut *locked(&self.early));
+        for (envelope, origin, until) in early.waiting {
+            self.route_until(envelope, origin, Some(until));
+        }
+    }
+
+    /// Gives the messages that wait an outcome, because the node stops.
+    pub(super) fn abandon_early(&self) {
+        let early = std::mem::take(&mut *locked(&self.early));
+        for (_, origin, _) in early.waiting {
+            self.settle(origin, Outcome::Unreachable, None);
+        }
+    }
+
+    /// Queues a message of the program for one session, without storing it. Returns whether the session took it.
+    pub(crate) fn say(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
+        let message = self.unkept(from, Some(&session.inbox), id, body);
+        let frame = Reply::Message(message).frame();
+        let taken = session.offer(&frame, 1, &self.counters) == Queued::Yes;
+        self.counters.handed(u64::from(taken), 1, body.len());
+        taken
+    }
+
+    /// Sends a message to every session in the cluster. Deliveries are not confirmed.
+    pub(super) fn broadcast(&self, from: &UserId, id: &str, body: &str) {
+        let frame = Reply::Message(self.unkept(from, None, id, body)).frame();
+        let body_bytes = body.len();
+        for link in self.topology.load().links() {
+            let frame = frame.clone();
+            let request = Request::Broadcast { frame, body_bytes };
+            // Nodes without a connection miss the message.
+            if link.is_connected() && link.push(request, None, self.deadline()).is_ok() {
+                self.counters.sent_on(1, body_bytes);
+            }
+        }
+        self.take_broadcast(&frame, body_bytes);
+    }
+
+    /// Sends a message to every session of this node.
+    pub(super) fn take_broadcast(&self, frame: &Bytes, body_bytes: usize) {
+        for shard in &self.shards {
+            let shard = locked(shard);
+            let sessions = shard.directory.sessions();
+            let offer =
+                |session: &&Arc<Session>| session.offer(frame, 1, &self.counters) == Queued::Yes;
+            let taken = sessions.filter(offer).count();
+            self.counters.handed(taken as u64, 1, body_bytes);
+        }
+    }
+}
