@@ -3,7 +3,8 @@
 //! The caller of each function holds the lock of the stream's shard.
 
 use super::state::Router;
-use super::state::origin::{Origin, Sender, Waiter, Watched};
+use super::state::origin::{Origin, Waiter, Watched};
+use super::state::senders::Sender;
 use super::state::shard::Shard;
 use crate::events::What;
 use crate::id::StreamKey;

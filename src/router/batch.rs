@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::session::Session;
 use super::state::Router;
-use super::state::origin::{Origin, Sender};
+use super::state::senders::{Sender, TransientSender};
 use crate::id::{StreamKey, UserId};
 use crate::link::{Envelope, Source};
 use crate::protocol::Send;
@@ -139,12 +139,12 @@ impl Router {
         self.count_received(batch.count, batch.envelope.body_bytes);
         batch.frames.shrink_to_fit();
         batch.envelope.frames = batch.frames.into();
-        let origin = batch.taken.map(|taken| Origin::Session {
+        let sender = batch.taken.map(|taken| TransientSender::Session {
             session: Arc::clone(session),
             ids: batch.ids,
             taken,
         });
-        self.route(batch.envelope, origin);
+        self.route(batch.envelope, sender);
     }
 
     /// Makes the message to be kept.

@@ -16,7 +16,7 @@ use super::session::Session;
 use super::state::Router;
 use super::state::catch_ups::TICK_WORK;
 use super::state::join::Ticket;
-use super::state::origin::Origin;
+use super::state::origin::{Origin, SentFetch};
 use super::state::room_turns::RoomTurns;
 use super::state::shard::{LocalRooms, Shard};
 use crate::error::ErrorCode;
@@ -91,35 +91,48 @@ impl Router {
             latest: 0,
         };
         let estimate = self.begin_fetch(&session, &fetch);
-        let (name, waiting) = (room.clone(), Arc::clone(&session));
-        let origin = Origin::then(move |router, _, answer| {
-            let mut page = match answer {
-                Answer::History(history) => Some(*history),
-                _ => None,
-            };
-            router.end_fetch(&waiting, &fetch, estimate);
-            // Many pages may be under way. Those that find the outbox full are fetched again.
-            if let Some(unused) = page.take_if(|_| waiting.is_lagging()) {
-                router.charge_page(&waiting, &fetch, work::of_history(&unused), false);
-            }
-            let has_page = page.is_some();
-            router.with_shard(&key, |shard, ctx, _| {
-                // A failed fetch is repeated on the next tick.
-                if router.take_page(shard, &name, (&waiting, &fetch), page) {
-                    router.settle_room(shard, ctx, &name, Some(fetch.session));
-                }
-            });
-            if has_page {
-                // The estimate is free again: for this session's other rooms, and for other sessions.
-                router.feed_rooms(&waiting);
-                router.feed_waiting_sessions(2);
-            }
-        });
+        let origin = Origin::Fetch(Box::new(SentFetch {
+            room: room.clone(),
+            session: Arc::clone(&session),
+            fetch,
+            estimate,
+        }));
         if (self.push_to(&owner.id, Request::Ask(question), Some(origin))).is_err() {
             self.end_fetch(&session, &fetch, estimate);
             self.take_page(shard, room, (&session, &fetch), None);
         }
         false
+    }
+
+    /// Handles the answer of another node to a fetch. The caller holds no shard's lock.
+    pub(super) fn fetch_answered(&self, sent: SentFetch, answer: Answer) {
+        let SentFetch {
+            room,
+            session,
+            fetch,
+            estimate,
+        } = sent;
+        let mut page = match answer {
+            Answer::History(history) => Some(*history),
+            _ => None,
+        };
+        self.end_fetch(&session, &fetch, estimate);
+        // Many pages may be under way. Those that find the outbox full are fetched again.
+        if let Some(unused) = page.take_if(|_| session.is_lagging()) {
+            self.charge_page(&session, &fetch, work::of_history(&unused), false);
+        }
+        let has_page = page.is_some();
+        self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
+            // A failed fetch is repeated on the next tick.
+            if self.take_page(shard, &room, (&session, &fetch), page) {
+                self.settle_room(shard, ctx, &room, Some(fetch.session));
+            }
+        });
+        if has_page {
+            // The estimate is free again: for this session's other rooms, and for other sessions.
+            self.feed_rooms(&session);
+            self.feed_waiting_sessions(2);
+        }
     }
 
     /// Handles the answer to a fetch; `page` is `None` if the fetch has failed. Returns whether there is a page.
@@ -182,7 +195,7 @@ impl Router {
     pub(super) fn may_fetch(&self, session: &Arc<Session>, room: &RoomName, why: Purpose) -> bool {
         let pages = session.pending().1 / PAGE_BYTES;
         let is_full = session.outbox().bytes() >= FEED_BYTES;
-        let (debt, now) = (self.charge_user(session, 0), self.since_start());
+        let (debt, now) = (self.user_work.charge(session, 0), self.clock.since_start());
         if why == Purpose::Join {
             let debt = debt.saturating_sub(JOINING_DEBT_MAX);
             return pages < JOINING_PAGES_MAX && !is_full && debt.is_zero();
@@ -218,7 +231,7 @@ impl Router {
     /// Charges an estimate for a page of another node. Returns it for [`Self::end_fetch`].
     pub(super) fn begin_fetch(&self, session: &Session, fetch: &Fetch) -> u32 {
         if fetch.purpose != Purpose::Lag {
-            return self.begin_page(session, FETCH_WORK);
+            return self.user_work.begin_page(session, FETCH_WORK);
         }
         session.await_page();
         locked(&self.catch_ups).spent += i64::from(FETCH_WORK);
@@ -228,7 +241,7 @@ impl Router {
     /// Takes back the estimate of [`Self::begin_fetch`].
     pub(super) fn end_fetch(&self, session: &Session, fetch: &Fetch, estimate: u32) {
         if fetch.purpose != Purpose::Lag {
-            return self.end_page(session, estimate, 0);
+            return self.user_work.end_page(session, estimate, 0);
         }
         let mut all = locked(&self.catch_ups);
         all.spent = (all.spent - i64::from(estimate)).max(0);
@@ -242,7 +255,8 @@ impl Router {
         if fetch.purpose == Purpose::Lag {
             locked(&self.catch_ups).spent += i64::from(cost);
         } else {
-            self.charge_user(session, if is_taken { cost } else { cost.min(work::PAGE) });
+            self.user_work
+                .charge(session, if is_taken { cost } else { cost.min(work::PAGE) });
         }
     }
 

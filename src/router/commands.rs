@@ -196,8 +196,9 @@ impl Router {
         }
         // The command counts until its outcome, even if the client has stopped waiting.
         let (reply, answer) = oneshot::channel();
-        let origin = Origin::then(move |router, outcome, _| {
-            locked(&router.forwarded).end(key, bytes, outcome);
+        let forwarded = Arc::clone(&self.forwarded);
+        let origin = Origin::callback(move |outcome, _| {
+            locked(&forwarded).end(key, bytes, outcome);
             let _ = reply.send(outcome);
         });
         let request = Request::Command(key, Vec::from(command).into());

@@ -1,8 +1,7 @@
-//! Settings of the router, and its clock: the system's, or that of a simulation.
+//! Settings of the router.
 
 use std::fmt::Debug;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
 
@@ -66,26 +65,5 @@ impl RouterConfig {
             fan_out_work: FAN_OUT_WORK,
             access,
         }
-    }
-}
-
-pub trait Clock: Debug + Send + Sync {
-    fn now(&self) -> Instant;
-
-    /// Returns the wall-clock time in milliseconds since the Unix epoch.
-    fn unix_ms(&self) -> u64;
-}
-
-#[derive(Debug, Clone, Copy)]
-pub struct SystemClock;
-
-impl Clock for SystemClock {
-    fn now(&self) -> Instant {
-        Instant::now()
-    }
-
-    fn unix_ms(&self) -> u64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        since.map_or(0, millis)
     }
 }

@@ -128,7 +128,8 @@ impl Router {
             frames.shrink_to_fit();
             if replayed > 0 {
                 // The user has asked for these by connecting. New messages count for their senders.
-                self.charge_user(&session, work::of_stored(replayed, bytes));
+                self.user_work
+                    .charge(&session, work::of_stored(replayed, bytes));
             }
             let taken = count > 0 && session.push_paced(&frames.into());
             (self.counters).handed(u64::from(taken), count, bytes);

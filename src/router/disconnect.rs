@@ -38,7 +38,7 @@ impl Router {
     pub(super) fn remember_disconnect(&self, user: &UserId) {
         let (user, begun_by_ms) = (user.clone(), Some(self.unix_ms()));
         let repeat = Request::Disconnect { user, begun_by_ms };
-        locked(&self.missed).asked(self.since_start(), repeat);
+        locked(&self.missed).asked(self.clock.since_start(), repeat);
     }
 
     /// Sends a returning member the requests that it has missed.

@@ -119,7 +119,7 @@ impl Router {
         if peers.iter().any(|peer| peer.can_take_over()) {
             *had_successor = self.clock.now();
         }
-        has_successor(&peers, self.since(*had_successor))
+        has_successor(&peers, self.clock.since(*had_successor))
     }
 
     /// Returns whether a drain has handed over everything, or nobody is left to take it.

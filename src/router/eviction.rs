@@ -23,7 +23,7 @@ impl Router {
 
     /// Asks for the eviction of the oldest history, if the node or a user is short of memory.
     pub(super) fn evict_history(&self) {
-        let now = millis(self.since_start());
+        let now = millis(self.clock.since_start());
         let surveys = locked(&self.evictor).begin(now, &self.budget.shortages());
         for mut survey in surveys {
             for shard in &self.shards {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::session::{Queued, Session};
 use super::state::Router;
 use super::state::join::Ticket;
-use super::state::origin::Origin;
+use super::state::senders::TransientSender;
 use super::state::shard::{LocalRoom, LocalRooms, room_at};
 use crate::id::StreamKey;
 use crate::link::{Envelope, Outcome};
@@ -41,11 +41,11 @@ impl Router {
         &self,
         rooms: &mut LocalRooms,
         envelope: &Envelope,
-        origin: &mut Option<Origin>,
+        sender: &mut Option<TransientSender>,
     ) -> bool {
         if room_at(rooms, &envelope.to).is_some_and(|room| !room.takes_more_unkept()) {
             (self.counters.room_messages_dropped).add_many(envelope.messages());
-            self.settle(origin.take(), Outcome::Busy, None);
+            self.settle_here(sender.take(), Outcome::Busy);
             return false;
         }
         self.post(rooms, &envelope.to, |room| {
@@ -56,7 +56,7 @@ impl Router {
                 (self.counters).handed(taken.into(), messages, envelope.body_bytes);
             }
             let content = Content::Unkept(envelope.clone(), messages);
-            room.post(content, None, origin.take().map(Box::new));
+            room.post(content, None, sender.take().map(Box::new));
         });
         true
     }
@@ -93,8 +93,7 @@ impl Router {
                 bytes += body_bytes as u64;
             }
         };
-        // Settling these origins takes no other shard's lock.
-        let sent = |origin: Box<Origin>| self.settle(Some(*origin), Outcome::Done, None);
+        let sent = |sender: Box<TransientSender>| self.settle_here(Some(*sender), Outcome::Done);
         let behind = room.behind_count();
         let unfinished = room.fan_out(self.config.fan_out_work, |it| it.is_lagging(), give, sent);
         if let (lagging @ 1.., StreamKey::Room(name)) = (room.behind_count() - behind, key) {

@@ -18,7 +18,8 @@ impl Router {
 
     /// Returns the wall clock at the time 0 of this node, in milliseconds since the Unix epoch.
     pub fn wall_clock_at_zero(&self) -> u64 {
-        self.unix_ms().saturating_sub(millis(self.since_start()))
+        self.unix_ms()
+            .saturating_sub(millis(self.clock.since_start()))
     }
 
     /// Records all changes in a journal from now on. `has_loss` is true if `copies` may lack the last messages.

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::state::Router;
-use super::state::origin::{Origin, Waiter};
+use super::state::origin::Waiter;
 use super::state::peer_link::PeerLink;
 use super::state::replies::{ReplyQueue, ReplyTo};
+use super::state::senders::TransientSender;
 use super::state::shard::Shard;
 use crate::id::{NodeId, StreamKey};
 use crate::link::{Answer, Outcome, PeerId, Reply, Request};
@@ -19,7 +20,7 @@ impl Router {
     /// Handles a new connection from a peer, which registers everything again. So the peer's earlier readers, room
     /// members and presence subscriptions are removed. The peer may have removed those of this node, too.
     pub fn peer_opened(&self, peer: &NodeId) {
-        let now = self.since_start();
+        let now = self.clock.since_start();
         for shard in &self.shards {
             let shard = &mut *locked(shard);
             for room in shard.directory.retain_nodes(|node| node != peer) {
@@ -110,7 +111,7 @@ impl Router {
         };
         let has_acked = |message: &ReplicaMessage| matches!(message, ReplicaMessage::Acked { offset, .. } if *offset >= sent);
         if (node, partition) == by && new.iter().any(has_acked) {
-            self.timings.replication.record(self.since(at));
+            self.timings.replication.record(self.clock.since(at));
             shard.copying = None;
         }
     }
@@ -120,7 +121,10 @@ impl Router {
         let reply_to = || ReplyTo::Peer(Arc::clone(replies), seq);
         match request {
             Request::Envelope(envelope) => {
-                return self.route(envelope, (seq != 0).then(|| Origin::ReplyTo(reply_to())));
+                return self.route(
+                    envelope,
+                    (seq != 0).then(|| TransientSender::Peer(reply_to())),
+                );
             }
             Request::Append(append) => {
                 return self.with_shard(&append.to.clone(), |shard, ctx, _| {

@@ -103,16 +103,7 @@ impl Router {
             return self.tell_answer(shard, ctx, key, count);
         };
         shard.watches.asking(key, owner.id.clone());
-        let asked = key.clone();
-        let origin = Origin::then(move |router, _, answer| {
-            let count = match answer {
-                Answer::Count(count) => Some(count),
-                _ => None,
-            };
-            router.with_shard(&asked, |shard, ctx, _| {
-                router.tell_answer(shard, ctx, &asked, count);
-            });
-        });
+        let origin = Origin::Watch(key.clone());
         let request = Request::Watch {
             key: key.clone(),
             ends: false,
@@ -120,6 +111,17 @@ impl Router {
         if self.push_to(&owner.id, request, Some(origin)).is_err() {
             self.tell_answer(shard, ctx, key, None);
         }
+    }
+
+    /// Handles the owner's answer to [`Self::ask_owner`]. The caller holds no shard's lock.
+    pub(super) fn watch_answered(&self, key: &StreamKey, answer: &Answer) {
+        let count = match *answer {
+            Answer::Count(count) => Some(count),
+            _ => None,
+        };
+        self.with_shard(key, |shard, ctx, _| {
+            self.tell_answer(shard, ctx, key, count)
+        });
     }
 
     /// Subscribes a node to a key that this node owns, or `ends` its subscription.

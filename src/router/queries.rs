@@ -59,7 +59,7 @@ impl Router {
         }
         for (owner, users) in by_owner {
             let (gather, question) = (Arc::clone(&gather), Question::Online(users.clone()));
-            let origin = Origin::then(move |_, _, answer| {
+            let origin = Origin::callback(move |_, answer| {
                 if let Answer::Online(online) = answer {
                     locked(&gather.online).extend(users.into_iter().zip(online));
                 }
@@ -84,8 +84,9 @@ impl Router {
         };
         let (session, id) = (Arc::clone(session), Box::<str>::from(id));
         let estimate = work::of_roster(ROOM_USERS_MAX as usize);
-        let estimate = self.begin_page(&session, estimate);
-        let origin = Origin::then(move |router, _, answer| {
+        let estimate = self.user_work.begin_page(&session, estimate);
+        let user_work = self.user_work.clone();
+        let origin = Origin::callback(move |_, answer| {
             let mut cost = 0;
             if let Answer::Roster(page) = &answer {
                 let (id, room) = (&id, &room);
@@ -95,7 +96,7 @@ impl Router {
             } else {
                 session.unanswered(&id, "the room's node did not answer");
             }
-            router.end_page(&session, estimate, cost);
+            user_work.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
     }
@@ -113,8 +114,9 @@ impl Router {
             PAGE_MESSAGES_MAX
         };
         let estimate = work::of_stored(messages as usize, PAGE_BYTES);
-        let estimate = self.begin_page(&session, estimate);
-        let origin = Origin::then(move |router, _, answer| {
+        let estimate = self.user_work.begin_page(&session, estimate);
+        let user_work = self.user_work.clone();
+        let origin = Origin::callback(move |_, answer| {
             let mut cost = 0;
             if let Answer::History(history) = &answer {
                 let (id, key, page) = (&id, &key, &page.of(history));
@@ -126,7 +128,7 @@ impl Router {
             } else {
                 session.unanswered(&id, "the node that owns the messages did not answer");
             }
-            router.end_page(&session, estimate, cost);
+            user_work.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
     }

@@ -30,7 +30,7 @@ impl Router {
             };
             if !topology.is_reachable(&owner.id) {
                 self.guest_came(&session);
-            } else if rate.take(&mut locked(&self.moves), self.since_start()) {
+            } else if rate.take(&mut locked(&self.moves), self.clock.since_start()) {
                 self.tell_to_move(&session);
             } else {
                 let guest = (now, Arc::downgrade(&session));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::state::Router;
-use super::state::origin::Sender;
+use super::state::senders::{Sender, TransientSender};
 use crate::error::ErrorCode;
 use crate::id::Shown;
 use crate::link::{Answer, Item, Outcome};
@@ -24,7 +24,7 @@ impl Router {
         let Some(first) = items.first() else { return };
         let (count, left) = (
             items.len() as u64,
-            first.deadline.saturating_sub(self.since_start()),
+            first.deadline.saturating_sub(self.clock.since_start()),
         );
         let took = self.config.node.limits.request_timeout.saturating_sub(left);
         self.timings.receipts[1].record_many(took, count);
@@ -76,14 +76,52 @@ impl Router {
         }
     }
 
+    /// Sends the receipts of transient messages whose outcome this node has decided.
+    pub(super) fn settle_here(&self, sender: Option<TransientSender>, outcome: Outcome) {
+        if let Some(sender) = sender {
+            self.settle_transient(sender, outcome, Some(&self.timings.local));
+        }
+    }
+
+    /// Sends the receipts of transient messages. `path` times their delivery, and is `None` if that was recorded before.
+    pub(super) fn settle_transient(
+        &self,
+        sender: TransientSender,
+        outcome: Outcome,
+        path: Option<&Histogram>,
+    ) {
+        match sender {
+            TransientSender::Session {
+                session,
+                ids,
+                taken,
+            } => {
+                let receipt = self.unkept_receipt((taken, ids.len()), path, outcome);
+                session.pass_on(&receipts(ids.iter().map(|id| &**id), &receipt));
+            }
+            TransientSender::Backend { pending, taken } => {
+                pending.settle(self.unkept_receipt((taken, 1), path, outcome));
+            }
+            TransientSender::Peer(reply_to) => reply_to.answer(outcome, Answer::None),
+            TransientSender::Guests(copies) => {
+                if outcome == Outcome::Done {
+                    self.timings.guest.record(self.clock.since(copies.sent));
+                }
+                if let Some((sender, outcome)) = copies.answered(outcome) {
+                    self.settle_transient(sender, outcome, None);
+                }
+            }
+        }
+    }
+
     /// Records the receipts of `qos` 0 messages, and their delivery on `path` unless it failed. Returns their receipt.
-    pub(super) fn unkept_receipt(
+    fn unkept_receipt(
         &self,
         (taken, messages): (Instant, usize),
         path: Option<&Histogram>,
         outcome: Outcome,
     ) -> Receipt {
-        let (took, count) = (self.since(taken), messages as u64);
+        let (took, count) = (self.clock.since(taken), messages as u64);
         let code = self.error_of(outcome, count);
         self.timings.receipts[0].record_many(took, count);
         if let Some(path) = path.filter(|_| code.is_none()) {

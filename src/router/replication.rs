@@ -23,7 +23,7 @@ impl Router {
         // If other members serve messages, there is nothing to wait for.
         let has_owner = |id| self.look_at(id, |it| it.owner().is_some());
         let is_formed =
-            || locked(&self.forming_until).is_none_or(|until| self.since_start() >= until);
+            || locked(&self.forming_until).is_none_or(|until| self.clock.since_start() >= until);
         let has_enough = || self.journal.is_none() || self.has_company();
         self.has_joined()
             && !self.has_met.load(Ordering::Relaxed)

@@ -1,12 +1,10 @@
 //! Reports the users of a room on this node to the room's holders, and takes the reports of other nodes.
-//!
-//! The caller of each function holds the lock of the room's shard.
 
 use std::vec;
 
 use super::session::Session;
 use super::state::Router;
-use super::state::origin::Origin;
+use super::state::origin::{Origin, SentReport};
 use super::state::shard::Shard;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{Outcome, Request};
@@ -63,19 +61,27 @@ impl Router {
         let topology = self.topology.load();
         // Without a connection nothing is sent, because a new one starts with full reports.
         if let Some(link) = topology.link(&to).filter(|link| link.is_connected()) {
-            let (node, name) = (to.clone(), room.clone());
-            let origin = Origin::then(move |router, outcome, _| {
-                router.with_shard(&StreamKey::Room(name.clone()), |shard, ctx, _| {
-                    reported(shard, &node, &name, who.as_ref(), outcome);
-                    router.settle_room(shard, ctx, &name, who.map(|it| it.0));
-                });
-            });
+            let (holder, name) = (to.clone(), room.clone());
+            let origin = Origin::Roster(Box::new(SentReport {
+                holder,
+                room: name,
+                who,
+            }));
             let name = room.clone();
             let request = Request::Members { room, whole, users };
             if link.push(request, Some(origin), self.deadline()).is_err() {
                 shard.rooms.outdate(&name, &to);
             }
         }
+    }
+
+    /// Handles a holder's answer to a report. The caller holds no shard's lock.
+    pub(super) fn report_answered(&self, report: SentReport, outcome: Outcome) {
+        let SentReport { holder, room, who } = report;
+        self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
+            reported(shard, &holder, &room, who.as_ref(), outcome);
+            self.settle_room(shard, ctx, &room, who.map(|it| it.0));
+        });
     }
 
     /// Applies the report of a node about its users in a room. If another node must announce them, returns `NotOwner`.

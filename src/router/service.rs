@@ -8,9 +8,10 @@ use futures_util::future::join_all;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::state::Router;
-use super::state::origin::{Origin, Pending, Sender};
+use super::state::origin::Origin;
 use super::state::peer_link::PeerLink;
 use super::state::replies::ReplyTo;
+use super::state::senders::{PendingReceipt, Sender, TransientSender};
 use crate::error::ErrorCode;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::link::{Answer, Outcome, Question, Removal, Request, Source, UserReport};
@@ -46,10 +47,7 @@ impl Router {
                 return receipt;
             }
         };
-        let pending = Box::new(Pending {
-            receipt: sender,
-            _room: room,
-        });
+        let pending = Box::new(PendingReceipt::new(sender, room));
         match (&send.to, send.qos) {
             (Recipient::Stream(to), Qos::AtLeastOnce) => {
                 let mut message = self.kept(from, send);
@@ -59,8 +57,8 @@ impl Router {
             }
             (Recipient::Stream(to), Qos::AtMostOnce) => {
                 let taken = self.clock.now();
-                let origin = Origin::Backend { pending, taken };
-                self.route(self.envelope(from, to, send, trace), Some(origin));
+                let sender = TransientSender::Backend { pending, taken };
+                self.route(self.envelope(from, to, send, trace), Some(sender));
             }
             (Recipient::Everyone, _) => {
                 self.broadcast(from, &send.id, send.body);

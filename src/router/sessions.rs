@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::session::{Session, SessionConfig};
 use super::state::Router;
@@ -77,5 +78,10 @@ impl Router {
             all.extend(locked(shard).directory.sessions().cloned());
         }
         all
+    }
+
+    /// Charges work to the session's user. Returns the time until the user is within the limit again.
+    pub(crate) fn charge_user(&self, session: &Session, cost: u32) -> Duration {
+        self.user_work.charge(session, cost)
     }
 }

@@ -1,11 +1,9 @@
 //! Gives the outcome of a request to its origin, which goes on with its work.
 
 use super::state::Router;
-use super::state::origin::{OnAnswer, Origin};
+use super::state::origin::Origin;
 use crate::id::NodeId;
 use crate::link::{Answer, Outcome};
-use crate::metrics::counters::Histogram;
-use crate::protocol::receipts;
 use crate::util::lock::locked;
 
 impl Router {
@@ -24,39 +22,10 @@ impl Router {
         answer: Answer,
         by: Option<&NodeId>,
     ) {
-        let path = by.map_or(&self.timings.local, |_| &self.timings.hop);
-        self.settle_on(Some(path), origin, outcome, answer, by);
-    }
-
-    /// Like [`Self::settle_with`]. `path` is the path of a message, or `None` if its delivery was recorded before.
-    fn settle_on(
-        &self,
-        path: Option<&Histogram>,
-        origin: Origin,
-        outcome: Outcome,
-        answer: Answer,
-        by: Option<&NodeId>,
-    ) {
         match origin {
-            Origin::Session {
-                session,
-                ids,
-                taken,
-            } => {
-                let receipt = self.unkept_receipt((taken, ids.len()), path, outcome);
-                session.pass_on(&receipts(ids.iter().map(|id| &**id), &receipt));
-            }
-            Origin::Backend { pending, taken } => {
-                pending.settle(self.unkept_receipt((taken, 1), path, outcome));
-            }
-            Origin::ReplyTo(reply_to) => reply_to.answer(outcome, answer),
-            Origin::Guests(copies) => {
-                if outcome == Outcome::Done {
-                    self.timings.guest.record(self.since(copies.sent));
-                }
-                if let Some((origin, outcome)) = copies.answered(outcome) {
-                    self.settle_on(None, origin, outcome, Answer::None, by);
-                }
+            Origin::Transient(sender) => {
+                let path = by.map_or(&self.timings.local, |_| &self.timings.hop);
+                self.settle_transient(sender, outcome, Some(path));
             }
             Origin::Registration { key, id, nonce } => self.with_shard(&key, |shard, ctx, _| {
                 self.registered(shard, ctx, &key, (id, nonce), outcome, &answer);
@@ -72,7 +41,7 @@ impl Router {
                 sent,
             } => {
                 if outcome == Outcome::Done {
-                    self.timings.guest.record(self.since(sent));
+                    self.timings.guest.record(self.clock.since(sent));
                 }
                 if let Some(by) = by {
                     self.with_shard(&key, |shard, ctx, _| {
@@ -82,11 +51,15 @@ impl Router {
                     });
                 }
             }
+            Origin::Roster(report) => self.report_answered(*report, outcome),
+            Origin::Fetch(fetch) => self.fetch_answered(*fetch, answer),
+            Origin::Watch(key) => self.watch_answered(&key, &answer),
             Origin::Missed(member) if outcome == Outcome::Done => {
                 locked(&self.missed).caught_up(&member);
             }
             Origin::Missed(_) => {}
-            Origin::Then(OnAnswer(handle)) => handle(self, outcome, answer),
+            Origin::ReplyTo(reply_to) => reply_to.answer(outcome, answer),
+            Origin::Callback(callback) => callback.call(outcome, answer),
         }
     }
 }

@@ -41,7 +41,7 @@ impl Router {
         let topology = self.topology.load();
         let access = self.config.access.load();
         let ctx = Context {
-            now: self.since_start(),
+            now: self.clock.since_start(),
             view: &topology.view,
             placement: &topology.placement,
             owners: &self.owners,

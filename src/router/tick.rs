@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::readers::owner_of;
 use super::state::Router;
-use super::state::origin::Sender;
+use super::state::senders::Sender;
 use crate::id::{NodeId, StreamKey};
 use crate::link::Answer;
 use crate::util::lock::locked;

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use super::session::{Queued, Session};
 use super::state::Router;
 use super::state::held::BYTES_MAX;
-use super::state::origin::{GuestCopies, Origin};
+use super::state::origin::Origin;
 use super::state::peer_link::PeerLink;
+use super::state::senders::{GuestCopies, TransientSender};
 use super::state::topology::Topology;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Envelope, HOPS_MAX, Outcome, Request, Traced};
@@ -63,49 +64,50 @@ impl Router {
     }
 
     /// Delivers an envelope to the sessions here, or forwards it to the next node.
-    pub(super) fn route(&self, envelope: Envelope, origin: Option<Origin>) {
-        self.route_until(envelope, origin, None);
+    pub(super) fn route(&self, envelope: Envelope, sender: Option<TransientSender>) {
+        self.route_until(envelope, sender, None);
     }
 
     /// Like [`Self::route`], for a message that has waited before, and may do so `until` then.
     pub(super) fn route_until(
         &self,
         envelope: Envelope,
-        origin: Option<Origin>,
+        sender: Option<TransientSender>,
         until: Option<Instant>,
     ) {
         let topology = self.topology.load();
         let partition = topology.view.partition(envelope.to.as_str());
         let owner = topology.link_to_owner(partition);
         let Some(owner) = owner.filter(|_| !envelope.to_guests) else {
-            if let Some((envelope, origin)) = self.put_off(partition, envelope, origin, until) {
-                self.deliver(&topology, partition, &envelope, origin);
+            if let Some((envelope, sender)) = self.put_off(partition, envelope, sender, until) {
+                self.deliver(&topology, partition, &envelope, sender);
             }
             return;
         };
         if envelope.hops > 0 {
             self.counters.strays.add_many(envelope.messages());
         }
-        self.forward(Some(owner), envelope, origin);
+        self.forward(Some(owner), envelope, sender);
     }
 
     fn forward(
         &self,
         link: Option<&Arc<PeerLink>>,
         mut envelope: Envelope,
-        mut origin: Option<Origin>,
+        mut sender: Option<TransientSender>,
     ) {
         let (messages, bytes, to_guests) =
             (envelope.messages(), envelope.body_bytes, envelope.to_guests);
         if let Some(link) = link.filter(|_| envelope.hops < HOPS_MAX) {
             envelope.hops += 1;
+            let origin = sender.map(Origin::Transient);
             match link.push(Request::Envelope(envelope), origin, self.deadline()) {
                 Ok(()) => return self.counters.sent_on(messages, bytes),
-                Err(unsent) => origin = unsent,
+                Err(unsent) => sender = unsent.and_then(Origin::into_transient),
             }
         }
         let messages = if to_guests { 0 } else { messages };
-        self.settle_unkept(messages, origin, Outcome::Unreachable);
+        self.settle_unkept(messages, sender, Outcome::Unreachable);
     }
 
     /// Delivers an envelope to the stream's subscribers on this node. The owner also sends it to those on other nodes.
@@ -114,7 +116,7 @@ impl Router {
         topology: &Topology,
         partition: PartitionId,
         envelope: &Envelope,
-        mut origin: Option<Origin>,
+        mut sender: Option<TransientSender>,
     ) {
         if let Some(traced) = &envelope.trace {
             self.log_trace(Some(&traced.context), &traced.id);
@@ -125,14 +127,14 @@ impl Router {
         {
             let shard = &mut *locked(self.mutex_of(partition));
             for reader in shard.directory.readers(to) {
-                // The members of a room may get the message later, so the room takes the origin and answers it then.
+                // The members of a room may get the message later, so the room takes the sender and answers it then.
                 if let Some(session) = &reader.session {
                     match session.offer_enveloped(&envelope.frames, messages, &self.counters) {
                         Queued::Yes => handed += 1,
                         Queued::Dropped => here = Outcome::Busy,
                         Queued::Closed => {}
                     }
-                } else if !self.post_unkept(&mut shard.rooms, envelope, &mut origin) {
+                } else if !self.post_unkept(&mut shard.rooms, envelope, &mut sender) {
                     // The room was full. Do not forward the message, because the sender may repeat it.
                     return;
                 }
@@ -155,26 +157,26 @@ impl Router {
         // If a session here has the message, the receipt does not depend on the guests.
         if sent || nodes.is_empty() {
             let messages = if to_guests { 0 } else { messages };
-            self.settle_unkept(messages, origin.take(), outcome);
+            self.settle_unkept(messages, sender.take(), outcome);
         }
-        let copies = origin.map(|origin| {
+        let copies = sender.map(|sender| {
             let sent = self.clock.now();
-            Arc::new(GuestCopies::new(nodes.len(), here, origin, sent))
+            Arc::new(GuestCopies::new(nodes.len(), here, sender, sent))
         });
         for node in &nodes {
             let mut copy = envelope.clone();
             copy.to_guests = true;
-            let origin = copies.clone().map(Origin::Guests);
-            self.forward(topology.link(node), copy, origin);
+            let sender = copies.clone().map(TransientSender::Guests);
+            self.forward(topology.link(node), copy, sender);
         }
     }
 
-    /// Reports an outcome to the origin. Messages without an origin are only counted.
-    fn settle_unkept(&self, messages: u64, origin: Option<Origin>, outcome: Outcome) {
-        if origin.is_none() {
+    /// Reports an outcome to the sender. Messages without a sender are only counted.
+    fn settle_unkept(&self, messages: u64, sender: Option<TransientSender>, outcome: Outcome) {
+        if sender.is_none() {
             self.error_of(outcome, messages);
         }
-        self.settle(origin, outcome, None);
+        self.settle_here(sender, outcome);
     }
 
     /// Lets a message wait if readers of its stream may be missing. Returns the message if it must not wait. `until` is
@@ -183,14 +185,14 @@ impl Router {
         &self,
         partition: PartitionId,
         envelope: Envelope,
-        origin: Option<Origin>,
+        sender: Option<TransientSender>,
         until: Option<Instant>,
-    ) -> Option<(Envelope, Option<Origin>)> {
+    ) -> Option<(Envelope, Option<TransientSender>)> {
         let to = &envelope.to;
         // A user who is online may get the message at once, but a room may have members everywhere.
         let has_reader = || !to.is_room() && self.shard(to).directory.is_read(to);
         if envelope.to_guests || self.owners.is_ready(partition) || has_reader() {
-            return Some((envelope, origin));
+            return Some((envelope, sender));
         }
         let (now, limits) = (self.clock.now(), &self.config.node.limits);
         // The sender's node waits for the whole timeout.
@@ -200,26 +202,26 @@ impl Router {
         // Messages to other owners need most of the window.
         let is_full = bytes > BYTES_MAX || early.waiting.len() >= limits.peer_window / 4;
         if now >= until || is_full {
-            return Some((envelope, origin));
+            return Some((envelope, sender));
         }
         early.bytes = bytes;
-        early.waiting.push((envelope, origin, until));
+        early.waiting.push((envelope, sender, until));
         None
     }
 
     /// Tries again to deliver the messages that wait.
     pub(super) fn route_early(&self) {
         let early = std::mem::take(&mut *locked(&self.early));
-        for (envelope, origin, until) in early.waiting {
-            self.route_until(envelope, origin, Some(until));
+        for (envelope, sender, until) in early.waiting {
+            self.route_until(envelope, sender, Some(until));
         }
     }
 
     /// Gives the messages that wait an outcome, because the node stops.
     pub(super) fn abandon_early(&self) {
         let early = std::mem::take(&mut *locked(&self.early));
-        for (_, origin, _) in early.waiting {
-            self.settle(origin, Outcome::Unreachable, None);
+        for (_, sender, _) in early.waiting {
+            self.settle_here(sender, Outcome::Unreachable);
         }
     }
 

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::state::Router;
+use super::state::origin::Origin;
 use super::state::peer_link::PeerLink;
 use super::state::topology::Topology;
 use crate::link::{Envelope, Link, Outcome, Request};
@@ -38,7 +39,7 @@ impl Router {
         self.topology.store(Arc::clone(&new));
         let has_joined = new.view.accepted && !self.joined.swap(true, Ordering::AcqRel);
         if has_joined {
-            *locked(&self.forming_until) = Some(self.since_start() + FORMING);
+            *locked(&self.forming_until) = Some(self.clock.since_start() + FORMING);
             self.has_met.store(false, Ordering::Relaxed);
         }
         let is_suspect = |member: &Member| member.state == MemberState::Suspect;
@@ -57,7 +58,7 @@ impl Router {
         for link in old.links() {
             let kept = new.link(link.node());
             if kept.is_none() {
-                locked(&self.missed).lose(self.since_start(), link.member.clone());
+                locked(&self.missed).lose(self.clock.since_start(), link.member.clone());
             }
             if kept.is_none_or(|kept| !Arc::ptr_eq(kept, link)) {
                 self.retire(link);
@@ -88,7 +89,8 @@ impl Router {
             match request {
                 Request::Envelope(envelope) if !envelope.to_guests => {
                     let hops = envelope.hops.saturating_sub(1);
-                    self.route(Envelope { hops, ..envelope }, origin);
+                    let sender = origin.and_then(Origin::into_transient);
+                    self.route(Envelope { hops, ..envelope }, sender);
                 }
                 Request::Envelope(_) => self.settle(origin, Outcome::Offline, None),
                 // The send queue sends the message again.

@@ -3,7 +3,7 @@
 
 use std::time::Instant;
 
-use super::origin::Origin;
+use super::senders::TransientSender;
 use crate::link::Envelope;
 
 /// Maximum size of the waiting messages of a node, in bytes: half of what a client's queue takes by default. Further ones
@@ -13,6 +13,6 @@ pub const BYTES_MAX: usize = 512 * 1024;
 /// Each message with its origin and the end of its wait.
 #[derive(Debug, Default)]
 pub struct Early {
-    pub waiting: Vec<(Envelope, Option<Origin>, Instant)>,
+    pub waiting: Vec<(Envelope, Option<TransientSender>, Instant)>,
     pub bytes: usize,
 }

@@ -8,8 +8,10 @@ pub(super) mod peer_link;
 pub(super) mod removal;
 pub(super) mod replies;
 pub(super) mod room_turns;
+pub(super) mod senders;
 pub(super) mod shard;
 pub(super) mod topology;
+pub(super) mod user_work;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -24,8 +26,10 @@ use self::held::Early;
 use self::origin::{Origin, Waiter};
 use self::shard::{LocalRooms, Locked, Shard};
 use self::topology::Topology;
+use self::user_work::UserWork;
+use super::clock::{Clock, NodeClock};
 use super::commands::{CommandKey, Forwarded, Inlet, SessionSigner};
-use super::config::{Clock, RouterConfig};
+use super::config::RouterConfig;
 use super::drain::Drain;
 use super::rights::RightsTimers;
 use super::service::ROOM_BYTES;
@@ -34,7 +38,7 @@ use super::tickets::Tickets;
 use super::webhooks::Webhooks;
 use crate::auth::access::Answers;
 use crate::id::{Generation, NodeId, StreamKey};
-use crate::limits::rate::{Rate, Used};
+use crate::limits::rate::Used;
 use crate::limits::user_work::UserBudgets;
 use crate::link::missed::Missed;
 use crate::link::{Request, SendQueues};
@@ -56,8 +60,7 @@ use crate::util::trace::TraceContext;
 pub struct Router {
     pub(super) me: NodeId,
     pub(crate) config: RouterConfig,
-    pub(super) clock: Arc<dyn Clock>,
-    pub(super) started: Instant,
+    pub(super) clock: NodeClock,
     pub(super) topology: ArcSwap<Topology>,
     pub(super) owners: Arc<Owners>,
     pub(super) joined: AtomicBool,
@@ -85,7 +88,7 @@ pub struct Router {
     pub(super) commands: Mutex<HashMap<CommandKey, Inlet>>,
     /// Signs the names of sessions without a WebSocket. Other nodes get it with their links.
     pub(crate) session_signer: SessionSigner,
-    pub(super) forwarded: Mutex<Forwarded>,
+    pub(super) forwarded: Arc<Mutex<Forwarded>>,
     pub(super) rights_timers: Mutex<RightsTimers>,
     /// The cached answers of the backend at `--access-url`.
     pub(super) answers: Mutex<Answers>,
@@ -108,8 +111,7 @@ pub struct Router {
     pub(super) over_share: Mutex<LogThrottle>,
     /// Limits how often the log says that members of a room have missed messages.
     pub(super) gap_warnings: Mutex<LogThrottle>,
-    /// Work that each user may cause.
-    pub(super) user_work_rate: Rate,
+    pub(super) user_work: UserWork,
     pub(super) catch_ups: Mutex<CatchUps>,
     /// Rooms with unfinished fan-out, each once.
     pub(super) unfinished: Mutex<VecDeque<StreamKey>>,
@@ -157,17 +159,13 @@ impl Router {
                 user_budgets: UserBudgets::default(),
             })
         };
-        let now = clock.now();
-        let (limits, rooms) = (&config.node.limits, config.node.room.per_session_max);
-        let user_work_rate =
-            crate::limits::user_work::rate(limits.message_rate, limits.message_burst, rooms);
+        let clock = NodeClock::start(clock);
         Self {
-            user_work_rate,
+            user_work: UserWork::new(&config.node, clock.clone()),
             catch_ups: Mutex::default(),
             gap_warnings: Mutex::default(),
             moves: Mutex::default(),
             config,
-            started: now,
             clock,
             joined: AtomicBool::new(false),
             topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
@@ -188,7 +186,7 @@ impl Router {
             next_session: AtomicU64::new(first_session),
             commands: Mutex::default(),
             session_signer: SessionSigner(rand::random()),
-            forwarded: Mutex::default(),
+            forwarded: Arc::default(),
             rights_timers: Mutex::default(),
             answers: Mutex::default(),
             counters: Arc::default(),
@@ -224,16 +222,6 @@ impl Router {
 
     pub(crate) fn unix_ms(&self) -> u64 {
         self.clock.unix_ms()
-    }
-
-    pub(super) fn since(&self, then: Instant) -> Duration {
-        self.clock.now().saturating_duration_since(then)
-    }
-
-    /// Returns the time since the start of this node, plus 100 days, so that it exceeds the age of any message.
-    pub(super) fn since_start(&self) -> Duration {
-        const EPOCH: Duration = Duration::from_secs(100 * 24 * 3600);
-        EPOCH + self.since(self.started)
     }
 
     pub(super) fn deadline(&self) -> Instant {

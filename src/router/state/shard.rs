@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::join::Ticket;
-use super::origin::{Origin, Sender, Waiter};
+use super::origin::Waiter;
+use super::senders::{Sender, TransientSender};
 use crate::error::CloseCode;
 use crate::id::{NodeId, SessionId, StreamKey};
 use crate::limits::user_work::UserBudgets;
@@ -24,9 +25,9 @@ pub const MEMBERS: SessionId = SessionId(u64::MAX);
 /// Time in which a node registers its room members again after a lost registration or a new connection. A guess.
 const REGISTER_TIME: Duration = Duration::from_secs(1);
 
-pub type LocalRooms = Rooms<Arc<Session>, Ticket, Box<Origin>>;
+pub type LocalRooms = Rooms<Arc<Session>, Ticket, Box<TransientSender>>;
 
-pub type LocalRoom = Room<Arc<Session>, Ticket, Box<Origin>>;
+pub type LocalRoom = Room<Arc<Session>, Ticket, Box<TransientSender>>;
 
 /// The state of all keys in one shard: streams, their readers and messages on the way to them.
 #[derive(Debug)]

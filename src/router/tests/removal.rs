@@ -10,6 +10,7 @@ use super::{session, starting_with};
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Outcome, Removal};
 use crate::protocol::{Qos, Recipient, Send};
+use crate::router::clock::NodeClock;
 use crate::router::state::removal::RemovalPart;
 use crate::router::state::replies::ReplyTo;
 use crate::router::{Clock, SystemClock};
@@ -48,7 +49,7 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
         };
         router.send(&sender, &send);
     }
-    router.clock = Arc::new(Looked(SystemClock.now(), AtomicU64::new(0)));
+    router.clock = NodeClock::start(Arc::new(Looked(SystemClock.now(), AtomicU64::new(0))));
     let removal = Removal::SentBy(spammer);
     let (reply_to, first) = oneshot::channel();
     router.remove_here(&removal, 0, ReplyTo::Task(reply_to));

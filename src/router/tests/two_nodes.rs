@@ -218,7 +218,7 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
             previous: None,
             trace: None,
         };
-        let (origin, deadline) = (Origin::then(|_, _, _| ()), pair.clock.now() + wait);
+        let (origin, deadline) = (Origin::callback(|_, _| ()), pair.clock.now() + wait);
         (link.push(Request::Append(append), Some(origin), deadline)).unwrap();
     };
     while next().is_ready() {}

@@ -1,0 +1,103 @@
+//! Who has sent a message, and gets its receipt.
+
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use super::replies::ReplyTo;
+use crate::link::Outcome;
+use crate::protocol::Receipt;
+use crate::router::session::Session;
+use crate::util::lock::locked;
+
+/// The sender of a stored message.
+#[derive(Debug)]
+pub enum Sender {
+    Session(Arc<Session>),
+    Backend(Box<PendingReceipt>),
+}
+
+/// The sender of transient messages. Its receipt needs no shard's lock, so it may be given under any.
+#[derive(Debug)]
+pub enum TransientSender {
+    /// A client. `taken` is the time at which its first message was read.
+    Session {
+        session: Arc<Session>,
+        /// The client's ids of the messages.
+        ids: Vec<Box<str>>,
+        taken: Instant,
+    },
+    Backend {
+        pending: Box<PendingReceipt>,
+        taken: Instant,
+    },
+    /// Another node, which has forwarded the messages.
+    Peer(ReplyTo),
+    /// This node, which has copied the messages to the nodes where their recipient is a guest.
+    Guests(Arc<GuestCopies>),
+}
+
+/// The receipt that a backend or the program waits for.
+#[derive(Debug)]
+pub struct PendingReceipt {
+    receipt: oneshot::Sender<Receipt>,
+    /// The message's part of the memory for such messages, released on drop.
+    _memory: OwnedSemaphorePermit,
+}
+
+impl PendingReceipt {
+    pub fn new(receipt: oneshot::Sender<Receipt>, memory: OwnedSemaphorePermit) -> Self {
+        Self {
+            receipt,
+            _memory: memory,
+        }
+    }
+
+    pub fn settle(self, receipt: Receipt) {
+        // The backend may have closed its connection.
+        let _ = self.receipt.send(receipt);
+    }
+}
+
+/// A message to several nodes where the user is a guest. The outcome is `Done` as soon as one node has delivered the
+/// message, and otherwise the least certain of all answers.
+#[derive(Debug)]
+pub struct GuestCopies {
+    answers: Mutex<Answers>,
+    pub sent: Instant,
+}
+
+#[derive(Debug)]
+struct Answers {
+    missing: usize,
+    so_far: Outcome,
+    /// `None` once it has the outcome.
+    sender: Option<TransientSender>,
+}
+
+impl GuestCopies {
+    /// Creates the state for `count` copies of a message. `here` is the outcome for the sessions of this node.
+    pub fn new(count: usize, here: Outcome, sender: TransientSender, sent: Instant) -> Self {
+        let answers = Mutex::new(Answers {
+            missing: count,
+            so_far: here,
+            sender: Some(sender),
+        });
+        Self { answers, sent }
+    }
+
+    /// Adds an answer. Returns the sender and the outcome once the outcome is certain.
+    pub fn answered(&self, outcome: Outcome) -> Option<(TransientSender, Outcome)> {
+        let answers = &mut *locked(&self.answers);
+        answers.missing -= 1;
+        answers.so_far = match (outcome, answers.so_far) {
+            (Outcome::Done, _) | (_, Outcome::Done) => Outcome::Done,
+            (Outcome::Unknown, _) | (_, Outcome::Unknown) => Outcome::Unknown,
+            (Outcome::Unreachable | Outcome::Busy, _) => Outcome::Unreachable,
+            (_, so_far) => so_far,
+        };
+        let is_certain = answers.so_far == Outcome::Done || answers.missing == 0;
+        Some((answers.sender.take_if(|_| is_certain)?, answers.so_far))
+    }
+}

@@ -1,0 +1,44 @@
+//! Charges work to the user of a session. See [`crate::limits::user_work`].
+
+use std::time::Duration;
+
+use crate::config::Config;
+use crate::limits::rate::Rate;
+use crate::limits::user_work;
+use crate::router::clock::NodeClock;
+use crate::router::session::Session;
+
+/// The limit for the work that each user may cause on this node. The budgets are in the sessions. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct UserWork {
+    rate: Rate,
+    clock: NodeClock,
+}
+
+impl UserWork {
+    pub fn new(config: &Config, clock: NodeClock) -> Self {
+        let (limits, rooms) = (&config.limits, config.room.per_session_max);
+        let rate = user_work::rate(limits.message_rate, limits.message_burst, rooms);
+        Self { rate, clock }
+    }
+
+    /// Charges work to the session's user. Returns the time until the user is within the limit again.
+    pub fn charge(&self, session: &Session, cost: u32) -> Duration {
+        (session.budget).charge(&self.rate, cost, self.clock.since_start())
+    }
+
+    /// Counts a requested page until [`Self::end_page`]. Its size is not known yet, so the user is charged an estimate.
+    /// Otherwise a user could request hundreds of pages before the first one counts. Returns the part that was charged.
+    #[must_use]
+    pub fn begin_page(&self, session: &Session, estimate: u32) -> u32 {
+        session.await_page();
+        (session.budget).reserve(&self.rate, estimate, self.clock.since_start())
+    }
+
+    /// Replaces the estimate that [`Self::begin_page`] has returned with the cost of the page.
+    pub fn end_page(&self, session: &Session, estimate: u32, cost: u32) {
+        session.budget.refund(&self.rate, estimate);
+        self.charge(session, cost);
+        session.end_page();
+    }
+}
