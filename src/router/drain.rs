@@ -36,7 +36,7 @@ impl Router {
             }
         });
         self.draining.store(true, Ordering::Relaxed);
-        locked(&self.guests).clear();
+        self.guests.clear();
     }
 
     /// Moves all sessions to other nodes, spread over time to protect these nodes, and closes the sessions that stay.

@@ -14,7 +14,6 @@ use crate::link::{Envelope, Outcome};
 use crate::protocol::{self, Reply};
 use crate::store::{Message, Position};
 use crate::subscriptions::rooms::{Content, Posted};
-use crate::util::lock::locked;
 
 impl Router {
     /// Posts messages to a room, and sends them to as many members as one turn allows.
@@ -103,8 +102,7 @@ impl Router {
         self.counters.messages_out.add_many(taken);
         self.counters.delivered_bytes.add_many(bytes);
         if unfinished {
-            locked(&self.unfinished).push_back(key.clone());
-            self.fan_out_wakes.notify_one();
+            self.fan_out_queue.push(key.clone());
         }
     }
 }

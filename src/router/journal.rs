@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use super::state::Router;
 use crate::config::millis;
@@ -32,7 +31,8 @@ impl Router {
         for shard in &self.shards {
             (locked(shard).streams).attach_journal(&journal, &mut copies, has_loss);
         }
-        (self.journal, self.has_met) = (Some(journal), AtomicBool::new(false));
+        self.journal = Some(journal);
+        self.takeover.defer();
         self
     }
 

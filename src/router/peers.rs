@@ -7,6 +7,7 @@ use super::state::Router;
 use super::state::origin::Waiter;
 use super::state::peer_link::PeerLink;
 use super::state::replies::{ReplyQueue, ReplyTo};
+use super::state::reports::UnderReplicated;
 use super::state::senders::TransientSender;
 use super::state::shard::Shard;
 use crate::id::{NodeId, StreamKey};
@@ -160,7 +161,8 @@ impl Router {
                 self.with_locked(shard, |shard, ctx, _| Self::evict(shard, ctx, &eviction));
             }
             Request::UnderReplicated(streams, ring) => {
-                locked(&self.waiting).insert(peer.node.clone(), (streams, ring));
+                self.reports
+                    .receive(&peer.node, UnderReplicated { streams, ring });
             }
             Request::Members { room, whole, users } => {
                 let key = StreamKey::Room(room.clone());
@@ -200,7 +202,7 @@ impl Router {
 
     /// Gives every pending request an outcome, so that its origin is told before the node stops.
     pub fn abandon(&self) {
-        self.abandon_early();
+        self.abandon_held();
         for link in self.topology.load().links() {
             self.link_disconnected(link);
             // Do not inline this into the `for` loop, which would hold the lock.

@@ -17,12 +17,9 @@ use crate::partition::Context;
 use crate::protocol::{Reason, Reply};
 use crate::store::Resume;
 use crate::subscriptions::directory::{Progress, Subscriber};
-use crate::util::lock::locked;
 
 /// Clients that are told to move do so at random moments within this time, in milliseconds.
 const MOVE_SPREAD_MS: u64 = 1000;
-/// Minimum time that a guest stays where it is. Until then some nodes may not know the user's current owner yet.
-pub(super) const GUEST_TIME: Duration = Duration::from_secs(2);
 
 impl Router {
     /// Removes a reader of this node, here and at the owner of its stream.
@@ -288,11 +285,10 @@ impl Router {
         }
     }
 
-    /// Remembers a guest. If the session still is a guest after [`GUEST_TIME`], it is told to move.
+    /// Remembers a guest. If the session still is a guest when it is due, it is told to move.
     pub(super) fn guest_came(&self, session: &Arc<Session>) {
         if session.may_move && !self.is_draining() {
-            let guest = (self.clock.now() + GUEST_TIME, Arc::downgrade(session));
-            locked(&self.guests).push_back(guest);
+            self.guests.push(session, self.clock.now());
         }
     }
 

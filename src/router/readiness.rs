@@ -29,9 +29,9 @@ impl Router {
             Some("no other node has answered yet")
         } else if self.lacks_disk() {
             Some("the data directory cannot be written")
-        } else if self.taken_over.load(Ordering::Relaxed) {
+        } else if self.takeover.is_complete() {
             None
-        } else if !self.has_company() {
+        } else if !self.has_min_members() {
             Some("fewer members are alive than --min-members")
         } else {
             Some("streams are being taken over")

@@ -1,28 +1,15 @@
 //! Moves sessions to the owners of their users, at a limited rate.
 
-use std::sync::Arc;
 use std::time::Instant;
 
 use super::session::Session;
 use super::state::Router;
-use crate::limits::rate::Rate;
-use crate::util::lock::locked;
 
 impl Router {
+    /// Tells the guests that are due to move, as far as `--rebalance-rate` allows.
     pub(super) fn move_some(&self, now: Instant) {
         let topology = self.topology.load();
-        let rate = self.config.node.rebalance_rate;
-        let rate = Rate::new(rate, rate);
-        loop {
-            let mut guests = locked(&self.guests);
-            if guests.front().is_none_or(|(due, _)| now < *due) {
-                return;
-            }
-            let next = guests.pop_front();
-            drop(guests);
-            let Some(session) = next.and_then(|(_, session)| session.upgrade()) else {
-                continue;
-            };
+        while let Some(session) = self.guests.pop_due(now) {
             let owner = topology.destination(session.user().as_str());
             let Some(owner) = owner.filter(|owner| self.redirects_to(&owner.id)) else {
                 // The session is at home again, or stays a guest.
@@ -30,11 +17,10 @@ impl Router {
             };
             if !topology.is_reachable(&owner.id) {
                 self.guest_came(&session);
-            } else if rate.take(&mut locked(&self.moves), self.clock.since_start()) {
+            } else if self.guests.take_move(self.clock.since_start()) {
                 self.tell_to_move(&session);
             } else {
-                let guest = (now, Arc::downgrade(&session));
-                return locked(&self.guests).push_front(guest);
+                return self.guests.put_back(&session, now);
             }
         }
     }

@@ -2,37 +2,28 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::state::Router;
+use super::state::reports::UnderReplicated;
 use crate::id::NodeId;
 use crate::link::Request;
 use crate::ring::view::MemberState;
-use crate::util::lock::locked;
-
-/// Interval between reports of the number of under-replicated streams if it has not changed.
-const REPORT_EVERY: Duration = Duration::from_secs(2);
 
 impl Router {
-    pub(super) fn may_take_over(&self) -> bool {
-        self.has_joined() && self.has_met.load(Ordering::Relaxed)
-    }
-
     /// Returns true once, when this node may begin to take over partitions.
-    pub(super) fn has_just_met(&self) -> bool {
+    pub(super) fn resume_takeover(&self) -> bool {
         // If other members serve messages, there is nothing to wait for.
         let has_owner = |id| self.look_at(id, |it| it.owner().is_some());
-        let is_formed =
-            || locked(&self.forming_until).is_none_or(|until| self.clock.since_start() >= until);
-        let has_enough = || self.journal.is_none() || self.has_company();
+        let is_formed = || self.takeover.is_formed(self.clock.since_start());
+        let has_enough = || self.journal.is_none() || self.has_min_members();
         self.has_joined()
-            && !self.has_met.load(Ordering::Relaxed)
+            && self.takeover.is_deferred()
             && (is_formed() && has_enough() || self.partitions().any(has_owner))
-            && !self.has_met.swap(true, Ordering::Relaxed)
+            && self.takeover.resume()
     }
 
     /// Returns whether enough members are alive for this node to become ready.
-    pub(super) fn has_company(&self) -> bool {
+    pub(super) fn has_min_members(&self) -> bool {
         let topology = self.topology.load();
         let members = topology.view.members.iter();
         let alive = members.filter(|member| member.state == MemberState::Alive);
@@ -65,29 +56,26 @@ impl Router {
             // The member is down, and other nodes have taken over its streams.
             0
         } else {
-            // After a change of the ring, members have other streams and count again.
             let ring = self.topology.load().view.ring.digest;
-            let waiting = locked(&self.waiting).get(node).copied();
-            waiting.map_or(1, |(streams, of)| if of == ring { streams } else { 1 })
+            self.reports.streams_at(node, ring).unwrap_or(1)
         }
     }
 
-    /// Reports this node's number of under-replicated streams after each change, and again, as reports may be lost.
-    pub(super) fn report_waiting(&self) {
+    /// Counts this node's under-replicated streams, and reports them to the other nodes if that is due.
+    pub(super) fn report_replication(&self) {
         let ring = self.topology.load().view.ring.digest;
         let streams = self.under_replicated();
-        if streams == 0 && self.has_company() && self.may_take_over() {
-            self.taken_over.store(true, Ordering::Relaxed);
+        if streams == 0 && self.has_min_members() && self.takeover.is_allowed() {
+            self.takeover.complete();
         }
-        let (now, mut reported) = (self.clock.now(), locked(&self.reported));
-        if reported.is_some_and(|(said, at)| said == (streams, ring) && now < at + REPORT_EVERY) {
-            return;
-        }
-        *reported = Some(((streams, ring), now));
-        drop(reported);
-        for link in self.topology.load().links() {
-            let report = Request::UnderReplicated(streams, ring);
-            let _ = self.push_to(link.node(), report, None);
+        if self
+            .reports
+            .take_due(UnderReplicated { streams, ring }, self.clock.now())
+        {
+            for link in self.topology.load().links() {
+                let report = Request::UnderReplicated(streams, ring);
+                let _ = self.push_to(link.node(), report, None);
+            }
         }
     }
 

@@ -8,7 +8,6 @@ use super::state::Router;
 use super::state::senders::Sender;
 use crate::id::{NodeId, StreamKey};
 use crate::link::Answer;
-use crate::util::lock::locked;
 
 /// Interval between calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(50);
@@ -25,14 +24,14 @@ impl Router {
                 self.settle(Some(origin), outcome, Some(link.node()));
             }
         }
-        self.update_shards(self.has_just_met());
+        self.update_shards(self.resume_takeover());
         self.tick_catch_ups();
-        self.route_early();
+        self.route_held();
         self.evict_history();
         // The count takes longer than the rest while many partitions move.
         let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
         if ticks.is_multiple_of(REPORT_TICKS) {
-            self.report_waiting();
+            self.report_replication();
         }
         self.move_some(now);
     }
@@ -55,7 +54,7 @@ impl Router {
                 }
                 shard.streams.readers_registered();
             }
-            match (self.may_take_over(), news) {
+            match (self.takeover.is_allowed(), news) {
                 (true, true) => shard.streams.on_view(ctx),
                 (true, false) => shard.streams.tick(ctx),
                 (false, _) => {}
@@ -81,8 +80,9 @@ impl Router {
 
     /// Runs the next turn of the room that has waited longest. Returns whether there was one.
     pub fn fan_out_next(&self) -> bool {
-        let next = locked(&self.unfinished).pop_front();
-        let Some(key) = next else { return false };
+        let Some(key) = self.fan_out_queue.pop() else {
+            return false;
+        };
         self.with_shard(&key, |shard, ctx, _| {
             self.fan_out(&mut shard.rooms, &key);
             // The room may have space for more messages now.
@@ -94,7 +94,7 @@ impl Router {
     /// Runs the turns of all rooms, and yields to other tasks in between. Never returns.
     pub async fn keep_fanning_out(&self) {
         loop {
-            self.fan_out_wakes.notified().await;
+            self.fan_out_queue.wait().await;
             while self.fan_out_next() {
                 tokio::task::yield_now().await;
             }

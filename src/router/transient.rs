@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::session::{Queued, Session};
 use super::state::Router;
-use super::state::held::BYTES_MAX;
+use super::state::held::Held;
 use super::state::origin::Origin;
 use super::state::peer_link::PeerLink;
 use super::state::senders::{GuestCopies, TransientSender};
@@ -79,7 +79,7 @@ impl Router {
         let partition = topology.view.partition(envelope.to.as_str());
         let owner = topology.link_to_owner(partition);
         let Some(owner) = owner.filter(|_| !envelope.to_guests) else {
-            if let Some((envelope, sender)) = self.put_off(partition, envelope, sender, until) {
+            if let Some((envelope, sender)) = self.hold(partition, envelope, sender, until) {
                 self.deliver(&topology, partition, &envelope, sender);
             }
             return;
@@ -181,7 +181,7 @@ impl Router {
 
     /// Lets a message wait if readers of its stream may be missing. Returns the message if it must not wait. `until` is
     /// the end of its wait if it has waited before.
-    pub(super) fn put_off(
+    pub(super) fn hold(
         &self,
         partition: PartitionId,
         envelope: Envelope,
@@ -194,34 +194,31 @@ impl Router {
         if envelope.to_guests || self.owners.is_ready(partition) || has_reader() {
             return Some((envelope, sender));
         }
-        let (now, limits) = (self.clock.now(), &self.config.node.limits);
+        let now = self.clock.now();
         // The sender's node waits for the whole timeout.
-        let until = until.unwrap_or(now + limits.request_timeout / 2);
-        let mut early = locked(&self.early);
-        let bytes = early.bytes + envelope.frames.len();
-        // Messages to other owners need most of the window.
-        let is_full = bytes > BYTES_MAX || early.waiting.len() >= limits.peer_window / 4;
-        if now >= until || is_full {
-            return Some((envelope, sender));
-        }
-        early.bytes = bytes;
-        early.waiting.push((envelope, sender, until));
-        None
+        let until = until.unwrap_or(now + self.config.node.limits.request_timeout / 2);
+        let refused = self.held.push(
+            Held {
+                envelope,
+                sender,
+                until,
+            },
+            now,
+        );
+        refused.map(|it| (it.envelope, it.sender))
     }
 
     /// Tries again to deliver the messages that wait.
-    pub(super) fn route_early(&self) {
-        let early = std::mem::take(&mut *locked(&self.early));
-        for (envelope, sender, until) in early.waiting {
-            self.route_until(envelope, sender, Some(until));
+    pub(super) fn route_held(&self) {
+        for held in self.held.take() {
+            self.route_until(held.envelope, held.sender, Some(held.until));
         }
     }
 
     /// Gives the messages that wait an outcome, because the node stops.
-    pub(super) fn abandon_early(&self) {
-        let early = std::mem::take(&mut *locked(&self.early));
-        for (_, sender, _) in early.waiting {
-            self.settle_here(sender, Outcome::Unreachable);
+    pub(super) fn abandon_held(&self) {
+        for held in self.held.take() {
+            self.settle_here(held.sender, Outcome::Unreachable);
         }
     }
 

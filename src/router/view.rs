@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use super::state::Router;
 use super::state::origin::Origin;
@@ -12,15 +11,11 @@ use crate::link::{Envelope, Link, Outcome, Request};
 use crate::ring::view::{Member, MemberState, View};
 use crate::util::lock::locked;
 
-/// Nodes that start together meet one after the other. If the first two took over all partitions at once, a third of them
-/// would soon move again, together with their clients.
-const FORMING: Duration = Duration::from_millis(250);
-
 impl Router {
     /// Starts a cluster with this node as its first member. [`Self::publish`] joins an existing cluster.
     pub fn join(&self) {
         self.updates.fetch_add(1, Ordering::AcqRel);
-        if !self.joined.swap(true, Ordering::AcqRel) {
+        if self.takeover.join() {
             self.update_shards(true);
         }
         self.updates.fetch_sub(1, Ordering::AcqRel);
@@ -37,10 +32,9 @@ impl Router {
         });
         self.updates.fetch_add(1, Ordering::AcqRel);
         self.topology.store(Arc::clone(&new));
-        let has_joined = new.view.accepted && !self.joined.swap(true, Ordering::AcqRel);
+        let has_joined = new.view.accepted && self.takeover.join();
         if has_joined {
-            *locked(&self.forming_until) = Some(self.clock.since_start() + FORMING);
-            self.has_met.store(false, Ordering::Relaxed);
+            self.takeover.defer_while_forming(self.clock.since_start());
         }
         let is_suspect = |member: &Member| member.state == MemberState::Suspect;
         let was_suspect = |member: &Member| old.view.member(&member.id).is_some_and(is_suspect);

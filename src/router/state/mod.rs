@@ -1,30 +1,38 @@
 //! The router's state. The modules here have the parts, and none of them knows [`Router`], which holds them together.
 
 pub(super) mod catch_ups;
+pub(super) mod fan_out_queue;
+pub(super) mod guests;
 pub(super) mod held;
 pub(super) mod join;
 pub(super) mod origin;
 pub(super) mod peer_link;
 pub(super) mod removal;
 pub(super) mod replies;
+pub(super) mod reports;
 pub(super) mod room_turns;
 pub(super) mod senders;
 pub(super) mod shard;
+pub(super) mod takeover;
 pub(super) mod topology;
 pub(super) mod user_work;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
-use std::time::{Duration, Instant};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::{Notify, Semaphore};
 
 use self::catch_ups::CatchUps;
-use self::held::Early;
+use self::fan_out_queue::FanOutQueue;
+use self::guests::GuestQueue;
+use self::held::HeldMessages;
 use self::origin::{Origin, Waiter};
-use self::shard::{LocalRooms, Locked, Shard};
+use self::reports::ReplicationReports;
+use self::shard::{Locked, Shard};
+use self::takeover::Takeover;
 use self::topology::Topology;
 use self::user_work::UserWork;
 use super::clock::{Clock, NodeClock};
@@ -33,27 +41,20 @@ use super::config::RouterConfig;
 use super::drain::Drain;
 use super::rights::RightsTimers;
 use super::service::ROOM_BYTES;
-use super::session::Session;
 use super::tickets::Tickets;
 use super::webhooks::Webhooks;
 use crate::auth::access::Answers;
 use crate::id::{Generation, NodeId, StreamKey};
-use crate::limits::rate::Used;
-use crate::limits::user_work::UserBudgets;
+use crate::link::Request;
 use crate::link::missed::Missed;
-use crate::link::{Request, SendQueues};
 use crate::membership::seeds::FailedSeeds;
 use crate::metrics::counters::{Counters, Timings};
 use crate::partition::{Owners, Partition, PartitionSet};
+use crate::ring::PartitionId;
 use crate::ring::view::View;
-use crate::ring::{Digest, PartitionId};
 use crate::store::{Budget, Evictor, Journal, Process};
-use crate::subscriptions::directory::Directory;
-use crate::subscriptions::roster::Rosters;
-use crate::subscriptions::watch::Watches;
 use crate::util::lock::locked;
 use crate::util::log_throttle::LogThrottle;
-use crate::util::map::{Map, Set};
 use crate::util::trace::TraceContext;
 
 #[derive(Debug)]
@@ -63,27 +64,20 @@ pub struct Router {
     pub(super) clock: NodeClock,
     pub(super) topology: ArcSwap<Topology>,
     pub(super) owners: Arc<Owners>,
-    pub(super) joined: AtomicBool,
     pub(super) shards: Box<[Locked]>,
     pub(super) budget: Arc<Budget>,
     pub(super) evictor: Mutex<Evictor>,
     /// `None` without `--data-dir`.
     pub(super) journal: Option<Arc<Journal>>,
     pub(super) writer_wakes: Notify,
-    /// This node may take over partitions. In a new cluster it may only after [`Self::forming_until`]. With a data directory,
-    /// it may only after there were enough members, because others may have newer copies than its disk.
-    pub(super) has_met: AtomicBool,
-    /// When this node has probably met all other nodes that started with it; `None` before it has met any.
-    pub(super) forming_until: Mutex<Option<Duration>>,
-    /// Number of under-replicated streams that each other node has reported last, and the ring for which it counted them.
-    pub(super) waiting: Mutex<BTreeMap<NodeId, (u64, Digest)>>,
-    /// The last report of this node's under-replicated streams, and its time.
-    pub(super) reported: Mutex<Option<((u64, Digest), Instant)>>,
+    pub(super) takeover: Takeover,
+    pub(super) reports: ReplicationReports,
+    pub(super) guests: GuestQueue,
+    pub(super) held: HeldMessages,
+    pub(super) fan_out_queue: FanOutQueue,
     pub(super) ticks: AtomicU32,
     /// Number of changes of the members or the ring that not all shards have applied yet.
     pub(super) updates: AtomicUsize,
-    /// Since the node joined, there was a moment with enough members and no under-replicated stream.
-    pub(super) taken_over: AtomicBool,
     pub(super) next_session: AtomicU64,
     pub(super) commands: Mutex<HashMap<CommandKey, Inlet>>,
     /// Signs the names of sessions without a WebSocket. Other nodes get it with their links.
@@ -95,9 +89,6 @@ pub struct Router {
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
     pub(crate) failed_seeds: Mutex<FailedSeeds>,
-    /// Guests, and when each is told to move, in this order.
-    pub(super) guests: Mutex<VecDeque<(Instant, Weak<Session>)>>,
-    pub(super) moves: Mutex<Used>,
     pub(super) draining: AtomicBool,
     pub(super) drain: OnceLock<Drain>,
     /// The network threads stand still.
@@ -106,16 +97,12 @@ pub struct Router {
     pub(super) backend_capacity: Arc<Semaphore>,
     /// Requests to repeat to lost members when they return.
     pub(super) missed: Mutex<Missed>,
-    pub(super) early: Mutex<Early>,
     /// Limits how often the log names a user who has filled the share of a node.
     pub(super) over_share: Mutex<LogThrottle>,
     /// Limits how often the log says that members of a room have missed messages.
     pub(super) gap_warnings: Mutex<LogThrottle>,
     pub(super) user_work: UserWork,
     pub(super) catch_ups: Mutex<CatchUps>,
-    /// Rooms with unfinished fan-out, each once.
-    pub(super) unfinished: Mutex<VecDeque<StreamKey>>,
-    pub(super) fan_out_wakes: Notify,
     pub(super) webhooks: Option<Arc<Webhooks>>,
     /// `None` if users need no authentication.
     pub(super) tickets: Option<Tickets>,
@@ -144,30 +131,21 @@ impl Router {
         let budget = Budget::new(streams.node_bytes_max, streams.shares.user_of_node);
         let (budget, owners) = (Arc::new(budget), Arc::new(Owners::new(partitions)));
         let shard = |index| {
-            Mutex::new(Shard {
-                directory: Directory::new(me.clone()),
-                streams: PartitionSet::new(process, (index, Self::SHARDS), &budget, partitions),
-                send_queues: SendQueues::default(),
-                rooms: LocalRooms::default(),
-                rosters: Rosters::default(),
-                watches: Watches::default(),
-                watchers: Set::default(),
-                hungry: Set::default(),
-                awaited: Map::default(),
-                copying: None,
-                notices: Vec::new(),
-                user_budgets: UserBudgets::default(),
-            })
+            let streams = PartitionSet::new(process, (index, Self::SHARDS), &budget, partitions);
+            Mutex::new(Shard::new(me.clone(), streams))
         };
         let clock = NodeClock::start(clock);
         Self {
             user_work: UserWork::new(&config.node, clock.clone()),
             catch_ups: Mutex::default(),
             gap_warnings: Mutex::default(),
-            moves: Mutex::default(),
+            takeover: Takeover::default(),
+            reports: ReplicationReports::default(),
+            guests: GuestQueue::new(config.node.rebalance_rate),
+            held: HeldMessages::new(config.node.limits.peer_window),
+            fan_out_queue: FanOutQueue::default(),
             config,
             clock,
-            joined: AtomicBool::new(false),
             topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
             shards: (0..Self::SHARDS).map(shard).collect(),
             owners,
@@ -175,14 +153,9 @@ impl Router {
             evictor: Mutex::default(),
             journal: None,
             writer_wakes: Notify::new(),
-            has_met: AtomicBool::new(true),
-            forming_until: Mutex::default(),
             me,
-            waiting: Mutex::default(),
             ticks: AtomicU32::new(0),
             updates: AtomicUsize::new(0),
-            reported: Mutex::default(),
-            taken_over: AtomicBool::new(false),
             next_session: AtomicU64::new(first_session),
             commands: Mutex::default(),
             session_signer: SessionSigner(rand::random()),
@@ -192,16 +165,12 @@ impl Router {
             counters: Arc::default(),
             timings: Timings::default(),
             failed_seeds: Mutex::default(),
-            guests: Mutex::default(),
             draining: AtomicBool::new(false),
             drain: OnceLock::new(),
             stalled: AtomicBool::new(false),
             backend_capacity: Arc::new(Semaphore::new(ROOM_BYTES)),
             missed: Mutex::default(),
-            early: Mutex::default(),
             over_share: Mutex::default(),
-            unfinished: Mutex::default(),
-            fan_out_wakes: Notify::new(),
             webhooks: None,
             tickets: None,
             said_shared_url: AtomicBool::new(false),
@@ -238,7 +207,7 @@ impl Router {
 
     /// Returns whether the node has joined or started a cluster.
     pub fn has_joined(&self) -> bool {
-        self.joined.load(Ordering::Acquire)
+        self.takeover.has_joined()
     }
 
     /// Returns whether the node is shutting down and accepts no new sessions.

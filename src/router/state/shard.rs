@@ -55,6 +55,24 @@ pub struct Shard {
 }
 
 impl Shard {
+    /// Creates a shard of the node `me` without readers.
+    pub fn new(me: NodeId, streams: PartitionSet<Waiter>) -> Self {
+        Self {
+            directory: Directory::new(me),
+            streams,
+            send_queues: SendQueues::default(),
+            rooms: LocalRooms::default(),
+            rosters: Rosters::default(),
+            watches: Watches::default(),
+            watchers: Set::default(),
+            hungry: Set::default(),
+            awaited: Map::default(),
+            copying: None,
+            notices: Vec::new(),
+            user_budgets: UserBudgets::default(),
+        }
+    }
+
     /// Keeps undelivered messages of a room that has lost a subscriber, because its node may register it again.
     pub fn await_members(&mut self, now: Duration, room: StreamKey) {
         self.hungry.insert(room.clone());

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::{doubtful, session, view};
 use crate::error::CloseCode;
 use crate::id::{NodeId, UserId};
-use crate::router::readers::GUEST_TIME;
+use crate::router::state::guests::GUEST_TIME;
 use crate::router::{Router, Session};
 use crate::util::lock::locked;
 
@@ -90,7 +90,7 @@ fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
         *locked(&clock.1) += GUEST_TIME;
         router.tick();
         assert_eq!(!is_leaving(&router, &guest), stays, "shared: {shared}");
-        assert!(locked(&router.guests).is_empty());
+        assert!(router.guests.is_empty());
     }
 }
 

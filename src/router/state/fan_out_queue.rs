@@ -1,0 +1,33 @@
+//! Rooms that wait for their next turn of fan-out.
+
+use std::collections::VecDeque;
+use std::sync::Mutex;
+
+use tokio::sync::Notify;
+
+use crate::id::StreamKey;
+use crate::util::lock::locked;
+
+/// Rooms whose members have not got all messages yet. Each room is here at most once, which bounds the queue.
+#[derive(Debug, Default)]
+pub struct FanOutQueue {
+    rooms: Mutex<VecDeque<StreamKey>>,
+    pushed: Notify,
+}
+
+impl FanOutQueue {
+    pub fn push(&self, room: StreamKey) {
+        locked(&self.rooms).push_back(room);
+        self.pushed.notify_one();
+    }
+
+    /// Takes the room that has waited longest.
+    pub fn pop(&self) -> Option<StreamKey> {
+        locked(&self.rooms).pop_front()
+    }
+
+    /// Waits until a room was pushed since the last wait.
+    pub async fn wait(&self) {
+        self.pushed.notified().await;
+    }
+}
