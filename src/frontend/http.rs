@@ -331,10 +331,10 @@ impl Admitted {
         }
         let principal = self.principal(&head.headers, query)?;
         let router = &self.server.router;
-        let topology = router.topology();
+        let (topology, redirects) = (router.topology(), router.redirects());
         let owner = topology.destination(principal.user.as_str());
         // If the client has used the owner's URL, a load balancer has sent it here. A redirect to the same URL could
-        // reach any node. `redirects_to` covers this when all members share a URL, but not while the URL changes.
+        // reach any node. `may_lead_to` covers this when all members share a URL, but not while the URL changes.
         let urls = owner.zip(handshake::host(&head.headers));
         let may_move = mode != RedirectMode::Never
             && !urls.is_some_and(|(owner, host)| address::is_reached_by(&owner.url, host));
@@ -342,9 +342,10 @@ impl Admitted {
         if may_redirect
             && may_move
             && let Some(owner) = owner
-            && router.redirects_to(&owner.id)
+            && redirects.may_lead_to(&topology.view, &owner.id)
             && topology.is_reachable(&owner.id)
-            && let Some(url) = router.onward_url(&principal, owner, &Query::onward(raw_query), 0)
+            && let Some(url) =
+                redirects.onward_url(&topology, &principal, owner, &Query::onward(raw_query), 0)
         {
             router.counters().redirects.add();
             let node = owner.id.clone();
@@ -383,7 +384,9 @@ impl Admitted {
                 return Ok(Principal::believed(query.user.clone().ok_or(NO_USER)?));
             };
             if let Some(ticket) = &query.ticket {
-                let redeemed = router.redeem_ticket(ticket.reveal());
+                let redeemed = router
+                    .redirects()
+                    .redeem_ticket(&router.topology(), ticket.reveal());
                 return redeemed.map_err(|error| error.to_string());
             }
             let token = handshake::token(headers, query.token.as_ref())?.ok_or(NO_TOKEN)?;
@@ -436,7 +439,7 @@ impl Admitted {
         query.ticket = None;
         let principal = self.principal(&head.headers, &query)?;
         let user = &principal.user;
-        let topology = router.topology();
+        let (topology, redirects) = (router.topology(), router.redirects());
         let view = &topology.view;
         let owner = topology.destination(user.as_str()).or_else(|| view.me());
         let Some(owner) = owner.filter(|_| router.has_joined()) else {
@@ -445,9 +448,10 @@ impl Admitted {
         // Without a ticket the client stays at the node that it connects to.
         let has_url = principal.fits_into_ticket()
             && (config.redirect == Redirect::Auto || config.advertise_url.is_some());
-        let entrance = router.entrance_to(owner, view).filter(|_| has_url);
+        let entrance = redirects.entrance_to(owner, view).filter(|_| has_url);
         let url = entrance.map(|member| {
-            let url = router.onward_url(&principal, member, &Query::onward(raw_query), 0);
+            let url =
+                redirects.onward_url(&topology, &principal, member, &Query::onward(raw_query), 0);
             url.ok_or_else(|| Rejection::new(503, NO_TICKET))
         });
         let digest = view.ring.digest.to_string();

@@ -263,15 +263,13 @@ impl Node {
         let ready = Ready::new(&config, client, peer, admin);
 
         let membership = membership(&config, &ready, generation);
-        let settings = RouterConfig::new(&config, Arc::clone(&trust.access));
+        let mut settings = RouterConfig::new(&config, Arc::clone(&trust.access));
+        settings.ticket_key = trust.tokens.is_some().then(|| TicketKey(rand::random()));
         // Session ids start at a random number, so that they do not reveal the load.
         let first_session = rand::random_range(0..1 << 48);
         let clock = Arc::new(SystemClock);
-        let mut router = Router::new(membership.view(), settings, first_session, clock)
+        let router = Router::new(membership.view(), settings, first_session, clock)
             .with_webhooks(webhook.as_ref().map(|it| Arc::clone(&it.webhooks)));
-        if trust.tokens.is_some() {
-            router = router.with_tickets(TicketKey(rand::random()));
-        }
         let (router, journal_writer) = storage::open(router, &config)?;
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {

@@ -244,7 +244,7 @@ pub(super) fn answer(
     });
     spawner.spawn(Arc::clone(&link).run(requests));
     let mut answer = Response::new(link.into_replies());
-    if let Some(key) = gate.router.ticket_key() {
+    if let Some(key) = gate.router.redirects().ticket_key() {
         insert(answer.metadata_mut(), TICKET_KEY, &key.0);
     }
     let signer = &gate.router.session_signer;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 
 use crate::auth::access::{Access, WhenFull};
+use crate::auth::login::TicketKey;
 use crate::config::{Config, millis};
 use crate::partition::PartitionConfig;
 use crate::store::StreamLimits;
@@ -21,6 +22,8 @@ pub struct RouterConfig {
     pub fan_out_work: usize,
     /// Access rules and options of single rooms. They can change while the node runs.
     pub access: Arc<ArcSwap<Access>>,
+    /// The random key of tickets for this node. `None` if users need no authentication.
+    pub ticket_key: Option<TicketKey>,
 }
 
 /// With so many queued bytes, a session gets no earlier messages of rooms until its client has read more. With half of
@@ -64,6 +67,7 @@ impl RouterConfig {
             streams,
             fan_out_work: FAN_OUT_WORK,
             access,
+            ticket_key: None,
         }
     }
 }

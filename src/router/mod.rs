@@ -38,7 +38,6 @@ mod settle;
 mod shard_lock;
 mod state;
 mod tick;
-mod tickets;
 mod transient;
 mod view;
 mod webhooks;

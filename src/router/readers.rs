@@ -301,7 +301,10 @@ impl Router {
         let (principal, onward) = (session.principal(), &*session.onward);
         let topology = self.topology.load();
         let owner = topology.destination(session.user().as_str());
-        let url = owner.and_then(|owner| self.onward_url(&principal, owner, onward, after_ms));
+        let url = owner.and_then(|owner| {
+            self.redirects
+                .onward_url(&topology, &principal, owner, onward, after_ms)
+        });
         url.is_some_and(|url| {
             self.counters.moves.add();
             session.tell(&Reply::Redirect {

@@ -11,7 +11,9 @@ impl Router {
         let topology = self.topology.load();
         while let Some(session) = self.guests.pop_due(now) {
             let owner = topology.destination(session.user().as_str());
-            let Some(owner) = owner.filter(|owner| self.redirects_to(&owner.id)) else {
+            let Some(owner) =
+                owner.filter(|owner| self.redirects.may_lead_to(&topology.view, &owner.id))
+            else {
                 // The session is at home again, or stays a guest.
                 continue;
             };
@@ -31,7 +33,8 @@ impl Router {
         let (inbox, id) = (&session.inbox, session.id());
         self.with_shard(inbox, |shard, ctx, topology| {
             let leads_there = topology.destination(inbox.as_str()).is_some_and(|owner| {
-                self.redirects_to(&owner.id) && topology.is_reachable(&owner.id)
+                self.redirects.may_lead_to(&topology.view, &owner.id)
+                    && topology.is_reachable(&owner.id)
             });
             let reader = shard.directory.reader_mut(inbox, id);
             let Some(reader) = reader.filter(|_| leads_there && can_be_told(session)) else {

@@ -48,7 +48,7 @@ impl Router {
             self.update_shards(true);
         }
         self.updates.fetch_sub(1, Ordering::AcqRel);
-        self.note_shared_url(&new);
+        self.redirects.note_shared_url(&new.view);
         for link in old.links() {
             let kept = new.link(link.node());
             if kept.is_none() {

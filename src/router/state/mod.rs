@@ -7,6 +7,7 @@ pub(super) mod held;
 pub(super) mod join;
 pub(super) mod origin;
 pub(super) mod peer_link;
+pub(super) mod redirects;
 pub(super) mod removal;
 pub(super) mod replies;
 pub(super) mod reports;
@@ -30,6 +31,7 @@ use self::fan_out_queue::FanOutQueue;
 use self::guests::GuestQueue;
 use self::held::HeldMessages;
 use self::origin::{Origin, Waiter};
+use self::redirects::Redirects;
 use self::reports::ReplicationReports;
 use self::shard::{Locked, Shard};
 use self::takeover::Takeover;
@@ -41,7 +43,6 @@ use super::config::RouterConfig;
 use super::drain::Drain;
 use super::rights::RightsTimers;
 use super::service::ROOM_BYTES;
-use super::tickets::Tickets;
 use super::webhooks::Webhooks;
 use crate::auth::access::Answers;
 use crate::id::{Generation, NodeId, StreamKey};
@@ -75,6 +76,7 @@ pub struct Router {
     pub(super) guests: GuestQueue,
     pub(super) held: HeldMessages,
     pub(super) fan_out_queue: FanOutQueue,
+    pub(super) redirects: Redirects,
     pub(super) ticks: AtomicU32,
     /// Number of changes of the members or the ring that not all shards have applied yet.
     pub(super) updates: AtomicUsize,
@@ -104,10 +106,6 @@ pub struct Router {
     pub(super) user_work: UserWork,
     pub(super) catch_ups: Mutex<CatchUps>,
     pub(super) webhooks: Option<Arc<Webhooks>>,
-    /// `None` if users need no authentication.
-    pub(super) tickets: Option<Tickets>,
-    /// The log already has the line that other members have this node's URL.
-    pub(super) said_shared_url: AtomicBool,
     /// Number of keys, secrets and certificates in use whose newer files are invalid.
     pub(super) stale_keys: AtomicU64,
 }
@@ -144,6 +142,11 @@ impl Router {
             guests: GuestQueue::new(config.node.rebalance_rate),
             held: HeldMessages::new(config.node.limits.peer_window),
             fan_out_queue: FanOutQueue::default(),
+            redirects: Redirects::new(
+                config.node.redirect,
+                config.ticket_key.clone(),
+                clock.clone(),
+            ),
             config,
             clock,
             topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
@@ -172,8 +175,6 @@ impl Router {
             missed: Mutex::default(),
             over_share: Mutex::default(),
             webhooks: None,
-            tickets: None,
-            said_shared_url: AtomicBool::new(false),
             stale_keys: AtomicU64::new(0),
         }
     }
@@ -199,6 +200,10 @@ impl Router {
 
     pub fn topology(&self) -> Guard<Arc<Topology>> {
         self.topology.load()
+    }
+
+    pub(crate) fn redirects(&self) -> &Redirects {
+        &self.redirects
     }
 
     pub(crate) fn counters(&self) -> &Arc<Counters> {
