@@ -6,11 +6,12 @@ use std::fmt::{Display, Write as _};
 use std::fs;
 use std::time::Duration;
 
+use crate::metrics::gauges::Gauges;
 use crate::ring::view::{Member, MemberState};
 use crate::router::{BOUNDS, Durations, Router};
 use crate::runtime::log_queue::dropped_lines;
 
-pub(super) fn render(router: &Router) -> String {
+pub(super) fn render(router: &Router, gauges: &Gauges) -> String {
     let mut text = Exposition::default();
     let (info, version) = ("ringpost_build_info", env!("CARGO_PKG_VERSION"));
     text.family("gauge", info, "The version that runs.");
@@ -27,7 +28,7 @@ pub(super) fn render(router: &Router) -> String {
         dropped_lines(),
     );
     durations(&mut text, router);
-    streams_and_sessions(&mut text, router);
+    streams_and_sessions(&mut text, router, gauges);
     cluster(&mut text, router);
     process(&mut text, router.generation().0);
     text.0
@@ -53,7 +54,7 @@ fn durations(text: &mut Exposition, router: &Router) {
     text.histogram("ringpost_replication_seconds", help, &[("", &copies)]);
 }
 
-fn streams_and_sessions(text: &mut Exposition, router: &Router) {
+fn streams_and_sessions(text: &mut Exposition, router: &Router, gauges: &Gauges) {
     let (sessions, guests) = router.counts();
     text.gauge("sessions", "Sessions on this node.", sessions);
     let help = "Sessions on other nodes of users that this node owns.";
@@ -75,7 +76,7 @@ fn streams_and_sessions(text: &mut Exposition, router: &Router) {
     let help = "Messages to be kept, from senders at this node, that have no receipt yet.";
     text.gauge("messages_pending", help, router.unresolved());
     let help = "Keys, secrets and certificates in use whose files have changed and are invalid.";
-    text.gauge("key_files_unusable", help, router.stale_keys());
+    text.gauge("key_files_unusable", help, gauges.key_files_unusable.get());
     let help = "Webhook events that the receiver does not have yet.";
     text.gauge("webhook_queued", help, router.webhooks_queued());
 }

@@ -31,6 +31,7 @@ use crate::credentials::{ApiKeys, Reloaded, ServerTls, speaks_plain_http};
 use crate::error::ErrorCode;
 use crate::id::StreamKey::{self, Inbox, Room};
 use crate::link::Removal;
+use crate::metrics::gauges::Gauges;
 use crate::net::accept::accept_all;
 use crate::net::strangers::Strangers;
 use crate::net::tls::Socket;
@@ -60,6 +61,7 @@ const CONNECTIONS_MAX: usize = 1024;
 
 pub(crate) struct Admin {
     pub router: Arc<Router>,
+    pub gauges: Arc<Gauges>,
     /// Keys of backends; `None`: every request is accepted.
     pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
     /// `None`: plain HTTP.
@@ -263,7 +265,11 @@ impl Admin {
             },
             "/metrics" => {
                 let kind = "text/plain; version=0.0.4; charset=utf-8";
-                respond(200, kind, metrics::render(&self.router).into())
+                respond(
+                    200,
+                    kind,
+                    metrics::render(&self.router, &self.gauges).into(),
+                )
             }
             "/v1/cluster" => json(200, self.cluster()),
             "/v1/send" => self.send(&request, &mut body).await?,

@@ -12,7 +12,8 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::{ConfigError, read_file};
-use crate::router::Router;
+use crate::metrics::gauges::Gauges;
+use crate::router::Counters;
 use crate::runtime::supervisor::propagate_panic;
 
 /// The setting with the rules for clients. When they change, the rights of all sessions are checked again.
@@ -88,15 +89,28 @@ impl Files {
     }
 
     /// Reads the files again whenever they change. A file that cannot be read for long delays no others.
-    /// A change of `reloads` makes it look at once.
-    pub async fn follow(self, router: Arc<Router>, reloads: watch::Receiver<()>) {
-        let all = self.0.into_iter();
-        join_all(all.map(|files| files.follow(Arc::clone(&router), reloads.clone()))).await;
+    /// A change of `reloads` makes it look at once. `on_new_rules` runs each time that new access rules are in use.
+    pub async fn follow<F: Future<Output = ()>>(
+        self,
+        counters: &Arc<Counters>,
+        gauges: &Arc<Gauges>,
+        reloads: watch::Receiver<()>,
+        on_new_rules: impl Fn() -> F,
+    ) {
+        let follow =
+            |files: Followed| files.follow(counters, gauges, reloads.clone(), &on_new_rules);
+        join_all(self.0.into_iter().map(follow)).await;
     }
 }
 
 impl Followed {
-    async fn follow(mut self, router: Arc<Router>, mut reloads: watch::Receiver<()>) {
+    async fn follow<F: Future<Output = ()>>(
+        mut self,
+        counters: &Arc<Counters>,
+        gauges: &Arc<Gauges>,
+        mut reloads: watch::Receiver<()>,
+        on_new_rules: &impl Fn() -> F,
+    ) {
         let are_rules = self.seen.iter().any(|file| file.key == RULES);
         let mut ticks = tokio::time::interval(Duration::from_secs(2));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -105,9 +119,9 @@ impl Followed {
                 _ = ticks.tick() => false,
                 Ok(()) = reloads.changed() => true,
             };
-            let counted = Arc::clone(&router);
+            let (counters, gauges) = (Arc::clone(counters), Arc::clone(gauges));
             let checked = tokio::task::spawn_blocking(move || {
-                let is_renewed = self.check(&counted, is_requested);
+                let is_renewed = self.check(&counters, &gauges, is_requested);
                 (self, is_renewed)
             });
             let Ok((files, is_renewed)) = propagate_panic(checked.await) else {
@@ -115,7 +129,7 @@ impl Followed {
             };
             self = files;
             if is_renewed && are_rules {
-                router.rules_changed().await;
+                on_new_rules().await;
             }
         }
     }
@@ -123,7 +137,7 @@ impl Followed {
     /// Makes a new value if the files have changed. Returns whether it is in use. If a file is unreadable or invalid, the
     /// error is logged and counted, the old value stays, and counts as stale until the files are valid again.
     /// If an operator has requested the check, an error is logged again.
-    fn check(&mut self, router: &Router, is_requested: bool) -> bool {
+    fn check(&mut self, counters: &Counters, gauges: &Gauges, is_requested: bool) -> bool {
         let read = self.seen.iter().map(|it| File::read((it.key, &it.path)));
         let read: Vec<_> = read.collect();
         if read == self.seen && !(is_requested && self.is_stale) {
@@ -132,12 +146,12 @@ impl Followed {
         self.seen = read;
         let renewed = (self.renew)(&self.seen);
         let was_stale = std::mem::replace(&mut self.is_stale, renewed.is_err());
-        router.count_stale_keys(was_stale, self.is_stale);
+        (gauges.key_files_unusable).replace(was_stale.into(), self.is_stale.into());
         if let Err(error) = &renewed {
-            router.counters().key_reload_errors.add();
+            counters.key_reload_errors.add();
             tracing::error!(%error, "a changed file cannot be used; its old content stays in use");
         } else {
-            router.counters().key_reloads.add();
+            counters.key_reloads.add();
             let files = self.seen.iter().map(|file| &file.path);
             tracing::info!(files = ?files.collect::<Vec<_>>(), "changed files are in use");
         }
@@ -172,6 +186,36 @@ mod tests {
     use super::*;
 
     const SECRET: &str = "0123456789abcdef0123456789abcdef";
+
+    #[test]
+    fn keys_count_as_stale_until_they_are_loaded_again() {
+        let directory = std::env::temp_dir().join(format!("ringpost-stale-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let (paths, mut files) = (
+            ["a", "b"].map(|name| directory.join(name)),
+            Files::default(),
+        );
+        for path in &paths {
+            std::fs::write(path, SECRET).unwrap();
+            let count = |file: &[u8]| secrets(file, "secret", 32).map(|all| all.len());
+            (files.load([("secret", path)], move |files| files[0].parse(count))).unwrap();
+        }
+        let (counters, gauges) = (Counters::default(), Gauges::default());
+        let steps = [
+            (0, SECRET),
+            (0, "short"),
+            (0, "other"),
+            (1, "short"),
+            (0, SECRET),
+        ];
+        let stale = steps.map(|(file, content)| {
+            std::fs::write(&paths[file], content).unwrap();
+            files.0[file].check(&counters, &gauges, false);
+            gauges.key_files_unusable.get()
+        });
+        std::fs::remove_dir_all(directory).unwrap();
+        assert_eq!(stale, [0, 1, 1, 2, 1]);
+    }
 
     #[test]
     fn each_line_is_a_secret_with_a_minimum_length() {

@@ -30,9 +30,8 @@ use crate::backend::access::AccessBackend;
 use crate::backend::leases;
 use crate::backend::webhook::Webhook;
 use crate::config::{Config, ConfigError};
-use crate::credentials::Trust;
+use crate::credentials::{self, Trust};
 use crate::error::RunError;
-use crate::events::LANES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::{Generation, NodeId};
 use crate::limits::admission::Admission;
@@ -40,14 +39,15 @@ use crate::limits::rate::Rate;
 use crate::limits::work;
 use crate::link::wire::GossipCodec;
 use crate::membership::{Identity, Input, Membership};
-use crate::peer::{Command, Driver, Gate};
+use crate::metrics::gauges::Gauges;
+use crate::peer::{self, Command, Driver, Gate};
 use crate::ring::view::{Member, MemberState, View};
 use crate::router::{Clock as _, Router, RouterConfig, SystemClock, TICK};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
-use crate::{credentials, frontend, peer, storage};
+use crate::{frontend, storage};
 
 /// After this time without an answer from a seed, a node forms a cluster of its own.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
@@ -189,6 +189,7 @@ pub struct Node {
     _end: DropGuard,
     tasks: Tasks,
     supervisor: Arc<Supervisor>,
+    gauges: Arc<Gauges>,
     /// Each change makes the node read its files.
     reloads: watch::Sender<()>,
     ready: Ready,
@@ -263,6 +264,7 @@ impl Node {
         let ready = Ready::new(&config, client, peer, admin);
 
         let membership = membership(&config, &ready, generation);
+        let gauges = Arc::<Gauges>::default();
         let mut settings = RouterConfig::new(&config, Arc::clone(&trust.access));
         settings.ticket_key = trust.tokens.is_some().then(|| TicketKey(rand::random()));
         // Session ids start at a random number, so that they do not reveal the load.
@@ -295,6 +297,7 @@ impl Node {
             ended: driver.ended.subscribe(),
             written: CancellationToken::new(),
             supervisor,
+            gauges,
             reloads: watch::Sender::default(),
             tasks,
         };
@@ -306,6 +309,7 @@ impl Node {
         node.serve_peers(peers, gate, driver);
         let admin = Admin {
             router: Arc::clone(router),
+            gauges: Arc::clone(&node.gauges),
             api_keys: trust.api_keys,
             tls: trust.admin_tls,
             message_bytes_max: config.limits.message_bytes_max,
@@ -361,8 +365,12 @@ impl Node {
         if let Err(error) = credentials::check_certificates(&router.config.node) {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
         }
-        let following = files.follow(Arc::clone(router), self.reloads.subscribe());
-        tasks.spawn_essential("files", following);
+        let (sessions, gauges) = (Arc::clone(router), Arc::clone(&self.gauges));
+        let reloads = self.reloads.subscribe();
+        tasks.spawn_essential("files", async move {
+            let on_new_rules = || sessions.rules_changed();
+            (files.follow(sessions.counters(), &gauges, reloads, on_new_rules)).await;
+        });
         let enforcing = leases::enforce(Arc::clone(router), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         if let Some(webhook) = webhook {

@@ -106,8 +106,6 @@ pub struct Router {
     pub(super) user_work: UserWork,
     pub(super) catch_ups: Mutex<CatchUps>,
     pub(super) webhooks: Option<Arc<Webhooks>>,
-    /// Number of keys, secrets and certificates in use whose newer files are invalid.
-    pub(super) stale_keys: AtomicU64,
 }
 
 impl Router {
@@ -175,7 +173,6 @@ impl Router {
             missed: Mutex::default(),
             over_share: Mutex::default(),
             webhooks: None,
-            stale_keys: AtomicU64::new(0),
         }
     }
 
@@ -243,16 +240,6 @@ impl Router {
 
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         self.owners.partitions.all()
-    }
-
-    pub(crate) fn stale_keys(&self) -> u64 {
-        self.stale_keys.load(Ordering::Relaxed)
-    }
-
-    /// Updates the number of stale keys after one key changed its state.
-    pub(crate) fn count_stale_keys(&self, was_stale: bool, is_stale: bool) {
-        let change = u64::from(is_stale).wrapping_sub(u64::from(was_stale));
-        self.stale_keys.fetch_add(change, Ordering::Relaxed);
     }
 
     pub(super) fn shard(&self, key: &StreamKey) -> MutexGuard<'_, Shard> {

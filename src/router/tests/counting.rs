@@ -251,23 +251,6 @@ fn a_suspicion_counts_again_only_after_the_member_was_alive() {
     assert_eq!(states.map(publish), [0, 1, 1, 1, 2, 2]);
 }
 
-#[test]
-fn keys_count_as_stale_until_they_are_loaded_again() {
-    let (router, _) = doubtful();
-    let steps = [
-        (false, false),
-        (false, true),
-        (true, true),
-        (false, true),
-        (true, false),
-    ];
-    let told = steps.map(|(was, is)| {
-        router.count_stale_keys(was, is);
-        router.stale_keys()
-    });
-    assert_eq!(told, [0, 1, 1, 2, 1]);
-}
-
 fn sources(folder: &File, all: &mut String) {
     for entry in fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();

@@ -1,0 +1,27 @@
+//! Gauges that their owners keep up to date. The others are read from the router at each scrape.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// The gauges of one node.
+#[derive(Debug, Default)]
+pub(crate) struct Gauges {
+    /// Keys, secrets and certificates in use whose files have changed and are invalid.
+    pub key_files_unusable: Gauge,
+    /// Webhook events that the receiver does not have yet.
+    pub webhook_queued: Gauge,
+}
+
+/// A sum of parts that change independently.
+#[derive(Debug, Default)]
+pub(crate) struct Gauge(AtomicUsize);
+
+impl Gauge {
+    /// Records that one part has changed from `before` to `after`.
+    pub fn replace(&self, before: usize, after: usize) {
+        (self.0).fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+}
