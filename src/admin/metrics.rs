@@ -78,7 +78,7 @@ fn streams_and_sessions(text: &mut Exposition, router: &Router, gauges: &Gauges)
     let help = "Keys, secrets and certificates in use whose files have changed and are invalid.";
     text.gauge("key_files_unusable", help, gauges.key_files_unusable.get());
     let help = "Webhook events that the receiver does not have yet.";
-    text.gauge("webhook_queued", help, router.webhooks_queued());
+    text.gauge("webhook_queued", help, gauges.webhook_queued.get());
 }
 
 fn cluster(text: &mut Exposition, router: &Router) {

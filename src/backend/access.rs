@@ -3,8 +3,9 @@
 //! [`crate::auth::access`] builds the questions and remembers answers.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,13 +15,13 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
 use super::signed::{Connection, Receiver, read};
-use crate::auth::access::{Answer, Answered, Lease, Question};
+use crate::auth::access::{Answer, Answered, Answers, Lease, Question};
 use crate::config::Config;
 use crate::credentials::Trust;
 use crate::error::{ErrorCode, Refusal};
 use crate::handler::Body;
 use crate::id::UserId;
-use crate::router::{Counters, Router};
+use crate::router::{AccessCache, Counters};
 use crate::util::lock::locked;
 use crate::util::log_throttle::LogThrottle;
 
@@ -58,7 +59,10 @@ enum BackendError {
     InvalidResult,
 }
 
+/// The backend at `--access-url`: its cached answers, the connections to it, and the limits for requests.
 pub(crate) struct AccessBackend {
+    answers: Mutex<Answers>,
+    counters: Arc<Counters>,
     receiver: Receiver,
     timeout: Duration,
     turns: Semaphore,
@@ -75,9 +79,11 @@ pub(crate) struct AccessBackend {
 
 impl AccessBackend {
     /// Creates the configured backend, or returns `None` without `--access-url`.
-    pub fn new(config: &Config, trust: &Trust) -> Option<Self> {
+    pub fn new(config: &Config, trust: &Trust, counters: &Arc<Counters>) -> Option<Self> {
         let url = config.access.url.as_ref()?;
         Some(Self {
+            answers: Mutex::default(),
+            counters: Arc::clone(counters),
             receiver: Receiver::new(url, trust),
             timeout: config.access.timeout,
             turns: Semaphore::new(UNDER_WAY_MAX),
@@ -98,15 +104,15 @@ impl AccessBackend {
 
     /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
     /// or gives no valid answer in time.
-    pub async fn ask(&self, question: &Question, router: &Router) -> Result<Lease, Refusal> {
+    pub async fn ask(&self, question: &Question) -> Result<Lease, Refusal> {
         let answered = async {
-            if let Some(cached) = router.with_answers(|all, now| all.get(now, question)) {
+            if let Some(cached) = self.cached(question, Instant::now().into()) {
                 return Ok(cached);
             }
             let _turn = self.client_turn(&question.user, &self.turns).await?;
-            self.answer(question, router).await
+            self.answer(question).await
         };
-        self.lease(question, answered.await, router)
+        self.lease(question, answered.await)
     }
 
     /// Waits for a turn to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
@@ -121,30 +127,28 @@ impl AccessBackend {
     }
 
     /// Returns the result of a renewal from the cache, unless that answer is due for a renewal itself.
-    pub fn fresh(&self, question: &Question, router: &Router) -> Option<Result<Lease, Refusal>> {
-        let fresh =
-            router.with_answers(|all, now| all.get(now, question).filter(|it| it.is_fresh(now)));
-        fresh.map(|cached| self.lease(question, Ok(cached), router))
+    pub fn fresh(&self, question: &Question) -> Option<Result<Lease, Refusal>> {
+        let now = Instant::now().into();
+        let fresh = self.cached(question, now).filter(|it| it.is_fresh(now));
+        fresh.map(|cached| self.lease(question, Ok(cached)))
     }
 
     /// Like [`Self::ask`], but always asks the backend.
-    pub async fn renew(
-        &self,
-        question: &Question,
-        _turn: Turn<'_>,
-        router: &Router,
-    ) -> Result<Lease, Refusal> {
-        self.lease(question, self.answer(question, router).await, router)
+    pub async fn renew(&self, question: &Question, _turn: Turn<'_>) -> Result<Lease, Refusal> {
+        self.lease(question, self.answer(question).await)
+    }
+
+    fn cached(&self, question: &Question, now: std::time::Instant) -> Option<Answered> {
+        locked(&self.answers).get(now, question)
     }
 
     fn lease(
         &self,
         question: &Question,
         answered: Result<Answered, BackendError>,
-        router: &Router,
     ) -> Result<Lease, Refusal> {
         let answered = answered.map_err(|reason| {
-            self.complain(&reason, router.counters());
+            self.complain(&reason);
             question.unanswered()
         })?;
         let lease = answered.lease(Instant::now().into());
@@ -152,10 +156,10 @@ impl AccessBackend {
     }
 
     /// Passes a client's call on to the backend. Returns the result, a JSON value.
-    pub async fn call(&self, question: &Question, counters: &Counters) -> Result<Body, Refusal> {
+    pub async fn call(&self, question: &Question) -> Result<Body, Refusal> {
         let turn = self.client_turn(&question.user, &self.calls).await;
         let _turn = turn.map_err(|reason| {
-            self.complain(&reason, counters);
+            self.complain(&reason);
             let message = "too many calls wait for the backend; this one was not sent";
             Refusal::new(ErrorCode::Unreachable, message)
         })?;
@@ -173,21 +177,21 @@ impl AccessBackend {
             called.ok_or(BackendError::InvalidResult)
         });
         called.unwrap_or_else(|reason| {
-            self.complain(&reason, counters);
+            self.complain(&reason);
             let message = "the backend gave no valid answer; it may have carried out the call";
             Err(Refusal::new(ErrorCode::Unknown, message))
         })
     }
 
-    fn complain(&self, reason: &BackendError, counters: &Counters) {
-        counters.access_unanswered.add();
+    fn complain(&self, reason: &BackendError) {
+        self.counters.access_unanswered.add();
         if let Some(times) = locked(&self.complaints).allow() {
             tracing::warn!(%reason, times, "the backend at --access-url gives no answer");
         }
     }
 
     /// Asks the backend, and caches its answer. The caller has a turn.
-    async fn answer(&self, question: &Question, router: &Router) -> Result<Answered, BackendError> {
+    async fn answer(&self, question: &Question) -> Result<Answered, BackendError> {
         let asked_at = Instant::now().into();
         let body = self.post(question, true).await?;
         let answer: Result<Answer, _> = serde_json::from_slice(&body);
@@ -196,7 +200,7 @@ impl AccessBackend {
             asked_at,
             answered_at: Instant::now().into(),
         };
-        router.with_answers(|all, _| all.keep(question, answered));
+        locked(&self.answers).keep(question, answered);
         Ok(answered)
     }
 
@@ -250,5 +254,19 @@ impl AccessBackend {
             return Err(BackendError::Status(status));
         }
         Ok(body)
+    }
+}
+
+impl AccessCache for AccessBackend {
+    fn forget(&self, user: &UserId) {
+        let mut answers = locked(&self.answers);
+        answers.forget(Instant::now().into(), user);
+    }
+}
+
+impl fmt::Debug for AccessBackend {
+    /// Shows neither the secret nor the answers.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AccessBackend").finish_non_exhaustive()
     }
 }

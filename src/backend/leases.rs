@@ -72,9 +72,9 @@ async fn renew_one(
     let mut turn = None;
     // The question is built again after the wait: the claims may change meanwhile, and a copy of them takes memory.
     while let Some(renewal) = router.begin_renewal(session, leased) {
-        let answer = match (backend.fresh(&renewal.question, router), turn) {
+        let answer = match (backend.fresh(&renewal.question), turn) {
             (Some(cached), _) => cached,
-            (None, Some(turn)) => backend.renew(&renewal.question, turn, router).await,
+            (None, Some(turn)) => backend.renew(&renewal.question, turn).await,
             (None, None) => {
                 drop(renewal);
                 turn = Some(backend.renewal_turn(session.user(), lease).await);

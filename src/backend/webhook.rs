@@ -2,28 +2,59 @@
 //!
 //! [`crate::events`] decides about events, retries and answers.
 
-use std::sync::Arc;
+use std::fmt;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use bytes::Bytes;
 use hyper::header;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::timeout_at;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::signed::{Receiver, read};
-use crate::config::Config;
+use crate::config::{Config, WebhookConfig, WebhookEvent};
 use crate::credentials::Trust;
-use crate::events::{LANES, LaneConfig, Verdict};
-use crate::id::Generation;
-use crate::router::{Router, Webhooks};
+use crate::events::{Event, Health, LANES, Lane, LaneConfig, Next, Pushed, Verdict, What, body};
+use crate::id::{Generation, NodeId, UserId};
+use crate::metrics::gauges::Gauges;
+use crate::router::{Clock as _, Counters, EventSink, SystemClock};
+use crate::runtime::tasks::wait_until;
+use crate::util::lock::locked;
+use crate::util::log_throttle::LogThrottle;
 
-/// The webhooks of a node before their start.
-pub(crate) struct Webhook {
+/// The events of a node that the receiver has not accepted yet.
+pub(crate) struct Webhooks {
     receiver: Receiver,
-    pub webhooks: Arc<Webhooks>,
+    config: WebhookConfig,
+    node: NodeId,
+    generation: Generation,
+    next_number: AtomicU64,
+    lanes: Vec<Slot>,
+    /// Locked after a lane.
+    health: Mutex<Health>,
+    counters: Arc<Counters>,
+    gauges: Arc<Gauges>,
+    failure_warnings: Mutex<LogThrottle>,
+    drop_warnings: Mutex<LogThrottle>,
 }
 
-impl Webhook {
-    /// Creates the configured webhooks, or returns `None` without `--webhook-url`.
-    pub fn new(config: &Config, generation: Generation, trust: &Trust) -> Option<Arc<Self>> {
+struct Slot {
+    lane: Mutex<Lane>,
+    /// Notified when an event was queued, or a pause was shortened.
+    wake: Notify,
+}
+
+impl Webhooks {
+    /// Creates empty lanes for the events of this start of the node, or returns `None` without `--webhook-url`.
+    pub fn new(
+        config: &Config,
+        generation: Generation,
+        trust: &Trust,
+        counters: &Arc<Counters>,
+        gauges: &Arc<Gauges>,
+    ) -> Option<Self> {
         let webhook = &config.webhook;
         let url = webhook.url.as_ref()?;
         // An event takes at most 1 KiB beside its message.
@@ -33,25 +64,35 @@ impl Webhook {
             bytes_max: (webhook.queue_bytes_max / LANES).max(least),
             retry_for: webhook.retry_for,
         };
-        let origin = (config.id.clone(), generation);
-        Some(Arc::new(Self {
+        let slot = |_| Slot {
+            lane: Mutex::new(Lane::new(lane)),
+            wake: Notify::new(),
+        };
+        Some(Self {
             receiver: Receiver::new(url, trust),
-            webhooks: Arc::new(Webhooks::new(origin, lane)),
-        }))
+            config: webhook.clone(),
+            node: config.id.clone(),
+            generation,
+            next_number: AtomicU64::new(1),
+            lanes: (0..LANES).map(slot).collect(),
+            health: Mutex::default(),
+            counters: Arc::clone(counters),
+            gauges: Arc::clone(gauges),
+            failure_warnings: Mutex::default(),
+            drop_warnings: Mutex::default(),
+        })
     }
 
-    /// Sends the events of a lane, one request at a time. Never returns.
-    pub async fn send(self: Arc<Self>, router: Arc<Router>, lane: usize) {
-        let mut idle = None;
-        let (hooks, timeout) = (&self.webhooks, router.config.node.webhook.timeout);
-        let settle = |verdict, why: &str| router.webhook_settled(hooks, lane, verdict, why);
+    /// Sends the events of one of the [`LANES`], one request at a time. Never returns.
+    pub async fn send(self: Arc<Self>, lane: usize) {
+        let (slot, mut idle) = (&self.lanes[lane], None);
         loop {
-            let body = Bytes::from(hooks.next_body(lane).await);
-            let deadline = Instant::now() + timeout;
+            let body = self.next_body(slot).await;
+            let deadline = tokio::time::Instant::now() + self.config.timeout;
             let connection = match self.receiver.connect_until(idle.take(), deadline).await {
                 Ok(connection) => connection,
                 Err(reason) => {
-                    settle(Verdict::Unreachable, &reason);
+                    self.settle(slot, Verdict::Unreachable, &reason);
                     continue;
                 }
             };
@@ -61,13 +102,123 @@ impl Webhook {
                     let retry_after = head.headers.get(header::RETRY_AFTER);
                     let retry_after = retry_after.and_then(|value| value.to_str().ok());
                     let verdict = Verdict::of(head.status.as_u16(), retry_after);
-                    settle(verdict, &format!("it answered {}", head.status));
+                    self.settle(slot, verdict, &format!("it answered {}", head.status));
                     // Only the status counts, but an unread body would block the connection.
                     idle = read(body, deadline).await.map(|_| connection);
                 }
                 // The receiver may or may not have the event.
-                Err(reason) => settle(Verdict::Refused, &reason),
+                Err(reason) => self.settle(slot, Verdict::Refused, &reason),
             }
         }
+    }
+
+    /// Waits until the receiver has accepted all events, and drops the rest at `deadline`.
+    pub async fn flush(&self, deadline: Instant) {
+        for slot in &self.lanes {
+            self.with_lane(slot, Lane::hurry);
+            slot.wake.notify_one();
+        }
+        wait_until(deadline, || self.gauges.webhook_queued.get() == 0).await;
+        let give_up = |slot| self.with_lane(slot, Lane::give_up);
+        let left: usize = self.lanes.iter().map(give_up).sum();
+        if left > 0 {
+            self.counters.webhook_dropped.add_many(left as u64);
+            tracing::warn!(node = %self.node,
+                "stopped before the webhook receiver accepted {left} events; they are lost");
+        }
+    }
+
+    /// Changes a lane under its lock, and keeps the gauge of queued events right.
+    fn with_lane<R>(&self, slot: &Slot, change: impl FnOnce(&mut Lane) -> R) -> R {
+        let mut lane = locked(&slot.lane);
+        let before = lane.len();
+        let result = change(&mut lane);
+        self.gauges.webhook_queued.replace(before, lane.len());
+        result
+    }
+
+    /// Waits for events in a lane, and returns the body of the next request. The caller must report the outcome to
+    /// [`Self::settle`] before the next call.
+    async fn next_body(&self, slot: &Slot) -> Bytes {
+        loop {
+            match self.with_lane(slot, |lane| lane.next(Instant::now())) {
+                Next::Send(events) => return body(&self.node, self.generation, &events).into(),
+                Next::Nothing => slot.wake.notified().await,
+                Next::Wait(until) => _ = timeout_at(until.into(), slot.wake.notified()).await,
+            }
+        }
+    }
+
+    /// Records the outcome of a lane's current request. `why` is the reason for the log.
+    fn settle(&self, slot: &Slot, verdict: Verdict, why: &str) {
+        let settled = self.with_lane(slot, |lane| {
+            lane.settle(
+                Instant::now(),
+                verdict,
+                &mut locked(&self.health),
+                rand::random(),
+            )
+        });
+        if settled.has_recovered {
+            for slot in &self.lanes {
+                self.with_lane(slot, Lane::resume);
+                slot.wake.notify_one();
+            }
+        }
+        self.counters.webhook_sent.add_many(settled.sent as u64);
+        let retried = u64::from(settled.again);
+        self.counters.webhook_requests_retried.add_many(retried);
+        if settled.dropped > 0 {
+            self.count_dropped(settled.dropped, why);
+        } else if settled.again && locked(&self.failure_warnings).allow().is_some() {
+            tracing::warn!(node = %self.node, reason = why,
+                "the webhook receiver did not accept a request; it is sent again");
+        }
+    }
+
+    fn count_dropped(&self, count: usize, why: &str) {
+        self.counters.webhook_dropped.add_many(count as u64);
+        if locked(&self.drop_warnings).allow().is_some() {
+            let dropped = self.counters.webhook_dropped.get();
+            tracing::warn!(node = %self.node, reason = why, dropped, "webhook events are dropped");
+        }
+    }
+}
+
+impl EventSink for Webhooks {
+    fn wants(&self, kind: WebhookEvent) -> bool {
+        self.config.events.contains(&kind)
+    }
+
+    fn emit(&self, user: &UserId, what: What) {
+        let (now, ts_ms) = (Instant::now(), SystemClock.unix_ms());
+        let number = xxh3_64(user.as_str().as_bytes()) % LANES as u64;
+        let slot = &self.lanes[usize::try_from(number).unwrap_or_default()];
+        let pushed = self.with_lane(slot, |lane| {
+            let event = Event {
+                // Under the lane's lock, so that the numbers in a lane rise.
+                number: self.next_number.fetch_add(1, Ordering::Relaxed),
+                ts_ms,
+                user: user.clone(),
+                what,
+            };
+            lane.push(now, event)
+        });
+        match pushed {
+            Pushed::Queued => slot.wake.notify_one(),
+            Pushed::Displaced(count) => {
+                slot.wake.notify_one();
+                self.count_dropped(count, "too many events are queued");
+            }
+            Pushed::Like => {}
+            Pushed::NoRoom => self.count_dropped(1, "too many events are queued"),
+        }
+    }
+}
+
+impl fmt::Debug for Webhooks {
+    /// Shows neither the secret nor the events.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Webhooks").finish_non_exhaustive()
     }
 }

@@ -966,7 +966,7 @@ impl<S: Stream> ConnectionDriver<'_, S> {
             });
             let answers = denials.into_iter().map(|(place, denial)| async move {
                 let answer = match (denial, backend) {
-                    (Denial::Ask(question), Some(backend)) => backend.ask(&question, router).await,
+                    (Denial::Ask(question), Some(backend)) => backend.ask(&question).await,
                     (denial, _) => Err(denial.unasked()),
                 };
                 (place, answer)
@@ -1077,7 +1077,7 @@ impl<S: Stream> ConnectionDriver<'_, S> {
                 let subject = Subject::new(session.user(), claims.as_deref());
                 Question::call(&subject, &method, body)
             };
-            let answer = backend.call(&question, server.router.counters());
+            let answer = backend.call(&question);
             result = self.wait_for_backend(Box::pin(answer)).await;
             if result.is_none() {
                 return;

@@ -28,10 +28,11 @@ use crate::admin::Admin;
 use crate::auth::login::TicketKey;
 use crate::backend::access::AccessBackend;
 use crate::backend::leases;
-use crate::backend::webhook::Webhook;
+use crate::backend::webhook::Webhooks;
 use crate::config::{Config, ConfigError};
 use crate::credentials::{self, Trust};
 use crate::error::RunError;
+use crate::events::LANES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::{Generation, NodeId};
 use crate::limits::admission::Admission;
@@ -42,7 +43,7 @@ use crate::membership::{Identity, Input, Membership};
 use crate::metrics::gauges::Gauges;
 use crate::peer::{self, Command, Driver, Gate};
 use crate::ring::view::{Member, MemberState, View};
-use crate::router::{Clock as _, Router, RouterConfig, SystemClock, TICK};
+use crate::router::{Clock as _, Hooks, Router, RouterConfig, SystemClock, TICK};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
 use crate::websocket::frame::{Compressor, FrameLimits};
@@ -190,6 +191,7 @@ pub struct Node {
     tasks: Tasks,
     supervisor: Arc<Supervisor>,
     gauges: Arc<Gauges>,
+    webhooks: Option<Arc<Webhooks>>,
     /// Each change makes the node read its files.
     reloads: watch::Sender<()>,
     ready: Ready,
@@ -230,7 +232,7 @@ impl Node {
     /// # Errors
     /// The first invalid setting.
     pub fn check(config: &Config) -> Result<(), ConfigError> {
-        Prepared::new(config, Generation::default()).map(drop)
+        Prepared::new(config).map(drop)
     }
 
     /// Checks what [`Node::check`] leaves out, because it may change while the settings stay the same: whether the data
@@ -249,8 +251,8 @@ impl Node {
 
     async fn launch(config: Arc<Config>, program: Option<Program>) -> Result<Self, StartError> {
         let generation = Generation(SystemClock.unix_ms());
-        let prepared = Prepared::new(&config, generation)?;
-        let (webhook, trust) = (prepared.webhook, prepared.trust);
+        let prepared = Prepared::new(&config)?;
+        let trust = prepared.trust;
         let halt = CancellationToken::new();
         let [network, control, gossip] =
             Threads::start(config.threads, &halt).map_err(StartError::Threads)?;
@@ -270,8 +272,14 @@ impl Node {
         // Session ids start at a random number, so that they do not reveal the load.
         let first_session = rand::random_range(0..1 << 48);
         let clock = Arc::new(SystemClock);
-        let router = Router::new(membership.view(), settings, first_session, clock)
-            .with_webhooks(webhook.as_ref().map(|it| Arc::clone(&it.webhooks)));
+        let router = Router::new(membership.view(), settings, first_session, clock);
+        let counters = Arc::clone(router.counters());
+        let webhooks = Webhooks::new(&config, generation, &trust, &counters, &gauges).map(Arc::new);
+        let backend = AccessBackend::new(&config, &trust, &counters).map(Arc::new);
+        let router = router.with_hooks(Hooks {
+            events: webhooks.clone().map(|it| it as _),
+            access_cache: backend.clone().map(|it| it as _),
+        });
         let (router, journal_writer) = storage::open(router, &config)?;
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
@@ -280,7 +288,6 @@ impl Node {
         let gate = Arc::new(Gate::new(&config, trust.peers, Arc::clone(&router)));
         let driver = Driver::new(membership, config.seeds.clone(), Arc::clone(&gate));
 
-        let counters = Arc::clone(router.counters());
         let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
         let node = Self {
@@ -298,13 +305,13 @@ impl Node {
             written: CancellationToken::new(),
             supervisor,
             gauges,
+            webhooks,
             reloads: watch::Sender::default(),
             tasks,
         };
         let (tasks, router) = (&node.tasks, &node.handle.router);
         let _inside = node.control.handle.enter();
-        let backend = prepared.access_backend;
-        node.spawn_background(trust.files, webhook, journal_writer, backend.clone());
+        node.spawn_background(trust.files, journal_writer, backend.clone());
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
         let admin = Admin {
@@ -357,7 +364,6 @@ impl Node {
     fn spawn_background(
         &self,
         files: credentials::Files,
-        webhook: Option<Arc<Webhook>>,
         journal_writer: Option<storage::JournalWriter>,
         backend: Option<Arc<AccessBackend>>,
     ) {
@@ -373,9 +379,9 @@ impl Node {
         });
         let enforcing = leases::enforce(Arc::clone(router), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
-        if let Some(webhook) = webhook {
+        if let Some(webhooks) = &self.webhooks {
             for lane in 0..LANES {
-                let sending = Arc::clone(&webhook).send(Arc::clone(router), lane);
+                let sending = Arc::clone(webhooks).send(lane);
                 tasks.spawn_essential("webhooks", sending);
             }
         }
@@ -516,8 +522,9 @@ impl Node {
         router.drain(sessions_until).await;
         tell(Input::Drain { is_leaving: true }).await;
         router.give_copies_away(sessions_until).await;
-        let webhooks_until = Instant::now() + webhook_farewell;
-        router.end_webhooks(webhooks_until).await;
+        if let Some(webhooks) = &self.webhooks {
+            webhooks.flush(Instant::now() + webhook_farewell).await;
+        }
         router.abandon();
         tell(Input::Leave).await;
         // Gives the last packets time to leave on open connections.
@@ -602,14 +609,12 @@ async fn bind(
 
 /// Everything made of settings and files, which must be valid before the node starts.
 struct Prepared {
-    webhook: Option<Arc<Webhook>>,
-    access_backend: Option<Arc<AccessBackend>>,
     allowed_origins: Vec<AllowedOrigin>,
     trust: Trust,
 }
 
 impl Prepared {
-    fn new(config: &Config, generation: Generation) -> Result<Self, ConfigError> {
+    fn new(config: &Config) -> Result<Self, ConfigError> {
         config.check()?;
         let origin = |text: &String| {
             (text.parse()).map_err(|why: String| ConfigError::new("allowed-origins", text, why))
@@ -618,8 +623,6 @@ impl Prepared {
         let allowed_origins = allowed_origins.collect::<Result<_, _>>()?;
         let trust = Trust::load(config)?;
         Ok(Self {
-            webhook: Webhook::new(config, generation, &trust),
-            access_backend: AccessBackend::new(config, &trust).map(Arc::new),
             allowed_origins,
             trust,
         })

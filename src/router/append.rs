@@ -3,11 +3,9 @@
 //! The caller of each function holds the lock of the stream's shard.
 
 use super::state::Router;
-use super::state::origin::{Origin, Waiter, Watched};
+use super::state::origin::{Origin, Waiter};
 use super::state::senders::Sender;
 use super::state::shard::Shard;
-use crate::events::What;
-use crate::id::StreamKey;
 use crate::link::{Answer, Append, Item, Outcome, Request, Ticket};
 use crate::metrics::counters::Histogram;
 use crate::partition::Context;
@@ -64,37 +62,11 @@ impl Router {
                 self.answer_send_queue(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
             }
             Waiter::Removal(part) => part.settle(outcome),
-            Waiter::Watched(it) => self.answer_watched(shard, ctx, *it, outcome, answer),
-        }
-    }
-
-    /// Queues events for the outcomes of messages if necessary, and then tells the waiter.
-    pub(super) fn answer_watched(
-        &self,
-        shard: &mut Shard,
-        ctx: &Context<'_>,
-        watched: Watched,
-        outcome: Outcome,
-        answer: Answer,
-    ) {
-        let to = &watched.to;
-        if let StreamKey::Inbox(user) = to
-            && let Answer::Appended { outcomes, .. } = &answer
-        {
-            let (directory, messages) = (&shard.directory, watched.messages);
-            let is_offline = !directory.is_online(to) && directory.readers(to).is_empty();
-            for (message, outcome) in messages.into_iter().zip(outcomes) {
-                let what = match outcome {
-                    Outcome::InboxFull | Outcome::NodeFull => {
-                        What::InboxFull(Box::new(message.without_body()))
-                    }
-                    Outcome::Done if is_offline => What::OfflineMessage(Box::new(message)),
-                    _ => continue,
-                };
-                self.tell(user, what);
+            Waiter::Watched(it) => {
+                let waiter = self.emit_outcomes(shard, *it, &answer);
+                self.answer_waiter(shard, ctx, waiter, outcome, answer);
             }
         }
-        self.answer_waiter(shard, ctx, watched.waiter, outcome, answer);
     }
 
     /// Handles the outcome of a send queue's attempt. `deliveries` records the time of accepted messages.

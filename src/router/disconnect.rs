@@ -17,8 +17,8 @@ impl Router {
     /// about the user's next requests.
     pub(super) fn close_sessions_of(&self, user: &UserId, begun_by_ms: Option<u64>) -> u64 {
         // First, so that a session that escapes the close cannot use an old answer.
-        if self.config.node.access.url.is_some() {
-            self.with_answers(|answers, now| answers.forget(now, user));
+        if let Some(cache) = &self.hooks.access_cache {
+            cache.forget(user);
         }
         let inbox = StreamKey::from(user);
         let shard = self.shard(&inbox);

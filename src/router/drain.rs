@@ -10,6 +10,7 @@ use super::state::Router;
 use crate::error::CloseCode;
 use crate::id::NodeId;
 use crate::ring::view::{Member, MemberState};
+use crate::runtime::tasks::wait_until;
 use crate::util::lock::locked;
 
 /// Time after which the log says what a drain waits for, and the time between further lines.
@@ -55,7 +56,7 @@ impl Router {
         for (session, moment) in sessions.iter().zip(schedule.moments(sessions.len())) {
             // Each client reconnects at its own moment. If no node remains, waiting has no use.
             if self.has_successor() {
-                wait_for(start + moment, has_no_sessions).await;
+                wait_until(start + moment, has_no_sessions).await;
             }
             if let Some(session) = session.upgrade()
                 && !self.tell_to_move(&session)
@@ -83,7 +84,7 @@ impl Router {
             .await;
     }
 
-    /// Like [`wait_for`], and logs the reason if the wait is long.
+    /// Like [`wait_until`], and logs the reason if the wait is long.
     async fn wait_in_drain(
         &self,
         deadline: Instant,
@@ -92,7 +93,7 @@ impl Router {
     ) {
         let mut pause = EXPLAIN_AFTER;
         loop {
-            wait_for(deadline.min(Instant::now() + pause), &is_met).await;
+            wait_until(deadline.min(Instant::now() + pause), &is_met).await;
             let left = deadline.saturating_duration_since(Instant::now());
             if is_met() || left.is_zero() {
                 return;
@@ -163,11 +164,5 @@ impl Router {
             tracing::warn!(node = %self.me,
                 "stopped before {left} inboxes and rooms were handed over; messages that only this node had are lost");
         }
-    }
-}
-
-pub(super) async fn wait_for(deadline: Instant, is_met: impl Fn() -> bool) {
-    while !is_met() && Instant::now() < deadline {
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -15,6 +15,7 @@ mod deliver;
 mod disconnect;
 mod drain;
 mod drain_schedule;
+mod events;
 mod eviction;
 mod fan_out;
 mod journal;
@@ -40,7 +41,6 @@ mod state;
 mod tick;
 mod transient;
 mod view;
-mod webhooks;
 
 pub use self::batch::Batches;
 pub use self::clock::{Clock, SystemClock};
@@ -51,12 +51,12 @@ pub(crate) use self::rights::TOKEN_CHECK_MAX;
 pub(crate) use self::session::{Denial, wanted};
 pub use self::session::{Outbox, Session, SessionConfig, Taken};
 pub use self::state::Router;
+pub(crate) use self::state::hooks::{AccessCache, EventSink, Hooks};
 pub use self::state::join::Joining;
 pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub use self::state::topology::Topology;
 pub use self::tick::TICK;
-pub(crate) use self::webhooks::Webhooks;
 pub(crate) use crate::metrics::counters::{BOUNDS, Counters, Durations};
 
 #[cfg(test)]

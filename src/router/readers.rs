@@ -240,7 +240,7 @@ impl Router {
         let limits = &self.config.node.limits;
         match session {
             Some(session) if session.welcome(&self.me, limits, start) => {
-                self.tell_connected(&session);
+                self.emit_connected(&session);
             }
             // The client learns of the gap when it reconnects with its position.
             Some(session) if has_gap => {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::session::Session;
 use super::state::Router;
-use crate::auth::access::{Answers, Basis, Change, Lease, Leased, Question, Subject, Verdict};
+use crate::auth::access::{Basis, Change, Lease, Leased, Question, Subject, Verdict};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::SessionId;
 use crate::limits::work;
@@ -31,11 +31,6 @@ pub(crate) struct Renewal {
 }
 
 impl Router {
-    /// Calls `f` with the cached answers of the backend and the time.
-    pub(crate) fn with_answers<R>(&self, f: impl FnOnce(&mut Answers, Instant) -> R) -> R {
-        f(&mut locked(&self.answers), self.clock.now())
-    }
-
     /// Returns the moment of a time in milliseconds since the Unix epoch; `None` if it is too far away.
     pub(crate) fn instant_of(&self, unix_ms: u64) -> Option<Instant> {
         let left = Duration::from_millis(unix_ms.saturating_sub(self.unix_ms()));

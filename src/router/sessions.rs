@@ -69,7 +69,7 @@ impl Router {
             self.close_reader(shard, inbox, session.id());
             shard.user_budgets.close(session.user());
         });
-        self.tell_disconnected(session);
+        self.emit_disconnected(session);
     }
 
     pub(super) fn sessions(&self) -> Vec<Arc<Session>> {

@@ -2,6 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
@@ -82,5 +83,12 @@ impl Tasks {
 impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Tasks {
     fn execute(&self, task: F) {
         self.spawn(task);
+    }
+}
+
+/// Waits until a condition is met, or until `deadline`. It polls, so it is for the end of a node, not for requests.
+pub(crate) async fn wait_until(deadline: Instant, is_met: impl Fn() -> bool) {
+    while !is_met() && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -4,6 +4,7 @@ pub(super) mod catch_ups;
 pub(super) mod fan_out_queue;
 pub(super) mod guests;
 pub(super) mod held;
+pub(super) mod hooks;
 pub(super) mod join;
 pub(super) mod origin;
 pub(super) mod peer_link;
@@ -30,6 +31,7 @@ use self::catch_ups::CatchUps;
 use self::fan_out_queue::FanOutQueue;
 use self::guests::GuestQueue;
 use self::held::HeldMessages;
+use self::hooks::Hooks;
 use self::origin::{Origin, Waiter};
 use self::redirects::Redirects;
 use self::reports::ReplicationReports;
@@ -43,8 +45,6 @@ use super::config::RouterConfig;
 use super::drain::Drain;
 use super::rights::RightsTimers;
 use super::service::ROOM_BYTES;
-use super::webhooks::Webhooks;
-use crate::auth::access::Answers;
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::Request;
 use crate::link::missed::Missed;
@@ -77,6 +77,7 @@ pub struct Router {
     pub(super) held: HeldMessages,
     pub(super) fan_out_queue: FanOutQueue,
     pub(super) redirects: Redirects,
+    pub(super) hooks: Hooks,
     pub(super) ticks: AtomicU32,
     /// Number of changes of the members or the ring that not all shards have applied yet.
     pub(super) updates: AtomicUsize,
@@ -86,8 +87,6 @@ pub struct Router {
     pub(crate) session_signer: SessionSigner,
     pub(super) forwarded: Arc<Mutex<Forwarded>>,
     pub(super) rights_timers: Mutex<RightsTimers>,
-    /// The cached answers of the backend at `--access-url`.
-    pub(super) answers: Mutex<Answers>,
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
     pub(crate) failed_seeds: Mutex<FailedSeeds>,
@@ -105,7 +104,6 @@ pub struct Router {
     pub(super) gap_warnings: Mutex<LogThrottle>,
     pub(super) user_work: UserWork,
     pub(super) catch_ups: Mutex<CatchUps>,
-    pub(super) webhooks: Option<Arc<Webhooks>>,
 }
 
 impl Router {
@@ -145,6 +143,7 @@ impl Router {
                 config.ticket_key.clone(),
                 clock.clone(),
             ),
+            hooks: Hooks::default(),
             config,
             clock,
             topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
@@ -162,7 +161,6 @@ impl Router {
             session_signer: SessionSigner(rand::random()),
             forwarded: Arc::default(),
             rights_timers: Mutex::default(),
-            answers: Mutex::default(),
             counters: Arc::default(),
             timings: Timings::default(),
             failed_seeds: Mutex::default(),
@@ -172,8 +170,12 @@ impl Router {
             backend_capacity: Arc::new(Semaphore::new(ROOM_BYTES)),
             missed: Mutex::default(),
             over_share: Mutex::default(),
-            webhooks: None,
         }
+    }
+
+    /// Returns this router with its listeners.
+    pub(crate) fn with_hooks(self, hooks: Hooks) -> Self {
+        Self { hooks, ..self }
     }
 
     pub fn me(&self) -> &NodeId {

@@ -1,0 +1,75 @@
+//! Decides which events about users happen, and gives them to the [`EventSink`](super::EventSink).
+
+use std::sync::atomic::Ordering;
+
+use super::session::Session;
+use super::state::Router;
+use super::state::origin::{Waiter, Watched};
+use super::state::shard::Shard;
+use crate::config::WebhookEvent;
+use crate::events::What;
+use crate::id::{StreamKey, UserId};
+use crate::link::{Answer, Outcome};
+use crate::store::Message;
+
+impl Router {
+    /// Emits `connected`. The caller holds the lock of the user's shard, so `disconnected` comes later.
+    pub(super) fn emit_connected(&self, session: &Session) {
+        if !session.is_gone() {
+            session.told.store(true, Ordering::Relaxed);
+            self.emit(session.user(), What::Connected(session.id()));
+        }
+    }
+
+    /// Emits `disconnected`, if there was a `connected`. The session is no longer in its shard.
+    pub(super) fn emit_disconnected(&self, session: &Session) {
+        if session.told.load(Ordering::Relaxed) {
+            self.emit(session.user(), What::Disconnected(session.id()));
+        }
+    }
+
+    /// Wraps the waiter of some messages if their outcomes may cause events.
+    pub(super) fn watched(&self, to: &StreamKey, messages: &[Message], waiter: Waiter) -> Waiter {
+        let is_wanted = self.hooks.events.as_ref().is_some_and(|sink| {
+            sink.wants(WebhookEvent::OfflineMessage) || sink.wants(WebhookEvent::InboxFull)
+        });
+        if !is_wanted || to.is_room() {
+            return waiter;
+        }
+        Waiter::Watched(Box::new(Watched {
+            waiter,
+            to: to.clone(),
+            messages: messages.to_vec(),
+        }))
+    }
+
+    /// Emits the events that the outcomes of watched messages cause. Returns the wrapped waiter.
+    pub(super) fn emit_outcomes(&self, shard: &Shard, watched: Watched, answer: &Answer) -> Waiter {
+        let to = &watched.to;
+        if let StreamKey::Inbox(user) = to
+            && let Answer::Appended { outcomes, .. } = answer
+        {
+            let (directory, messages) = (&shard.directory, watched.messages);
+            let is_offline = !directory.is_online(to) && directory.readers(to).is_empty();
+            for (message, outcome) in messages.into_iter().zip(outcomes) {
+                let what = match outcome {
+                    Outcome::InboxFull | Outcome::NodeFull => {
+                        What::InboxFull(Box::new(message.without_body()))
+                    }
+                    Outcome::Done if is_offline => What::OfflineMessage(Box::new(message)),
+                    _ => continue,
+                };
+                self.emit(user, what);
+            }
+        }
+        watched.waiter
+    }
+
+    fn emit(&self, user: &UserId, what: What) {
+        if let Some(sink) = &self.hooks.events
+            && sink.wants(what.kind())
+        {
+            sink.emit(user, what);
+        }
+    }
+}

@@ -1,0 +1,32 @@
+//! What the router reports to the parts of a node above it. A simulation has none of them.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use crate::config::WebhookEvent;
+use crate::events::What;
+use crate::id::UserId;
+
+/// The listeners of a router. Their methods must neither block nor call the router, which may hold a shard's lock.
+#[derive(Debug, Default)]
+pub(crate) struct Hooks {
+    /// `None` without `--webhook-url`.
+    pub events: Option<Arc<dyn EventSink>>,
+    /// `None` without `--access-url`.
+    pub access_cache: Option<Arc<dyn AccessCache>>,
+}
+
+/// Takes events about users.
+pub(crate) trait EventSink: Debug + Send + Sync {
+    /// Returns whether events of this kind are of any use. Only those are emitted.
+    fn wants(&self, kind: WebhookEvent) -> bool;
+
+    /// Takes an event. The events of one user arrive in their order.
+    fn emit(&self, user: &UserId, what: What);
+}
+
+/// Remembers what users may do.
+pub(crate) trait AccessCache: Debug + Send + Sync {
+    /// Forgets the rights of a user whom a backend disconnects. Called before the user's sessions are closed.
+    fn forget(&self, user: &UserId);
+}
