@@ -103,6 +103,13 @@ pub enum StartError {
     Threads(io::Error),
 }
 
+impl StartError {
+    fn of_data_dir(storage::OpenError { path, reason }: storage::OpenError) -> Self {
+        let reason = reason.to_string();
+        Self::DataDir { path, reason }
+    }
+}
+
 /// The addresses of a running node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ready {
@@ -280,7 +287,8 @@ impl Node {
             events: webhooks.clone().map(|it| it as _),
             access_cache: backend.clone().map(|it| it as _),
         });
-        let (router, journal_writer) = storage::open(router, &config)?;
+        let (router, journal_writer) =
+            storage::open(router, &config).map_err(StartError::of_data_dir)?;
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
             router.join();

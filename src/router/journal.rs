@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::state::Router;
+use super::state::journal::JournalHandle;
 use crate::config::millis;
 use crate::ring::PartitionId;
 use crate::store::{Journal, PartitionLog, Replay};
@@ -24,21 +25,16 @@ impl Router {
     /// Records all changes in a journal from now on. `has_loss` is true if `copies` may lack the last messages.
     pub(crate) fn with_journal(
         mut self,
-        journal: Arc<Journal>,
+        handle: JournalHandle,
         mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
         has_loss: bool,
     ) -> Self {
         for shard in &self.shards {
-            (locked(shard).streams).attach_journal(&journal, &mut copies, has_loss);
+            (locked(shard).streams).attach_journal(&handle.journal, &mut copies, has_loss);
         }
-        self.journal = Some(journal);
+        self.journal = Some(handle);
         self.takeover.defer();
         self
-    }
-
-    /// Waits until something must be written at once.
-    pub async fn has_changes(&self) {
-        self.writer_wakes.notified().await;
     }
 
     /// Continues with what has waited for the disk.
@@ -54,7 +50,7 @@ impl Router {
     }
 
     /// Returns whether this node can accept no messages because they cannot be written.
-    pub(super) fn lacks_disk(&self) -> bool {
-        self.journal.iter().any(|journal| journal.refuses())
+    pub(crate) fn lacks_disk(&self) -> bool {
+        self.journal.iter().any(|it| it.journal.refuses())
     }
 }

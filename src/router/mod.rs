@@ -53,6 +53,7 @@ pub use self::session::{Outbox, Session, SessionConfig, Taken};
 pub use self::state::Router;
 pub(crate) use self::state::hooks::{AccessCache, EventSink, Hooks};
 pub use self::state::join::Joining;
+pub(crate) use self::state::journal::JournalHandle;
 pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub use self::state::topology::Topology;

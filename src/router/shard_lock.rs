@@ -52,7 +52,9 @@ impl Router {
         self.carry_out(&mut shard, &ctx, &topology);
         let notices = std::mem::take(&mut shard.notices);
         drop(shard);
-        self.wake_writer();
+        if let Some(journal) = &self.journal {
+            journal.wake_writer();
+        }
         for notice in notices {
             self.route(notice, None);
         }

@@ -13,14 +13,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use redb::{Database, DatabaseError, TableDefinition, TableError, WriteTransaction};
+use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{Config, DiskSync};
 use crate::link::wire::Wire as _;
-use crate::node::StartError;
-use crate::router::Router;
+use crate::router::{JournalHandle, Router};
 use crate::runtime::supervisor::{message_of, propagate_panic};
 use crate::store::{Changes, Journal, Replay};
 use crate::util::lock::locked;
@@ -268,11 +268,20 @@ fn checked(entry: &[u8]) -> Option<&[u8]> {
     (xxh3_64(content).to_le_bytes() == *sum).then_some(content)
 }
 
+/// Why the data directory cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
+pub(crate) struct OpenError {
+    pub path: PathBuf,
+    /// The reason, as a sentence.
+    pub reason: Failure,
+}
+
 /// Opens the data directory, if there is one, and gives the node the copies that it had before.
 pub(crate) fn open(
     router: Router,
     config: &Config,
-) -> Result<(Arc<Router>, Option<JournalWriter>), StartError> {
+) -> Result<(Arc<Router>, Option<JournalWriter>), OpenError> {
     let Some(path) = &config.data_dir else {
         if config.sync == DiskSync::Always {
             tracing::warn!(node = %config.id, "--sync has no effect without --data-dir");
@@ -282,9 +291,9 @@ pub(crate) fn open(
     let journal = Arc::new(Journal::new(config.sync == DiskSync::Always));
     let mut replay = router.replay(&journal);
     let opened = unless_unreadable(|| Disk::open(path, config, &mut replay));
-    let (mut disk, has_loss, is_damaged) = opened.map_err(|reason| StartError::DataDir {
+    let (mut disk, has_loss, is_damaged) = opened.map_err(|reason| OpenError {
         path: path.clone(),
-        reason: reason.to_string(),
+        reason,
     })?;
     if is_damaged {
         tracing::error!(node = %config.id, path = %path.display(),
@@ -292,13 +301,19 @@ pub(crate) fn open(
         router.counters().disk_errors.add();
     }
     let copies = replay.end();
-    let router = router.with_journal(Arc::clone(&journal), copies, has_loss || is_damaged);
+    let urgent = Arc::<Notify>::default();
+    let handle = JournalHandle {
+        journal: Arc::clone(&journal),
+        urgent: Arc::clone(&urgent),
+    };
+    let router = router.with_journal(handle, copies, has_loss || is_damaged);
     // Entries of copies that have ended do not count.
     disk.live_bytes = disk.bytes.min(router.stream_counts().2 as u64);
     let router = Arc::new(router);
     let journal_writer = JournalWriter {
         router: Arc::clone(&router),
         journal,
+        urgent,
         disk: Arc::new(Mutex::new(disk)),
     };
     Ok((router, Some(journal_writer)))
@@ -308,6 +323,8 @@ pub(crate) fn open(
 pub(crate) struct JournalWriter {
     router: Arc<Router>,
     journal: Arc<Journal>,
+    /// Notified when something must be written at once.
+    urgent: Arc<Notify>,
     disk: Arc<Mutex<Disk>>,
 }
 
@@ -323,7 +340,7 @@ impl JournalWriter {
         let mut round = self.journal.round();
         loop {
             tokio::select! {
-                () = self.router.has_changes() => {}
+                () = self.urgent.notified() => {}
                 _ = ticks.tick() => {}
                 () = stop.cancelled() => {}
             }

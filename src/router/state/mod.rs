@@ -6,6 +6,7 @@ pub(super) mod guests;
 pub(super) mod held;
 pub(super) mod hooks;
 pub(super) mod join;
+pub(super) mod journal;
 pub(super) mod origin;
 pub(super) mod peer_link;
 pub(super) mod redirects;
@@ -25,13 +26,14 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Semaphore;
 
 use self::catch_ups::CatchUps;
 use self::fan_out_queue::FanOutQueue;
 use self::guests::GuestQueue;
 use self::held::HeldMessages;
 use self::hooks::Hooks;
+use self::journal::JournalHandle;
 use self::origin::{Origin, Waiter};
 use self::redirects::Redirects;
 use self::reports::ReplicationReports;
@@ -53,7 +55,7 @@ use crate::metrics::counters::{Counters, Timings};
 use crate::partition::{Owners, Partition, PartitionSet};
 use crate::ring::PartitionId;
 use crate::ring::view::View;
-use crate::store::{Budget, Evictor, Journal, Process};
+use crate::store::{Budget, Evictor, Process};
 use crate::util::lock::locked;
 use crate::util::log_throttle::LogThrottle;
 use crate::util::trace::TraceContext;
@@ -69,8 +71,7 @@ pub struct Router {
     pub(super) budget: Arc<Budget>,
     pub(super) evictor: Mutex<Evictor>,
     /// `None` without `--data-dir`.
-    pub(super) journal: Option<Arc<Journal>>,
-    pub(super) writer_wakes: Notify,
+    pub(super) journal: Option<JournalHandle>,
     pub(super) takeover: Takeover,
     pub(super) reports: ReplicationReports,
     pub(super) guests: GuestQueue,
@@ -152,7 +153,6 @@ impl Router {
             budget,
             evictor: Mutex::default(),
             journal: None,
-            writer_wakes: Notify::new(),
             me,
             ticks: AtomicU32::new(0),
             updates: AtomicUsize::new(0),
@@ -274,14 +274,6 @@ impl Router {
     pub(super) fn log_trace(&self, trace: Option<&TraceContext>, id: &str) {
         if let Some(trace) = trace {
             tracing::debug!(node = %self.me, id, traceparent = %trace, "traced message");
-        }
-    }
-
-    pub(super) fn wake_writer(&self) {
-        if let Some(journal) = &self.journal
-            && journal.take_urgency()
-        {
-            self.writer_wakes.notify_one();
         }
     }
 }
