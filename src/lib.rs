@@ -32,6 +32,7 @@ mod peer;
 pub mod router;
 #[doc(hidden)]
 pub mod runtime;
+mod service;
 mod storage;
 
 // These modules are pure: time and random seeds are arguments, and effects are return values. See clippy.toml.

@@ -46,7 +46,7 @@ impl Admin {
     }
 
     pub(super) async fn sessions(&self, user: &UserId) -> Answer {
-        let known = self.router.user(user).await?;
+        let known = self.service.user(user).await?;
         let topology = self.router.topology();
         let preference = topology.view.preference(user.as_str());
         let preference = preference.map(|member| member.id.as_str());
@@ -55,14 +55,14 @@ impl Admin {
 
     pub(super) async fn disconnect(&self, user: &UserId) -> Result<u64, Fault> {
         let message = "a node has not answered; the sessions on all others are closed";
-        let closed = self.router.disconnect(user).await;
+        let closed = self.service.disconnect(user).await;
         closed.map_err(|code| Fault::new(code, message))
     }
 
     /// Removes kept messages and returns their number.
     pub(super) async fn remove(&self, removal: &Removal) -> Result<u64, Fault> {
         let message = "a node has not answered; its messages may still be there, those of all others are removed";
-        let removed = self.router.remove(removal).await;
+        let removed = self.service.remove(removal).await;
         removed.map_err(|code| Fault::new(code, message))
     }
 
@@ -74,7 +74,7 @@ impl Admin {
     ) -> impl Future<Output = Outcome> + use<> {
         let sent = item.map(|Item { from, send }| {
             let id = send.id.clone().into_owned();
-            (id, self.router.send_of_backend(&from, &send, trace))
+            (id, self.service.send(&from, &send, trace))
         });
         async move {
             match sent {

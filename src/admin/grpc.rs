@@ -142,7 +142,7 @@ impl Api for ApiService {
 
     async fn get_user(&self, request: Request<api::GetUserRequest>) -> Reply<api::User> {
         let user = user_id(&request.into_inner().user)?;
-        let known = self.0.router.user(&user).await.map_err(Fault::from)?;
+        let known = self.0.service.user(&user).await.map_err(Fault::from)?;
         let session = |session: UserSession| api::Session {
             node: session.node.to_string(),
             session: session.session.to_string(),
@@ -166,7 +166,7 @@ impl Api for ApiService {
             _ => return Err(bad(format!("`limit` must be at most {ROOM_USERS_MAX}")).into()),
         };
         let after = after.transpose()?;
-        let page = self.0.router.room(&room, after.as_ref(), limit).await;
+        let page = self.0.service.room(&room, after.as_ref(), limit).await;
         let page = page.map_err(Fault::from)?;
         let next = page.users.last().filter(|_| page.more);
         Ok(Response::new(api::Room {
@@ -195,7 +195,7 @@ impl Api for ApiService {
         if page.limit > PAGE_MESSAGES_MAX {
             return Err(bad(format!("`limit` must be at most {PAGE_MESSAGES_MAX}")).into());
         }
-        let page = self.0.router.messages(&stream, page).await;
+        let page = self.0.service.messages(&stream, page).await;
         let page = page.map_err(Fault::from)?;
         let position_of = |at: Position| api::Position {
             epoch: at.epoch.to_string(),

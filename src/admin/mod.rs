@@ -40,6 +40,7 @@ use crate::protocol::api::route::{CLIENT_PATHS, check_query, messages_of, page_o
 use crate::protocol::api::{Fault, bad, reply, room_name, user_id};
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
+use crate::service::BackendService;
 use crate::websocket::handshake::origin::host_and_port;
 use crate::websocket::handshake::{headers_of, set_headers, single};
 
@@ -61,6 +62,7 @@ const CONNECTIONS_MAX: usize = 1024;
 
 pub(crate) struct Admin {
     pub router: Arc<Router>,
+    pub service: Arc<BackendService>,
     pub gauges: Arc<Gauges>,
     /// Keys of backends; `None`: every request is accepted.
     pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
@@ -285,7 +287,7 @@ impl Admin {
             "/v1/rooms/{room}" => {
                 let room = room_name(&name)?;
                 let (after, limit) = page_of(request.uri().query().unwrap_or_default())?;
-                let page = self.router.room(&room, after.as_ref(), limit).await?;
+                let page = self.service.room(&room, after.as_ref(), limit).await?;
                 json(200, Object::empty().members(&room, &page).end())
             }
             _ => unreachable!("a path without an answer: {pattern}"),
@@ -297,7 +299,7 @@ impl Admin {
             return self.removed(Removal::AllIn(key)).await;
         }
         let page = messages_of(request.uri().query().unwrap_or_default())?;
-        let page = self.router.messages(&key, page).await?;
+        let page = self.service.messages(&key, page).await?;
         Ok(json(200, Object::empty().messages(&key, &page).end()))
     }
 

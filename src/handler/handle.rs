@@ -16,6 +16,7 @@ use crate::protocol::{
     Messages, Page, Qos, Receipt, Recipient, Send as Request, check_promise, is_request_id,
 };
 use crate::router::Router;
+use crate::service::BackendService;
 use crate::subscriptions::roster::RosterPage;
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
@@ -23,6 +24,7 @@ use crate::subscriptions::roster::RosterPage;
 #[derive(Debug, Clone)]
 pub struct Handle {
     pub(crate) router: Arc<Router>,
+    pub(crate) service: Arc<BackendService>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -113,7 +115,7 @@ impl Handle {
             notify: options.notify,
             echo: true,
         };
-        Ok(self.router.send_of_backend(from, &send, None))
+        Ok(self.service.send(from, &send, None))
     }
 
     /// Returns the sessions of a user on all nodes, as known to the user's owner.
@@ -121,7 +123,7 @@ impl Handle {
     /// # Errors
     /// [`ErrorCode::Unreachable`] if no owner has answered in time.
     pub async fn sessions_of(&self, user: &UserId) -> Result<Vec<UserSession>, ErrorCode> {
-        let known = self.unless_stopped(self.router.user(user), ErrorCode::Unreachable);
+        let known = self.unless_stopped(self.service.user(user), ErrorCode::Unreachable);
         known.await.map(|known| known.sessions)
     }
 
@@ -130,7 +132,7 @@ impl Handle {
     /// # Errors
     /// [`ErrorCode::Unknown`] if a node has not answered in time. The sessions on the other nodes are closed.
     pub async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
-        let closed = self.router.disconnect(user);
+        let closed = self.service.disconnect(user);
         self.unless_stopped(closed, ErrorCode::Unknown).await
     }
 
@@ -143,7 +145,7 @@ impl Handle {
     }
 
     async fn messages(&self, stream: &StreamKey, page: Page) -> Result<Messages, ErrorCode> {
-        let messages = self.router.messages(stream, page);
+        let messages = self.service.messages(stream, page);
         self.unless_stopped(messages, ErrorCode::Unreachable).await
     }
 
@@ -167,7 +169,7 @@ impl Handle {
     }
 
     async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
-        let removed = self.router.remove(removal);
+        let removed = self.service.remove(removal);
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
 
@@ -232,7 +234,7 @@ impl Room {
     /// [`ErrorCode::Unreachable`] if no owner has answered in time.
     pub async fn members(&self, after: Option<&UserId>) -> Result<RosterPage, ErrorCode> {
         let handle = &self.handle;
-        let members = handle.router.room(&self.name, after, ROOM_USERS_MAX);
+        let members = handle.service.room(&self.name, after, ROOM_USERS_MAX);
         handle.unless_stopped(members, ErrorCode::Unreachable).await
     }
 }

@@ -46,6 +46,7 @@ use crate::ring::view::{Member, MemberState, View};
 use crate::router::{Clock as _, Hooks, Router, RouterConfig, SystemClock, TICK};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
+use crate::service::BackendService;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::{frontend, storage};
@@ -305,6 +306,7 @@ impl Node {
             _end: tasks.stop.clone().drop_guard(),
             ready,
             handle: Handle {
+                service: Arc::new(BackendService::new(Arc::clone(&router))),
                 router,
                 stop: tasks.stop.clone(),
             },
@@ -324,6 +326,7 @@ impl Node {
         node.serve_peers(peers, gate, driver);
         let admin = Admin {
             router: Arc::clone(router),
+            service: Arc::clone(&node.handle.service),
             gauges: Arc::clone(&node.gauges),
             api_keys: trust.api_keys,
             tls: trust.admin_tls,

@@ -15,7 +15,7 @@ impl Router {
     /// Closes the sessions of a user on this node, or only those that had started at `begun_by_ms` (milliseconds
     /// since the Unix epoch). Returns the number of sessions that were not closing already. The backend is asked anew
     /// about the user's next requests.
-    pub(super) fn close_sessions_of(&self, user: &UserId, begun_by_ms: Option<u64>) -> u64 {
+    pub(crate) fn close_sessions_of(&self, user: &UserId, begun_by_ms: Option<u64>) -> u64 {
         // First, so that a session that escapes the close cannot use an old answer.
         if let Some(cache) = &self.hooks.access_cache {
             cache.forget(user);
@@ -35,7 +35,7 @@ impl Router {
 
     /// Keeps a request to close a user's sessions for members that are down. Every member keeps it, because the one that
     /// the backend has called may be down when a lost member returns.
-    pub(super) fn remember_disconnect(&self, user: &UserId) {
+    pub(crate) fn remember_disconnect(&self, user: &UserId) {
         let (user, begun_by_ms) = (user.clone(), Some(self.unix_ms()));
         let repeat = Request::Disconnect { user, begun_by_ms };
         locked(&self.missed).asked(self.clock.since_start(), repeat);

@@ -1,12 +1,16 @@
-//! Takes a message from a client, and starts it on its way.
+//! Takes a message from a client or a backend, and starts it on its way.
 
 use std::sync::Arc;
 
 use super::batch::{Batches, random_id};
 use super::session::Session;
 use super::state::Router;
+use super::state::senders::{PendingReceipt, Sender, TransientSender};
 use crate::error::ErrorCode;
+use crate::id::UserId;
+use crate::link::Source;
 use crate::protocol::{Qos, Receipt, Recipient, Send, check_promise};
+use crate::util::trace::TraceContext;
 
 impl Router {
     /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
@@ -53,5 +57,33 @@ impl Router {
         send.notify &= check_promise(&send.to, send.qos, true).is_ok();
         // The program may send to everyone, even if its clients may not.
         self.send(session, &send);
+    }
+
+    /// Sends a backend's message in the name of a user. `pending` gets the receipt, now or later.
+    pub(crate) fn send_for_backend(
+        &self,
+        from: &UserId,
+        send: &Send<'_>,
+        trace: Option<TraceContext>,
+        pending: PendingReceipt,
+    ) {
+        let pending = Box::new(pending);
+        match (&send.to, send.qos) {
+            (Recipient::Stream(to), Qos::AtLeastOnce) => {
+                let mut message = self.kept(from, send);
+                message.mark_of_backend();
+                let send_queue = (to.clone(), Source::Backends(from.clone()));
+                self.send_in_send_queue(send_queue, [(Sender::Backend(pending), message)], trace);
+            }
+            (Recipient::Stream(to), Qos::AtMostOnce) => {
+                let taken = self.clock.now();
+                let sender = TransientSender::Backend { pending, taken };
+                self.route(self.envelope(from, to, send, trace), Some(sender));
+            }
+            (Recipient::Everyone, _) => {
+                self.broadcast(from, &send.id, send.body);
+                pending.settle(Receipt::Sent);
+            }
+        }
     }
 }

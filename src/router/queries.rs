@@ -134,18 +134,30 @@ impl Router {
     }
 
     /// Asks an owner, which may be this node. The caller must not hold a shard's lock.
-    pub(super) fn ask(
-        &self,
-        owner: &NodeId,
-        question: Question,
-        origin: Origin,
-        deadline: Instant,
-    ) {
+    fn ask(&self, owner: &NodeId, question: Question, origin: Origin, deadline: Instant) {
         if *owner == self.me {
             let (outcome, answer) = self.answer(question);
             return self.settle_with(origin, outcome, answer, None);
         }
         self.request(owner, Request::Ask(question), origin, deadline);
+    }
+
+    /// Asks the owner of a user or room for a task, which awaits the outcome and the answer.
+    pub(crate) fn ask_of_task(
+        &self,
+        name: &str,
+        question: Question,
+        deadline: Instant,
+    ) -> oneshot::Receiver<(Outcome, Answer)> {
+        let (reply_to, answer) = oneshot::channel();
+        let owner = self.topology.load().owner(name);
+        self.ask(
+            &owner,
+            question,
+            Origin::ReplyTo(ReplyTo::Task(reply_to)),
+            deadline,
+        );
+        answer
     }
 
     /// Queues a request to another node, also while there is no connection. The origin gets the outcome.
@@ -164,7 +176,7 @@ impl Router {
     }
 
     /// Sends a request to another node and waits for the answer. Without an answer from the node, the outcome is `Unreachable` or `Unknown`.
-    pub(super) fn request_of_task(
+    pub(crate) fn request_of_task(
         &self,
         node: &NodeId,
         request: Request,

@@ -3,12 +3,14 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
+
 use super::state::Router;
 use super::state::origin::Waiter;
 use super::state::removal::RemovalPart;
 use super::state::replies::ReplyTo;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Outcome, Removal};
+use crate::link::{Answer, Outcome, Removal};
 use crate::partition::Partition;
 use crate::store;
 
@@ -16,6 +18,17 @@ use crate::store;
 const SEARCH_TIME: Duration = Duration::from_millis(1);
 
 impl Router {
+    /// Like [`Self::remove_here`], for a task of this node, which awaits the outcome and the answer.
+    pub(crate) fn remove_of_task(
+        &self,
+        removal: &Removal,
+        from: u32,
+    ) -> oneshot::Receiver<(Outcome, Answer)> {
+        let (reply_to, answer) = oneshot::channel();
+        self.remove_here(removal, from, ReplyTo::Task(reply_to));
+        answer
+    }
+
     /// Removes messages from the streams that this node owns. A search for a user's messages may cover millions of
     /// streams. It starts at the partition `from`, and the answer says where to go on.
     pub(super) fn remove_here(&self, removal: &Removal, from: u32, reply_to: ReplyTo) {

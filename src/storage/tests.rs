@@ -14,6 +14,7 @@ use crate::id::{NodeId, StreamKey, UserId};
 use crate::protocol::{Qos, Receipt, Recipient, Send as Message};
 use crate::router::tests::view;
 use crate::router::{RouterConfig, SystemClock};
+use crate::service::BackendService;
 
 /// A disk in memory. It stalls while the test holds the lock.
 #[derive(Debug)]
@@ -48,7 +49,7 @@ fn node(config: &Config) -> Router {
     Router::new(view(&["n1"]), settings, 1, Arc::new(SystemClock))
 }
 
-fn send(node: &Router, id: &str) -> oneshot::Receiver<Receipt> {
+fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<Receipt> {
     let user = UserId::new("bob").unwrap();
     let message = Message {
         id: id.into(),
@@ -58,7 +59,7 @@ fn send(node: &Router, id: &str) -> oneshot::Receiver<Receipt> {
         notify: false,
         echo: true,
     };
-    node.send_of_backend(&user, &message, None)
+    BackendService::new(Arc::clone(node)).send(&user, &message, None)
 }
 
 #[tokio::test]

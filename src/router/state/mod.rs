@@ -26,7 +26,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
-use tokio::sync::Semaphore;
 
 use self::catch_ups::CatchUps;
 use self::fan_out_queue::FanOutQueue;
@@ -46,7 +45,6 @@ use super::commands::{CommandKey, Forwarded, Inlet, SessionSigner};
 use super::config::RouterConfig;
 use super::drain::Drain;
 use super::rights::RightsTimers;
-use super::service::ROOM_BYTES;
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::Request;
 use crate::link::missed::Missed;
@@ -95,8 +93,6 @@ pub struct Router {
     pub(super) drain: OnceLock<Drain>,
     /// The network threads stand still.
     pub(super) stalled: AtomicBool,
-    /// Free bytes for messages from backends.
-    pub(super) backend_capacity: Arc<Semaphore>,
     /// Requests to repeat to lost members when they return.
     pub(super) missed: Mutex<Missed>,
     /// Limits how often the log names a user who has filled the share of a node.
@@ -167,7 +163,6 @@ impl Router {
             draining: AtomicBool::new(false),
             drain: OnceLock::new(),
             stalled: AtomicBool::new(false),
-            backend_capacity: Arc::new(Semaphore::new(ROOM_BYTES)),
             missed: Mutex::default(),
             over_share: Mutex::default(),
         }
@@ -193,7 +188,13 @@ impl Router {
         self.clock.unix_ms()
     }
 
-    pub(super) fn deadline(&self) -> Instant {
+    /// Returns the monotonic time of the router's clock.
+    pub(crate) fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    /// Returns the deadline of a request that begins now.
+    pub(crate) fn deadline(&self) -> Instant {
         self.clock.now() + self.config.node.limits.request_timeout
     }
 

@@ -37,7 +37,7 @@ impl Topology {
     }
 
     /// Returns the owner of a user or room, which may be this node.
-    pub(in crate::router) fn owner(&self, name: &str) -> NodeId {
+    pub(crate) fn owner(&self, name: &str) -> NodeId {
         let owner = self.owner_elsewhere(name);
         owner.map_or_else(|| self.view.me.clone(), |member| member.id.clone())
     }

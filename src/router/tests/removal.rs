@@ -14,6 +14,7 @@ use crate::router::clock::NodeClock;
 use crate::router::state::removal::RemovalPart;
 use crate::router::state::replies::ReplyTo;
 use crate::router::{Clock, SystemClock};
+use crate::service::BackendService;
 
 /// A clock that advances by a millisecond with each call.
 #[derive(Debug)]
@@ -57,8 +58,9 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
         panic!("the first step has failed");
     };
     assert!(messages < INBOXES && next > 0);
-    assert_eq!(router.remove(&removal).await, Ok(INBOXES - messages));
-    assert_eq!(router.remove(&removal).await, Ok(0));
+    let service = BackendService::new(Arc::new(router));
+    assert_eq!(service.remove(&removal).await, Ok(INBOXES - messages));
+    assert_eq!(service.remove(&removal).await, Ok(0));
 }
 
 #[test]

@@ -1,81 +1,66 @@
 //! Requests from backends: to send messages in a user's name, to list and close sessions, and to remove stored
-//! messages. Messages from backends at this node in one user's name to one recipient share a send queue, and stay in order.
+//! messages. Messages from backends at this node in one user's name to one recipient share a lane, and stay in order.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::{Semaphore, oneshot};
 
-use super::state::Router;
-use super::state::origin::Origin;
-use super::state::peer_link::PeerLink;
-use super::state::replies::ReplyTo;
-use super::state::senders::{PendingReceipt, Sender, TransientSender};
 use crate::error::ErrorCode;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::link::{Answer, Outcome, Question, Removal, Request, Source, UserReport};
-use crate::protocol::{Messages, Page, Qos, Receipt, Recipient, Send};
+use crate::link::{Answer, Outcome, Question, Removal, Request, UserReport};
+use crate::protocol::{Messages, Page, Receipt, Send};
+use crate::router::{PeerLink, PendingReceipt, Router};
 use crate::subscriptions::roster::RosterPage;
 use crate::util::trace::TraceContext;
 
 /// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
-pub(super) const ROOM_BYTES: usize = 64 * 1024 * 1024;
+const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Approximate memory of a message in addition to its body, in bytes.
 const MESSAGE_BYTES: usize = 256;
 /// Pause before a question is repeated, because a new view may lead to an answer.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
-impl Router {
+/// The calls of backends. Each may involve other nodes, and ends within `--request-timeout`.
+#[derive(Debug)]
+pub(crate) struct BackendService {
+    router: Arc<Router>,
+    /// Free bytes for messages without a receipt.
+    capacity: Arc<Semaphore>,
+}
+
+impl BackendService {
+    pub fn new(router: Arc<Router>) -> Self {
+        let capacity = Arc::new(Semaphore::new(PENDING_BYTES_MAX));
+        Self { router, capacity }
+    }
+
     /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.
     /// Only the owner of the stream recognises repeats, so one id may go to several recipients.
-    pub(crate) fn send_of_backend(
+    pub fn send(
         &self,
         from: &UserId,
         send: &Send<'_>,
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<Receipt> {
-        self.counters.messages_of_backends.add();
-        let bytes = send.body.len() as u64;
-        self.counters.received_bytes.add_many(bytes);
+        let counters = self.router.counters();
+        counters.messages_of_backends.add();
+        counters.received_bytes.add_many(send.body.len() as u64);
         let (sender, receipt) = oneshot::channel();
-        let room = match self.room_for(send) {
-            Ok(room) => room,
-            Err(code) => {
-                // The caller holds the receiver.
-                let _ = sender.send(code.into());
-                return receipt;
-            }
-        };
-        let pending = Box::new(PendingReceipt::new(sender, room));
-        match (&send.to, send.qos) {
-            (Recipient::Stream(to), Qos::AtLeastOnce) => {
-                let mut message = self.kept(from, send);
-                message.mark_of_backend();
-                let send_queue = (to.clone(), Source::Backends(from.clone()));
-                self.send_in_send_queue(send_queue, [(Sender::Backend(pending), message)], trace);
-            }
-            (Recipient::Stream(to), Qos::AtMostOnce) => {
-                let taken = self.clock.now();
-                let sender = TransientSender::Backend { pending, taken };
-                self.route(self.envelope(from, to, send, trace), Some(sender));
-            }
-            (Recipient::Everyone, _) => {
-                self.broadcast(from, &send.id, send.body);
-                pending.settle(Receipt::Sent);
-            }
+        let bytes = u32::try_from(MESSAGE_BYTES + send.body.len()).unwrap_or(u32::MAX);
+        if let Ok(memory) = Arc::clone(&self.capacity).try_acquire_many_owned(bytes) {
+            let pending = PendingReceipt::new(sender, memory);
+            self.router.send_for_backend(from, send, trace, pending);
+        } else {
+            // The caller holds the receiver.
+            let _ = sender.send(ErrorCode::RateLimited.into());
         }
         receipt
     }
 
-    fn room_for(&self, send: &Send<'_>) -> Result<OwnedSemaphorePermit, ErrorCode> {
-        let bytes = u32::try_from(MESSAGE_BYTES + send.body.len()).unwrap_or(u32::MAX);
-        let room = Arc::clone(&self.backend_capacity).try_acquire_many_owned(bytes);
-        room.map_err(|_| ErrorCode::RateLimited)
-    }
-
     /// Returns the sessions and the state of the inbox of a user, as known to the user's owner.
-    pub(crate) async fn user(&self, user: &UserId) -> Result<UserReport, ErrorCode> {
+    pub async fn user(&self, user: &UserId) -> Result<UserReport, ErrorCode> {
         let question = Question::Sessions(user.clone());
         match self.ask_owner_of(user.as_str(), question).await? {
             Answer::Sessions(known) => Ok(known),
@@ -84,7 +69,7 @@ impl Router {
     }
 
     /// Returns the users in a room, as known to its owner: at most `max` users whose ids sort after `after`.
-    pub(crate) async fn room(
+    pub async fn room(
         &self,
         room: &RoomName,
         after: Option<&UserId>,
@@ -101,11 +86,8 @@ impl Router {
         }
     }
 
-    pub(crate) async fn messages(
-        &self,
-        key: &StreamKey,
-        page: Page,
-    ) -> Result<Messages, ErrorCode> {
+    /// Returns a page of the messages that are stored in an inbox or a room.
+    pub async fn messages(&self, key: &StreamKey, page: Page) -> Result<Messages, ErrorCode> {
         let question = Question::page(key.clone(), page);
         match self.ask_owner_of(key.as_str(), question).await? {
             Answer::History(history) => Ok(page.of(&history)),
@@ -115,12 +97,9 @@ impl Router {
 
     /// Asks the owner of a user or room, which may change meanwhile, until it answers or the request timeout is over.
     async fn ask_owner_of(&self, name: &str, question: Question) -> Result<Answer, ErrorCode> {
-        let deadline = self.deadline();
+        let deadline = self.router.deadline();
         loop {
-            let (reply_to, answer) = oneshot::channel();
-            let owner = self.topology.load().owner(name);
-            let origin = Origin::ReplyTo(ReplyTo::Task(reply_to));
-            self.ask(&owner, question.clone(), origin, deadline);
+            let answer = self.router.ask_of_task(name, question.clone(), deadline);
             if let Ok((Outcome::Done, answer)) = answer.await {
                 return Ok(answer);
             }
@@ -131,23 +110,23 @@ impl Router {
     /// Closes every session of a user with 4510, and returns their number. Asks all members, because right after a ring
     /// change the owner may not know all sessions yet. Fails with [`ErrorCode::Unknown`] if a member has not answered
     /// in time. The other members have closed their sessions.
-    pub(crate) async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
-        let mut closed = self.close_sessions_of(user, None);
-        let deadline = self.deadline();
-        self.remember_disconnect(user);
+    pub async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
+        let mut closed = self.router.close_sessions_of(user, None);
+        let deadline = self.router.deadline();
+        self.router.remember_disconnect(user);
         let node = |link: &Arc<PeerLink>| link.node().clone();
-        let mut members: Vec<_> = self.topology.load().links().map(node).collect();
+        let mut members: Vec<_> = self.router.topology().links().map(node).collect();
         let (user, begun_by_ms) = (user.clone(), None);
         let request = Request::Disconnect { user, begun_by_ms };
         loop {
-            let ask = |node| self.request_of_task(node, request.clone(), deadline);
+            let ask = |node| self.router.request_of_task(node, request.clone(), deadline);
             let mut answers = join_all(members.iter().map(ask)).await.into_iter();
             members.retain(|node| match answers.next() {
                 Some(Ok((Outcome::Done, Answer::Closed(sessions)))) => {
                     closed += sessions;
                     false
                 }
-                _ => self.topology.load().link(node).is_some(),
+                _ => self.router.topology().link(node).is_some(),
             });
             if members.is_empty() {
                 return Ok(closed);
@@ -159,15 +138,15 @@ impl Router {
     /// Removes stored messages on all nodes and returns their number. The copies of all members are removed by then. A repeat of a
     /// removed message within the dedupe window does not bring it back. Fails with [`ErrorCode::Unknown`] if a node has
     /// not answered in time. The other nodes have removed their messages.
-    pub(crate) async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
-        let (deadline, mut removed) = (self.deadline(), 0);
+    pub async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
+        let (deadline, mut removed) = (self.router.deadline(), 0);
         loop {
-            let topology = self.topology.load_full();
+            let topology = Arc::clone(&self.router.topology());
             let nodes: Vec<NodeId> = match removal {
                 Removal::AllIn(key) => vec![topology.owner(key.as_str())],
                 Removal::SentBy(_) => {
                     let others = topology.links().map(|link| link.node());
-                    others.chain([&self.me]).cloned().collect()
+                    others.chain([self.router.me()]).cloned().collect()
                 }
             };
             let mut is_done = true;
@@ -176,7 +155,7 @@ impl Router {
                 is_done &= answer.1;
             }
             // A new view may have changed the owners of streams.
-            if is_done && Arc::ptr_eq(&self.topology.load(), &topology) {
+            if is_done && Arc::ptr_eq(&self.router.topology(), &topology) {
                 return Ok(removed);
             }
             self.pause(deadline, ErrorCode::Unknown).await?;
@@ -187,15 +166,15 @@ impl Router {
     async fn remove_at(&self, node: &NodeId, removal: &Removal) -> (u64, bool) {
         let (mut removed, mut is_done, mut from) = (0, true, 0);
         loop {
-            let answer = if *node == self.me {
-                let (reply_to, answer) = oneshot::channel();
-                self.remove_here(removal, from, ReplyTo::Task(reply_to));
+            let answer = if node == self.router.me() {
+                let answer = self.router.remove_of_task(removal, from);
                 tokio::task::yield_now().await;
                 answer
             } else {
                 let removal = removal.clone();
                 let request = Request::Remove { removal, from };
-                self.request_of_task(node, request, self.deadline())
+                self.router
+                    .request_of_task(node, request, self.router.deadline())
             };
             let Ok((outcome, Answer::Removed { messages, next })) = answer.await else {
                 return (removed, false);
@@ -212,7 +191,7 @@ impl Router {
 
     /// Waits before the next try. Fails with `late` if the deadline is too close.
     async fn pause(&self, deadline: Instant, late: ErrorCode) -> Result<(), ErrorCode> {
-        if self.clock.now() + ASK_AGAIN >= deadline {
+        if self.router.now() + ASK_AGAIN >= deadline {
             return Err(late);
         }
         tokio::time::sleep(ASK_AGAIN).await;
