@@ -18,7 +18,6 @@ use crate::protocol::api::order::{Item, Order, Refused, parse};
 use crate::protocol::api::{Fault, bad, body_bytes_max, reply};
 use crate::protocol::{Object, Receipt};
 use crate::ring::view::MemberState;
-use crate::util::lock::locked;
 use crate::util::trace::TraceContext;
 use crate::websocket::handshake::single;
 
@@ -119,7 +118,7 @@ impl Admin {
             .field("sessions", sessions)
             .field("guests", guests)
             .list("members", members);
-        let failed = locked(&router.failed_seeds);
+        let failed = self.readiness.failed_seeds();
         if failed.list().len() == 0 {
             return cluster.end();
         }

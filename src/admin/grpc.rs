@@ -88,7 +88,7 @@ pub(super) fn unauthorized() -> hyper::Response<Body> {
 async fn report_health(admin: Arc<Admin>, reporter: HealthReporter) {
     let mut told = None;
     loop {
-        let status = match admin.router.why_not_ready() {
+        let status = match admin.readiness.why_not_ready() {
             None => ServingStatus::Serving,
             Some(_) => ServingStatus::NotServing,
         };

@@ -10,8 +10,9 @@ use crate::metrics::gauges::Gauges;
 use crate::ring::view::{Member, MemberState};
 use crate::router::{BOUNDS, Durations, Router};
 use crate::runtime::log_queue::dropped_lines;
+use crate::service::Readiness;
 
-pub(super) fn render(router: &Router, gauges: &Gauges) -> String {
+pub(super) fn render(router: &Router, readiness: &Readiness, gauges: &Gauges) -> String {
     let mut text = Exposition::default();
     let (info, version) = ("ringpost_build_info", env!("CARGO_PKG_VERSION"));
     text.family("gauge", info, "The version that runs.");
@@ -29,7 +30,7 @@ pub(super) fn render(router: &Router, gauges: &Gauges) -> String {
     );
     durations(&mut text, router);
     streams_and_sessions(&mut text, router, gauges);
-    cluster(&mut text, router);
+    cluster(&mut text, router, readiness);
     process(&mut text, router.generation().0);
     text.0
 }
@@ -81,9 +82,9 @@ fn streams_and_sessions(text: &mut Exposition, router: &Router, gauges: &Gauges)
     text.gauge("webhook_queued", help, gauges.webhook_queued.get());
 }
 
-fn cluster(text: &mut Exposition, router: &Router) {
+fn cluster(text: &mut Exposition, router: &Router, readiness: &Readiness) {
     let help = "1 if load balancers should send clients to this node, like /readyz, otherwise 0.";
-    text.gauge("ready", help, u8::from(router.why_not_ready().is_none()));
+    text.gauge("ready", help, u8::from(readiness.why_not_ready().is_none()));
     let topology = router.topology();
     let members = |which: fn(&&Member) -> bool| topology.view.members.iter().filter(which).count();
     let alive = members(|member| member.state == MemberState::Alive);

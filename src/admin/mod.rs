@@ -40,7 +40,7 @@ use crate::protocol::api::route::{CLIENT_PATHS, check_query, messages_of, page_o
 use crate::protocol::api::{Fault, bad, reply, room_name, user_id};
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
-use crate::service::BackendService;
+use crate::service::{BackendService, Readiness};
 use crate::websocket::handshake::origin::host_and_port;
 use crate::websocket::handshake::{headers_of, set_headers, single};
 
@@ -63,6 +63,7 @@ const CONNECTIONS_MAX: usize = 1024;
 pub(crate) struct Admin {
     pub router: Arc<Router>,
     pub service: Arc<BackendService>,
+    pub readiness: Arc<Readiness>,
     pub gauges: Arc<Gauges>,
     /// Keys of backends; `None`: every request is accepted.
     pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
@@ -256,12 +257,12 @@ impl Admin {
             }
         }
         Ok(match pattern {
-            "/healthz" => match self.router.why_not_healthy() {
+            "/healthz" => match self.readiness.liveness().why_not_healthy() {
                 None => text(200, "ok\n"),
                 Some(why) => text(503, format!("{why}\n")),
             },
-            "/readyz" => match self.router.why_not_ready() {
-                None if self.router.is_alone_in_spite_of_seeds() => text(200, ALONE),
+            "/readyz" => match self.readiness.why_not_ready() {
+                None if self.readiness.is_alone_in_spite_of_seeds() => text(200, ALONE),
                 None => text(200, "ready\n"),
                 Some(why) => text(503, format!("{why}\n")),
             },
@@ -270,7 +271,7 @@ impl Admin {
                 respond(
                     200,
                     kind,
-                    metrics::render(&self.router, &self.gauges).into(),
+                    metrics::render(&self.router, &self.readiness, &self.gauges).into(),
                 )
             }
             "/v1/cluster" => json(200, self.cluster()),
@@ -311,7 +312,7 @@ impl Admin {
     /// Fails before the node has joined: without a view of the cluster it would be the owner of every user.
     /// Fails while it is stalled, too: it would accept messages that it cannot copy.
     fn has_cluster(&self) -> Result<(), Fault> {
-        if let Some(why) = self.router.why_not_healthy() {
+        if let Some(why) = self.readiness.liveness().why_not_healthy() {
             return Err(Fault::new(
                 ErrorCode::Unreachable,
                 format!("{why}: try another node"),

@@ -188,11 +188,11 @@ impl Admitted {
             "/locate" | "/connection/sse" | "/connection/http_stream" | "/emulation" => {
                 self.cors(path, head, body).await
             }
-            "/healthz" => match self.server.router.why_not_healthy() {
+            "/healthz" => match self.server.readiness.liveness().why_not_healthy() {
                 None => Ok(response(200, &[TEXT], "ok\n")),
                 Some(why) => Err(Rejection::new(503, why)),
             },
-            "/readyz" => match self.server.router.why_not_ready() {
+            "/readyz" => match self.server.readiness.why_not_ready() {
                 None => Ok(response(200, &[TEXT], "ready\n")),
                 Some(why) => Err(Rejection::new(503, why)),
             },

@@ -12,7 +12,6 @@ use std::time::Instant;
 use tokio::net::{TcpListener, TcpStream};
 
 use self::admitted::Admitted;
-pub(crate) use self::unfinished::budget as unfinished_budget;
 use crate::auth::login::Keyring;
 use crate::backend::access::AccessBackend;
 use crate::config::Config;
@@ -24,13 +23,17 @@ use crate::net::accept::accept_all;
 use crate::net::strangers::Strangers;
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
+use crate::service::Readiness;
 use crate::util::log_throttle::LogThrottle;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::origin::AllowedOrigin;
 
+pub(crate) use self::unfinished::budget as unfinished_budget;
+
 /// State shared by all client connections of a node.
 pub(crate) struct Server {
     pub router: Arc<Router>,
+    pub readiness: Arc<Readiness>,
     pub config: Arc<Config>,
     pub program: Option<Program>,
     pub handle: Handle,

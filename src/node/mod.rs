@@ -46,7 +46,7 @@ use crate::ring::view::{Member, MemberState, View};
 use crate::router::{Clock as _, Hooks, Router, RouterConfig, SystemClock, TICK};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
-use crate::service::BackendService;
+use crate::service::{BackendService, Readiness};
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::{frontend, storage};
@@ -198,6 +198,7 @@ pub struct Node {
     _end: DropGuard,
     tasks: Tasks,
     supervisor: Arc<Supervisor>,
+    readiness: Arc<Readiness>,
     gauges: Arc<Gauges>,
     webhooks: Option<Arc<Webhooks>>,
     /// Each change makes the node read its files.
@@ -295,7 +296,13 @@ impl Node {
             router.join();
         }
         let gate = Arc::new(Gate::new(&config, trust.peers, Arc::clone(&router)));
-        let driver = Driver::new(membership, config.seeds.clone(), Arc::clone(&gate));
+        let readiness = Arc::new(Readiness::new(Arc::clone(&router)));
+        let driver = Driver::new(
+            membership,
+            config.seeds.clone(),
+            Arc::clone(&gate),
+            Arc::clone(&readiness),
+        );
 
         let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
@@ -314,6 +321,7 @@ impl Node {
             ended: driver.ended.subscribe(),
             written: CancellationToken::new(),
             supervisor,
+            readiness,
             gauges,
             webhooks,
             reloads: watch::Sender::default(),
@@ -327,6 +335,7 @@ impl Node {
         let admin = Admin {
             router: Arc::clone(router),
             service: Arc::clone(&node.handle.service),
+            readiness: Arc::clone(&node.readiness),
             gauges: Arc::clone(&node.gauges),
             api_keys: trust.api_keys,
             tls: trust.admin_tls,
@@ -337,6 +346,7 @@ impl Node {
         let limits = &config.limits;
         let server = frontend::Server {
             router: Arc::clone(router),
+            readiness: Arc::clone(&node.readiness),
             program,
             handle: node.handle.clone(),
             frames: FrameLimits {
@@ -416,9 +426,14 @@ impl Node {
         peer::serve(listener, server);
         let _inside = self.gossip.handle.enter();
         self.tasks.spawn_essential("gossip", driver.run());
-        let router = Arc::clone(&self.handle.router);
-        let activity = Arc::clone(&self.network.activity);
-        watchdog::spawn(&self.network.handle, activity, router, &self.tasks);
+        watchdog::spawn(
+            &self.network.handle,
+            Arc::clone(&self.network.activity),
+            self.ready.id.clone(),
+            Arc::clone(self.readiness.liveness()),
+            Arc::clone(self.handle.router.counters()),
+            &self.tasks,
+        );
     }
 
     /// Publishes new views, runs the links to new members, and drives the ticks.
@@ -443,13 +458,14 @@ impl Node {
             }
         });
         let router = Arc::clone(&self.handle.router);
+        let readiness = Arc::clone(&self.readiness);
         self.tasks.spawn_essential("bootstrap", async move {
             tokio::time::sleep(BOOTSTRAP_GRACE).await;
             // A node with a wrong clock has reached other nodes, and must join them.
-            while router.has_wrong_clock() {
+            while readiness.has_wrong_clock() {
                 tokio::time::sleep(TICK).await;
             }
-            if !router.has_joined() && router.is_alone_in_spite_of_seeds() {
+            if !router.has_joined() && readiness.is_alone_in_spite_of_seeds() {
                 tracing::warn!(node = %router.me(),
                     "no seed has answered: this node serves clients alone, and goes on trying");
             }
@@ -471,7 +487,7 @@ impl Node {
     pub fn why_not_ready(&self) -> Option<&'static str> {
         match self.supervisor.failure() {
             Some(_) => Some("the node has failed"),
-            None => self.handle.router.why_not_ready(),
+            None => self.readiness.why_not_ready(),
         }
     }
 

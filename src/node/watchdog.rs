@@ -13,8 +13,10 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::thread_activity::ThreadActivity;
-use crate::router::Router;
+use crate::id::NodeId;
+use crate::router::Counters;
 use crate::runtime::tasks::Tasks;
+use crate::service::Liveness;
 
 /// Time between two samples.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +30,9 @@ const LOOPING_AFTER: u32 = 60;
 pub(crate) fn spawn(
     network: &Handle,
     activity: Arc<ThreadActivity>,
-    router: Arc<Router>,
+    node: NodeId,
+    liveness: Arc<Liveness>,
+    counters: Arc<Counters>,
     tasks: &Tasks,
 ) {
     let beats = Arc::new(AtomicU64::new(0));
@@ -47,10 +51,9 @@ pub(crate) fn spawn(
         loop {
             tokio::time::sleep(INTERVAL).await;
             let is_stalled = detector.observe(sample(), || activity.count_active());
-            let node = router.me();
-            match (router.set_stalled(is_stalled), is_stalled) {
+            match (liveness.set_stalled(is_stalled), is_stalled) {
                 (false, true) => {
-                    router.counters().network_stalls.add();
+                    counters.network_stalls.add();
                     tracing::error!(%node, "the network threads stand still: this node leaves its users to the others");
                 }
                 (true, false) => tracing::warn!(%node, "the network threads run again"),

@@ -27,6 +27,7 @@ use crate::membership::seeds::Failure;
 use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
 use crate::ring::view::{MemberState, View};
 use crate::router::{Clock as _, SystemClock};
+use crate::service::Readiness;
 use crate::util::lock::locked;
 use crate::util::log_throttle::LogThrottle;
 
@@ -65,7 +66,12 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    pub fn new(membership: Membership<GossipCodec>, seeds: Vec<String>, gate: Arc<Gate>) -> Self {
+    pub fn new(
+        membership: Membership<GossipCodec>,
+        seeds: Vec<String>,
+        gate: Arc<Gate>,
+        readiness: Arc<Readiness>,
+    ) -> Self {
         // Packets are dropped at this limit.
         let (commands, queue) = mpsc::channel(1024);
         Self {
@@ -73,6 +79,7 @@ impl Driver {
             membership,
             pool: Arc::new(GossipPool {
                 gate,
+                readiness,
                 seeds,
                 peers: Mutex::default(),
             }),
@@ -88,7 +95,7 @@ impl Driver {
         let started = Instant::now();
         loop {
             self.carry_out();
-            if self.pool.gate.router.why_not_healthy().is_some() {
+            if self.pool.readiness.liveness().why_not_healthy().is_some() {
                 self.keep_silent(started).await;
                 continue;
             }
@@ -284,6 +291,7 @@ async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, String> {
 
 struct GossipPool {
     gate: Arc<Gate>,
+    readiness: Arc<Readiness>,
     /// The configured seeds, as `host:port`.
     seeds: Vec<String>,
     /// The peers by their `host:port`.
@@ -320,7 +328,7 @@ impl GossipPool {
         });
         let is_alone = router.topology().links().next().is_none();
         // Readiness checks take this lock, too, so it is released before the log is written.
-        let due = locked(&router.failed_seeds)
+        let due = (self.readiness.failed_seeds())
             .asked(Instant::now(), seed, failure, is_alone)
             .cloned();
         if let Some(Failure { reason, .. }) = due {

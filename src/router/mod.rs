@@ -24,7 +24,6 @@ mod presence;
 mod publish;
 mod queries;
 mod readers;
-mod readiness;
 mod rebalance;
 mod receipts;
 mod removal;

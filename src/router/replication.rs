@@ -22,8 +22,13 @@ impl Router {
             && self.takeover.resume()
     }
 
+    /// Returns whether there was a moment, since the node joined, with enough members and no under-replicated stream.
+    pub(crate) fn has_taken_over(&self) -> bool {
+        self.takeover.is_complete()
+    }
+
     /// Returns whether enough members are alive for this node to become ready.
-    pub(super) fn has_min_members(&self) -> bool {
+    pub(crate) fn has_min_members(&self) -> bool {
         let topology = self.topology.load();
         let members = topology.view.members.iter();
         let alive = members.filter(|member| member.state == MemberState::Alive);

@@ -48,7 +48,6 @@ use super::rights::RightsTimers;
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::Request;
 use crate::link::missed::Missed;
-use crate::membership::seeds::FailedSeeds;
 use crate::metrics::counters::{Counters, Timings};
 use crate::partition::{Owners, Partition, PartitionSet};
 use crate::ring::PartitionId;
@@ -88,11 +87,8 @@ pub struct Router {
     pub(super) rights_timers: Mutex<RightsTimers>,
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
-    pub(crate) failed_seeds: Mutex<FailedSeeds>,
     pub(super) draining: AtomicBool,
     pub(super) drain: OnceLock<Drain>,
-    /// The network threads stand still.
-    pub(super) stalled: AtomicBool,
     /// Requests to repeat to lost members when they return.
     pub(super) missed: Mutex<Missed>,
     /// Limits how often the log names a user who has filled the share of a node.
@@ -159,10 +155,8 @@ impl Router {
             rights_timers: Mutex::default(),
             counters: Arc::default(),
             timings: Timings::default(),
-            failed_seeds: Mutex::default(),
             draining: AtomicBool::new(false),
             drain: OnceLock::new(),
-            stalled: AtomicBool::new(false),
             missed: Mutex::default(),
             over_share: Mutex::default(),
         }

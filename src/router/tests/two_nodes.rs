@@ -13,6 +13,7 @@ use crate::link::{Answer, Append, Outcome, Reply as Said, Request};
 use crate::protocol::{Qos, Recipient};
 use crate::router::state::origin::Origin;
 use crate::router::{Clock as _, ReplyQueue, Router, Session};
+use crate::service::Readiness;
 use crate::util::lock::locked;
 
 const STEP: Duration = Duration::from_millis(10);
@@ -24,7 +25,7 @@ enum Parcel {
 }
 
 struct Pair {
-    nodes: [Router; 2],
+    nodes: [Arc<Router>; 2],
     clock: Arc<Hand>,
     /// Replies of each node to the other one.
     replies: [Arc<ReplyQueue>; 2],
@@ -48,7 +49,7 @@ impl Pair {
             let view = view_of(me, &["n1", "n2"]);
             let node = node(&view, queue_bytes_max, &clock);
             node.publish(view);
-            node
+            Arc::new(node)
         });
         for node in &nodes {
             node.link_connected(&link(node));
@@ -129,11 +130,15 @@ impl Pair {
 fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
     let mut pair = Pair::new(1 << 20);
     pair.run(Duration::from_millis(200));
-    let why = pair.nodes[0].why_not_ready();
+    let readiness = pair.nodes.clone().map(Readiness::new);
+    let why = readiness[0].why_not_ready();
     assert_eq!(why, Some("streams are being taken over"));
     pair.run_until_settled();
     pair.run(Duration::from_millis(50));
-    assert_eq!(pair.nodes.each_ref().map(Router::why_not_ready), [None; 2]);
+    assert_eq!(
+        readiness.each_ref().map(Readiness::why_not_ready),
+        [None; 2]
+    );
     for _ in 0..100 {
         pair.send();
         pair.run(Duration::from_millis(20));

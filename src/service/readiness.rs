@@ -1,0 +1,71 @@
+//! Whether load balancers should send clients to a node: the answer of `/readyz`.
+
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use super::liveness::Liveness;
+use crate::membership::seeds::FailedSeeds;
+use crate::router::Router;
+use crate::util::lock::locked;
+
+/// Judges a node by what the watchdog, gossip and the router know.
+#[derive(Debug)]
+pub(crate) struct Readiness {
+    router: Arc<Router>,
+    liveness: Arc<Liveness>,
+    failed_seeds: Mutex<FailedSeeds>,
+}
+
+impl Readiness {
+    pub fn new(router: Arc<Router>) -> Self {
+        Self {
+            router,
+            liveness: Arc::default(),
+            failed_seeds: Mutex::default(),
+        }
+    }
+
+    pub fn liveness(&self) -> &Arc<Liveness> {
+        &self.liveness
+    }
+
+    /// Locks the seeds that do not answer. Gossip records them, and probes wait for this lock.
+    pub fn failed_seeds(&self) -> MutexGuard<'_, FailedSeeds> {
+        locked(&self.failed_seeds)
+    }
+
+    /// Returns the reason why the node is not ready for clients, or `None` if it is. Once the node has taken over its
+    /// partitions, it stays ready until it drains: trouble on other nodes is no reason to avoid this one.
+    pub fn why_not_ready(&self) -> Option<&'static str> {
+        let router = &self.router;
+        if let Some(why) = self.liveness.why_not_healthy() {
+            Some(why)
+        } else if router.is_draining() {
+            Some("draining")
+        } else if self.has_wrong_clock() {
+            Some("the clocks of this node and of the other nodes differ by more than a day")
+        } else if !router.has_joined() {
+            Some("no other node has answered yet")
+        } else if router.lacks_disk() {
+            Some("the data directory cannot be written")
+        } else if router.has_taken_over() {
+            None
+        } else if !router.has_min_members() {
+            Some("fewer members are alive than --min-members")
+        } else {
+            Some("streams are being taken over")
+        }
+    }
+
+    /// Returns whether this node is the only live member although its seeds name others.
+    pub fn is_alone_in_spite_of_seeds(&self) -> bool {
+        self.router.topology().links().next().is_none() && self.failed_seeds().list().len() > 0
+    }
+
+    /// Returns whether this node's clock is probably wrong. Other nodes must refuse it for its clock, and either it
+    /// has not joined a cluster yet, or more nodes refuse it than are in its cluster.
+    pub fn has_wrong_clock(&self) -> bool {
+        let refusals: usize = self.failed_seeds().list().map(|(_, it)| it.clocks).sum();
+        let nodes = self.router.topology().links().count() + 1;
+        refusals > 0 && (!self.router.has_joined() || refusals > nodes)
+    }
+}
