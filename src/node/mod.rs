@@ -4,6 +4,7 @@
 //! *control* threads run ticks, handshakes of other nodes and the admin address. One thread has only gossip, so that nothing
 //! makes a healthy node look dead. It also runs the [`watchdog`]. The [`Supervisor`] decides what a panic means.
 
+mod drain;
 mod thread_activity;
 mod watchdog;
 
@@ -11,7 +12,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -23,6 +24,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::drain::Drain;
 use self::thread_activity::ThreadActivity;
 use crate::admin::Admin;
 use crate::auth::login::TicketKey;
@@ -200,6 +202,8 @@ pub struct Node {
     supervisor: Arc<Supervisor>,
     readiness: Arc<Readiness>,
     gauges: Arc<Gauges>,
+    /// Set by the first call of [`Node::drain`].
+    drain: OnceLock<Drain>,
     webhooks: Option<Arc<Webhooks>>,
     /// Each change makes the node read its files.
     reloads: watch::Sender<()>,
@@ -323,6 +327,7 @@ impl Node {
             supervisor,
             readiness,
             gauges,
+            drain: OnceLock::new(),
             webhooks,
             reloads: watch::Sender::default(),
             tasks,
@@ -533,7 +538,7 @@ impl Node {
         let deadline = Instant::now() + timeout;
         tracing::info!(node = %self.ready.id, ?timeout, "draining");
         let router = &self.handle.router;
-        router.start_draining();
+        let drain = self.drain.get_or_init(|| Drain::begin(Arc::clone(router)));
         let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
         let left_the_ring = async {
             tell(Input::Drain { is_leaving: false }).await;
@@ -546,9 +551,9 @@ impl Node {
         let farewell = FAREWELL.min(timeout / 4);
         let last = farewell * 2 + webhook_farewell;
         let sessions_until = deadline.checked_sub(last).unwrap_or(deadline);
-        router.drain(sessions_until).await;
+        drain.move_sessions(sessions_until).await;
         tell(Input::Drain { is_leaving: true }).await;
-        router.give_copies_away(sessions_until).await;
+        drain.give_copies_away(sessions_until).await;
         if let Some(webhooks) = &self.webhooks {
             webhooks.flush(Instant::now() + webhook_farewell).await;
         }

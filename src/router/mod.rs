@@ -13,8 +13,6 @@ mod commands;
 mod config;
 mod deliver;
 mod disconnect;
-mod drain;
-mod drain_schedule;
 mod events;
 mod eviction;
 mod fan_out;

@@ -1,5 +1,6 @@
 //! Moves sessions to the owners of their users, at a limited rate.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use super::session::Session;
@@ -27,9 +28,15 @@ impl Router {
         }
     }
 
+    /// Prepares for leaving the ring. From now on no session is told to move, except by [`Self::tell_to_move`].
+    pub fn start_draining(&self) {
+        self.draining.store(true, Ordering::Relaxed);
+        self.guests.clear();
+    }
+
     /// Tells a client to move to its proper node, or returns `false` if it has to stay. The user's owner is told first:
     /// the client may arrive there before its old session ends, and must not count twice.
-    pub(super) fn tell_to_move(&self, session: &Session) -> bool {
+    pub(crate) fn tell_to_move(&self, session: &Session) -> bool {
         let (inbox, id) = (&session.inbox, session.id());
         self.with_shard(inbox, |shard, ctx, topology| {
             let leads_there = topology.destination(inbox.as_str()).is_some_and(|owner| {
@@ -37,7 +44,7 @@ impl Router {
                     && topology.is_reachable(&owner.id)
             });
             let reader = shard.directory.reader_mut(inbox, id);
-            let Some(reader) = reader.filter(|_| leads_there && can_be_told(session)) else {
+            let Some(reader) = reader.filter(|_| leads_there && session.can_be_redirected()) else {
                 return false;
             };
             reader.leaving = Some(false);
@@ -46,10 +53,4 @@ impl Router {
             reader.is_some_and(|reader| !reader.registered || reader.leaving == Some(true))
         })
     }
-}
-
-/// Returns whether a session can be told to move. Raw sessions, those with `redirect=never`, and those with too many
-/// claims for a ticket cannot.
-pub(super) fn can_be_told(session: &Session) -> bool {
-    session.may_move && !session.is_raw() && session.principal().fits_into_ticket()
 }

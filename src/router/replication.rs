@@ -8,6 +8,7 @@ use super::state::reports::UnderReplicated;
 use crate::id::NodeId;
 use crate::link::Request;
 use crate::ring::view::MemberState;
+use crate::util::lock::locked;
 
 impl Router {
     /// Returns true once, when this node may begin to take over partitions.
@@ -89,5 +90,15 @@ impl Router {
         let held = self.sum(|shard| shard.streams.counts().0);
         let owned = self.sum(|shard| shard.streams.counts().1);
         (held, owned, self.memory().total())
+    }
+
+    /// Returns whether a partition would be without its owner, or messages would be lost, if this node stopped now.
+    pub fn is_needed(&self) -> bool {
+        if self.topology.load().view.ring.is_empty() {
+            // A node that is down may come back in time to take the messages.
+            return self.topology.load().others_stay() && self.stream_counts().0 > 0;
+        }
+        let mut shards = self.shards.iter();
+        shards.any(|shard| locked(shard).streams.has_any())
     }
 }

@@ -201,6 +201,12 @@ impl Session {
         self.is_raw
     }
 
+    /// Returns whether the session can be told to move. Raw sessions, those with `redirect=never`, and those with too many
+    /// claims for a ticket cannot.
+    pub(crate) fn can_be_redirected(&self) -> bool {
+        self.may_move && !self.is_raw() && self.principal().fits_into_ticket()
+    }
+
     pub fn outbox(&self) -> &Outbox {
         &self.outbox
     }

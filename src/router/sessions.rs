@@ -72,7 +72,8 @@ impl Router {
         self.emit_disconnected(session);
     }
 
-    pub(super) fn sessions(&self) -> Vec<Arc<Session>> {
+    /// Returns the open sessions of this node.
+    pub(crate) fn sessions(&self) -> Vec<Arc<Session>> {
         let mut all = Vec::new();
         for shard in &self.shards {
             all.extend(locked(shard).directory.sessions().cloned());

@@ -22,7 +22,7 @@ pub(super) mod user_work;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
@@ -43,7 +43,6 @@ use self::user_work::UserWork;
 use super::clock::{Clock, NodeClock};
 use super::commands::{CommandKey, Forwarded, Inlet, SessionSigner};
 use super::config::RouterConfig;
-use super::drain::Drain;
 use super::rights::RightsTimers;
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::Request;
@@ -88,7 +87,6 @@ pub struct Router {
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
     pub(super) draining: AtomicBool,
-    pub(super) drain: OnceLock<Drain>,
     /// Requests to repeat to lost members when they return.
     pub(super) missed: Mutex<Missed>,
     /// Limits how often the log names a user who has filled the share of a node.
@@ -156,7 +154,6 @@ impl Router {
             counters: Arc::default(),
             timings: Timings::default(),
             draining: AtomicBool::new(false),
-            drain: OnceLock::new(),
             missed: Mutex::default(),
             over_share: Mutex::default(),
         }

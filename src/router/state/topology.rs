@@ -78,4 +78,10 @@ impl Topology {
     pub fn is_reachable(&self, node: &NodeId) -> bool {
         self.link(node).is_some_and(|link| link.is_reachable())
     }
+
+    /// Returns whether another node stays. Nodes that are down count, because clients may still reach them.
+    pub(in crate::router) fn others_stay(&self) -> bool {
+        let mut members = self.view.members.iter();
+        members.any(|member| member.id != self.view.me && !member.draining)
+    }
 }

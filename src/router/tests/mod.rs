@@ -61,7 +61,7 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
 
 /// A clock that the test advances.
 #[derive(Debug)]
-struct Hand(Instant, Mutex<Duration>);
+pub(crate) struct Hand(Instant, Mutex<Duration>);
 
 impl Hand {
     fn new() -> Self {
@@ -80,7 +80,7 @@ impl Clock for Hand {
 }
 
 /// Returns a node that knows another one, which has not sent anything yet.
-fn doubtful() -> (Router, Arc<Hand>) {
+pub(crate) fn doubtful() -> (Router, Arc<Hand>) {
     doubtful_with(1 << 20)
 }
 
@@ -136,7 +136,7 @@ fn user_of(router: &Router) -> UserId {
     mine.next().unwrap()
 }
 
-fn session(router: &Router, user: &UserId) -> Arc<Session> {
+pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
     router.open(SessionConfig {
         principal: Principal::believed(user.clone()),
         onward: "user=u".into(),
@@ -154,4 +154,11 @@ fn written(session: &Session) -> String {
     };
     let texts = frames.iter().map(|frame| String::from_utf8_lossy(frame));
     texts.collect()
+}
+
+/// Returns whether a session is about to be told to move, or was told.
+pub(crate) fn is_leaving(router: &Router, session: &Session) -> bool {
+    let mut shard = router.shard(&session.inbox);
+    let reader = shard.directory.reader_mut(&session.inbox, session.id());
+    reader.is_some_and(|reader| reader.leaving.is_some())
 }
