@@ -332,12 +332,12 @@ pub enum DiskSync {
 pub struct UserTrust {
     /// Files with public keys that verify users' tokens, PEM or JWKS. Default: none
     ///
-    /// For RS256, ES256 and `EdDSA`. A token can name a key of a JWKS by its kid. Each file is read again when it
-    /// changes.
+    /// For RS256/384/512, PS256/384/512, ES256/384 and `EdDSA`. A token can name a key of a JWKS by its kid. Each
+    /// file is read again when it changes.
     #[arg(value_name = "FILE,...", value_parser = list::<PathBuf>, default_value = "")]
     pub jwt_keys: std::vec::Vec<PathBuf>,
 
-    /// Files with one secret each that verifies users' tokens (HS256). Default: none
+    /// Files with one secret each that verifies users' tokens (HS256/384/512). Default: none
     ///
     /// White space at the end is ignored. Each file is read again when it changes.
     #[arg(id = "jwt_secret_file", value_name = "FILE,...", value_parser = list::<PathBuf>, default_value = "")]

@@ -2,6 +2,8 @@
 //!
 //! *Invariant:* no error or debug output contains a token, a ticket or a key.
 
+mod key;
+mod provider;
 pub(crate) mod ticket;
 mod token;
 
@@ -14,6 +16,7 @@ use serde_json::Value;
 use crate::id::UserId;
 use crate::util::json::parse_object;
 
+pub use key::KeyError;
 pub use ticket::{BadTicket, SpentTickets, TicketKey};
 pub use token::Keyring;
 pub(crate) use token::TokenError;

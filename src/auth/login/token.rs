@@ -1,48 +1,26 @@
-//! Tokens of users: JSON Web Tokens (RFC 7519), signed by HS256, RS256, ES256 or `EdDSA`.
+//! Verifies the tokens of users: JSON Web Tokens (RFC 7519).
 //!
-//! Signatures are verified by *ring*, like those of TLS. The JWT libraries would add a second cryptography library.
+//! `jsonwebtoken` checks the signature. The header and the claims are judged here, because its `decode` reads the clock,
+//! and parses a stranger's JSON in the way that [`parse_object`] avoids.
 
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::hmac;
-use ring::signature::{self, UnparsedPublicKey, VerificationAlgorithm};
-use rustls::pki_types::{AlgorithmIdentifier, alg_id};
+use jsonwebtoken::Algorithm;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::key::{Key, KeyError};
 use super::{Claims, KeptClaims, Principal};
 use crate::config::{UserTrust, millis};
 use crate::id::UserId;
-use crate::util::json::{parse_object, parse_value};
+use crate::util::json::parse_object;
 
-/// Minimum length of an HS256 secret, in bytes (RFC 7518, section 3.2).
-const SECRET_BYTES_MIN: usize = 32;
 /// Maximum length of a token, in bytes. An estimate; without it a message could have a much longer one.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
-/// First byte and length of an uncompressed P-256 point (SEC 1, section 2.3.3).
-const UNCOMPRESSED: u8 = 4;
-const P256_POINT_BYTES: usize = 65;
-/// Length of an Ed25519 key (RFC 8032, section 5.1.5).
-const ED25519_KEY_BYTES: usize = 32;
-
-/// Reasons why a file of keys is refused. They quote nothing of the file.
-const NO_KEYS: &str =
-    "it is neither a public key in PEM nor a JWKS (JSON); a secret belongs to --jwt-secret-file";
-const NO_PUBLIC_KEY: &str = "it is no public key for RS256, ES256 (P-256) or EdDSA (Ed25519); an RSA key needs 2048 to 8192 bits";
-
-/// Signature algorithm of a token (RFC 7518, section 3.1, and RFC 8037).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
-pub enum Algorithm {
-    HS256,
-    RS256,
-    ES256,
-    /// Ed25519.
-    EdDSA,
-}
 
 /// The header of a token (RFC 7515, section 4.1).
 #[derive(Deserialize)]
@@ -71,22 +49,15 @@ pub struct Keyring {
     keys: Vec<Key>,
 }
 
-struct Key {
-    /// The `kid` of the key; `None` if the key is tried for all tokens.
-    id: Option<String>,
-    /// Each key has a single algorithm. If a public key were accepted as an HS256 secret, anyone could sign tokens.
-    algorithm: Algorithm,
-    /// A secret, an `RSAPublicKey` (RFC 8017, appendix A.1.1), an uncompressed P-256 point, or an Ed25519 key.
-    bytes: Vec<u8>,
-}
-
+/// Why a token is refused. The client gets the text, which quotes nothing of the token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     /// The token is malformed, or requires an unsupported extension.
     #[error("this is not a token")]
     Malformed,
     #[error(
-        "the token's algorithm (alg) is not supported: sign it with HS256, RS256, ES256 or EdDSA"
+        "the token's algorithm (alg) is not supported: sign it with HS256/384/512, RS256/384/512, PS256/384/512, \
+         ES256/384 or EdDSA"
     )]
     Algorithm,
     #[error(
@@ -120,10 +91,12 @@ pub enum TokenError {
 }
 
 impl Keyring {
-    pub fn add_secret(&mut self, secret: &[u8]) -> Result<(), &'static str> {
-        let key = Key::new(Algorithm::HS256, secret);
-        let rule = "a secret must have at least 32 bytes, such as 64 random hex digits";
-        self.keys.push(key.ok_or(rule)?);
+    /// Adds a secret for HS256, HS384 and HS512.
+    ///
+    /// # Errors
+    /// The secret is too short. The keyring is unchanged.
+    pub fn add_secret(&mut self, secret: &[u8]) -> Result<(), KeyError> {
+        self.keys.push(Key::of_secret(secret)?);
         Ok(())
     }
 
@@ -131,10 +104,8 @@ impl Keyring {
     ///
     /// # Errors
     /// The file is invalid or has no usable key. The keyring is unchanged.
-    pub fn add_file(&mut self, file: &[u8]) -> Result<(), &'static str> {
-        let text = std::str::from_utf8(file).map_err(|_| NO_KEYS)?;
-        let is_json = text.trim_start().starts_with('{');
-        (self.keys).extend(if is_json { jwks(text)? } else { pem(text)? });
+    pub fn add_file(&mut self, file: &[u8]) -> Result<(), KeyError> {
+        self.keys.extend(Key::all_in(file)?);
         Ok(())
     }
 
@@ -183,15 +154,16 @@ impl Keyring {
         if header.crit.is_some() {
             return Err(TokenError::Malformed);
         }
-        let signature = decode(signature)?;
-        let mut keys = (self.keys.iter().filter(|key| key.algorithm == algorithm)).peekable();
+        // A signature that is not base64url is malformed, not wrong.
+        decode(signature)?;
+        let mut keys = (self.keys.iter().filter(|key| key.serves(algorithm))).peekable();
         keys.peek().ok_or(TokenError::NoKeyFor(algorithm))?;
         // A key without an id is tried for all tokens, and a token without a `kid` with all keys.
         let id = &header.kid;
         let named = keys.filter(|key| key.id.is_none() || id.is_none() || key.id == *id);
         let mut named = named.peekable();
         named.peek().ok_or(TokenError::UnknownKey)?;
-        if !named.any(|key| key.has_signed(signed.as_bytes(), &signature)) {
+        if !named.any(|key| key.has_signed(signed, signature, algorithm)) {
             return Err(TokenError::Signature);
         }
         let json = decode(claims)?;
@@ -200,52 +172,6 @@ impl Keyring {
         parse::<Judged>(&json).map_err(|_| TokenError::Repeated)?;
         Ok(claims)
     }
-}
-
-impl Key {
-    /// Returns `None` if the key is too weak, or could verify no signature.
-    fn new(algorithm: Algorithm, bytes: &[u8]) -> Option<Self> {
-        let fits = match algorithm {
-            Algorithm::HS256 => bytes.len() >= SECRET_BYTES_MIN,
-            Algorithm::RS256 => is_usable_rsa_key(bytes),
-            Algorithm::ES256 => bytes.len() == P256_POINT_BYTES,
-            Algorithm::EdDSA => bytes.len() == ED25519_KEY_BYTES,
-        };
-        fits.then(|| Self {
-            id: None,
-            algorithm,
-            bytes: bytes.to_vec(),
-        })
-    }
-
-    fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
-        let how: &dyn VerificationAlgorithm = match self.algorithm {
-            Algorithm::HS256 => {
-                let key = hmac::Key::new(hmac::HMAC_SHA256, &self.bytes);
-                return hmac::verify(&key, message, signature).is_ok();
-            }
-            Algorithm::RS256 => &signature::RSA_PKCS1_2048_8192_SHA256,
-            Algorithm::ES256 => &signature::ECDSA_P256_SHA256_FIXED,
-            Algorithm::EdDSA => &signature::ED25519,
-        };
-        let key = UnparsedPublicKey::new(how, &self.bytes);
-        key.verify(message, signature).is_ok()
-    }
-}
-
-/// Returns whether *ring* verifies signatures with this `RSAPublicKey`: it has an odd modulus of 2,048 (RFC 7518,
-/// section 3.3) to 8,192 bits, and an odd exponent of 2 to 33 bits.
-fn is_usable_rsa_key(der: &[u8]) -> bool {
-    let parts = yasna::parse_der(der, |reader| {
-        reader.read_sequence(|parts| {
-            Ok((parts.next().read_bigint_bytes()?, parts.next().read_u64()?))
-        })
-    });
-    parts.is_ok_and(|((modulus, is_positive), exponent)| {
-        let bytes = modulus.iter().skip_while(|byte| **byte == 0).count();
-        let are_odd = modulus.last().is_some_and(|last| last % 2 == 1) && exponent % 2 == 1;
-        is_positive && are_odd && (256..=1024).contains(&bytes) && (3..1 << 33).contains(&exponent)
-    })
 }
 
 fn judge(claims: &Claims, wanted: &UserTrust, now: u64) -> Result<Principal, TokenError> {
@@ -305,97 +231,6 @@ fn is_accepted(claim: Option<&Value>, names: &[String]) -> bool {
             Some(Value::Array(all)) => all.iter().any(has_name),
             claim => claim.is_some_and(has_name),
         }
-}
-
-fn pem(text: &str) -> Result<Vec<Key>, &'static str> {
-    let blocks = pem::parse_many(text).map_err(|_| NO_PUBLIC_KEY)?;
-    if blocks.is_empty() {
-        return Err(NO_KEYS);
-    }
-    // The parser ignores an incomplete block at the end.
-    if blocks.len() != text.matches("-----BEGIN ").count() {
-        return Err(NO_PUBLIC_KEY);
-    }
-    let keys = blocks.iter().map(|block| match block.tag() {
-        "PUBLIC KEY" => public_key(block.contents()).ok_or(NO_PUBLIC_KEY),
-        "RSA PUBLIC KEY" => Key::new(Algorithm::RS256, block.contents()).ok_or(NO_PUBLIC_KEY),
-        "CERTIFICATE" => certificate_key(block.contents()).ok_or(NO_PUBLIC_KEY),
-        kind if kind.ends_with("PRIVATE KEY") => Err(
-            "it is a private key; give the public one, which `openssl pkey -in FILE -pubout` prints",
-        ),
-        _ => Err(NO_PUBLIC_KEY),
-    });
-    keys.collect()
-}
-
-/// Reads the key in a certificate, without a check of the certificate.
-fn certificate_key(der: &[u8]) -> Option<Key> {
-    let der = rustls::pki_types::CertificateDer::from(der);
-    let certificate = webpki::EndEntityCert::try_from(&der).ok()?;
-    public_key(certificate.subject_public_key_info().as_ref())
-}
-
-/// Reads a key from a `SubjectPublicKeyInfo` (RFC 5280, section 4.1).
-fn public_key(der: &[u8]) -> Option<Key> {
-    const KINDS: [(AlgorithmIdentifier, Algorithm); 3] = [
-        (alg_id::RSA_ENCRYPTION, Algorithm::RS256),
-        (alg_id::ECDSA_P256, Algorithm::ES256),
-        (alg_id::ED25519, Algorithm::EdDSA),
-    ];
-    let parts = yasna::parse_der(der, |reader| {
-        reader.read_sequence(|parts| {
-            let kind = parts.next().read_tagged_der()?;
-            Ok((kind, parts.next().read_bitvec_bytes()?))
-        })
-    });
-    let (kind, (key, _)) = parts.ok()?;
-    let (_, algorithm) = KINDS.iter().find(|(id, _)| id.as_ref() == kind.value())?;
-    Key::new(*algorithm, &key)
-}
-
-/// Returns the usable keys of a JWKS. Other keys are ignored, as RFC 7517, section 5, requires.
-fn jwks(text: &str) -> Result<Vec<Key>, &'static str> {
-    let set = parse_value(text.as_bytes()).map_err(|_| NO_KEYS)?;
-    let keys = set["keys"].as_array().ok_or(NO_KEYS)?;
-    let keys: Vec<Key> = keys.iter().filter_map(jwk).collect();
-    if keys.is_empty() {
-        return Err(
-            "it has no key for RS256, ES256, EdDSA or HS256; an RSA key needs 2048 to 8192 bits",
-        );
-    }
-    Ok(keys)
-}
-
-/// Reads a key of a JWKS (RFC 7517, section 4, and RFC 7518, section 6).
-fn jwk(jwk: &Value) -> Option<Key> {
-    let text = |name: &str| jwk.get(name)?.as_str();
-    let bytes = |name: &str| URL_SAFE_NO_PAD.decode(text(name)?).ok();
-    let (algorithm, key) = match (text("kty")?, text("crv")) {
-        ("oct", _) => (Algorithm::HS256, bytes("k")?),
-        ("RSA", _) => {
-            let (modulus, exponent) = (bytes("n")?, bytes("e")?);
-            let key = yasna::construct_der(|writer| {
-                writer.write_sequence(|parts| {
-                    parts.next().write_bigint_bytes(&modulus, true);
-                    parts.next().write_bigint_bytes(&exponent, true);
-                });
-            });
-            (Algorithm::RS256, key)
-        }
-        ("EC", Some("P-256")) => {
-            let point = [vec![UNCOMPRESSED], bytes("x")?, bytes("y")?];
-            (Algorithm::ES256, point.concat())
-        }
-        ("OKP", Some("Ed25519")) => (Algorithm::EdDSA, bytes("x")?),
-        _ => return None,
-    };
-    let has_verify = |all: &Value| (all.as_array()).is_some_and(|it| it.contains(&"verify".into()));
-    let verifies = jwk.get("key_ops").is_none_or(has_verify);
-    let signs = text("use").is_none_or(|usage| usage == "sig");
-    let is_for = text("alg").is_none_or(|named| named == format!("{algorithm:?}"));
-    let mut key = Key::new(algorithm, &key)?;
-    key.id = text("kid").map(str::to_owned);
-    (signs && verifies && is_for).then_some(key)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Authentication of users: tokens, tickets, expiry and changes of keys.
 
 mod access;
+mod algorithms;
 mod expiry;
 #[allow(dead_code)]
 pub mod issuer;

@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use rcgen::KeyPair;
+use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair};
 use serde_json::json;
@@ -22,6 +23,10 @@ a3NkqsS/Ir2yx95lwYAV1X4YCA5t8MOKBbgGPw4lwkViMpH1cKnJmHDkHCPzswaM
 a+w3DeMMX/5KFqfXaO4aVcDPaIkk/Y/vbxqybREj4EIio6o9w7VNAjL2hGyt7nA4
 fGabNgxhWQ7hhp/FKzL49qc5QdVT1yaV3xGnFseeAY97bDLJ7l8jJKYkRZzh0Dkq
 qQIDAQAB
+-----END PUBLIC KEY-----";
+const SECP256K1_PEM: &str = "-----BEGIN PUBLIC KEY-----
+MFYwEAYHKoZIzj0CAQYFK4EEAAoDQgAE5X225Bfv3UKnidgyWk2rFubaTaIXO3HD
+eWFoAEuBtozqXqgNZfyyl/ExEiH4/YC12FEuRLeLLGnxp896octr5w==
 -----END PUBLIC KEY-----";
 
 /// Issues tokens with its own key.
@@ -158,6 +163,34 @@ fn an_rs256_token_is_valid_for_a_key_in_any_format() {
 }
 
 #[test]
+fn a_jwk_that_names_an_algorithm_serves_no_other() {
+    let with = |alg: &str| {
+        let jwk = json!({"kty": "RSA", "n": RSA_MODULUS, "e": "AQAB", "alg": alg, "x5c": 7});
+        let mut keyring = Keyring::default();
+        keyring
+            .add_file(json!({"keys": [jwk]}).to_string().as_bytes())
+            .unwrap();
+        verify(&keyring, RSA_TOKEN).map(drop)
+    };
+    assert_eq!(with("RS256"), Ok(()));
+    for other in ["RS512", "PS256"] {
+        assert_eq!(with(other), Err(TokenError::NoKeyFor(Algorithm::RS256)));
+    }
+}
+
+#[test]
+fn the_key_in_a_certificate_verifies_tokens() {
+    let issuer = Issuer::new(Algorithm::ES256);
+    let certificate =
+        rcgen::CertificateParams::default().self_signed(issuer.keys.as_ref().unwrap());
+    let mut keyring = Keyring::default();
+    keyring
+        .add_file(certificate.unwrap().pem().as_bytes())
+        .unwrap();
+    assert!(verify(&keyring, &issuer.sign(None, &json!({"sub": "alice"}))).is_ok());
+}
+
+#[test]
 fn a_public_key_is_never_used_as_a_secret() {
     let issuer = Issuer::new(Algorithm::ES256);
     let forger = hmac::Key::new(hmac::HMAC_SHA256, issuer.public_pem().as_bytes());
@@ -177,10 +210,10 @@ fn an_unsupported_algorithm_is_refused_with_the_supported_ones() {
         let token = format!("{}.e30.c2ln", URL_SAFE_NO_PAD.encode(header));
         verify(&keyring, &token).unwrap_err().to_string()
     };
-    for alg in ["HS512", "RS384", "PS256", "ES512", "none"] {
+    for alg in ["HS1", "hs256", "RSA-OAEP", "ES256K", "ES512", "none"] {
         let said = refused(&json!({"alg": alg}).to_string());
         assert!(
-            said.contains("HS256, RS256, ES256 or EdDSA"),
+            said.contains("HS256/384/512, RS256/384/512, PS256/384/512, ES256/384 or EdDSA"),
             "{alg}: {said}"
         );
     }
@@ -356,8 +389,12 @@ fn a_jwk_for_another_purpose_is_ignored() {
         ("use", json!("enc")),
         ("key_ops", json!(["encrypt"])),
         ("alg", json!("ES384")),
+        ("alg", json!("HS256")),
+        ("alg", json!("ECDH-ES")),
+        ("crv", json!("P-384")),
+        ("kty", json!("oct")),
     ] {
-        assert!(with(name, value).unwrap_err().contains("no key for"));
+        assert_eq!(with(name, value), Err(KeyError::NoUsableKey));
     }
 }
 
@@ -378,15 +415,18 @@ fn each_pem_block_is_a_separate_key() {
 fn files_without_a_usable_key_are_refused() {
     let refused = |file: &[u8]| Keyring::default().add_file(file).unwrap_err();
     for file in [&b""[..], b"\xff", b"{"] {
-        assert_eq!(refused(file), NO_KEYS);
+        assert_eq!(refused(file), KeyError::Format);
     }
-    assert!(refused(b"{\"keys\":[]}").contains("no key for"));
-    let p384 = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
-    assert_eq!(refused(p384.public_key_pem().as_bytes()), NO_PUBLIC_KEY);
+    assert_eq!(refused(b"{\"keys\":[]}"), KeyError::NoUsableKey);
+    // The curve of ES256K, whose points are as long as those of P-256.
+    assert_eq!(refused(SECP256K1_PEM.as_bytes()), KeyError::NoPublicKey);
     let private = KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
-    assert!(refused(private.serialize_pem().as_bytes()).contains("a private key"));
-    let short = Keyring::default().add_secret(&SECRET[1..]).unwrap_err();
-    assert!(short.contains("at least 32 bytes"));
+    assert_eq!(
+        refused(private.serialize_pem().as_bytes()),
+        KeyError::PrivateKey
+    );
+    let short = Keyring::default().add_secret(&SECRET[1..]);
+    assert_eq!(short, Err(KeyError::ShortSecret));
 }
 
 #[test]
@@ -463,7 +503,11 @@ fn an_rsa_key_that_could_verify_no_token_is_refused() {
                 is_usable,
                 "{bits} bits, {exponent}: {added:?}"
             );
-            assert!(added.err().is_none_or(|reason| reason.contains("2048")));
+            assert!(
+                added
+                    .err()
+                    .is_none_or(|reason| reason.to_string().contains("2048"))
+            );
         }
     }
 }

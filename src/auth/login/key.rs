@@ -1,0 +1,241 @@
+//! The keys that verify tokens, from secrets, PEM files and JWKS.
+//!
+//! *Invariant:* a key serves only algorithms of its own family. If a public key were accepted as an HMAC secret, anyone
+//! could sign tokens.
+
+use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse};
+use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind};
+use serde::Deserialize as _;
+use serde_json::Value;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::oid_registry::{
+    OID_EC_P256, OID_KEY_TYPE_EC_PUBLIC_KEY, OID_NIST_EC_P384, OID_PKCS1_RSAENCRYPTION,
+    OID_SIG_ED25519,
+};
+use x509_parser::prelude::FromDer as _;
+use x509_parser::public_key::RSAPublicKey;
+use x509_parser::x509::SubjectPublicKeyInfo;
+
+use super::provider;
+use crate::util::json::parse_value;
+
+/// Minimum length of a secret, in bytes: that of HS256 (RFC 7518, section 3.2). The RFC asks for more with HS384 and
+/// HS512. To refuse those would protect nothing, because a forger could attack HS256 with the same secret.
+const SECRET_BYTES_MIN: usize = 32;
+/// The members of a JWK that describe a key for verifying (RFC 7517, section 4, and RFC 7518, section 6).
+const JWK_MEMBERS: [&str; 11] = [
+    "kty", "use", "key_ops", "alg", "kid", "crv", "x", "y", "n", "e", "k",
+];
+
+/// Why a secret or a file of keys is refused. No error quotes anything of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum KeyError {
+    /// The secret is too short.
+    #[error("a secret must have at least 32 bytes, such as 64 random hex digits")]
+    ShortSecret,
+    /// The file has neither of the two formats.
+    #[error(
+        "it is neither a public key in PEM nor a JWKS (JSON); a secret belongs to --jwt-secret-file"
+    )]
+    Format,
+    /// A PEM block is damaged, or its key is too weak or of another kind.
+    #[error(
+        "it is no public key of RSA, P-256, P-384 or Ed25519; an RSA key needs 2048 to 8192 bits"
+    )]
+    NoPublicKey,
+    /// A PEM block has a private key.
+    #[error(
+        "it is a private key; give the public one, which `openssl pkey -in FILE -pubout` prints"
+    )]
+    PrivateKey,
+    /// No key of a JWKS can be used.
+    #[error(
+        "it has no key for signatures by RSA, P-256, P-384, Ed25519 or HMAC; an RSA key needs 2048 to 8192 bits"
+    )]
+    NoUsableKey,
+}
+
+/// A secret or a public key that is strong enough.
+pub(super) struct Key {
+    /// The `kid` of the key; `None` if the key is tried for all tokens.
+    pub id: Option<String>,
+    /// The algorithms that it may be used for, all of one family. Never empty.
+    algorithms: Vec<Algorithm>,
+    material: DecodingKey,
+}
+
+impl Key {
+    /// Makes a key for HS256, HS384 and HS512.
+    pub fn of_secret(secret: &[u8]) -> Result<Self, KeyError> {
+        let material = DecodingKey::from_secret(secret).ok();
+        let key = material.filter(|_| secret.len() >= SECRET_BYTES_MIN);
+        let key = key.map(|key| Self::new(key, AlgorithmFamily::Hmac.algorithms()));
+        key.ok_or(KeyError::ShortSecret)
+    }
+
+    /// Reads the keys in a file: PEM blocks, or a JWKS (RFC 7517). Returns at least one.
+    pub fn all_in(file: &[u8]) -> Result<Vec<Self>, KeyError> {
+        let text = std::str::from_utf8(file).map_err(|_| KeyError::Format)?;
+        if text.trim_start().starts_with('{') {
+            all_in_jwks(text)
+        } else {
+            all_in_pem(text)
+        }
+    }
+
+    /// Returns whether the key may be used for `algorithm`.
+    pub fn serves(&self, algorithm: Algorithm) -> bool {
+        self.algorithms.contains(&algorithm)
+    }
+
+    /// Returns whether `signature`, in base64url, is this key's signature of `message`.
+    pub fn has_signed(&self, message: &str, signature: &str, algorithm: Algorithm) -> bool {
+        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.material, algorithm)
+            .is_ok_and(|is_valid| is_valid)
+    }
+
+    fn new(material: DecodingKey, algorithms: &[Algorithm]) -> Self {
+        provider::install();
+        Self {
+            id: None,
+            algorithms: algorithms.to_vec(),
+            material,
+        }
+    }
+
+    /// Returns `None` unless the key has an odd modulus of 2,048 (RFC 7518, section 3.3) to 8,192 bits, and an odd
+    /// exponent of 2 to 33 bits. *ring* verifies no signature with other keys. Both numbers are big-endian.
+    fn of_rsa(modulus: &[u8], exponent: &[u8]) -> Option<Self> {
+        let [modulus, exponent] = [modulus, exponent]
+            .map(|number| &number[number.iter().take_while(|byte| **byte == 0).count()..]);
+        let append = |value: u64, byte: &u8| Some(value.checked_mul(256)? + u64::from(*byte));
+        let value = exponent.iter().try_fold(0, append)?;
+        let are_odd = modulus.last()? % 2 == 1 && value % 2 == 1;
+        let fits = (256..=1024).contains(&modulus.len()) && (3..1 << 33).contains(&value);
+        let material = DecodingKey::from_rsa_raw_components(modulus, exponent);
+        (are_odd && fits).then(|| Self::new(material, AlgorithmFamily::Rsa.algorithms()))
+    }
+
+    /// Returns `None` unless `point` has the length of an uncompressed point (SEC 1, section 2.3.3) or an Ed25519 key.
+    fn of_point(curve: &EllipticCurve, point: &[u8]) -> Option<Self> {
+        let (material, algorithm) = match (curve, point.len()) {
+            (EllipticCurve::P256, 65) => (DecodingKey::from_ec_der(point), Algorithm::ES256),
+            (EllipticCurve::P384, 97) => (DecodingKey::from_ec_der(point), Algorithm::ES384),
+            (EllipticCurve::Ed25519, 32) => (DecodingKey::from_ed_der(point), Algorithm::EdDSA),
+            _ => return None,
+        };
+        Some(Self::new(material, &[algorithm]))
+    }
+
+    /// Reads an `RSAPublicKey` (RFC 8017, appendix A.1.1).
+    fn of_pkcs1(der: &[u8]) -> Option<Self> {
+        let key = whole(RSAPublicKey::from_der(der))?;
+        let is_positive = |number: &[u8]| number.first().is_some_and(|first| *first < 0x80);
+        Self::of_rsa(key.modulus, key.exponent)
+            .filter(|_| is_positive(key.modulus) && is_positive(key.exponent))
+    }
+
+    /// Reads a `SubjectPublicKeyInfo` (RFC 5280, section 4.1).
+    fn of_spki(info: &SubjectPublicKeyInfo<'_>) -> Option<Self> {
+        let (kind, key) = (&info.algorithm.algorithm, &info.subject_public_key.data);
+        let parameters = info.algorithm.parameters.as_ref();
+        let curve = parameters.and_then(|parameters| parameters.as_oid().ok());
+        if *kind == OID_PKCS1_RSAENCRYPTION {
+            Self::of_pkcs1(key)
+        } else if *kind == OID_SIG_ED25519 {
+            Self::of_point(&EllipticCurve::Ed25519, key)
+        } else if *kind == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == Some(OID_EC_P256) {
+            Self::of_point(&EllipticCurve::P256, key)
+        } else if *kind == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == Some(OID_NIST_EC_P384) {
+            Self::of_point(&EllipticCurve::P384, key)
+        } else {
+            None
+        }
+    }
+
+    /// Returns `None` if the key is for something else than signatures. With `alg` it serves only that algorithm.
+    fn of_jwk(jwk: Jwk) -> Option<Self> {
+        let material = DecodingKey::from_jwk(&jwk).ok()?;
+        let mut key = match (&jwk.algorithm, material.kind()) {
+            (_, DecodingKeyKind::RsaModulusExponent { n, e }) => Self::of_rsa(n, e)?,
+            (AlgorithmParameters::OctetKey(_), DecodingKeyKind::SecretOrDer(secret)) => {
+                Self::of_secret(secret).ok()?
+            }
+            (AlgorithmParameters::EllipticCurve(it), DecodingKeyKind::SecretOrDer(point)) => {
+                Self::of_point(&it.curve, point)?
+            }
+            (AlgorithmParameters::OctetKeyPair(it), DecodingKeyKind::SecretOrDer(point)) => {
+                Self::of_point(&it.curve, point)?
+            }
+            _ => return None,
+        };
+        let about = jwk.common;
+        key.id = about.key_id;
+        if let Some(named) = about.key_algorithm {
+            key.algorithms.retain(|own| named == (*own).into());
+        }
+        let signs = (about.public_key_use).is_none_or(|usage| usage == PublicKeyUse::Signature);
+        let verifies =
+            (about.key_operations).is_none_or(|all| all.contains(&KeyOperations::Verify));
+        let is_of_family = key.material.family() == material.family();
+        (signs && verifies && is_of_family && !key.algorithms.is_empty()).then_some(key)
+    }
+}
+
+/// Returns a parsed value, unless bytes follow it.
+fn whole<T, E>(parsed: Result<(&[u8], T), E>) -> Option<T> {
+    let (rest, value) = parsed.ok()?;
+    rest.is_empty().then_some(value)
+}
+
+fn all_in_pem(text: &str) -> Result<Vec<Key>, KeyError> {
+    let blocks = pem::parse_many(text).map_err(|_| KeyError::NoPublicKey)?;
+    if blocks.is_empty() {
+        return Err(KeyError::Format);
+    }
+    // The parser ignores an incomplete block at the end.
+    if blocks.len() != text.matches("-----BEGIN ").count() {
+        return Err(KeyError::NoPublicKey);
+    }
+    let keys = blocks.iter().map(|block| {
+        let der = block.contents();
+        let key = match block.tag() {
+            "PUBLIC KEY" => {
+                whole(SubjectPublicKeyInfo::from_der(der)).and_then(|it| Key::of_spki(&it))
+            }
+            "RSA PUBLIC KEY" => Key::of_pkcs1(der),
+            // The certificate itself is not checked.
+            "CERTIFICATE" => {
+                whole(X509Certificate::from_der(der)).and_then(|it| Key::of_spki(it.public_key()))
+            }
+            kind if kind.ends_with("PRIVATE KEY") => return Err(KeyError::PrivateKey),
+            _ => None,
+        };
+        key.ok_or(KeyError::NoPublicKey)
+    });
+    keys.collect()
+}
+
+/// Returns the usable keys of a JWKS. Other keys are ignored, as RFC 7517, section 5, requires.
+fn all_in_jwks(text: &str) -> Result<Vec<Key>, KeyError> {
+    let set = parse_value(text.as_bytes()).map_err(|_| KeyError::Format)?;
+    let entries = set["keys"].as_array().ok_or(KeyError::Format)?;
+    let keys: Vec<Key> = (entries.iter().filter_map(jwk).filter_map(Key::of_jwk)).collect();
+    if keys.is_empty() {
+        return Err(KeyError::NoUsableKey);
+    }
+    Ok(keys)
+}
+
+/// Reads an entry of a JWKS. The library sees only the members that are used here, so no other one can spoil the key.
+/// It sees no nested object either, which it would read in the way that [`parse_value`] avoids.
+fn jwk(entry: &Value) -> Option<Jwk> {
+    let mut members = entry.as_object()?.clone();
+    members.retain(|name, _| JWK_MEMBERS.contains(&name.as_str()));
+    let is_flat = |value: &Value| match value {
+        Value::Array(all) => all.iter().all(Value::is_string),
+        _ => !value.is_object(),
+    };
+    let members = Some(members).filter(|members| members.values().all(is_flat))?;
+    Jwk::deserialize(Value::Object(members)).ok()
+}
