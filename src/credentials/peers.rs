@@ -19,16 +19,17 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::pki_types::{
-    CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor, UnixTime,
+    CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, TrustAnchor, UnixTime,
 };
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme, version,
 };
 use tokio_util::sync::CancellationToken;
-use webpki::EndEntityCert;
-use yasna::models::ObjectIdentifier;
-use yasna::tags::{TAG_PRINTABLESTRING, TAG_UTF8STRING};
+use x509_parser::certificate::X509Certificate;
+use x509_parser::error::X509Error;
+use x509_parser::extensions::GeneralName;
+use x509_parser::prelude::FromDer as _;
 
 use super::files::{File, Files, Loaded, Reloaded, secrets};
 use crate::config::{Config, ConfigError, PeerTrust};
@@ -52,17 +53,24 @@ pub(crate) struct Names(BTreeSet<NodeId>);
 
 impl Names {
     /// Reads the names in a certificate, without checking its signature. Skips names that are not valid node ids.
-    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, webpki::Error> {
-        let certificate = EndEntityCert::try_from(certificate)?;
-        let mut said = common_names(certificate.subject());
-        for name in certificate.valid_dns_names() {
-            said.push(name.to_owned());
-            said.extend(name.split('.').next().map(str::to_owned));
+    pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, X509Error> {
+        let (_, certificate) = X509Certificate::from_der(certificate)?;
+        let common_names = certificate.subject().iter_common_name();
+        let mut names: Vec<_> = common_names.filter_map(|it| it.as_str().ok()).collect();
+        let alternatives = certificate.subject_alternative_name()?;
+        for name in alternatives.iter().flat_map(|it| &it.value.general_names) {
+            if let GeneralName::DNSName(name) = *name
+                && DnsName::try_from(name).is_ok()
+            {
+                names.push(name);
+                names.extend(name.split('.').next());
+            }
         }
-        let names = said.iter().filter_map(|name| NodeId::new(name).ok());
-        Ok(Self(names.collect()))
+        let nodes = names.into_iter().filter_map(|name| NodeId::new(name).ok());
+        Ok(Self(nodes.collect()))
     }
 
+    /// Returns whether the certificate is for `node`.
     pub fn has(&self, node: &str) -> bool {
         self.0.contains(node)
     }
@@ -74,29 +82,6 @@ impl fmt::Display for Names {
         let names = names.join(", ");
         f.write_str(if names.is_empty() { "no node" } else { &names })
     }
-}
-
-/// Returns the common names in the content of an X.501 `Name`: a sequence of sets of pairs of a type and a value.
-fn common_names(subject: &[u8]) -> Vec<String> {
-    let common_name = ObjectIdentifier::from_slice(&[2, 5, 4, 3]);
-    let name = rustls::DistinguishedName::in_sequence(subject);
-    let pairs = yasna::parse_der(name.as_ref(), |name| {
-        name.collect_sequence_of(|set| {
-            set.collect_set_of(|pair| {
-                pair.read_sequence(|pair| {
-                    Ok((pair.next().read_oid()?, pair.next().read_tagged_der()?))
-                })
-            })
-        })
-    });
-    // A malformed subject gives no names.
-    let pairs = pairs.into_iter().flatten().flatten();
-    let texts = pairs.filter_map(|(kind, value)| {
-        let is_text = [TAG_UTF8STRING, TAG_PRINTABLESTRING].contains(&value.tag());
-        let text = String::from_utf8(value.value().to_vec()).ok()?;
-        (kind == common_name && is_text).then_some(text)
-    });
-    texts.collect()
 }
 
 type Certified<K> = Result<(CertificateDer<'static>, K), rcgen::Error>;

@@ -252,7 +252,7 @@ fn a_certificate_names_nodes_by_common_name_and_dns_names() {
 
 #[test]
 fn wildcards_and_invalid_names_match_no_node() {
-    let none = names(&["a b"], &["*.ringpost.svc"]);
+    let none = names(&["a b"], &["*.ringpost.svc", "n1..svc", "n2.a b"]);
     assert_eq!(none, Names(BTreeSet::new()), "{none}");
     assert_eq!(none.to_string(), "no node");
     assert!(!none.has("*"));
@@ -270,5 +270,4 @@ fn a_common_name_may_be_a_printable_string() {
 #[test]
 fn an_invalid_certificate_is_refused() {
     assert!(Names::of(&CertificateDer::from(vec![1, 2, 3])).is_err());
-    assert!(common_names(b"\x31\xff").is_empty());
 }
