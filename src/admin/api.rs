@@ -8,21 +8,53 @@ use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderMap};
-use serde_json::Value;
+use serde::Serialize;
 
 use super::{Admin, Answer, json};
 use crate::error::ErrorCode;
 use crate::id::UserId;
 use crate::link::Removal;
+use crate::protocol::Receipt;
 use crate::protocol::api::order::{Item, Order, Refused, parse};
 use crate::protocol::api::{Fault, bad, body_bytes_max, reply};
-use crate::protocol::{Object, Receipt};
 use crate::ring::view::MemberState;
+use crate::util::json::to_vec;
 use crate::util::trace::TraceContext;
 use crate::websocket::handshake::single;
 
 /// The id of a message, if it is valid, and the receipt.
 pub(super) type Outcome = (Option<String>, Receipt);
+
+/// The reply to `GET /v1/cluster`.
+#[derive(Serialize)]
+struct Cluster<'a> {
+    node: &'a str,
+    digest: String,
+    sessions: u64,
+    guests: usize,
+    members: Vec<Member<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    failed_seeds: Vec<FailedSeed>,
+}
+
+#[derive(Serialize)]
+struct Member<'a> {
+    id: &'a str,
+    generation: u64,
+    state: &'static str,
+    draining: bool,
+    url: &'a str,
+    peer: &'a str,
+    weight: u16,
+    share: f64,
+    under_replicated: u64,
+}
+
+#[derive(Serialize)]
+struct FailedSeed {
+    reason: String,
+    seed: String,
+}
 
 impl Admin {
     pub(super) async fn send(&self, request: &Request<()>, body: &mut Incoming) -> Answer {
@@ -93,40 +125,39 @@ impl Admin {
     pub(super) fn cluster(&self) -> Vec<u8> {
         let router = &self.router;
         let topology = router.topology();
-        let members = topology.view.members.iter().map(|member| {
-            let state = match member.state {
+        let members = topology.view.members.iter().map(|member| Member {
+            id: member.id.as_str(),
+            generation: member.generation.0,
+            state: match member.state {
                 MemberState::Alive => "alive",
                 MemberState::Suspect => "suspect",
                 MemberState::Down => "down",
-            };
-            Object::empty()
-                .text("id", member.id.as_str())
-                .field("generation", member.generation.0)
-                .text("state", state)
-                .field("draining", member.draining)
-                .text("url", &member.url)
-                .text("peer", &member.peer)
-                .field("weight", member.weight)
-                .field("share", Value::from(topology.view.share(&member.id)))
-                .field("under_replicated", router.under_replicated_at(&member.id))
-                .end()
+            },
+            draining: member.draining,
+            url: &member.url,
+            peer: &member.peer,
+            weight: member.weight,
+            share: topology.view.share(&member.id),
+            under_replicated: router.under_replicated_at(&member.id),
         });
+        let failed_seeds = self
+            .readiness
+            .failed_seeds()
+            .list()
+            .map(|(seed, failure)| FailedSeed {
+                reason: failure.reason.clone(),
+                seed: seed.to_owned(),
+            })
+            .collect();
         let (sessions, guests) = router.counts();
-        let cluster = Object::empty()
-            .text("node", topology.view.me.as_str())
-            .text("digest", &topology.view.ring.digest.to_string())
-            .field("sessions", sessions)
-            .field("guests", guests)
-            .list("members", members);
-        let failed = self.readiness.failed_seeds();
-        if failed.list().len() == 0 {
-            return cluster.end();
-        }
-        let failed = failed.list().map(|(seed, failure)| {
-            let object = Object::empty().text("reason", &failure.reason);
-            object.text("seed", seed).end()
-        });
-        cluster.list("failed_seeds", failed).end()
+        to_vec(&Cluster {
+            node: topology.view.me.as_str(),
+            digest: topology.view.ring.digest.to_string(),
+            sessions,
+            guests,
+            members: members.collect(),
+            failed_seeds,
+        })
     }
 
     /// Reads the body of a request, within bounds of size and time.

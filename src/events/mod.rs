@@ -17,12 +17,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ring::hmac;
+use serde::Serialize;
 
 use crate::config::WebhookEvent;
 use crate::id::{Generation, NodeId, SessionId, UserId};
-use crate::protocol::Object;
 use crate::store::Message;
 use crate::util::backoff::Backoff;
+use crate::util::json::{self, AsText, Verbatim};
 use crate::util::map::Map;
 
 /// Lanes of a node, which is also the maximum of requests in flight.
@@ -105,33 +106,66 @@ impl Event {
         }
     }
 
-    fn json(&self, node: &NodeId, generation: Generation) -> Vec<u8> {
-        let object = Object::empty()
-            .text("type", self.what.kind().as_str())
-            .text("id", &format!("{node}-{generation}-{}", self.number))
-            .field("ts", self.ts_ms)
-            .text("node", node.as_str())
-            .text("user", self.user.as_str());
-        let about = |object: Object, message: &Message| {
-            object
-                .text("from", message.from())
-                .text("message_id", message.id())
+    fn json<'a>(&'a self, node: &'a NodeId, generation: Generation) -> EventJson<'a> {
+        let details = match &self.what {
+            What::Connected(session) | What::Disconnected(session) => Details::Session {
+                session: AsText(*session),
+            },
+            What::OfflineMessage(message) | What::InboxFull(message) => Details::Message {
+                from: message.from(),
+                message_id: message.id(),
+                body: matches!(self.what, What::OfflineMessage(_))
+                    .then(|| Verbatim(message.body())),
+            },
         };
-        let object = match &self.what {
-            What::Connected(session) | What::Disconnected(session) => {
-                object.text("session", &session.to_string())
-            }
-            What::OfflineMessage(message) => about(object, message).raw("body", message.body()),
-            What::InboxFull(message) => about(object, message),
-        };
-        object.end()
+        EventJson {
+            r#type: self.what.kind().as_str(),
+            id: format!("{node}-{generation}-{}", self.number),
+            ts: self.ts_ms,
+            node: node.as_str(),
+            user: self.user.as_str(),
+            details,
+        }
     }
 }
 
-/// Returns the JSON body of a request with these events.
+/// An event as the receiver gets it.
+#[derive(Serialize)]
+struct EventJson<'a> {
+    r#type: &'static str,
+    id: String,
+    ts: u64,
+    node: &'a str,
+    user: &'a str,
+    #[serde(flatten)]
+    details: Details<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details<'a> {
+    Session {
+        session: AsText<SessionId>,
+    },
+    Message {
+        from: &'a str,
+        message_id: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        body: Option<Verbatim<'a>>,
+    },
+}
+
+/// Returns the JSON body of a request with these events of this node.
 pub fn body(node: &NodeId, generation: Generation, events: &[Arc<Event>]) -> Vec<u8> {
-    let events = events.iter().map(|event| event.json(node, generation));
-    Object::empty().list("events", events).end()
+    #[derive(Serialize)]
+    struct Body<'a> {
+        events: Vec<EventJson<'a>>,
+    }
+    let events = events
+        .iter()
+        .map(|event| event.json(node, generation))
+        .collect();
+    json::to_vec(&Body { events })
 }
 
 /// The header field that has the signature of a request.

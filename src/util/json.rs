@@ -1,12 +1,14 @@
-//! Reads foreign JSON into a tree.
+//! Reads foreign JSON into a tree, and has helpers for types that derive `Serialize`.
 //!
-//! Use this instead of `serde_json::from_*::<Value>`. That takes an object whose first key is
+//! Use [`parse_value`] instead of `serde_json::from_*::<Value>`. That takes an object whose first key is
 //! `$serde_json::private::RawValue` for an instruction: it parses the key's value as JSON text, or fails. Users choose
 //! keys, so valid JSON would be refused or read as something else.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
+use serde::{Serialize, Serializer};
+use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 /// Parses any JSON value that is nested less than 128 levels deep. Of repeated keys the last one counts.
@@ -19,6 +21,30 @@ pub fn parse_object(json: &[u8]) -> serde_json::Result<Map<String, Value>> {
     match parse_value(json)? {
         Value::Object(fields) => Ok(fields),
         _ => Err(serde_json::Error::custom("expected an object")),
+    }
+}
+
+/// Returns the compact JSON of a value whose serialization cannot fail, such as a derived one without maps.
+pub(crate) fn to_vec(value: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(value).expect("the value has a JSON form, and writing to a Vec cannot fail")
+}
+
+/// Serializes as the string that the value's `Display` writes.
+pub(crate) struct AsText<T>(pub T);
+
+impl<T: fmt::Display> Serialize for AsText<T> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(&self.0)
+    }
+}
+
+/// Serializes a text that is JSON already, byte for byte. Any other text becomes `null`, and so cannot damage the
+/// document around it.
+pub(crate) struct Verbatim<'a>(pub &'a str);
+
+impl Serialize for Verbatim<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        serde_json::from_str::<&RawValue>(self.0).ok().serialize(to)
     }
 }
 
@@ -84,6 +110,16 @@ impl<'de> Visitor<'de> for LiteralVisitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn verbatim_json_keeps_its_bytes_and_cannot_escape_its_place() {
+        let deep = format!("{}{}", "[".repeat(200), "]".repeat(200));
+        let odd = r#"{ "$serde_json::private::RawValue" : 1.50e400, "a":"\u0041\ud800" }"#;
+        for json in [odd, &deep] {
+            assert_eq!(to_vec(&[Verbatim(json)]), format!("[{json}]").as_bytes());
+        }
+        assert_eq!(to_vec(&[Verbatim("1],[2")]), b"[null]");
+    }
 
     #[test]
     fn no_key_has_a_special_meaning() {

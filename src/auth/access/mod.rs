@@ -21,7 +21,7 @@ use super::login::{Claims, KeptClaims, Rights};
 use crate::config::{InboxConfig, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, UserId};
-use crate::protocol::Object;
+use crate::util::json::{self, Verbatim};
 use crate::util::map::Map;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -477,31 +477,60 @@ pub struct Answer {
     for_ms: u64,
 }
 
+/// A question as the backend gets it.
+#[derive(Serialize)]
+struct QuestionJson<'a> {
+    action: &'a str,
+    user: &'a str,
+    #[serde(flatten)]
+    object: Option<ObjectJson<'a>>,
+    claims: Verbatim<'a>,
+}
+
+/// What an action is about.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum ObjectJson<'a> {
+    Room { room: &'a str },
+    User { to: &'a str },
+    Call { method: &'a str, body: Verbatim<'a> },
+}
+
 impl Question {
+    /// Asks whether `subject` may do `action`.
     pub fn new(subject: &Subject<'_>, action: &Action<'_>) -> Self {
-        let mut body = Object::empty()
-            .text("action", action.kind())
-            .text("user", subject.user.as_str());
-        if let Some(grant) = action.grant() {
-            body = body.text(if grant.is_room { "room" } else { "to" }, grant.name);
-        }
-        Self::about(subject, body, action.to_string())
+        let object = action.grant().map(|grant| {
+            if grant.is_room {
+                ObjectJson::Room { room: grant.name }
+            } else {
+                ObjectJson::User { to: grant.name }
+            }
+        });
+        Self::about(subject, action.kind(), object, action.to_string())
     }
 
+    /// Asks the backend to carry out a call. `argument` is JSON.
     pub fn call(subject: &Subject<'_>, method: &str, argument: &str) -> Self {
-        let body = Object::empty()
-            .text("action", "call")
-            .text("user", subject.user.as_str())
-            .text("method", method)
-            .raw("body", argument);
-        Self::about(subject, body, "call a method".to_owned())
+        let body = Verbatim(argument);
+        let object = Some(ObjectJson::Call { method, body });
+        Self::about(subject, "call", object, "call a method".to_owned())
     }
 
-    fn about(subject: &Subject<'_>, body: Object, action: String) -> Self {
-        let claims = subject.claims.map_or("{}", |claims| &claims.json);
+    fn about(
+        subject: &Subject<'_>,
+        kind: &str,
+        object: Option<ObjectJson<'_>>,
+        action: String,
+    ) -> Self {
+        let body = QuestionJson {
+            action: kind,
+            user: subject.user.as_str(),
+            object,
+            claims: Verbatim(subject.claims.map_or("{}", |claims| &claims.json)),
+        };
         Self {
             user: subject.user.clone(),
-            body: body.raw("claims", claims).end().into(),
+            body: json::to_vec(&body).into(),
             action,
         }
     }

@@ -1,12 +1,16 @@
 //! The responses to backends, in compact JSON.
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use crate::error::ErrorCode;
-use crate::id::{StreamKey, UserId};
-use crate::link::{Removal, UserReport, UserSession};
-use crate::protocol::{Object, Receipt};
+use crate::id::{SessionId, StreamKey, UserId};
+use crate::link::{Removal, UserReport};
+use crate::protocol::Receipt;
+use crate::store::{Ballot, Offset};
+use crate::util::json::{AsText, to_vec};
 
+/// Returns the HTTP status for the receipt of a single message.
 pub(crate) fn status(receipt: &Receipt) -> u16 {
     match receipt {
         Receipt::Sent | Receipt::Accepted { .. } => 200,
@@ -22,61 +26,119 @@ pub fn receipts(all: &[(Option<String>, Receipt)]) -> Bytes {
     [b"[", &*list, b"]"].concat().into()
 }
 
+#[derive(Serialize)]
+struct User<'a> {
+    user: &'a str,
+    online: bool,
+    sessions: Vec<Session<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    owner: Option<&'a str>,
+    successors: Vec<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    inbox: Option<Inbox>,
+}
+
+#[derive(Serialize)]
+struct Session<'a> {
+    node: &'a str,
+    session: AsText<SessionId>,
+    since: u64,
+}
+
+#[derive(Serialize)]
+struct Inbox {
+    epoch: AsText<Ballot>,
+    offset: Offset,
+    acked: Offset,
+    waiting: u64,
+}
+
 /// The sessions and the inbox of a user. `preference` names the owner, then its successors.
 pub fn user<'a>(
-    user: &UserId,
-    known: &UserReport,
+    user: &'a UserId,
+    known: &'a UserReport,
     mut preference: impl Iterator<Item = &'a str>,
 ) -> Bytes {
-    let session = |session: &UserSession| {
-        Object::empty()
-            .text("node", session.node.as_str())
-            .text("session", &session.session.to_string())
-            .field("since", session.since_ms)
-            .end()
-    };
-    let object = Object::empty()
-        .text("user", user.as_str())
-        .field("online", !known.sessions.is_empty())
-        .list("sessions", known.sessions.iter().map(session))
-        .maybe("owner", preference.next())
-        .field("successors", preference.collect::<Vec<_>>());
-    let object = match known.inbox {
-        None => object,
-        Some(inbox) => object.object("inbox", |it| {
-            it.position(Some(inbox.position))
-                .field("acked", inbox.acked)
-                .field("waiting", inbox.waiting)
+    let sessions = known.sessions.iter().map(|session| Session {
+        node: session.node.as_str(),
+        session: AsText(session.session),
+        since: session.since_ms,
+    });
+    let reply = User {
+        user: user.as_str(),
+        online: !known.sessions.is_empty(),
+        sessions: sessions.collect(),
+        owner: preference.next(),
+        successors: preference.collect(),
+        inbox: known.inbox.map(|inbox| Inbox {
+            epoch: AsText(inbox.position.epoch),
+            offset: inbox.position.offset,
+            acked: inbox.acked,
+            waiting: inbox.waiting,
         }),
     };
-    object.end().into()
+    to_vec(&reply).into()
 }
 
+/// The number of a user's sessions that were closed.
 pub(crate) fn closed(user: &UserId, closed: u64) -> Bytes {
-    let object = Object::empty().text("user", user.as_str());
-    object.field("closed", closed).end().into()
+    #[derive(Serialize)]
+    struct Closed<'a> {
+        user: &'a str,
+        closed: u64,
+    }
+    let user = user.as_str();
+    to_vec(&Closed { user, closed }).into()
 }
 
+/// The number of messages that were removed.
 pub(crate) fn removed(removal: &Removal, removed: u64) -> Bytes {
-    let (kind, name) = match removal {
-        Removal::AllIn(StreamKey::Inbox(user)) | Removal::SentBy(user) => ("user", user.as_str()),
-        Removal::AllIn(StreamKey::Room(room)) => ("room", room.as_str()),
+    #[derive(Serialize)]
+    #[serde(untagged)]
+    enum Removed<'a> {
+        OfUser { user: &'a str, removed: u64 },
+        OfRoom { room: &'a str, removed: u64 },
+    }
+    let reply = match removal {
+        Removal::AllIn(StreamKey::Inbox(user)) | Removal::SentBy(user) => Removed::OfUser {
+            user: user.as_str(),
+            removed,
+        },
+        Removal::AllIn(StreamKey::Room(room)) => Removed::OfRoom {
+            room: room.as_str(),
+            removed,
+        },
     };
-    let object = Object::empty().text(kind, name);
-    object.field("removed", removed).end().into()
+    to_vec(&reply).into()
 }
 
+/// The body of a response to a call that has failed as a whole.
 pub fn error(code: ErrorCode, message: &str) -> Bytes {
-    let object = Object::empty().object("error", |error| error.fault(code, message));
-    object.end().into()
+    #[derive(Serialize)]
+    struct Failed<'a> {
+        error: Error<'a>,
+    }
+    #[derive(Serialize)]
+    struct Error<'a> {
+        code: &'static str,
+        message: &'a str,
+        retry: bool,
+    }
+    let error = Error {
+        code: code.as_str(),
+        message,
+        retry: code.retry(),
+    };
+    to_vec(&Failed { error }).into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{NodeId, RoomName, SessionId};
-    use crate::link::InboxReport;
-    use crate::store::{Ballot, Position};
+    use crate::id::{NodeId, RoomName};
+    use crate::link::{InboxReport, UserSession};
+    use crate::protocol::Object;
+    use crate::store::Position;
     use crate::subscriptions::roster::RosterPage;
 
     fn bob() -> UserId {
