@@ -57,6 +57,7 @@ struct FailedSeed {
 }
 
 impl Admin {
+    /// `POST /v1/send`: sends one message or a list, and waits for the receipts.
     pub(super) async fn send(&self, request: &Request<()>, body: &mut Incoming) -> Answer {
         if !is_json(request) {
             let message = "the body must be JSON, with the Content-Type application/json";
@@ -76,6 +77,7 @@ impl Admin {
         })
     }
 
+    /// `GET /v1/users/{user}`: the sessions, the owner and the inbox of a user.
     pub(super) async fn sessions(&self, user: &UserId) -> Answer {
         let known = self.service.user(user).await?;
         let topology = self.router.topology();
@@ -84,6 +86,7 @@ impl Admin {
         Ok(json(200, reply::user(user, &known, preference)))
     }
 
+    /// Closes the sessions of a user on all nodes, and returns their number.
     pub(super) async fn disconnect(&self, user: &UserId) -> Result<u64, Fault> {
         let message = "a node has not answered; the sessions on all others are closed";
         let closed = self.service.disconnect(user).await;
@@ -179,6 +182,7 @@ impl Admin {
     }
 }
 
+/// Returns the header `traceparent`, if there is exactly one and it is valid.
 pub(super) fn trace_of(headers: &HeaderMap) -> Option<TraceContext> {
     TraceContext::parse(single(headers, "traceparent")?)
 }

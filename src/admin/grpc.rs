@@ -35,6 +35,7 @@ use crate::protocol::{
 };
 use crate::store::Position;
 
+/// Answers a gRPC call of any service: the API, health or reflection.
 pub(super) type Services = Arc<dyn Fn(hyper::Request<Incoming>) -> Answer + Send + Sync>;
 type Answer = BoxFuture<hyper::Response<Body>, Infallible>;
 type Reply<T> = Result<Response<T>, Status>;
@@ -74,11 +75,13 @@ pub(super) fn services(admin: &Arc<Admin>) -> Services {
     })
 }
 
+/// Returns whether the content type of a request is that of gRPC.
 pub(super) fn is_grpc<B>(request: &hyper::Request<B>) -> bool {
     let kind = request.headers().get(CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
+/// Returns the answer to a call without a valid API key.
 pub(super) fn unauthorized() -> hyper::Response<Body> {
     let message = "a key of --api-keys-file is needed, as metadata authorization: Bearer KEY";
     Status::unauthenticated(message).into_http()

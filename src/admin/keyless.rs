@@ -22,6 +22,7 @@ pub(super) struct Keyless {
 }
 
 impl Keyless {
+    /// Registers a new connection among `strangers`, where the oldest gives way first.
     pub fn new(strangers: &Strangers) -> Self {
         Self {
             reservation: strangers.reserve(None),

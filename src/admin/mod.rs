@@ -60,6 +60,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// keep a few each.
 const CONNECTIONS_MAX: usize = 1024;
 
+/// The server at `--admin-listen`: probes, metrics, the dashboard, and the API for backends.
 pub(crate) struct Admin {
     pub router: Arc<Router>,
     pub service: Arc<BackendService>,
@@ -75,6 +76,7 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
+    /// Accepts connections until the node stops, and serves each in a task of its own.
     pub async fn run(self: Arc<Self>, listener: TcpListener) {
         let counters = self.router.counters();
         let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
@@ -117,6 +119,7 @@ impl Admin {
     }
 }
 
+/// What each request of one connection needs.
 #[derive(Clone)]
 struct Connection {
     admin: Arc<Admin>,

@@ -6,6 +6,7 @@ use super::files::secrets;
 
 const KEY_CHARS_MIN: usize = 16;
 
+/// The SHA-256 hashes of the keys in `--api-keys-file`.
 pub(crate) struct ApiKeys(Vec<digest::Digest>);
 
 impl ApiKeys {

@@ -21,8 +21,10 @@ pub(super) const RULES: &str = "access";
 
 /// A value that follows its files. Load it for a single decision only.
 pub(crate) type Reloaded<T> = ArcSwap<T>;
+/// The result of [`Files::load`].
 pub(super) type Loaded<T> = Result<Arc<Reloaded<T>>, ConfigError>;
 
+/// A setting's file, as it was read at one moment.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct File {
     /// The name of the setting.
@@ -48,11 +50,13 @@ impl File {
         parse(content).map_err(|reason| self.refuse(reason.to_string()))
     }
 
+    /// Returns an error that names the setting and the path.
     pub fn refuse(&self, reason: impl Into<String>) -> ConfigError {
         ConfigError::new(self.key, self.path.display(), reason)
     }
 }
 
+/// The files of all values that [`Files::follow`] keeps up to date.
 #[derive(Default)]
 pub(crate) struct Files(Vec<Followed>);
 

@@ -20,6 +20,7 @@ use crate::auth::login::Keyring;
 use crate::config::{Config, ConfigError, UserTrust};
 use crate::net::tls::RootCertificates;
 
+/// All that a node reads from files to authenticate others and itself.
 pub(crate) struct Trust {
     /// Verifies users; `None`: clients name their user without proof.
     pub tokens: Option<Arc<Reloaded<Keyring>>>,
@@ -27,6 +28,7 @@ pub(crate) struct Trust {
     pub peers: Option<Arc<PeerTls>>,
     /// Verifies backends; `None`: every request to the admin address is trusted.
     pub api_keys: Option<Arc<Reloaded<ApiKeys>>>,
+    /// Decides what clients may do.
     pub access: Arc<Reloaded<Access>>,
     /// `None`: clients speak plain HTTP.
     pub tls: Option<ServerTls>,
@@ -36,10 +38,12 @@ pub(crate) struct Trust {
     pub roots: Arc<Reloaded<RootCertificates>>,
     /// Signs requests to the backend; empty if the node makes none.
     pub backend_secret: Arc<Reloaded<Vec<u8>>>,
+    /// The files behind these values, which change only while [`Files::follow`] runs.
     pub files: Files,
 }
 
 impl Trust {
+    /// Reads all configured files. Fails with the first one that is unreadable or invalid.
     pub fn load(config: &Config) -> Result<Self, ConfigError> {
         let mut files = Files::default();
         let api_keys = config.api_keys.as_ref().map(|path| {

@@ -114,7 +114,9 @@ fn issue(ca: &Issuer<'_, KeyPair>, node: &NodeId) -> Certified<PrivateKeyDer<'st
 
 /// This node's certificate and key, and the CAs that it accepts.
 pub(crate) struct Credentials {
+    /// For accepted connections.
     pub server: Arc<ServerConfig>,
+    /// For connections that this node opens.
     pub client: Arc<ClientConfig>,
     roots: Arc<RootCertStore>,
     /// Cancelled when a CA is no longer accepted.
@@ -255,11 +257,13 @@ impl ServerCertVerifier for NodeVerifier {
 
 /// The authenticated node at the other end of a connection.
 pub(crate) struct Admitted {
+    /// The node ids that its certificate allows it to use.
     pub names: Names,
     /// Cancelled when the connection must end.
     pub withdrawn: CancellationToken,
 }
 
+/// The credentials for connections between nodes. Each handshake uses the newest.
 pub(crate) type PeerTls = Reloaded<Credentials>;
 
 /// Reads the configured files. When a CA or secret is removed, all connections end, since it may have verified them.

@@ -155,6 +155,7 @@ pub(super) struct Connector {
 }
 
 impl Connector {
+    /// Creates a connector for a link to the node `wanted`, or with `None` for gossip.
     pub fn new(gate: &Arc<Gate>, wanted: Option<NodeId>) -> Self {
         let (gate, met) = (Arc::clone(gate), Arc::default());
         Self { gate, wanted, met }

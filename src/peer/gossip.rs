@@ -44,8 +44,11 @@ const SILENCE_STEP: Duration = Duration::from_millis(100);
 /// Connections that were not used for this time are closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
+/// A message to the [`Driver`].
 pub(crate) enum Command {
+    /// Goes to the membership as it is.
     Input(Input),
+    /// A peer's call of `Exchange`, which waits for `reply`.
     Exchange {
         asked: Box<MemberList>,
         reply: oneshot::Sender<Result<MemberList, Status>>,
@@ -56,8 +59,10 @@ pub(crate) enum Command {
 pub(crate) struct Driver {
     membership: Membership<GossipCodec>,
     pool: Arc<GossipPool>,
+    /// The queue of this driver, for 1,024 commands. When it is full, packets are dropped and other commands wait.
     pub commands: mpsc::Sender<Command>,
     queue: mpsc::Receiver<Command>,
+    /// Has the newest view.
     pub views: watch::Sender<Arc<View>>,
     /// The reason when the node must end.
     pub ended: watch::Sender<Option<RunError>>,
@@ -66,6 +71,7 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
+    /// `seeds` are the configured ones, as `host:port`. Nothing happens before [`Self::run`].
     pub fn new(
         membership: Membership<GossipCodec>,
         seeds: Vec<String>,
@@ -90,7 +96,7 @@ impl Driver {
         }
     }
 
-    /// Never returns.
+    /// Handles commands and timers. Never returns.
     pub async fn run(mut self) {
         let started = Instant::now();
         loop {
@@ -289,6 +295,7 @@ async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, String> {
 
 // ---- connections --------------------------------------------------------------------------------
 
+/// The connections for gossip, one for each address.
 struct GossipPool {
     gate: Arc<Gate>,
     readiness: Arc<Readiness>,

@@ -75,6 +75,7 @@ pub(crate) fn spawn_links(gate: &Arc<Gate>, before: &Topology, now: &Topology, t
     }
 }
 
+/// The calling node's end of a link.
 struct Carrier {
     gate: Arc<Gate>,
     link: Arc<PeerLink>,

@@ -1,6 +1,8 @@
 //! Communication with other nodes: gossip and links over gRPC.
 //!
-//! Gossip has its own connections, so that a full link never makes a healthy node look dead.
+//! Each node calls every other one twice: [`gossip`] finds out who lives, and [`links`] carry requests. They have separate
+//! connections and threads, so that a full link never makes a healthy node look dead. The [`listener`] accepts both kinds,
+//! the [`server`] answers their calls, and the [`Gate`] checks every caller.
 
 mod connection;
 mod gossip;

@@ -24,11 +24,14 @@ use crate::id::{RoomName, UserId};
 use crate::util::json::{self, Verbatim};
 use crate::util::map::Map;
 
+/// Everything that decides what clients may do: the rules, and the settings that go before them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Access {
+    /// The rules of `--access`; none without that file.
     pub rules: Rules,
     /// Users need no token (`--insecure-users`). Then everything is allowed except sending to everyone.
     pub is_open: bool,
+    /// Clients may send to everyone (`--clients-may-broadcast`). No rule or claim can allow that.
     pub clients_may_broadcast: bool,
 }
 
@@ -41,6 +44,7 @@ pub struct Subject<'a> {
     parsed: OnceCell<Claims>,
 }
 
+/// Something that a client needs a right for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
     Join(&'a RoomName),
@@ -51,10 +55,12 @@ pub enum Action<'a> {
     SendToEveryone,
 }
 
+/// The result of checking an [`Action`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     Allowed,
     Refused,
+    /// Only the backend knows: send it a [`Question`].
     AskBackend,
 }
 
@@ -80,6 +86,7 @@ struct Grant<'a> {
 }
 
 impl Access {
+    /// Decides by the first rule that matches the room or user, or else by the token.
     pub fn decide<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         let grant = action.grant();
         let (source, rule) = match &grant {
@@ -151,6 +158,7 @@ impl Access {
 }
 
 impl<'a> Subject<'a> {
+    /// `claims` is `None` for a user without a token.
     pub const fn new(user: &'a UserId, claims: Option<&'a KeptClaims>) -> Self {
         Self {
             user,
@@ -283,6 +291,7 @@ impl fmt::Display for Decision<'_> {
 /// Maximum of [`RoomRule::age`].
 const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
+/// Who decides about an action, as a rule names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Source {
@@ -460,6 +469,7 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 /// Maximum number of cached answers and of users whose answers were dropped, about 100 bytes each. A full cache is emptied.
 const ANSWERS_MAX: usize = 100_000;
 
+/// A request to the backend at `--access-url`. Equal questions share an answer while it is cached.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Question {
     pub user: UserId,
@@ -469,6 +479,7 @@ pub struct Question {
     action: String,
 }
 
+/// The backend's answer to a [`Question`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 pub struct Answer {
     pub allow: bool,
@@ -535,11 +546,13 @@ impl Question {
         }
     }
 
+    /// Returns the error for the client if the backend refuses the action.
     pub fn refused(&self) -> Refusal {
         let message = format!("not allowed to {}: the backend refuses it", self.action);
         Refusal::new(ErrorCode::NotAllowed, message)
     }
 
+    /// Returns the error for the client if the backend gives no valid answer in time.
     pub fn unanswered(&self) -> Refusal {
         unanswered(&self.action)
     }

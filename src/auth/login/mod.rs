@@ -21,6 +21,7 @@ pub use ticket::{BadTicket, SpentTickets, TicketKey};
 pub use token::Keyring;
 pub(crate) use token::TokenError;
 
+/// The claims of a token, by their names.
 pub type Claims = serde_json::Map<String, Value>;
 
 /// Claims that change with each new token of a user (RFC 7519, 4.1).
@@ -57,6 +58,7 @@ pub struct Right {
 }
 
 impl KeptClaims {
+    /// Parses the rights in `claims`, and stores all claims as JSON.
     pub fn new(claims: &Claims) -> Self {
         let rights = |name| claims.get(name).map(Rights::of).unwrap_or_default();
         let json = serde_json::to_string(claims).expect("claims have a JSON form");
@@ -81,6 +83,7 @@ impl KeptClaims {
         parse_object(self.json.as_bytes()).unwrap_or_default()
     }
 
+    /// Returns one claim. This parses all of them.
     pub fn get(&self, name: &str) -> Option<Value> {
         self.to_map().remove(name)
     }
@@ -124,6 +127,7 @@ impl Rights {
     }
 }
 
+/// An authenticated user, with what its token or ticket says.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Principal {
     pub user: UserId,
@@ -149,10 +153,12 @@ impl Principal {
 pub struct Hidden(String);
 
 impl Hidden {
+    /// Wraps a token, a ticket or a key.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
+    /// Returns the text, which must not be logged.
     pub fn reveal(&self) -> &str {
         &self.0
     }

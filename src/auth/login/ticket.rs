@@ -22,6 +22,7 @@ use crate::util::json::parse_object;
 
 /// The header of all tickets, `{"typ":"JWT","alg":"HS256"}`, and the dot behind it.
 const HEADER: &str = "eyJ0eXAiOiJKV1QiLCJhbGciOiJIUzI1NiJ9.";
+/// Time for which the ticket of a redirect is valid, in milliseconds.
 pub const TICKET_MS: u64 = 30_000;
 /// Maximum time until a ticket expires, in milliseconds: [`TICKET_MS`], the longest drain, and clocks that differ.
 const AHEAD_MS_MAX: u64 = 25 * 60 * 60 * 1000;
@@ -32,6 +33,7 @@ const REMEMBERED_MS: u64 = 60_000;
 /// Maximum number of remembered tickets, about 50 bytes each. Beyond it tickets are refused; tokens still work.
 const SPENT_MAX: usize = 1_000_000;
 
+/// The secret that signs and verifies the tickets for one node. The node makes it at its start, and tells its peers.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TicketKey(pub [u8; 32]);
 
@@ -129,6 +131,7 @@ impl TicketKey {
 }
 
 impl Principal {
+    /// Returns whether the claims are short enough for a URL.
     pub fn fits_into_ticket(&self) -> bool {
         (self.claims.as_ref()).is_none_or(|claims| claims.json.len() <= CLAIMS_BYTES_MAX)
     }
