@@ -31,6 +31,7 @@ use crate::credentials::{ApiKeys, Reloaded, ServerTls, speaks_plain_http};
 use crate::error::ErrorCode;
 use crate::id::StreamKey::{self, Inbox, Room};
 use crate::link::Removal;
+use crate::metrics::exposition;
 use crate::metrics::gauges::Gauges;
 use crate::net::accept::accept_all;
 use crate::net::strangers::Strangers;
@@ -270,12 +271,8 @@ impl Admin {
                 Some(why) => text(503, format!("{why}\n")),
             },
             "/metrics" => {
-                let kind = "text/plain; version=0.0.4; charset=utf-8";
-                respond(
-                    200,
-                    kind,
-                    metrics::render(&self.router, &self.readiness, &self.gauges).into(),
-                )
+                let text = metrics::render(&self.router, &self.readiness, &self.gauges);
+                respond(200, exposition::CONTENT_TYPE, text.into())
             }
             "/v1/cluster" => json(200, self.cluster()),
             "/v1/send" => self.send(&request, &mut body).await?,

@@ -1,8 +1,10 @@
-//! Counters and histograms of a node. They start from zero with the process and only grow.
+//! The counters of a node. They start from zero with the process and only grow.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
+use super::exposition::Exposition;
+
+/// Declares each counter as a field of [`Counters`]. Its metric is `ringpost_NAME_total`, with the comment as help.
 macro_rules! counters {
     ($($(#[doc = $help:literal])+ $name:ident),* $(,)?) => {
         /// The counters of one node.
@@ -181,6 +183,13 @@ counters! {
 }
 
 impl Counters {
+    /// Adds all counters.
+    pub(crate) fn expose(&self, to: &mut Exposition) {
+        for (name, help, count) in self.all() {
+            to.counter(&format!("ringpost_{name}"), help, &count);
+        }
+    }
+
     /// Counts messages that were queued for `sessions` sessions. Their bodies have `bytes` bytes in all.
     pub(crate) fn handed(&self, sessions: u64, messages: u64, bytes: usize) {
         self.messages_out.add_many(sessions * messages);
@@ -194,105 +203,23 @@ impl Counters {
     }
 }
 
+/// A number of events. Counting takes one atomic addition.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
+    /// Counts one event.
     pub fn add(&self) {
         self.add_many(1);
     }
 
+    /// Counts `count` events.
     pub fn add_many(&self, count: u64) {
         self.0.fetch_add(count, Ordering::Relaxed);
     }
 
+    /// Returns the number of events so far.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
-    }
-}
-
-/// Upper bounds of the buckets, in seconds: from a delivery within one node to the default request timeout.
-pub const BOUNDS: [f64; 17] = [
-    0.000_025, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
-    0.5, 1.0, 2.5, 5.0, 15.0,
-];
-
-/// Durations of messages. Each duration starts and ends on the same node, so clocks of two nodes are never compared.
-#[derive(Debug, Default)]
-pub struct Timings {
-    /// Deliveries if the sender and the user's owner are on this node. Ends when the message is in the sessions'
-    /// queues, or is stored for an offline user.
-    pub local: Histogram,
-    /// Deliveries if the sender is on this node and the owner on another. Ends when the owner's answer arrives, which
-    /// says that the message is queued for sessions or stored.
-    pub hop: Histogram,
-    /// Deliveries from the owner on this node to a session on another, until that node's answer. Stored messages count
-    /// once per batch.
-    pub guest: Histogram,
-    /// Time from accepting a message to its receipt, for `qos` 0 and `qos` 1, whether good or bad. Messages that were
-    /// refused before they were sent (for rate, rights or id) and messages to everyone do not count.
-    pub receipts: [Histogram; 2],
-    /// Time from sending an operation to a replica to its acknowledgement.
-    pub replication: Histogram,
-}
-
-/// A histogram of durations. Recording takes two atomic additions and no lock.
-#[derive(Debug, Default)]
-pub struct Histogram {
-    buckets: [AtomicU64; BOUNDS.len() + 1],
-    sum_ns: AtomicU64,
-}
-
-impl Histogram {
-    pub fn record(&self, took: Duration) {
-        self.record_many(took, 1);
-    }
-
-    /// Records the same duration `count` times.
-    pub fn record_many(&self, took: Duration, count: u64) {
-        let ns = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        let seconds = took.as_secs_f64();
-        let bucket = BOUNDS.partition_point(|bound| *bound < seconds);
-        self.buckets[bucket].fetch_add(count, Ordering::Relaxed);
-        self.sum_ns
-            .fetch_add(ns.saturating_mul(count), Ordering::Relaxed);
-    }
-
-    pub fn get(&self) -> Durations {
-        let buckets = self.buckets.iter().map(|b| b.load(Ordering::Relaxed));
-        let sum = Duration::from_nanos(self.sum_ns.load(Ordering::Relaxed));
-        let buckets = buckets.collect();
-        Durations { buckets, sum }
-    }
-}
-
-/// A snapshot of a histogram.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Durations {
-    /// Number of durations in each bucket. Each bucket counts durations up to its bound in [`BOUNDS`] and above the
-    /// previous bound. The last bucket counts those above all bounds. Empty if nothing was ever counted.
-    pub buckets: Vec<u64>,
-    pub sum: Duration,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn of(durations: &[u64]) -> Durations {
-        let histogram = Histogram::default();
-        for ns in durations {
-            histogram.record(Duration::from_nanos(*ns));
-        }
-        histogram.get()
-    }
-
-    #[test]
-    fn a_bucket_includes_its_upper_bound() {
-        let durations = of(&[25_000, 25_001, u64::MAX / 2]);
-        let mut expected = [0; BOUNDS.len() + 1];
-        (expected[0], expected[1], expected[BOUNDS.len()]) = (1, 1, 1);
-        assert_eq!(durations.buckets, expected);
-        assert_eq!(durations.sum, Duration::from_nanos(50_001 + u64::MAX / 2));
     }
 }

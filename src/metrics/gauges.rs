@@ -2,13 +2,17 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The gauges of one node.
-#[derive(Debug, Default)]
-pub(crate) struct Gauges {
-    /// Keys, secrets and certificates in use whose files have changed and are invalid.
-    pub key_files_unusable: Gauge,
-    /// Webhook events that the receiver does not have yet.
-    pub webhook_queued: Gauge,
+use super::exposition::{Exposition, Sample};
+use super::readings::readings;
+
+readings! {
+    /// The gauges of one node.
+    Gauges with prefix "ringpost_" {
+        /// Keys, secrets and certificates in use whose files have changed and are invalid.
+        gauge key_files_unusable: Gauge,
+        /// Webhook events that the receiver does not have yet.
+        gauge webhook_queued: Gauge,
+    }
 }
 
 /// A sum of parts that change independently.
@@ -21,7 +25,14 @@ impl Gauge {
         (self.0).fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
     }
 
+    /// Returns the sum.
     pub fn get(&self) -> usize {
         self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Sample for Gauge {
+    fn value(&self) -> Option<f64> {
+        self.get().value()
     }
 }

@@ -1,4 +1,11 @@
-//! What a node counts and measures.
+//! What a node counts and measures, and the text of it for Prometheus.
+//!
+//! A new metric is one declaration, whose comment becomes its help: in [`counters`] for an event that is counted where it
+//! happens, in [`gauges`] for an amount that its owner keeps up to date, or in [`readings`] for a value that is read at
+//! each scrape.
 
 pub(crate) mod counters;
+pub(crate) mod exposition;
 pub(crate) mod gauges;
+pub(crate) mod histogram;
+pub(crate) mod readings;

@@ -7,7 +7,7 @@ use super::state::origin::{Origin, Waiter};
 use super::state::senders::Sender;
 use super::state::shard::Shard;
 use crate::link::{Answer, Append, Item, Outcome, Request, Ticket};
-use crate::metrics::counters::Histogram;
+use crate::metrics::histogram::Histogram;
 use crate::partition::Context;
 use crate::store::Message;
 

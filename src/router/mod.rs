@@ -55,7 +55,7 @@ pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::PendingReceipt;
 pub use self::state::topology::Topology;
 pub use self::tick::TICK;
-pub(crate) use crate::metrics::counters::{BOUNDS, Counters, Durations};
+pub(crate) use crate::metrics::counters::Counters;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -8,7 +8,7 @@ use super::state::senders::{Sender, TransientSender};
 use crate::error::ErrorCode;
 use crate::id::Shown;
 use crate::link::{Answer, Item, Outcome};
-use crate::metrics::counters::Histogram;
+use crate::metrics::histogram::Histogram;
 use crate::protocol::{Receipt, receipts};
 use crate::util::lock::locked;
 

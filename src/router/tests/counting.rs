@@ -9,11 +9,11 @@ use std::time::Duration;
 use super::{Hand, doubtful, doubtful_with, later, session, user_of, view};
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Envelope, Outcome, Reply as Said, Request};
-use crate::metrics::counters::Histogram;
+use crate::metrics::histogram::{BOUNDS, Histogram};
 use crate::protocol::{Qos, Recipient, Send};
 use crate::ring::view::Member;
 use crate::ring::view::MemberState::{Alive, Down, Suspect};
-use crate::router::{BOUNDS, Counters, PeerLink, Router};
+use crate::router::{Counters, PeerLink, Router};
 use crate::util::lock::locked;
 use crate::websocket::frame;
 
