@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use ringpost::runtime::log_queue::LogQueue;
+use ringpost::util::span;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
@@ -98,8 +99,9 @@ pub fn log_filter(level: LevelFilter) -> Result<Targets, String> {
 
 /// Starts the log on standard error, with the levels of [`log_filter`]. Call [`flush_log`] before the process ends.
 pub fn start_log(level: LevelFilter, format: LogFormat) -> Result<(), String> {
-    // No filter hides a panic.
-    let filter = log_filter(level)?.with_target(PANIC_TARGET, LevelFilter::ERROR);
+    // No filter hides a panic, or the spans around the lines that it shows.
+    let always = [PANIC_TARGET, span::TARGET].map(|target| (target, LevelFilter::ERROR));
+    let filter = log_filter(level)?.with_targets(always);
     let queue = LogQueue::start(io::stderr());
     let queue = queue.map_err(|error| format!("the log cannot be started: {error}"))?;
     let log = tracing_subscriber::fmt()

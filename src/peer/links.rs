@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 use tonic::{Request, Response, Status, Streaming};
+use tracing::Instrument as _;
 
 use super::connection::Connector;
 use super::subtasks::{Spawner, Subtasks};
@@ -31,6 +32,7 @@ use crate::runtime::tasks::Tasks;
 use crate::util::backoff::Backoff;
 use crate::util::lock::locked;
 use crate::util::log_throttle::LogThrottle;
+use crate::util::span;
 
 /// Metadata of the call: the calling node.
 const CALLER: &str = "caller-bin";
@@ -67,11 +69,9 @@ pub(crate) fn spawn_links(gate: &Arc<Gate>, before: &Topology, now: &Topology, t
     let is_new = |link: &&Arc<PeerLink>| !before.links().any(|known| Arc::ptr_eq(known, link));
     for link in now.links().filter(is_new) {
         let (gate, link) = (Arc::clone(gate), Arc::clone(link));
-        let gone = link.gone.clone();
-        tasks.spawn_essential(
-            "link",
-            gone.run_until_cancelled_owned(Carrier { gate, link }.run()),
-        );
+        let (gone, span) = (link.gone.clone(), span::link(gate.router.me(), link.node()));
+        let carrying = Carrier { gate, link }.run().instrument(span);
+        tasks.spawn_essential("link", gone.run_until_cancelled_owned(carrying));
     }
 }
 
@@ -94,12 +94,11 @@ impl Carrier {
                 Ok(()) => backoff.reset(),
                 Err(error) => {
                     self.link.set_reachable(false);
-                    let peer = self.link.node().as_str();
                     if !super::is_refusal(&error) {
-                        tracing::debug!(peer, error = %super::short(&error), "cannot reach a peer");
+                        tracing::debug!(error = %super::short(&error), "cannot reach a peer");
                     } else if refused.allow().is_some() {
                         let reason = Shown::up_to(REASON_CHARS_MAX, error.message());
-                        tracing::warn!(peer, %reason, "a peer refuses this node");
+                        tracing::warn!(%reason, "a peer refuses this node");
                     }
                 }
             }
@@ -114,8 +113,7 @@ impl Carrier {
         let too_late = |_| Status::deadline_exceeded("no answer to the link call");
         let replies = opening.await.map_err(too_late)??;
 
-        let (node, peer) = (self.gate.router.me(), self.link.node());
-        tracing::info!(%node, %peer, "link is up");
+        tracing::info!("link is up");
         self.link.set_reachable(true);
         // Before the first batch: messages that waited must not reach the peer before the readers are registered again.
         self.gate.router.link_connected(&self.link);
@@ -124,7 +122,7 @@ impl Carrier {
         let _ = start_sending.send(());
         let Err(ended) = self.receive(replies).await;
         let reason = Shown::up_to(REASON_CHARS_MAX, ended.message());
-        tracing::info!(%node, %peer, %reason, "link is down");
+        tracing::info!(%reason, "link is down");
         Ok(())
     }
 
@@ -181,7 +179,7 @@ impl Carrier {
             let batch: Replies = checked(replies.message().await?)?;
             let invalid = batch.refused.into_iter().map(|(seq, error)| {
                 if let Some(count) = warnings.allow() {
-                    tracing::warn!(node = %router.me(), peer = %link.node(), %error, count,
+                    tracing::warn!(%error, count,
                         "a peer sent an invalid reply");
                 }
                 Reply {
@@ -243,7 +241,8 @@ pub(super) fn answer(
         replies: Arc::default(),
         replies_taken: Notify::new(),
     });
-    spawner.spawn(Arc::clone(&link).run(requests));
+    let span = span::link(gate.router.me(), &link.peer.node);
+    spawner.spawn(Arc::clone(&link).run(requests).instrument(span));
     let mut answer = Response::new(link.into_replies());
     if let Some(key) = gate.router.redirects().ticket_key() {
         insert(answer.metadata_mut(), TICKET_KEY, &key.0);
@@ -270,8 +269,8 @@ impl IncomingLink {
     async fn run(self: Arc<Self>, requests: Streaming<RequestBatch>) {
         let receiving = self.ended.run_until_cancelled(self.receive(requests));
         if let Some(Err(reason)) = receiving.await {
-            let (node, reason) = (self.gate.router.me(), super::short(&reason));
-            tracing::debug!(%node, peer = %self.peer.node, reason, "the link of a peer has ended");
+            let reason = super::short(&reason);
+            tracing::debug!(reason, "the link of a peer has ended");
         }
         self.ended.cancel();
     }
@@ -296,7 +295,7 @@ impl IncomingLink {
             }
             for (seq, error) in batch.refused {
                 if let Some(count) = warnings.allow() {
-                    tracing::warn!(node = %router.me(), peer = %peer.node, %error, count,
+                    tracing::warn!(%error, count,
                         "a peer sent an invalid request");
                 }
                 self.replies.push(seq, Outcome::Unreachable, Answer::None);

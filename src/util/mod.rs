@@ -5,4 +5,5 @@ pub mod json;
 pub(crate) mod lock;
 pub(crate) mod log_throttle;
 pub(crate) mod map;
+pub mod span;
 pub(crate) mod trace;

@@ -19,6 +19,7 @@ mod inbox;
 mod leaks;
 mod lifecycle;
 mod limits;
+mod log_spans;
 mod messages;
 mod metrics;
 mod peer_trust;

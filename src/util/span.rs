@@ -1,0 +1,19 @@
+//! The spans that tell whom or what a line of the log is about. An event inside one does not repeat its fields.
+//!
+//! A subscriber allocates several hundred bytes for each span that exists, and formats its fields at once. So only a link,
+//! of which there are few, has a span for its whole life. Sessions and partitions are many, and their work is measured in
+//! microseconds: their spans are made around each of their rare log lines.
+//!
+//! All spans have the level `ERROR`, so that they are enabled whenever one of their events is.
+
+use std::fmt::Display;
+
+use tracing::{Span, error_span};
+
+/// The target of these spans. A filter that selects events by their module should enable it, too.
+pub const TARGET: &str = module_path!();
+
+/// Either end of the link between this `node` and `peer`.
+pub(crate) fn link(node: impl Display, peer: impl Display) -> Span {
+    error_span!("link", %node, %peer)
+}
