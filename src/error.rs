@@ -1,4 +1,4 @@
-//! Error codes and close codes for clients.
+//! How things end: error codes and close codes for clients, outcomes of requests between nodes, and the end of a node.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -102,6 +102,42 @@ impl From<ErrorCode> for Refusal {
     fn from(code: ErrorCode) -> Self {
         Self::new(code, code.message())
     }
+}
+
+/// The outcome of a request inside the cluster. Clients see it as a receipt or an [`ErrorCode`].
+///
+/// All but `Done` and `Unknown` mean that nothing was done; a removal may be done in part.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The request was carried out. An envelope has reached at least one session.
+    Done,
+    /// The recipient has no session.
+    Offline,
+    /// The node that could do it cannot be reached.
+    Unreachable,
+    /// The request may or may not have been carried out.
+    Unknown,
+    /// Another node owns the user, as far as the receiver knows.
+    NotOwner,
+    /// The receiver cannot do it yet. A retry after a short time makes sense.
+    Busy,
+    /// The previous message has not arrived.
+    OutOfOrder,
+    /// The user's inbox has as many unread messages as its limits allow.
+    InboxFull,
+    /// The sender has filled its share of the user's inbox.
+    OverInboxShare,
+    /// The owner's node has no memory left for stored messages.
+    NodeFull,
+    /// The sender has filled its share of that memory.
+    OverNodeShare,
+    /// The room got too many messages within the time in which repeats are recognised.
+    RateLimited,
+    /// The user has the maximum number of sessions.
+    TooMany,
+    /// The message was accepted before.
+    Repeated,
 }
 
 /// The WebSocket close codes that a node sends. Of 4000 to 4999, clients reconnect (with jitter) after codes below

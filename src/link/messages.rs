@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 
+use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::partition::ReplicaMessage;
 use crate::protocol::Page;
@@ -259,37 +260,6 @@ impl Request {
         };
         FIXED + content
     }
-}
-
-/// The outcome of a request. All but `Done` and `Unknown` mean that nothing was done; a removal may be done in part.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// The request was carried out. An envelope has reached at least one session.
-    Done,
-    Offline,
-    /// The node that could do it cannot be reached.
-    Unreachable,
-    /// The request may or may not have been carried out.
-    Unknown,
-    /// Another node owns the user, as far as the receiver knows.
-    NotOwner,
-    /// The receiver cannot do it yet. A retry after a short time makes sense.
-    Busy,
-    /// The previous message has not arrived.
-    OutOfOrder,
-    InboxFull,
-    /// The sender has filled its share of the user's inbox.
-    OverInboxShare,
-    /// The owner's node has no memory left for kept messages.
-    NodeFull,
-    /// The sender has filled its share of that memory.
-    OverNodeShare,
-    /// The room got too many messages within the time in which repeats are recognised.
-    RateLimited,
-    /// The user has the maximum number of sessions.
-    TooMany,
-    /// The message was accepted before.
-    Repeated,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]

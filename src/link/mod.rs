@@ -23,11 +23,12 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use self::messages::{
-    Answer, Append, Delivery, Envelope, HOPS_MAX, InboxReport, Outcome, PeerId, Question,
-    Registration, Removal, Reply, Request, Traced, UserReport, UserSession,
+    Answer, Append, Delivery, Envelope, HOPS_MAX, InboxReport, PeerId, Question, Registration,
+    Removal, Reply, Request, Traced, UserReport, UserSession,
 };
 pub(crate) use self::send_queue::SendQueues;
 pub use self::send_queue::{Item, Source, Ticket};
+use crate::error::Outcome;
 
 #[derive(Debug)]
 struct Waiting<T> {

@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::messages::{Answer, Append, Outcome};
+use super::messages::{Answer, Append};
+use crate::error::Outcome;
 use crate::id::{SessionId, StreamKey, UserId};
 use crate::store::Message;
 use crate::util::map::Map;

@@ -8,8 +8,8 @@ use super::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChu
 use super::owner::{Owner, Waiter};
 use super::snapshot::{IncomingSnapshot, OutgoingSnapshot};
 use super::step::{Members, Output, Step};
+use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::link::Outcome;
 use crate::ring::PartitionId;
 use crate::store::{
     Ballot, Branch, Budget, Journal, Millis, Offset, Operation, PartitionLog, Position, Process,

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use super::message::{Configuration, Replica, ReplicaMessage, Report};
 use super::step::{Members, Output, Step};
+use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::link::Outcome;
 use crate::store::{
     Ballot, Branch, History, Millis, Offset, Operation, PartitionLog, Position, Process,
 };

@@ -10,8 +10,8 @@ use super::machine::Partition;
 use super::message::ReplicaMessage;
 use super::step::{Members, Output, Step};
 use crate::config::millis;
+use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Outcome};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::{
     Budget, Eviction, Journal, Message, MessageKey, Millis, Offset, Operation, PartitionLog,
@@ -31,7 +31,12 @@ const CHUNK_BYTES: usize = 64 * 1024;
 pub enum Effect<T> {
     /// Send a message about a partition to another node.
     Send(Process, PartitionId, ReplicaMessage),
-    Answer(T, Outcome, Answer),
+    /// Tell a sender the outcomes of its messages; see [`Output::Settled`].
+    Settled {
+        to: T,
+        copies: u8,
+        outcomes: Vec<Outcome>,
+    },
     /// Wake the readers of this stream: more of it is committed.
     Committed(StreamKey),
     /// Tell a sender that its message with this id was read in this inbox. Only messages with `notify` cause this.
@@ -295,8 +300,11 @@ impl<T> PartitionSet<T> {
                 outcomes,
             } => {
                 let copies = u8::try_from(copies).unwrap_or(u8::MAX);
-                let first = outcomes.first().copied().unwrap_or(Outcome::Done);
-                Effect::Answer(to, first, Answer::Appended { copies, outcomes })
+                Effect::Settled {
+                    to,
+                    copies,
+                    outcomes,
+                }
             }
             Output::Committed(stream) => Effect::Committed(stream),
             Output::Serving => {

@@ -1,8 +1,8 @@
 //! The input and output of one call of a partition's state machine.
 
 use super::message::ReplicaMessage;
+use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::link::Outcome;
 use crate::store::{Millis, Process};
 
 /// Maximum additional time for members that answer slowly, because they or the network have a lot to do.

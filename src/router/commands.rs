@@ -15,8 +15,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::state::Router;
 use super::state::origin::Origin;
+use crate::error::Outcome;
 use crate::id::NodeId;
-use crate::link::{Outcome, Request};
+use crate::link::Request;
 use crate::util::lock::locked;
 
 /// Size of the commands that wait for one session, in bytes. A single one may be larger.

@@ -7,9 +7,10 @@ use super::state::Router;
 use super::state::origin::{Waiter, Watched};
 use super::state::shard::Shard;
 use crate::config::WebhookEvent;
+use crate::error::Outcome;
 use crate::events::What;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Outcome};
+use crate::link::Answer;
 use crate::store::Message;
 
 impl Router {

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use super::state::Router;
 use super::state::senders::{Sender, TransientSender};
-use crate::error::ErrorCode;
+use crate::error::{ErrorCode, Outcome};
 use crate::id::Shown;
-use crate::link::{Answer, Item, Outcome};
+use crate::link::{Answer, Item};
 use crate::metrics::histogram::Histogram;
 use crate::protocol::{Receipt, receipts};
 use crate::util::lock::locked;

@@ -9,8 +9,9 @@ use super::state::Router;
 use super::state::origin::Waiter;
 use super::state::removal::RemovalPart;
 use super::state::replies::ReplyTo;
+use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Outcome, Removal};
+use crate::link::{Answer, Removal};
 use crate::partition::Partition;
 use crate::store;
 

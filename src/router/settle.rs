@@ -2,8 +2,9 @@
 
 use super::state::Router;
 use super::state::origin::Origin;
+use crate::error::Outcome;
 use crate::id::NodeId;
-use crate::link::{Answer, Outcome};
+use crate::link::Answer;
 use crate::util::lock::locked;
 
 impl Router {

@@ -5,8 +5,9 @@ use std::time::Duration;
 use super::state::Router;
 use super::state::shard::{Locked, Shard};
 use super::state::topology::Topology;
+use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::link::{Envelope, Request};
+use crate::link::{Answer, Envelope, Request};
 use crate::partition::{Context, Effect, ReplicaMessage};
 use crate::protocol::Reply;
 use crate::util::lock::locked;
@@ -85,7 +86,13 @@ impl Router {
                         let _ = link.push(request, None, now + REPLICA_TIMEOUT);
                     }
                 }
-                Effect::Answer(to, outcome, answer) => {
+                Effect::Settled {
+                    to,
+                    copies,
+                    outcomes,
+                } => {
+                    let outcome = outcomes.first().copied().unwrap_or(Outcome::Done);
+                    let answer = Answer::Appended { copies, outcomes };
                     self.answer_waiter(shard, ctx, to, outcome, answer);
                 }
                 Effect::Committed(key) => self.feed(shard, ctx, &key),

@@ -7,7 +7,8 @@ use super::state::Router;
 use super::state::origin::Origin;
 use super::state::peer_link::PeerLink;
 use super::state::topology::Topology;
-use crate::link::{Envelope, Link, Outcome, Request};
+use crate::error::Outcome;
+use crate::link::{Envelope, Link, Request};
 use crate::ring::view::{Member, MemberState, View};
 use crate::util::lock::locked;
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use tokio::sync::{Semaphore, oneshot};
 
-use crate::error::ErrorCode;
+use crate::error::{ErrorCode, Outcome};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::link::{Answer, Outcome, Question, Removal, Request, UserReport};
+use crate::link::{Answer, Question, Removal, Request, UserReport};
 use crate::protocol::{Messages, Page, Receipt, Send};
 use crate::router::{PeerLink, PendingReceipt, Router};
 use crate::subscriptions::roster::RosterPage;

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use super::limits::{Author, ByAuthor, share, shrink};
-use crate::link::Outcome;
+use crate::error::Outcome;
 use crate::util::lock::locked;
 
 /// Percentage of a node's memory that promised data may fill before the messages of users are refused. The rest is reserved

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::LazyLock;
 
 use crate::auth::access::WhenFull;
-use crate::link::Outcome;
+use crate::error::Outcome;
 
 /// Milliseconds of a node's own clock.
 pub type Millis = u64;

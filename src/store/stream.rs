@@ -13,8 +13,8 @@ use super::limits::{
 use super::message::Message;
 use crate::auth::access::WhenFull;
 use crate::config::Shares;
+use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::link::Outcome;
 
 /// A message at its place in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]

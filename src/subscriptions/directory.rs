@@ -8,8 +8,9 @@
 
 use std::time::Duration;
 
+use crate::error::Outcome;
 use crate::id::{NodeId, SessionId, StreamKey};
-use crate::link::{Delivery, Outcome, Registration};
+use crate::link::{Delivery, Registration};
 use crate::store::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
 use crate::util::map::{Map, Set};
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ringpost::error::Outcome;
 use ringpost::id::{StreamKey, UserId};
-use ringpost::link::Outcome;
 use ringpost::store::{
     Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume,
 };

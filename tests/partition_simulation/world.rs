@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
-use ringpost::link;
 use ringpost::partition::{Configuration, Members, Output, Partition, ReplicaMessage, Step};
 use ringpost::ring::PartitionId;
 use ringpost::store::{Budget, Changes, Journal, Operation, Position, Process as Id, Replay};
@@ -743,7 +742,7 @@ impl World {
                     copies,
                     outcomes,
                 } => {
-                    let is_accepted = outcomes == [link::Outcome::Done];
+                    let is_accepted = outcomes == [ringpost::error::Outcome::Done];
                     if is_accepted {
                         self.check_receipt(id, partition, to, copies);
                     }

@@ -1,9 +1,10 @@
 //! Examples of every kind of request, reply and change, for the tests.
 
+use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{
-    Answer, Append, Delivery, Envelope, InboxReport, Outcome, Question, Registration, Removal,
-    Reply, Request, Traced, UserReport, UserSession,
+    Answer, Append, Delivery, Envelope, InboxReport, Question, Registration, Removal, Reply,
+    Request, Traced, UserReport, UserSession,
 };
 use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 use crate::ring::{Digest, PartitionId};

@@ -7,10 +7,11 @@ use super::proto::request::{self, Kind, remove};
 use super::proto::{question, reply, resume};
 use super::store::is_rising;
 use super::{Wire, WireError, proto};
+use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::{
-    Answer, Append, Delivery, Envelope, InboxReport, Outcome, Question, Registration, Removal,
-    Reply, Request, Traced, UserReport, UserSession,
+    Answer, Append, Delivery, Envelope, InboxReport, Question, Registration, Removal, Reply,
+    Request, Traced, UserReport, UserSession,
 };
 use crate::protocol::is_request_id;
 use crate::ring::{Digest, PartitionId};

@@ -10,8 +10,9 @@ use super::examples::{
     replies, requests, stream, user,
 };
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
+use crate::error::Outcome;
 use crate::id::{Generation, NodeId, StreamKey};
-use crate::link::{Answer, Append, Delivery, Envelope, Outcome, Registration, Reply, Request};
+use crate::link::{Answer, Append, Delivery, Envelope, Registration, Reply, Request};
 use crate::membership::{Identity, Record};
 use crate::partition::{Configuration, ReplicaMessage};
 use crate::ring::view::{Member, MemberState};

@@ -151,7 +151,7 @@ fn a_refused_message_stops_the_new_ones_behind_it() {
         let answers = effects(&mut partitions)
             .into_iter()
             .filter_map(|it| match it {
-                Effect::Answer((), _, Answer::Appended { outcomes, .. }) => Some(outcomes),
+                Effect::Settled { outcomes, .. } => Some(outcomes),
                 _ => None,
             });
         answers.flatten().collect::<Vec<_>>()

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use super::replies::ReplyTo;
-use crate::link::{Answer, Outcome};
+use crate::error::Outcome;
+use crate::link::Answer;
 
 /// A removal in progress on this node. The caller gets the answer when all parts are settled or dropped.
 #[derive(Debug)]

@@ -6,7 +6,8 @@ use std::task::{Context, Poll};
 use futures_util::task::AtomicWaker;
 use tokio::sync::oneshot;
 
-use crate::link::{Answer, Outcome, Reply};
+use crate::error::Outcome;
+use crate::link::{Answer, Reply};
 use crate::util::lock::locked;
 
 /// Where the answer to a request goes.

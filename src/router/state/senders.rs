@@ -6,7 +6,7 @@ use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::replies::ReplyTo;
-use crate::link::Outcome;
+use crate::error::Outcome;
 use crate::protocol::Receipt;
 use crate::router::session::Session;
 use crate::util::lock::locked;

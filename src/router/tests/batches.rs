@@ -2,8 +2,9 @@ use std::sync::Arc;
 
 use super::counting::{link, message, user_elsewhere};
 use super::{doubtful, session, user_of, written};
+use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Outcome, Reply as Said, Request};
+use crate::link::{Answer, Reply as Said, Request};
 use crate::protocol::{Qos, Recipient, Send};
 use crate::router::{Batches, PeerLink, Router, Session};
 use crate::websocket::frame;

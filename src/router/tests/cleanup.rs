@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{later, session, starting_with};
+use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::link::Outcome;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
 use crate::router::Router;
 use crate::util::lock::locked;

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Hand, doubtful, doubtful_with, later, session, user_of, view};
+use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Envelope, Outcome, Reply as Said, Request};
+use crate::link::{Answer, Envelope, Reply as Said, Request};
 use crate::metrics::histogram::{BOUNDS, Histogram};
 use crate::protocol::{Qos, Recipient, Send};
 use crate::ring::view::Member;

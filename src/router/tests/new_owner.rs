@@ -4,8 +4,9 @@
 use std::time::Duration;
 
 use super::{doubtful, doubtful_with, later, session, user_of, view, written};
+use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::link::{Answer, Outcome, Question, Registration, Reply as Said, Request};
+use crate::link::{Answer, Question, Registration, Reply as Said, Request};
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
 use crate::router::Router;
 use crate::store::{Ballot, Position, Resume, StreamHistory};

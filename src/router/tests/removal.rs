@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 use super::{session, starting_with};
+use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Outcome, Removal};
+use crate::link::{Answer, Removal};
 use crate::protocol::{Qos, Recipient, Send};
 use crate::router::clock::NodeClock;
 use crate::router::state::removal::RemovalPart;

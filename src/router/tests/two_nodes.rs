@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use super::counting::{link, message};
 use super::{Hand, node, session, view_of};
+use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, UserId};
-use crate::link::{Answer, Append, Outcome, Reply as Said, Request};
+use crate::link::{Answer, Append, Reply as Said, Request};
 use crate::protocol::{Qos, Recipient};
 use crate::router::state::origin::Origin;
 use crate::router::{Clock as _, ReplyQueue, Router, Session};

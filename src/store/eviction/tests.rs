@@ -7,8 +7,8 @@ use super::super::history::{Ballot, Process};
 use super::super::limits::{Author, ID_BYTES};
 use super::super::message::Message;
 use super::*;
+use crate::error::Outcome;
 use crate::id::RoomName;
-use crate::link::Outcome;
 
 const BUDGET: usize = 160_000;
 

@@ -1,9 +1,10 @@
 //! The link that a node opens to another one.
 
+use ringpost::error::Outcome;
 use ringpost::id::UserId;
 use ringpost::link::wire::proto::peer_client::PeerClient;
 use ringpost::link::wire::{Replies, Requests, Wire as _, proto};
-use ringpost::link::{Answer, Outcome, Question, Reply, Request};
+use ringpost::link::{Answer, Question, Reply, Request};
 use tonic::{Code, Streaming};
 
 use super::peer::{self, Caller};
