@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use super::placement::{Owners, Placement};
-use crate::auth::access::Rules;
-use crate::config::{Shares, millis};
+use crate::config::Shares;
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, View};
-use crate::store::{Millis, Process, RetentionPolicy, StreamLimits};
+use crate::store::{LimitRules, Millis, Process, RetentionPolicy, StreamLimits};
 
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
@@ -38,8 +37,8 @@ pub struct Context<'a> {
     pub placement: &'a Placement,
     pub owners: &'a Owners,
     pub config: &'a PartitionConfig,
-    /// Access rules, which give some rooms other limits.
-    pub rules: &'a Rules,
+    /// The operator's rules, which give some streams other limits.
+    pub rules: &'a dyn LimitRules,
 }
 
 impl<'a> Context<'a> {
@@ -58,22 +57,13 @@ impl<'a> Context<'a> {
 
     /// Returns the limits of a stream: those of the configuration, unless a rule gives it others.
     pub fn limits(&self, key: &StreamKey) -> StreamLimits {
-        let room = match key {
-            StreamKey::Room(room) => room,
-            StreamKey::Inbox(user) => {
-                return StreamLimits {
-                    when_full: self.rules.when_full(user.as_str()),
-                    ..self.config.inboxes
-                };
-            }
+        let config = self.config;
+        let defaults = if key.is_room() {
+            config.rooms
+        } else {
+            config.inboxes
         };
-        let mut limits = self.config.rooms;
-        if let Some(options) = self.rules.options_of(room.as_str()) {
-            limits.read_max = options.messages.unwrap_or(limits.read_max);
-            limits.read_bytes_max = options.bytes.unwrap_or(limits.read_bytes_max);
-            limits.age_max_ms = options.age.map_or(limits.age_max_ms, millis);
-        }
-        limits
+        self.rules.limits(key, defaults)
     }
 
     /// Returns how long the partitions remember ids and floors.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 
-use crate::auth::access::{Access, WhenFull};
+use crate::auth::access::Access;
 use crate::auth::login::TicketKey;
 use crate::config::{Config, millis};
 use crate::partition::PartitionConfig;
-use crate::store::StreamLimits;
+use crate::store::{StreamLimits, WhenFull};
 use crate::subscriptions::directory::DELIVERY_BYTES;
 use crate::subscriptions::rooms::FAN_OUT_WORK;
 

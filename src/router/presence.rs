@@ -8,6 +8,7 @@ use super::state::Router;
 use super::state::join::Ticket;
 use super::state::origin::Origin;
 use super::state::shard::{Shard, other_subscriptions};
+use crate::auth::access::Rules;
 use crate::config::RoomConfig;
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{NodeId, StreamKey, UserId};
@@ -166,7 +167,7 @@ impl Router {
         let count = present(shard, key);
         self.take_presence(shard, ctx, (key, count), who);
         let mut nodes = Vec::new();
-        if who.is_some() && announces(ctx, key, count) {
+        if who.is_some() && announces(&self.config.access.load().rules, key, count) {
             nodes = shard.directory.guest_nodes(key);
         }
         for link in self.topology.load().links() {
@@ -194,7 +195,7 @@ impl Router {
         let change = Reply::RoomChanged { room, count, who };
         self.tell_all(shard.watches.watchers(key), change);
         if let Some(known) = shard.rooms.by_name.get(room)
-            && announces(ctx, key, count)
+            && announces(&self.config.access.load().rules, key, count)
         {
             let live = known.live().map(|(session, _)| session);
             let members = live.chain(known.behind(Ticket::let_in));
@@ -249,8 +250,8 @@ impl Router {
 }
 
 /// Returns whether members are told who joins and leaves a room with this number of users.
-fn announces(ctx: &Context<'_>, room: &StreamKey, users: u64) -> bool {
-    let options = ctx.rules.options_of(room.as_str());
+fn announces(rules: &Rules, room: &StreamKey, users: u64) -> bool {
+    let options = rules.options_of(room.as_str());
     let wanted = options.and_then(|options| options.announce);
     users <= RoomConfig::ANNOUNCED_USERS_MAX && wanted.unwrap_or(true)
 }

@@ -4,8 +4,10 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::LazyLock;
 
-use crate::auth::access::WhenFull;
+use serde::Deserialize;
+
 use crate::error::Outcome;
+use crate::id::StreamKey;
 
 /// Milliseconds of a node's own clock.
 pub type Millis = u64;
@@ -77,6 +79,17 @@ pub struct Amount {
     pub bytes: usize,
 }
 
+/// What an inbox does with a new message when as many unread ones wait as its limits allow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum WhenFull {
+    /// The sender gets `inbox_full`.
+    #[default]
+    Refuse,
+    /// The oldest unread messages are dropped.
+    DropOldest,
+}
+
 /// Limits of a stream. Merged copies may exceed them, because accepted messages are kept.
 #[derive(Debug, Clone, Copy)]
 pub struct StreamLimits {
@@ -125,6 +138,12 @@ impl StreamLimits {
     pub(super) fn has_space(&self, there: Amount, bytes: usize) -> bool {
         there.messages < self.waiting_max && there.bytes + bytes <= self.waiting_bytes_max
     }
+}
+
+/// Gives single streams other limits than those of the node's configuration.
+pub trait LimitRules {
+    /// Returns the limits of a stream. `defaults` are those of all inboxes, or of all rooms.
+    fn limits(&self, key: &StreamKey, defaults: StreamLimits) -> StreamLimits;
 }
 
 /// Number of periods in which recent messages are counted. The oldest one is forgotten when another one starts.

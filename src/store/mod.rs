@@ -35,7 +35,7 @@ pub use self::eviction::Eviction;
 pub(crate) use self::eviction::{Evictor, Plan};
 pub use self::history::{Ballot, Branch, Epoch, History, Offset, Position, Process};
 pub use self::journal::{Change, Changes, CopyId, Journal};
-pub use self::limits::{Millis, StreamLimits, share};
+pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
 pub use self::message::{Message, MessageKey, StreamHash};
 pub use self::operation::Operation;

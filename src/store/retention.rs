@@ -128,9 +128,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::auth::access::WhenFull;
     use crate::id::UserId;
-    use crate::store::{Ballot, Message, Process};
+    use crate::store::{Ballot, Message, Process, WhenFull};
 
     #[test]
     fn a_new_owner_knows_the_age_of_the_messages() {

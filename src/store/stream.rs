@@ -9,9 +9,9 @@ use super::budget::Usage;
 use super::history::{Offset, Position};
 use super::limits::{
     Amount, Author, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits, USER_MESSAGES_MIN,
+    WhenFull,
 };
 use super::message::Message;
-use crate::auth::access::WhenFull;
 use crate::config::Shares;
 use crate::error::Outcome;
 use crate::id::StreamKey;

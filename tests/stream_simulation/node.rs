@@ -78,7 +78,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4 * 1024 * 1024,
     age_max_ms: 3_600_000,
     ids_max: 100_000,
-    when_full: ringpost::auth::access::WhenFull::Refuse,
+    when_full: ringpost::store::WhenFull::Refuse,
 };
 
 fn config(scenario: &Scenario) -> RouterConfig {

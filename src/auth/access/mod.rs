@@ -18,9 +18,10 @@ use serde_json::Value;
 pub use self::lease::{Basis, Change, Lease, Leased};
 
 use super::login::{Claims, KeptClaims, Rights};
-use crate::config::{InboxConfig, parse_duration};
+use crate::config::{InboxConfig, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
-use crate::id::{RoomName, UserId};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::store::{LimitRules, StreamLimits, WhenFull};
 use crate::util::json::{self, Verbatim};
 use crate::util::map::Map;
 
@@ -346,17 +347,6 @@ struct UserRule {
     when_full: Option<WhenFull>,
 }
 
-/// What an inbox does with a new message when as many unread ones wait as its limits allow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum WhenFull {
-    /// The sender gets `inbox_full`.
-    #[default]
-    Refuse,
-    /// The oldest unread messages are dropped.
-    DropOldest,
-}
-
 impl Rules {
     /// Parses the file. An error is an explanation for humans, with the line or the rule.
     pub fn parse(text: &str) -> Result<Self, String> {
@@ -433,6 +423,22 @@ impl Rules {
         let rooms = self.room.iter().flat_map(|rule| [rule.join, rule.send]);
         let users = self.user.iter().flat_map(|rule| [rule.send, rule.presence]);
         rooms.chain(users).any(|source| source == Source::Backend)
+    }
+}
+
+impl LimitRules for Rules {
+    fn limits(&self, key: &StreamKey, mut limits: StreamLimits) -> StreamLimits {
+        match key {
+            StreamKey::Inbox(user) => limits.when_full = self.when_full(user.as_str()),
+            StreamKey::Room(room) => {
+                if let Some(options) = self.options_of(room.as_str()) {
+                    limits.read_max = options.messages.unwrap_or(limits.read_max);
+                    limits.read_bytes_max = options.bytes.unwrap_or(limits.read_bytes_max);
+                    limits.age_max_ms = options.age.map_or(limits.age_max_ms, millis);
+                }
+            }
+        }
+        limits
     }
 }
 

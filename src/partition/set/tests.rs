@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::auth::access::{Rules, WhenFull};
+use crate::auth::access::Rules;
 use crate::config::Shares;
 use crate::id::{Generation, NodeId};
 use crate::partition::context::PartitionConfig;
@@ -10,7 +10,7 @@ use crate::partition::{Report, SnapshotChunk};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
-use crate::store::StreamLimits;
+use crate::store::{StreamLimits, WhenFull};
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,

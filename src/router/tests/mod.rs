@@ -32,7 +32,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 1 << 20,
     age_max_ms: 3_600_000,
     ids_max: 1000,
-    when_full: crate::auth::access::WhenFull::Refuse,
+    when_full: crate::store::WhenFull::Refuse,
 };
 
 pub(crate) fn view(names: &[&str]) -> Arc<View> {

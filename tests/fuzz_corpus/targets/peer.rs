@@ -34,7 +34,7 @@ const LIMITS: StreamLimits = StreamLimits {
     read_bytes_max: 4096,
     age_max_ms: 60_000,
     ids_max: 8,
-    when_full: ringpost::auth::access::WhenFull::Refuse,
+    when_full: ringpost::store::WhenFull::Refuse,
 };
 
 /// Views with all three nodes, and without the last one. They are built once, because rings take the most time.
