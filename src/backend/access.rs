@@ -22,8 +22,8 @@ use crate::error::{ErrorCode, Refusal};
 use crate::handler::Body;
 use crate::id::UserId;
 use crate::router::{AccessCache, Counters};
+use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
-use crate::util::log_throttle::LogThrottle;
 
 /// Most questions of a node at the backend at a time, and as many calls and renewals; more wait. A guess: enough for 6,000 a second at 10 ms each.
 const UNDER_WAY_MAX: usize = 64;

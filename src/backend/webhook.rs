@@ -20,9 +20,9 @@ use crate::events::{Event, Health, LANES, Lane, LaneConfig, Next, Pushed, Verdic
 use crate::id::{Generation, NodeId, UserId};
 use crate::metrics::gauges::Gauges;
 use crate::router::{Clock as _, Counters, EventSink, SystemClock};
+use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::tasks::wait_until;
 use crate::util::lock::locked;
-use crate::util::log_throttle::LogThrottle;
 
 /// The events of a node that the receiver has not accepted yet.
 pub(crate) struct Webhooks {

@@ -6,9 +6,9 @@ use hyper::header::HeaderValue;
 
 use super::error::Error;
 use super::messages::Position;
-use crate::auth::login::Hidden;
 use crate::net::tls::RootCertificates;
 use crate::protocol::Qos;
+use crate::util::hidden::Hidden;
 
 /// Identity, addresses and limits of a client. Begin with [`Options::for_user`] or the default, and change the fields.
 #[derive(Debug, Clone)]

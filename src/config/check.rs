@@ -10,7 +10,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 
 use super::{Config, ConfigError, InboxConfig, PeerTrust, Redirect, UserTrust, address};
-use crate::membership::is_in;
+use crate::util::networks::permits;
 
 const MOMENT: Duration = Duration::from_millis(1);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -217,7 +217,7 @@ impl Config {
     fn check_peers(&self) -> Checked {
         let networks = self.peer_networks();
         let check = |key, peer: &str, ip: Option<IpAddr>| {
-            let Some(ip) = ip.filter(|ip| !is_in(&networks, *ip)) else {
+            let Some(ip) = ip.filter(|ip| !permits(&networks, *ip)) else {
                 return Ok(());
             };
             let is_open = self.is_open_to_peers() && !ip.to_canonical().is_loopback();

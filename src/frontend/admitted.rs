@@ -16,6 +16,7 @@ use super::{Server, http, pump};
 use crate::credentials::speaks_plain_http;
 use crate::limits::admission::{Admission, Limit, Verdict};
 use crate::util::lock::locked;
+use crate::util::networks::is_in;
 use crate::websocket::handshake::{Rejection, forwarded};
 
 const PLAIN_HTTP: &str = "this port speaks TLS: use wss:// or https://";
@@ -81,7 +82,7 @@ impl Admitted {
     /// Counts a handshake or a lookup, or refuses it because of a limit.
     pub fn count_handshake(&self) -> Result<(), Rejection> {
         let Counted { client, verdict } = *locked(&self.counted);
-        if forwarded::is_in(&self.server.config.trusted_proxies, client.ip()) {
+        if is_in(&self.server.config.trusted_proxies, client.ip()) {
             self.server.said_nameless.call_once(|| {
                 let address = client.ip().to_canonical();
                 tracing::warn!(%address,
@@ -105,7 +106,7 @@ impl Admitted {
         let server = Arc::clone(&self.server);
         let deadline = Instant::now() + server.config.limits.handshake_timeout;
         if let Ok(true) = timeout_at(deadline, has_proxy_header(&stream)).await {
-            if !forwarded::is_in(&server.config.trusted_proxies, self.remote.ip()) {
+            if !is_in(&server.config.trusted_proxies, self.remote.ip()) {
                 server.refuse_proxy_header(self.remote, &UNTRUSTED);
                 return refuse(stream, UNTRUSTED).await;
             }

@@ -22,9 +22,9 @@ use crate::limits::rate::{Rate, Used};
 use crate::net::accept::accept_all;
 use crate::net::strangers::Strangers;
 use crate::router::Router;
+use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::tasks::Tasks;
 use crate::service::Readiness;
-use crate::util::log_throttle::LogThrottle;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::origin::AllowedOrigin;
 

@@ -26,7 +26,7 @@ use super::Server;
 use super::admitted::Admitted;
 use super::centrifuge::{Step as Command, Times, Translator};
 use crate::auth::access::{Access, Action, Basis, Change, Lease, Leased, Question, Subject};
-use crate::auth::login::{Hidden, TokenError};
+use crate::auth::login::TokenError;
 use crate::backend::access::OF_USER_MAX;
 use crate::config::millis;
 use crate::error::{CloseCode, ErrorCode, Refusal};
@@ -44,6 +44,7 @@ use crate::router::{
     Batches, Denial, FEED_BYTES, Joining, Session, SessionConfig, TOKEN_CHECK_MAX, Taken, wanted,
 };
 use crate::store::Position;
+use crate::util::hidden::Hidden;
 use crate::websocket::frame::{
     self, Decoder, Deflate, Deflated, Event, Events, FrameLimits, Violation,
 };

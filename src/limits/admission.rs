@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use super::rate::{Rate, Used};
 use crate::config::Config;
 use crate::util::map::Map;
-use crate::websocket::handshake::forwarded::is_in;
+use crate::util::networks::is_in;
 
 /// Maximum number of connections beyond a limit that are accepted only to answer them with an error. A guess.
 const OVER_MAX: usize = 1_000;

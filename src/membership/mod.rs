@@ -39,6 +39,7 @@ use crate::id::{Generation, NodeId};
 use crate::ring::view::{Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
 use crate::util::lock::locked;
+use crate::util::networks::permits;
 
 /// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100 nodes that join
 /// together took 67 s instead of 1.2 s (measured).
@@ -234,7 +235,7 @@ impl Watch {
             .map_err(|reason| format!("its URL is invalid: {reason}"))?;
         // The addresses of a name are checked when it is dialled.
         match host.parse::<IpAddr>() {
-            Ok(ip) if !is_in(&self.networks, ip) => {
+            Ok(ip) if !permits(&self.networks, ip) => {
                 Err(format!("its peer address {ip} is not in --peer-networks"))
             }
             _ => Ok(()),
@@ -253,11 +254,6 @@ pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) 
     (caller_ms.abs_diff(own_ms) > DAY_MS).then(|| {
         format!("the clock of {caller} is more than a day {side} that of {me}: set the wrong one")
     })
-}
-
-/// Returns whether an address, also IPv4 written as IPv6, is in one of the networks. Always true without networks.
-pub fn is_in(networks: &[IpNet], ip: IpAddr) -> bool {
-    networks.is_empty() || crate::websocket::handshake::forwarded::is_in(networks, ip)
 }
 
 /// Keeps refused records from foca.

@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::router::Counters;
-use crate::util::log_throttle::LogThrottle;
+use crate::runtime::log_throttle::LogThrottle;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);

@@ -23,9 +23,9 @@ use tower_service::Service;
 use super::Gate;
 use crate::credentials::Admitted;
 use crate::id::NodeId;
-use crate::membership::is_in;
 use crate::net::tls::{Socket, poll_write_parts};
 use crate::util::lock::locked;
+use crate::util::networks::permits;
 
 /// Maximum time for an outgoing connection with its TLS handshake. An attempt would go on after its caller has given up.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -172,7 +172,7 @@ impl Connector {
         let port = uri.port_u16().unwrap_or_default();
         let found = tokio::net::lookup_host((host, port)).await?;
         let (inside, outside): (Vec<_>, Vec<_>) =
-            found.partition(|address: &SocketAddr| is_in(&self.gate.networks, address.ip()));
+            found.partition(|address: &SocketAddr| permits(&self.gate.networks, address.ip()));
         if inside.is_empty()
             && let Some(outside) = outside.first()
         {

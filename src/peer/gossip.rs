@@ -27,9 +27,9 @@ use crate::membership::seeds::Failure;
 use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
 use crate::ring::view::{MemberState, View};
 use crate::router::{Clock as _, SystemClock};
+use crate::runtime::log_throttle::LogThrottle;
 use crate::service::Readiness;
 use crate::util::lock::locked;
-use crate::util::log_throttle::LogThrottle;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a node that ends to send its last packets.

@@ -29,10 +29,10 @@ use crate::link::wire::proto::{Caller, ReplyBatch, RequestBatch};
 use crate::link::wire::{Replies, Requests, Wire};
 use crate::link::{Answer, PeerId, Reply};
 use crate::router::{PeerLink, ReplyQueue, SessionSigner, Topology};
+use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::tasks::Tasks;
 use crate::util::backoff::Backoff;
 use crate::util::lock::locked;
-use crate::util::log_throttle::LogThrottle;
 use crate::util::span;
 
 /// Metadata of the call: the calling node.

@@ -13,9 +13,9 @@ use tokio_rustls::TlsAcceptor;
 use super::connection::{PeerInfo, PeerStream};
 use super::server::Server;
 use crate::limits::admission::customer;
-use crate::membership::is_in;
 use crate::net::accept::accept_all;
 use crate::net::tls::Socket;
+use crate::util::networks::permits;
 
 /// Time from an accepted connection to the end of its HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(crate) fn serve(socket: TcpListener, server: Server) {
     tasks.spawn_essential("peer listener", async move {
         let Server { gate, tasks, .. } = &listener.server;
         let take = |stream, remote: SocketAddr| {
-            if !is_in(&gate.networks, remote.ip()) {
+            if !permits(&gate.networks, remote.ip()) {
                 gate.refuse(remote, "it is not in --peer-networks");
             } else if let Some(turn) = take_turn(&mut turns, remote.ip()) {
                 tasks.spawn(Arc::clone(&listener).admit(stream, remote, turn));

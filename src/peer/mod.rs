@@ -34,8 +34,8 @@ use crate::link::wire::proto::Caller;
 use crate::link::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS};
 use crate::ring::Partitions;
 use crate::router::Router;
+use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
-use crate::util::log_throttle::LogThrottle;
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;

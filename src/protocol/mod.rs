@@ -18,12 +18,12 @@ use serde_json::value::RawValue;
 
 pub use self::body::BODY_DEPTH_MAX;
 use self::body::within_limits;
-use crate::auth::login::Hidden;
 use crate::error::{self, ErrorCode};
 use crate::id::{NodeId, RoomName, SessionId, Shown, StreamKey, UserId};
 use crate::store::{self, OFFSET_END, Position, Resume, StreamHistory, is_epoch};
 use crate::subscriptions::rooms::{Joined as Start, PAGE_BYTES};
 use crate::subscriptions::roster::RosterPage;
+use crate::util::hidden::Hidden;
 use crate::websocket::frame;
 
 /// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.

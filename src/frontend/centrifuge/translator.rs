@@ -11,10 +11,11 @@ use serde_json::value::RawValue;
 
 use super::proto::{self, Command, Push, Reply, StreamPosition, SubscribeRequest, SubscribeResult};
 use super::{Encoding, Invalid};
-use crate::auth::login::{Hidden, Principal, TokenError};
+use crate::auth::login::{Principal, TokenError};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{RoomName, UserId};
 use crate::protocol::{Object, PAGE_MESSAGES_MAX};
+use crate::util::hidden::Hidden;
 use crate::websocket::frame;
 
 const VERSION: &str = concat!("ringpost ", env!("CARGO_PKG_VERSION"));

@@ -52,9 +52,9 @@ use crate::metrics::histogram::Timings;
 use crate::partition::{Owners, Partition, PartitionSet};
 use crate::ring::PartitionId;
 use crate::ring::view::View;
+use crate::runtime::log_throttle::LogThrottle;
 use crate::store::{Budget, Evictor, Process};
 use crate::util::lock::locked;
-use crate::util::log_throttle::LogThrottle;
 use crate::util::trace::TraceContext;
 
 #[derive(Debug)]

@@ -5,11 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use hyper::HeaderMap;
 use ipnet::IpNet;
 
-/// Returns whether an address, also an IPv4 address written as IPv6, is in one of these networks.
-pub fn is_in(networks: &[IpNet], ip: IpAddr) -> bool {
-    let ip = ip.to_canonical();
-    networks.iter().any(|network| network.contains(&ip))
-}
+use crate::util::networks::is_in;
 
 /// The client of a request on a connection from `from`. Each proxy appends the address of its caller to
 /// `X-Forwarded-For`, so the client is the rightmost address that is no trusted proxy. The client may have invented

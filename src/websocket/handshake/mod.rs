@@ -16,7 +16,7 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, Response, Version};
 
 use super::frame::Deflate;
-use crate::auth::login::Hidden;
+use crate::util::hidden::Hidden;
 
 pub use origin::AllowedOrigin;
 pub use query::Query;

@@ -4,9 +4,9 @@ use bytes::Bytes;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
 use super::{RedirectMode, Rejection};
-use crate::auth::login::Hidden;
 use crate::id::UserId;
 use crate::store::{OFFSET_END, Resume, is_epoch};
+use crate::util::hidden::Hidden;
 
 /// Parameters that a redirect drops: they are for one node only, or secret.
 const DROPPED: [&str; 4] = ["redirect", "token", "hop", "ticket"];
