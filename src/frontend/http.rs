@@ -30,12 +30,14 @@ use crate::error::{CloseCode, ErrorCode};
 use crate::handler::Program;
 use crate::id::{NodeId, Shown};
 use crate::limits::rate::Rate;
-use crate::protocol::{Reason, Reply};
+use crate::protocol::query::Query;
+use crate::protocol::redirect::RedirectMode;
+use crate::protocol::{Reason, Reply, redirect};
 use crate::router::SessionConfig;
 use crate::util::lock::locked;
 use crate::websocket::frame::{self, Decoder, Deflate};
 use crate::websocket::handshake::{
-    self, Query, RedirectMode, Rejection, SUBPROTOCOL_JSON, Upgrade, origin, redirect, set_headers,
+    self, Rejection, SUBPROTOCOL_JSON, Upgrade, origin, set_headers,
 };
 
 const NO_SUCH_PATH: &str = "this address is for clients: it has /ws, /connection/websocket, /connection/sse, \

@@ -5,6 +5,8 @@
 
 pub mod api;
 pub(crate) mod body;
+pub mod query;
+pub mod redirect;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};

@@ -30,9 +30,10 @@ use crate::frontend::admitted::Admitted;
 use crate::frontend::pump;
 use crate::frontend::unfinished::{EVICTED, Unfinished};
 use crate::id::NodeId;
+use crate::protocol::query::Query;
 use crate::router::Commands;
 use crate::websocket::frame::{self, Decoder, Event, FrameLimits};
-use crate::websocket::handshake::{Query, Rejection};
+use crate::websocket::handshake::Rejection;
 
 /// The body of a response: complete, or sent in pieces.
 pub type Body = Either<Full<Bytes>, UnsyncBoxBody<Bytes, Infallible>>;

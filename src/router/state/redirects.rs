@@ -9,10 +9,10 @@ use crate::auth::login::ticket::TICKET_MS;
 use crate::auth::login::{BadTicket, Principal, SpentTickets, TicketKey};
 use crate::config::Redirect;
 use crate::id::NodeId;
+use crate::protocol::redirect;
 use crate::ring::view::{Member, View};
 use crate::router::clock::NodeClock;
 use crate::util::lock::locked;
-use crate::websocket::handshake::redirect;
 
 /// Makes the URLs of redirects, for handshakes and for open sessions, and redeems the tickets in them.
 #[derive(Debug)]

@@ -1,11 +1,7 @@
 //! The WebSocket handshake.
-//!
-//! *Invariant:* no client is redirected to an address that it has named itself. `Host` is compared, never copied.
 
 pub mod forwarded;
 pub mod origin;
-pub mod query;
-pub mod redirect;
 
 use hyper::header::{
     AUTHORIZATION, AsHeaderName, CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue,
@@ -19,8 +15,6 @@ use super::frame::Deflate;
 use crate::util::hidden::Hidden;
 
 pub use origin::AllowedOrigin;
-pub use query::Query;
-pub use redirect::RedirectMode;
 
 /// The subprotocol of JSON text messages, and the default.
 pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";

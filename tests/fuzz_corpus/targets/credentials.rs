@@ -3,7 +3,7 @@
 use ringpost::auth::login::{BadTicket, Keyring, SpentTickets, TicketKey};
 use ringpost::config::UserTrust;
 use ringpost::id::NodeId;
-use ringpost::websocket::handshake::query::Query;
+use ringpost::protocol::query::Query;
 
 /// Surrounds a secret, so that the secret cannot be mistaken for a word of an error message.
 const MARK: &str = "qx7";

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
-use super::{RedirectMode, Rejection};
+use super::redirect::RedirectMode;
 use crate::id::UserId;
 use crate::store::{OFFSET_END, Resume, is_epoch};
 use crate::util::hidden::Hidden;
+use crate::websocket::handshake::Rejection;
 
 /// Parameters that a redirect drops: they are for one node only, or secret.
 const DROPPED: [&str; 4] = ["redirect", "token", "hop", "ticket"];

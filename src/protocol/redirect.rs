@@ -1,4 +1,6 @@
 //! Redirects of clients to the node that owns their user.
+//!
+//! *Invariant:* no client is redirected to an address that it has named itself. `Host` is compared, never copied.
 
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
@@ -34,7 +36,7 @@ pub fn is_browser(headers: &HeaderMap) -> bool {
         || modes.any(|mode| mode.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
-/// The URL for a client, from a member's advertised URL and the query of [`super::Query::onward`].
+/// The URL for a client, from a member's advertised URL and the query of [`super::query::Query::onward`].
 pub fn target_url(advertised_url: &str, onward_query: &str) -> String {
     format!("{}/ws?{onward_query}", advertised_url.trim_end_matches('/'))
 }
