@@ -25,9 +25,9 @@ use crate::api::{
 };
 use crate::error::ErrorCode;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Removal, UserSession};
 use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, too_large};
 use crate::protocol::api::route::{ROOM_USERS_MAX, position};
+use crate::protocol::api::user::{Removal, UserSession};
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use crate::protocol::{
     self, PAGE_MESSAGES_MAX, Page, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, StoredMessage,

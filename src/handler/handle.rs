@@ -10,14 +10,14 @@ use tokio_util::sync::CancellationToken;
 use super::Body;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::link::{Removal, UserSession};
 use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::protocol::api::user::{Removal, UserSession};
+use crate::protocol::room::RosterPage;
 use crate::protocol::{
     Messages, Page, Qos, Receipt, Recipient, Send as Request, check_promise, is_request_id,
 };
 use crate::router::Router;
 use crate::service::BackendService;
-use crate::subscriptions::roster::RosterPage;
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.

@@ -48,10 +48,10 @@ use bytes::Bytes;
 pub use self::handle::{Handle, Room, SendOptions, Sent};
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SessionError, Verdict};
-pub use crate::link::UserSession;
+pub use crate::protocol::api::user::UserSession;
+pub use crate::protocol::room::RosterPage;
 pub use crate::protocol::{Messages, Page, Qos, Receipt, Recipient, StoredMessage};
 pub use crate::store::{Ballot as EpochNumber, Message as MessageContent, Position};
-pub use crate::subscriptions::roster::RosterPage;
 
 use crate::id::RoomName;
 

@@ -6,10 +6,11 @@ use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::partition::ReplicaMessage;
 use crate::protocol::Page;
+use crate::protocol::api::user::{Removal, UserReport};
+use crate::protocol::room::RosterPage;
 use crate::ring::view::Member;
 use crate::ring::{Digest, PartitionId};
 use crate::store::{Eviction, Message, MessageKey, Offset, Position, Resume, StreamHistory};
-use crate::subscriptions::roster::{RosterPage, Standing};
 use crate::util::trace::TraceContext;
 use crate::websocket::frame;
 
@@ -77,13 +78,6 @@ pub struct Append {
     pub trace: Option<Box<TraceContext>>,
 }
 
-/// Kept messages that a backend asks to remove.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Removal {
-    AllIn(StreamKey),
-    SentBy(UserId),
-}
-
 /// A reader that registers at the owner of its stream: a session for an inbox, or a node for its members of a room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Registration {
@@ -114,33 +108,6 @@ pub struct Delivery {
     pub messages: Vec<(Offset, Message)>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct UserSession {
-    pub node: NodeId,
-    pub session: SessionId,
-    /// Start of the session in milliseconds since the Unix epoch, or 0 if it is unknown.
-    pub since_ms: u64,
-}
-
-/// State of a user, as the owner knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct UserReport {
-    /// All sessions, in the order of their nodes.
-    pub sessions: Vec<UserSession>,
-    /// State of the inbox. `None` if it never had a message.
-    pub inbox: Option<InboxReport>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InboxReport {
-    /// Position up to which everything is committed.
-    pub position: Position,
-    /// Offset up to which everything is acked.
-    pub acked: u64,
-    /// Number of kept messages that are not acked.
-    pub waiting: u64,
-}
-
 /// A question about users or a room, for their owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Question {
@@ -169,6 +136,17 @@ impl Question {
         let at = page.at;
         Self::History { key, at, latest }
     }
+}
+
+/// A node's report about one user in a room.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Standing {
+    #[default]
+    Came,
+    There,
+    /// The connection of the user has ended; the user may come back.
+    Gone,
+    Left,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -23,8 +23,8 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use self::messages::{
-    Answer, Append, Delivery, Envelope, HOPS_MAX, InboxReport, PeerId, Question, Registration,
-    Removal, Reply, Request, Traced, UserReport, UserSession,
+    Answer, Append, Delivery, Envelope, HOPS_MAX, PeerId, Question, Registration, Reply, Request,
+    Standing, Traced,
 };
 pub(crate) use self::send_queue::SendQueues;
 pub use self::send_queue::{Item, Source, Ticket};

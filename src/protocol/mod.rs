@@ -7,6 +7,7 @@ pub mod api;
 pub(crate) mod body;
 pub mod query;
 pub mod redirect;
+pub mod room;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -20,11 +21,10 @@ use serde_json::value::RawValue;
 
 pub use self::body::BODY_DEPTH_MAX;
 use self::body::within_limits;
+use self::room::{PAGE_BYTES, RosterPage, Start};
 use crate::error::{self, ErrorCode};
 use crate::id::{NodeId, RoomName, SessionId, Shown, StreamKey, UserId};
 use crate::store::{self, OFFSET_END, Position, Resume, StreamHistory, is_epoch};
-use crate::subscriptions::rooms::{Joined as Start, PAGE_BYTES};
-use crate::subscriptions::roster::RosterPage;
 use crate::util::hidden::Hidden;
 use crate::websocket::frame;
 

@@ -25,8 +25,9 @@ use crate::limits::work;
 use crate::link::{Answer, Question, Request};
 use crate::partition::Context;
 use crate::protocol::Reply;
+use crate::protocol::room::PAGE_BYTES;
 use crate::store::{Position, StreamHistory};
-use crate::subscriptions::rooms::{Fetch, JOINING_PAGES_MAX, PAGE_BYTES, PAGES_MAX, Purpose, Room};
+use crate::subscriptions::rooms::{Fetch, JOINING_PAGES_MAX, PAGES_MAX, Purpose, Room};
 use crate::util::lock::locked;
 
 /// The work that is charged for a fetch until its page has arrived. Most pages are nearly empty.

@@ -13,11 +13,12 @@ use super::state::replies::ReplyTo;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::limits::work;
-use crate::link::{Answer, InboxReport, Question, Request, UserReport, UserSession};
+use crate::link::{Answer, Question, Request};
 use crate::protocol::api::route::ROOM_USERS_MAX;
+use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
+use crate::protocol::room::PAGE_BYTES;
 use crate::protocol::{PAGE_MESSAGES_MAX, Page, Reply};
 use crate::store::Resume;
-use crate::subscriptions::rooms::PAGE_BYTES;
 use crate::util::lock::locked;
 
 /// A client's presence request, shared by the questions to all owners. The last one drops it and so answers the client.

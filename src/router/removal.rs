@@ -11,8 +11,9 @@ use super::state::removal::RemovalPart;
 use super::state::replies::ReplyTo;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Removal};
+use crate::link::Answer;
 use crate::partition::Partition;
+use crate::protocol::api::user::Removal;
 use crate::store;
 
 /// Maximum time of one search for the messages of one sender. Sessions on the same thread wait for so long.

@@ -12,8 +12,8 @@ use crate::auth::access::{Basis, Change, Lease, Leased, Question, Subject, Verdi
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::SessionId;
 use crate::limits::work;
+use crate::link::Standing;
 use crate::protocol::Reply;
-use crate::subscriptions::roster::Standing;
 use crate::util::lock::locked;
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.

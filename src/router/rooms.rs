@@ -14,10 +14,10 @@ use super::state::topology::Topology;
 use crate::auth::access::{Basis, Lease, Leased};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::link::Standing;
 use crate::partition::Context;
 use crate::protocol::{Join, JoinRoom, Reply};
 use crate::store::Resume;
-use crate::subscriptions::roster::Standing;
 use crate::util::lock::locked;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

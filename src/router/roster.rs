@@ -8,10 +8,9 @@ use super::state::origin::{Origin, SentReport};
 use super::state::shard::Shard;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::link::Request;
+use crate::link::{Request, Standing};
 use crate::partition::Context;
 use crate::subscriptions::rooms::Report;
-use crate::subscriptions::roster::Standing;
 
 impl Router {
     /// Returns the nodes that know the users of a room, the owner first.

@@ -9,10 +9,11 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::error::{ErrorCode, Outcome};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::link::{Answer, Question, Removal, Request, UserReport};
+use crate::link::{Answer, Question, Request};
+use crate::protocol::api::user::{Removal, UserReport};
+use crate::protocol::room::RosterPage;
 use crate::protocol::{Messages, Page, Receipt, Send};
 use crate::router::{PeerLink, PendingReceipt, Router};
-use crate::subscriptions::roster::RosterPage;
 use crate::util::trace::TraceContext;
 
 /// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.

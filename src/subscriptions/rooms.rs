@@ -21,14 +21,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::roster::Standing;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
-use crate::link::Envelope;
+use crate::link::{Envelope, Standing};
+use crate::protocol::room::{PAGE_BYTES, Start};
 use crate::store::{Message, Position, Resume, StreamHistory};
 use crate::util::map::{Map, Set};
 
-/// Maximum size of one page of missed messages, in bytes.
-pub const PAGE_BYTES: usize = 64 * 1024;
 /// Pages for one session that may be under way. Its queue has space for all of them.
 pub const PAGES_MAX: usize = 8;
 /// Pages for one session while its `join` is not answered. Most of them are empty, and a client may return to 1,000 rooms.
@@ -47,10 +45,6 @@ const WAITING_BYTES: usize = 1024 * 1024;
 const WAITING_KEPT: usize = 256;
 /// The work to wake up a member, in addition to 1 for each message.
 const MEMBER: usize = 16;
-
-/// The position after which a client gets the messages of a stream. True if nothing behind the client's own position is
-/// missing; `None` if the client gave none.
-pub type Joined = (Position, Option<bool>);
 
 /// The rooms that have members on this node, for one shard.
 #[derive(Debug)]
@@ -353,7 +347,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
     }
 
     /// Returns the members whose `join` is answered, and that still catch up. They get no messages from the queue.
-    pub fn behind(&self, let_in: impl Fn(&J, Option<Joined>) -> bool) -> impl Iterator<Item = &H> {
+    pub fn behind(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
         let waiting = self.waiting.iter().filter_map(|id| self.members.get(id));
         let behind =
             waiting.filter(move |it| it.join.as_ref().is_none_or(|join| let_in(join, None)));
@@ -380,7 +374,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         &mut self,
         (live, one): (Position, Option<SessionId>),
         has_room: impl Fn(&H, Purpose) -> bool,
-        let_in: impl Fn(&J, Option<Joined>) -> bool,
+        let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> Vec<Fetch> {
         let waiting = self.waiting.iter().copied();
         let waiting: Vec<_> = one.map_or_else(|| waiting.collect(), |id| vec![id]);
@@ -393,7 +387,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         id: SessionId,
         live: Position,
         has_room: impl Fn(&H, Purpose) -> bool,
-        let_in: impl Fn(&J, Option<Joined>) -> bool,
+        let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<Fetch> {
         let member = self.members.get_mut(&id)?;
         if member.fetch > 0 || self.seats.get(&member.user)?.standing != Standing::There {
@@ -453,7 +447,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         fetch: &Fetch,
         page: Option<&StreamHistory>,
         live: Option<Position>,
-        let_in: impl Fn(&J, Option<Joined>) -> bool,
+        let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<(H, bool)> {
         let member = self.members.get_mut(&fetch.session)?;
         if member.fetch != fetch.number {
@@ -647,8 +641,8 @@ impl<H, J> Member<H, J> {
     /// Gives the `join` its outcome for this room, if there is one. Returns whether the `join` is answered.
     fn is_answered(
         &mut self,
-        outcome: Option<Joined>,
-        let_in: impl Fn(&J, Option<Joined>) -> bool,
+        outcome: Option<Start>,
+        let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> bool {
         self.join.take_if(|join| let_in(join, outcome));
         self.join.is_none()

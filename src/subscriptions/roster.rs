@@ -10,6 +10,8 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use crate::id::{NodeId, RoomName, UserId};
+use crate::link::Standing;
+use crate::protocol::room::RosterPage;
 use crate::util::map::{Map, Set};
 
 /// A user who comes back within this time has not left. A guess: a reconnect with a redirect and some back-off.
@@ -40,32 +42,12 @@ struct Seat {
     gone_at: Duration,
 }
 
-/// A node's report about one user in a room.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Standing {
-    #[default]
-    Came,
-    There,
-    /// The connection of the user has ended; the user may come back.
-    Gone,
-    Left,
-}
-
 /// A user who has joined or left a room, seen over all nodes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     pub room: RoomName,
     pub user: UserId,
     pub joined: bool,
-}
-
-/// A page of a roster, ordered by user id.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RosterPage {
-    pub count: u64,
-    pub users: Vec<UserId>,
-    /// True if another page follows.
-    pub more: bool,
 }
 
 impl Rosters {

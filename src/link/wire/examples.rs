@@ -3,16 +3,16 @@
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{
-    Answer, Append, Delivery, Envelope, InboxReport, Question, Registration, Removal, Reply,
-    Request, Traced, UserReport, UserSession,
+    Answer, Append, Delivery, Envelope, Question, Registration, Reply, Request, Standing, Traced,
 };
 use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
+use crate::protocol::api::user::{InboxReport, Removal, UserReport, UserSession};
+use crate::protocol::room::RosterPage;
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
     Ballot, Branch, Change, Changes, Entry, Epoch, Eviction, History, Message, Offset, Operation,
     Position, Process, Resume, SnapshotMeta, StreamHash, StreamHistory, StreamState,
 };
-use crate::subscriptions::roster::{RosterPage, Standing};
 use crate::util::trace::TraceContext;
 use crate::websocket::frame;
 

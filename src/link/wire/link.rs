@@ -10,13 +10,13 @@ use super::{Wire, WireError, proto};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::{
-    Answer, Append, Delivery, Envelope, InboxReport, Question, Registration, Removal, Reply,
-    Request, Traced, UserReport, UserSession,
+    Answer, Append, Delivery, Envelope, Question, Registration, Reply, Request, Standing, Traced,
 };
+use crate::protocol::api::user::{InboxReport, Removal, UserReport, UserSession};
 use crate::protocol::is_request_id;
+use crate::protocol::room::RosterPage;
 use crate::ring::{Digest, PartitionId};
 use crate::store::{Eviction, Message, Offset, Position, Resume, StreamHistory};
-use crate::subscriptions::roster::{RosterPage, Standing};
 use crate::util::trace::TraceContext;
 use crate::websocket::frame::are_texts;
 

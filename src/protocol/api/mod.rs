@@ -3,6 +3,7 @@
 pub mod order;
 pub mod reply;
 pub mod route;
+pub mod user;
 
 use crate::error::ErrorCode;
 use crate::id::{RoomName, UserId};

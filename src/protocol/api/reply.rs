@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::user::{Removal, UserReport, UserSession};
 use crate::error::ErrorCode;
 use crate::id::{SessionId, StreamKey, UserId};
-use crate::link::{Removal, UserReport};
 use crate::protocol::Receipt;
 use crate::store::{Ballot, Offset};
 use crate::util::json::{AsText, to_vec};
@@ -136,10 +136,10 @@ pub fn error(code: ErrorCode, message: &str) -> Bytes {
 mod tests {
     use super::*;
     use crate::id::{NodeId, RoomName};
-    use crate::link::{InboxReport, UserSession};
     use crate::protocol::Object;
+    use crate::protocol::api::user::InboxReport;
+    use crate::protocol::room::RosterPage;
     use crate::store::Position;
-    use crate::subscriptions::roster::RosterPage;
 
     fn bob() -> UserId {
         UserId::new("b\"ob").unwrap()

@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 
 use crate::error::{ErrorCode, Refusal};
 use crate::id::RoomName;
+use crate::protocol::room::Start;
 use crate::protocol::{JoinRoom, Reply};
 use crate::router::session::Session;
-use crate::subscriptions::rooms;
 use crate::util::lock::locked;
 
 /// The rooms of a `join` that are still to be joined. See [`Router::join_next`].
@@ -71,7 +71,7 @@ pub enum JoinAnswer {
     Program(oneshot::Sender<Result<(), ErrorCode>>),
 }
 
-type Joined = Result<rooms::Joined, Refusal>;
+type Joined = Result<Start, Refusal>;
 
 /// A single room of a `join`. If a ticket is dropped before it is settled, the outcome is `unknown`.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ impl Ticket {
     }
 
     /// Records the outcome of the room if there is one. Returns whether the `join` and earlier ones are answered.
-    pub fn let_in(&self, outcome: Option<rooms::Joined>) -> bool {
+    pub fn let_in(&self, outcome: Option<Start>) -> bool {
         if let Some(joined) = outcome {
             self.settle(Ok(joined));
         }

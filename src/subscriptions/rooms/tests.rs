@@ -12,13 +12,13 @@ use crate::store::{Ballot, Message, Process};
 /// Stands for a `join` of this room and maybe others.
 #[derive(Debug, Clone, Default)]
 struct Ticket {
-    outcome: Rc<Cell<Option<Joined>>>,
+    outcome: Rc<Cell<Option<Start>>>,
     /// Other rooms have no outcome yet.
     others_wait: Rc<Cell<bool>>,
 }
 
 impl Ticket {
-    fn let_in(&self, outcome: Option<Joined>) -> bool {
+    fn let_in(&self, outcome: Option<Start>) -> bool {
         if outcome.is_some() {
             self.outcome.set(outcome);
         }
