@@ -62,6 +62,6 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), String> {
 pub fn rules(path: &Path) -> Result<Rules, String> {
     let text = std::fs::read_to_string(path);
     let text = text.map_err(|error| format!("it cannot be read ({error})"));
-    let rules = text.and_then(|text| Rules::parse(&text));
+    let rules = text.and_then(|text| Rules::parse(&text).map_err(|error| error.to_string()));
     rules.map_err(|reason| format!("--rules = {}: {reason}", path.display()))
 }

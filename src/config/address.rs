@@ -5,16 +5,32 @@ use std::net::{IpAddr, Ipv6Addr};
 use hyper::Uri;
 use hyper::http::uri::Authority;
 
+/// Why an address is refused. The message says what would do.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum AddressError {
+    #[error("{0}; it must be host:port, such as 10.0.0.1:7101, [::1]:7101 or n1.example:7101")]
+    NotHostAndPort(&'static str),
+    #[error(
+        "{reason}; it must have a host, as {scheme}://n1.example:7001 and {scheme}s://n1.example"
+    )]
+    NotUrl {
+        reason: String,
+        scheme: &'static str,
+    },
+    #[error("it may not have a query")]
+    HasQuery,
+    #[error("it may not end in a slash, since /ws is appended to it")]
+    EndsInSlash,
+}
+
 /// Returns the host of a `host:port` that other machines can dial, without the brackets of an IPv6 address.
-pub(crate) fn dialable(text: &str) -> Result<&str, String> {
+pub(crate) fn dialable(text: &str) -> Result<&str, AddressError> {
     let reason = match host_and_port(text) {
         Ok((host, Some(_))) => return Ok(host),
         Ok((_, None)) => "the port is missing",
         Err(reason) => reason,
     };
-    Err(format!(
-        "{reason}; it must be host:port, such as 10.0.0.1:7101, [::1]:7101 or n1.example:7101"
-    ))
+    Err(AddressError::NotHostAndPort(reason))
 }
 
 /// Recognises hosts that are surely this machine: loopback addresses and `localhost`. Names are not resolved.
@@ -26,18 +42,18 @@ pub(super) fn is_loopback(host: &str) -> bool {
 }
 
 /// Checks the URL that clients are sent to: `ws` or `wss`, a host, perhaps a port and a path that `/ws` is appended to.
-pub(crate) fn client_url(text: &str) -> Result<(), String> {
+pub(crate) fn client_url(text: &str) -> Result<(), AddressError> {
     if text.contains('?') {
-        return Err("it may not have a query".to_owned());
+        return Err(AddressError::HasQuery);
     }
     if text.ends_with('/') && !text.ends_with("://") {
-        return Err("it may not end in a slash, since /ws is appended to it".to_owned());
+        return Err(AddressError::EndsInSlash);
     }
     url(text, "ws")
 }
 
 /// Checks a URL with this scheme, or with an `s` behind it for TLS. The error says what would do.
-pub(super) fn url(text: &str, scheme: &str) -> Result<(), String> {
+pub(super) fn url(text: &str, scheme: &'static str) -> Result<(), AddressError> {
     let rest = text.strip_prefix(scheme).unwrap_or_default();
     let reason = match text.parse::<Uri>() {
         _ if !rest.starts_with("://") && !rest.starts_with("s://") => {
@@ -50,8 +66,7 @@ pub(super) fn url(text: &str, scheme: &str) -> Result<(), String> {
             Err(reason) => reason.to_owned(),
         },
     };
-    let like = format!("{scheme}://n1.example:7001 and {scheme}s://n1.example");
-    Err(format!("{reason}; it must have a host, as {like}"))
+    Err(AddressError::NotUrl { reason, scheme })
 }
 
 /// Splits a URL for clients into its scheme, `host[:port]`, and a path that does not end in a slash.
@@ -184,7 +199,7 @@ mod tests {
             ("ws://a b", "not a URL"),
             ("ws://a/b c", "not a URL"),
         ] {
-            let reason = client_url(text).unwrap_err();
+            let reason = client_url(text).unwrap_err().to_string();
             assert!(reason.contains(words), "{text}: {reason}");
         }
     }
@@ -211,7 +226,7 @@ mod tests {
             ("http://hooks.example/#top", "fragment"),
             ("http://0.0.0.0:80/", "wildcard"),
         ] {
-            let reason = super::url(url, "http").expect_err(url);
+            let reason = super::url(url, "http").expect_err(url).to_string();
             assert!(reason.contains(words), "{url}: {reason}");
         }
     }

@@ -189,7 +189,7 @@ impl Config {
             };
             // Errors are logged, so they leave out a user name and password.
             let shown = value.rsplit_once('@').map_or(&**value, |(_, host)| host);
-            checked.or_else(|reason| refuse(key, shown, reason))?;
+            checked.or_else(|error| refuse(key, shown, error.to_string()))?;
         }
         Ok(())
     }

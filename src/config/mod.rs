@@ -21,8 +21,8 @@ mod check;
 mod values;
 mod warnings;
 
-pub use self::values::{WebhookEvent, parse_duration, parts};
-pub(crate) use self::values::{millis, read_file};
+pub(crate) use self::values::{FileError, millis, read_file};
+pub use self::values::{ValueError, WebhookEvent, parse_duration, parts};
 
 const MOVES: &str = "Redirects and restarts";
 

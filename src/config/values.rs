@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use ipnet::IpNet;
 
 use super::{ConfigError, DiskSync, WebhookConfig};
-use crate::id::NodeId;
+use crate::id::{InvalidId, NodeId};
 
 /// An event that webhooks report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -47,11 +47,50 @@ impl FromStr for WebhookEvent {
     }
 }
 
+/// Why a text is not a value of its setting. The message says what would do.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ValueError {
+    /// Not a duration, or one with a fraction of a millisecond.
+    #[error(
+        "it must be a duration in whole milliseconds, such as 500ms, 30s or 5m, or a number of seconds"
+    )]
+    Duration,
+    /// Not a value of `--sync`.
+    #[error("it must be always, or a time of 10ms to 60s")]
+    Sync,
+    /// Not a whole number.
+    #[error("it must be a whole number, 0 or more")]
+    Number,
+    /// A number that does not fit into so many bits.
+    #[error("it is too large; at most 2^{0} - 1 would fit")]
+    TooLarge(usize),
+    /// Not the name of a node.
+    #[error("{0}; use 1 to 64 of A-Z a-z 0-9 . _ -")]
+    NodeId(InvalidId),
+    /// Not an IP address with a port.
+    #[error("it must be IP:PORT, such as 127.0.0.1:7001 or [::1]:0")]
+    SocketAddress,
+    /// This part of a list is not a network.
+    #[error("{0} is not an address or a network, such as 10.0.0.0/8 or fd00::/8")]
+    Network(String),
+}
+
+/// Why a file that a setting names cannot be used. The message quotes nothing of the file.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum FileError {
+    #[error("it has more than {0} bytes")]
+    TooLarge(u64),
+    /// Has the text of the I/O error, so that two attempts can be compared.
+    #[error("it cannot be read ({0})")]
+    Unreadable(String),
+}
+
 /// Reads a duration such as `500ms`, `30s`, `5m` or `1h`, or a number of seconds.
 ///
 /// # Errors
-/// A sentence that says which forms are allowed.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+/// [`ValueError::Duration`], whose message says which forms are allowed.
+pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     let number = text[..text.len() - unit.len()].parse::<f64>().ok();
     let seconds = match unit.trim_start() {
@@ -63,9 +102,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     };
     let duration = number.and_then(|n| Duration::try_from_secs_f64(n * seconds).ok());
     let duration = duration.filter(|time| time.subsec_nanos() % 1_000_000 == 0);
-    duration.ok_or_else(|| {
-        "it must be a duration in whole milliseconds, such as 500ms, 30s or 5m, or a number of seconds".to_owned()
-    })
+    duration.ok_or(ValueError::Duration)
 }
 
 /// The whole milliseconds of a duration.
@@ -74,7 +111,7 @@ pub(crate) fn millis(time: Duration) -> u64 {
 }
 
 /// Reads a file that a setting names. The error quotes nothing of it.
-pub(crate) fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, String> {
+pub(crate) fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, FileError> {
     // The path may name a device that has no end.
     let read = std::fs::File::open(path).and_then(|file| {
         let mut bytes = Vec::new();
@@ -83,36 +120,36 @@ pub(crate) fn read_file(path: &Path, bytes_max: u64) -> Result<Vec<u8>, String> 
     });
     match read {
         Ok(bytes) if bytes.len() as u64 <= bytes_max => Ok(bytes),
-        Ok(_) => Err(format!("it has more than {bytes_max} bytes")),
-        Err(error) => Err(format!("it cannot be read ({error})")),
+        Ok(_) => Err(FileError::TooLarge(bytes_max)),
+        Err(error) => Err(FileError::Unreadable(error.to_string())),
     }
 }
 
 /// Reads the value of `--sync`: `always`, or a duration.
-pub(super) fn sync(text: &str) -> Result<DiskSync, &'static str> {
+pub(super) fn sync(text: &str) -> Result<DiskSync, ValueError> {
     match parse_duration(text) {
         _ if text == "always" => Ok(DiskSync::Always),
         Ok(time) if (10..=60_000).contains(&millis(time)) => Ok(DiskSync::Within(time)),
-        _ => Err("it must be always, or a time of 10ms to 60s"),
+        _ => Err(ValueError::Sync),
     }
 }
 
 /// Reads a whole number that fits into `T`.
-pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
-    let number: u64 = (text.parse()).map_err(|_| "it must be a whole number, 0 or more")?;
+pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Result<T, ValueError> {
+    let number: u64 = (text.parse()).map_err(|_| ValueError::Number)?;
     let bits = 8 * size_of::<T>();
-    T::try_from(number).map_err(|_| format!("it is too large; at most 2^{bits} - 1 would fit"))
+    T::try_from(number).map_err(|_| ValueError::TooLarge(bits))
 }
 
 /// Reads the name of a node.
-pub(super) fn node_id(text: &str) -> Result<NodeId, String> {
-    NodeId::new(text).map_err(|error| format!("{error}; use 1 to 64 of A-Z a-z 0-9 . _ -"))
+pub(super) fn node_id(text: &str) -> Result<NodeId, ValueError> {
+    NodeId::new(text).map_err(ValueError::NodeId)
 }
 
 /// Reads `IP:PORT`. Names are not resolved.
-pub(super) fn socket_address(text: &str) -> Result<SocketAddr, &'static str> {
+pub(super) fn socket_address(text: &str) -> Result<SocketAddr, ValueError> {
     let address = text.parse();
-    address.map_err(|_| "it must be IP:PORT, such as 127.0.0.1:7001 or [::1]:0")
+    address.map_err(|_| ValueError::SocketAddress)
 }
 
 /// Splits a list. Its parts end with commas, or with NUL if they come from an array in a file, and so may have commas.
@@ -125,20 +162,17 @@ pub fn parts(text: &str) -> Vec<&str> {
 }
 
 /// Reads a list; see [`parts`].
-pub(super) fn list<T: FromStr<Err: ToString>>(text: &str) -> Result<Vec<T>, String> {
-    let value = |part: &str| part.parse().map_err(|error: T::Err| error.to_string());
-    parts(text).into_iter().map(value).collect()
+pub(super) fn list<T: FromStr>(text: &str) -> Result<Vec<T>, T::Err> {
+    parts(text).into_iter().map(str::parse).collect()
 }
 
 /// Reads a list of networks. An address stands for the network that has only this address.
-pub(super) fn networks(text: &str) -> Result<Vec<IpNet>, String> {
-    let network = |text: &String| {
+pub(super) fn networks(text: &str) -> Result<Vec<IpNet>, ValueError> {
+    let network = |text: &str| {
         let network = text.parse().or_else(|_| text.parse().map(IpAddr::into));
-        network.map_err(|_| {
-            format!("{text} is not an address or a network, such as 10.0.0.0/8 or fd00::/8")
-        })
+        network.map_err(|_| ValueError::Network(text.to_owned()))
     };
-    list(text)?.iter().map(network).collect()
+    parts(text).into_iter().map(network).collect()
 }
 
 impl WebhookConfig {
@@ -153,7 +187,7 @@ impl WebhookConfig {
             }
             Ok(bytes) if bytes.trim_ascii_end().is_empty() => "it is empty".to_owned(),
             Ok(bytes) => return Ok(bytes.trim_ascii_end().to_vec()),
-            Err(reason) => reason,
+            Err(error) => error.to_string(),
         };
         let reason = format!(
             "{reason}; give a file with a secret that the receiver knows, too, such as 32 random bytes in hex"

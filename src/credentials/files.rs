@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
-use crate::config::{ConfigError, read_file};
+use crate::config::{ConfigError, FileError, read_file};
 use crate::metrics::gauges::Gauges;
 use crate::router::Counters;
 use crate::runtime::supervisor::propagate_panic;
@@ -31,7 +31,7 @@ pub(crate) struct File {
     pub key: &'static str,
     pub path: PathBuf,
     /// The content, or the reason why the file cannot be read.
-    pub content: Result<Vec<u8>, String>,
+    pub content: Result<Vec<u8>, FileError>,
 }
 
 impl File {
@@ -46,7 +46,7 @@ impl File {
         parse: impl FnOnce(&'a [u8]) -> Result<T, E>,
     ) -> Result<T, ConfigError> {
         let content = self.content.as_ref();
-        let content = content.map_err(|reason| self.refuse(reason))?;
+        let content = content.map_err(|error| self.refuse(error.to_string()))?;
         parse(content).map_err(|reason| self.refuse(reason.to_string()))
     }
 

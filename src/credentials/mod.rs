@@ -92,7 +92,7 @@ fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
     let has_backend = config.access.url.is_some();
     let parse = move |file: &[u8]| {
         let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
-        let rules = Rules::parse(text)?;
+        let rules = Rules::parse(text).map_err(|error| error.to_string())?;
         if rules.ask_the_backend() && !has_backend {
             return Err("a rule says \"backend\": give its URL with --access-url".to_owned());
         }

@@ -18,6 +18,7 @@ mod tests;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -34,7 +35,8 @@ use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::config::{GossipConfig, address};
+use crate::config::GossipConfig;
+use crate::config::address::{self, AddressError};
 use crate::id::{Generation, NodeId};
 use crate::ring::view::{Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
@@ -120,6 +122,21 @@ impl foca::Identity for Identity {
 
 /// What gossip says about one member: its identity, its incarnation and its state.
 pub type Record = foca::Member<Identity>;
+
+/// Why the record of a member is ignored.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+enum InvalidRecord {
+    #[error("its generation is not 1 to 2^53 - 1")]
+    Generation,
+    #[error("its generation is more than a day ahead of this node's clock")]
+    FromTheFuture,
+    #[error("its peer address is invalid: {0}")]
+    Peer(AddressError),
+    #[error("its URL is invalid: {0}")]
+    Url(AddressError),
+    #[error("its peer address {0} is not in --peer-networks")]
+    Outside(IpAddr),
+}
 
 /// The records that were refused since the last report.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -209,35 +226,31 @@ impl Watch {
         checked.is_ok()
     }
 
-    fn refuse(&mut self, node: NodeId, reason: &str) {
+    fn refuse(&mut self, node: NodeId, reason: impl Display) {
         self.refused = Some(Refused {
             count: self.refused.as_ref().map_or(0, |last| last.count) + 1,
             node,
-            reason: reason.to_owned(),
+            reason: reason.to_string(),
         });
     }
 
-    fn check(&self, identity: &Identity) -> Result<(), String> {
+    fn check(&self, identity: &Identity) -> Result<(), InvalidRecord> {
         let generation = identity.generation;
         if !(1..Generation::END).contains(&generation.0) {
-            return Err("its generation is not 1 to 2^53 - 1".to_owned());
+            return Err(InvalidRecord::Generation);
         }
         if self.unix_ms.is_some_and(|now| is_ahead(generation, now)) {
-            return Err("its generation is more than a day ahead of this node's clock".to_owned());
+            return Err(InvalidRecord::FromTheFuture);
         }
         if identity.id == self.identity.id {
             // An earlier process of this node may have had an address that is not valid any more.
             return Ok(());
         }
-        let host = address::dialable(&identity.peer)
-            .map_err(|reason| format!("its peer address is invalid: {reason}"))?;
-        address::client_url(&identity.url)
-            .map_err(|reason| format!("its URL is invalid: {reason}"))?;
+        let host = address::dialable(&identity.peer).map_err(InvalidRecord::Peer)?;
+        address::client_url(&identity.url).map_err(InvalidRecord::Url)?;
         // The addresses of a name are checked when it is dialled.
         match host.parse::<IpAddr>() {
-            Ok(ip) if !permits(&self.networks, ip) => {
-                Err(format!("its peer address {ip} is not in --peer-networks"))
-            }
+            Ok(ip) if !permits(&self.networks, ip) => Err(InvalidRecord::Outside(ip)),
             _ => Ok(()),
         }
     }

@@ -514,7 +514,7 @@ fn watch() -> Watch {
 }
 
 /// Checks a valid record after a change.
-fn check(change: impl FnOnce(&mut Member)) -> Result<(), String> {
+fn check(change: impl FnOnce(&mut Member)) -> Result<(), InvalidRecord> {
     watch().check(&node("n1", CLOCK).revised(change))
 }
 
@@ -537,9 +537,14 @@ fn a_generation_may_be_a_day_ahead() {
     let of = |generation| check(|it| it.generation = Generation(generation));
     assert_eq!(of(1), Ok(()));
     assert_eq!(of(CLOCK + DAY_MS), Ok(()));
-    assert!(of(CLOCK + DAY_MS + 1).unwrap_err().contains("ahead"));
-    assert!(of(0).unwrap_err().contains("1 to 2^53"));
-    assert!(of(1 << 53).unwrap_err().contains("1 to 2^53"));
+    assert!(
+        of(CLOCK + DAY_MS + 1)
+            .unwrap_err()
+            .to_string()
+            .contains("ahead")
+    );
+    assert!(of(0).unwrap_err().to_string().contains("1 to 2^53"));
+    assert!(of(1 << 53).unwrap_err().to_string().contains("1 to 2^53"));
     let without_a_clock = Watch::new(node("me", 1));
     assert_eq!(without_a_clock.check(&node("n1", (1 << 53) - 1)), Ok(()));
 }
@@ -579,7 +584,7 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
         ("[fe80::1]:7101", "--peer-networks"),
         ("[::ffff:11.0.0.1]:7101", "--peer-networks"),
     ] {
-        let refused = check(|it| it.peer = peer.into()).unwrap_err();
+        let refused = check(|it| it.peer = peer.into()).unwrap_err().to_string();
         assert!(refused.contains(reason), "{peer}: {refused}");
     }
     for url in [
@@ -590,7 +595,7 @@ fn addresses_must_be_valid_and_in_the_peer_networks() {
         "ws://u@n1",
         "ws://n1\r\nx",
     ] {
-        let refused = check(|it| it.url = url.into()).unwrap_err();
+        let refused = check(|it| it.url = url.into()).unwrap_err().to_string();
         assert!(refused.contains("URL is invalid"), "{url}: {refused}");
     }
     let anywhere = Watch::new(node("me", 1));

@@ -649,7 +649,8 @@ impl Prepared {
     fn new(config: &Config) -> Result<Self, ConfigError> {
         config.check()?;
         let origin = |text: &String| {
-            (text.parse()).map_err(|why: String| ConfigError::new("allowed-origins", text, why))
+            (text.parse::<AllowedOrigin>())
+                .map_err(|why| ConfigError::new("allowed-origins", text, why.to_string()))
         };
         let allowed_origins = config.allowed_origins.iter().map(origin);
         let allowed_origins = allowed_origins.collect::<Result<_, _>>()?;

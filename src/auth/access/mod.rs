@@ -347,15 +347,30 @@ struct UserRule {
     when_full: Option<WhenFull>,
 }
 
+/// Why a file of rules is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RulesError {
+    /// The file is not TOML, or has an unknown key or a wrong value. Lines count from 1.
+    #[error("line {line}: {message}")]
+    Syntax { line: usize, message: String },
+    /// The rule with this name cannot work.
+    #[error("the rule {name:?}: {reason}")]
+    Rule { name: String, reason: String },
+}
+
 impl Rules {
-    /// Parses the file. An error is an explanation for humans, with the line or the rule.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Parses the file.
+    pub fn parse(text: &str) -> Result<Self, RulesError> {
         let rules: Self = toml::from_str(text).map_err(|error| {
             let at = error.span().map_or(0, |span| span.start);
             let line = text.get(..at).unwrap_or_default().matches('\n').count() + 1;
-            format!("line {line}: {}", error.message())
+            let message = error.message().to_owned();
+            RulesError::Syntax { line, message }
         })?;
-        let refuse = |name: &str, reason: &str| Err(format!("the rule {name:?}: {reason}"));
+        let refuse = |name: &str, reason: &str| {
+            let (name, reason) = (name.to_owned(), reason.to_owned());
+            Err(RulesError::Rule { name, reason })
+        };
         for rule in &rules.room {
             let refuse = |reason: &str| refuse(&rule.name, reason);
             if rule.join == Source::Members {

@@ -7,15 +7,17 @@ use std::borrow::Cow;
 
 use super::Subject;
 
-/// Checks that braces have a known placeholder. The error is an explanation for humans.
-pub fn check(pattern: &str) -> Result<(), String> {
+/// Braces with something else than a placeholder. Has the pattern from the opening brace on.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is no placeholder: only {{user}} and {{claim:NAME}} may stand in braces")]
+pub struct UnknownPlaceholder(String);
+
+/// Checks that braces have a known placeholder.
+pub fn check(pattern: &str) -> Result<(), UnknownPlaceholder> {
     let mut rest = pattern;
     while let Some(at) = rest.find('{') {
         let Some((_, next)) = placeholder(&rest[at + 1..]) else {
-            return Err(format!(
-                "{:?} is no placeholder: only {{user}} and {{claim:NAME}} may stand in braces",
-                &rest[at..]
-            ));
+            return Err(UnknownPlaceholder(rest[at..].to_owned()));
         };
         rest = next;
     }

@@ -338,7 +338,7 @@ fn errors_in_a_file_name_the_line_or_the_rule() {
         ),
         ("room", "line 1"),
     ] {
-        let reason = Rules::parse(text).unwrap_err();
+        let reason = Rules::parse(text).unwrap_err().to_string();
         assert!(reason.contains(words), "{text}: {reason}");
     }
 }

@@ -9,9 +9,13 @@ use hyper::header::ORIGIN;
 
 use super::{Rejection, single};
 
-/// Explains the form of an entry of `--allowed-origins`.
-const WANTED: &str = "it must be scheme://host or scheme://host:port, such as https://chat.example, or \
-                      https://*.chat.example for what is below it";
+/// A text that is not an origin. The message explains the form of an entry of `--allowed-origins`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "it must be scheme://host or scheme://host:port, such as https://chat.example, or \
+     https://*.chat.example for what is below it"
+)]
+pub struct InvalidOrigin;
 
 /// A normalized origin: lower case, no default port, and IPv6 addresses as in RFC 5952.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -23,16 +27,16 @@ pub struct Origin {
 }
 
 impl FromStr for Origin {
-    type Err = &'static str;
+    type Err = InvalidOrigin;
 
-    fn from_str(text: &str) -> Result<Self, &'static str> {
-        let (scheme, authority) = text.split_once("://").ok_or(WANTED)?;
+    fn from_str(text: &str) -> Result<Self, InvalidOrigin> {
+        let (scheme, authority) = text.split_once("://").ok_or(InvalidOrigin)?;
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte);
         if scheme.is_empty() || !scheme.bytes().all(allowed) {
-            return Err(WANTED);
+            return Err(InvalidOrigin);
         }
         let scheme = scheme.to_ascii_lowercase();
-        let (host, port) = host_and_port(authority).ok_or(WANTED)?;
+        let (host, port) = host_and_port(authority).ok_or(InvalidOrigin)?;
         let is_default = [("http", Some(80)), ("https", Some(443))].contains(&(&*scheme, port));
         let port = port.filter(|_| !is_default);
         Ok(Self { scheme, host, port })
@@ -68,10 +72,10 @@ impl AllowedOrigin {
 }
 
 impl FromStr for AllowedOrigin {
-    type Err = String;
+    type Err = InvalidOrigin;
 
     /// Refuses a wildcard below a top-level domain or an address, because many owners have pages there.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidOrigin> {
         let subdomains = text.contains("://*.");
         let origin: Origin = text.replacen("://*.", "://", 1).parse()?;
         let host = &*origin.host;
@@ -79,7 +83,7 @@ impl FromStr for AllowedOrigin {
         let is_address = host.starts_with('[') || top.bytes().all(|byte| byte.is_ascii_digit());
         let is_domain = !is_address && below.split('.').all(|label| !label.is_empty());
         if subdomains && !is_domain && host != "localhost" {
-            return Err(WANTED.to_owned());
+            return Err(InvalidOrigin);
         }
         Ok(Self { origin, subdomains })
     }

@@ -66,7 +66,7 @@ fn misspelt_placeholders_are_refused() {
         assert_eq!(check(good), Ok(()), "{good}");
     }
     for bad in ["{usr}", "a{claim:}", "{user", "{claims:team}", "{{user}}"] {
-        let reason = check(bad).unwrap_err();
+        let reason = check(bad).unwrap_err().to_string();
         assert!(reason.contains("{claim:NAME}"), "{bad}: {reason}");
     }
 }
