@@ -17,7 +17,8 @@ use ringpost::id::{Generation, NodeId, UserId};
 use ringpost::protocol::{Qos, Recipient, Send};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
-use ringpost::router::{Clock, Router, RouterConfig, SessionConfig, TICK};
+use ringpost::router::{Router, RouterConfig, SessionConfig, TICK};
+use ringpost::runtime::clock::Clock;
 use ringpost::store::Resume;
 
 const NODES: usize = 100;

@@ -21,7 +21,8 @@ use crate::credentials::Trust;
 use crate::error::{ErrorCode, Refusal};
 use crate::handler::Body;
 use crate::id::UserId;
-use crate::router::{AccessCache, Counters};
+use crate::metrics::counters::Counters;
+use crate::router::AccessCache;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
 

@@ -17,7 +17,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::credentials::{Reloaded, Trust};
 use crate::events::{HEADER, header as signature};
 use crate::net::tls::{Advice, RootCertificates, dial};
-use crate::router::{Clock as _, SystemClock};
+use crate::runtime::clock::{Clock as _, SystemClock};
 
 const ADVICE: Advice = Advice {
     ca: "--https-ca",

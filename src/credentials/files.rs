@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::{ConfigError, FileError, read_file};
+use crate::metrics::counters::Counters;
 use crate::metrics::gauges::Gauges;
-use crate::router::Counters;
 use crate::runtime::supervisor::propagate_panic;
 
 /// The setting with the rules for clients. When they change, the rights of all sessions are checked again.

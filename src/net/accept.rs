@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::router::Counters;
+use crate::metrics::counters::Counters;
 use crate::runtime::log_throttle::LogThrottle;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.

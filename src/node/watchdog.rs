@@ -14,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::thread_activity::ThreadActivity;
 use crate::id::NodeId;
-use crate::router::Counters;
+use crate::metrics::counters::Counters;
 use crate::runtime::tasks::Tasks;
 use crate::service::Liveness;
 

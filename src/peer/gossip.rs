@@ -26,7 +26,7 @@ use crate::link::wire::proto::{GossipPacket, MemberList};
 use crate::membership::seeds::Failure;
 use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
 use crate::ring::view::{MemberState, View};
-use crate::router::{Clock as _, SystemClock};
+use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::service::Readiness;
 use crate::util::lock::locked;

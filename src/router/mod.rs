@@ -8,7 +8,6 @@ mod append;
 mod backlog;
 mod batch;
 mod catch_up;
-mod clock;
 mod commands;
 mod config;
 mod deliver;
@@ -39,7 +38,6 @@ mod transient;
 mod view;
 
 pub use self::batch::Batches;
-pub use self::clock::{Clock, SystemClock};
 pub(crate) use self::commands::{Commands, SessionSigner};
 pub use self::config::FEED_BYTES;
 pub use self::config::RouterConfig;
@@ -55,7 +53,6 @@ pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::PendingReceipt;
 pub use self::state::topology::Topology;
 pub use self::tick::TICK;
-pub(crate) use crate::metrics::counters::Counters;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -1,5 +1,6 @@
 //! What all tasks share: stopping together, the meaning of a panic, and a log that does not block.
 
+pub mod clock;
 pub mod log_queue;
 pub(crate) mod log_throttle;
 pub(crate) mod supervisor;

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::error::RunError;
 use crate::id::NodeId;
-use crate::router::Counters;
+use crate::metrics::counters::Counters;
 use crate::util::lock::POISONED;
 
 /// What a panic carries.

@@ -12,8 +12,9 @@ use super::*;
 use crate::error::ErrorCode;
 use crate::id::{NodeId, StreamKey, UserId};
 use crate::protocol::{Qos, Receipt, Recipient, Send as Message};
+use crate::router::RouterConfig;
 use crate::router::tests::view;
-use crate::router::{RouterConfig, SystemClock};
+use crate::runtime::clock::SystemClock;
 use crate::service::BackendService;
 
 /// A disk in memory. It stalls while the test holds the lock.

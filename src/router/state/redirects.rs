@@ -11,7 +11,7 @@ use crate::config::Redirect;
 use crate::id::NodeId;
 use crate::protocol::redirect;
 use crate::ring::view::{Member, View};
-use crate::router::clock::NodeClock;
+use crate::runtime::clock::NodeClock;
 use crate::util::lock::locked;
 
 /// Makes the URLs of redirects, for handshakes and for open sessions, and redeems the tickets in them.

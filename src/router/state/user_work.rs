@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::limits::rate::Rate;
 use crate::limits::user_work;
-use crate::router::clock::NodeClock;
 use crate::router::session::Session;
+use crate::runtime::clock::NodeClock;
 
 /// The limit for the work that each user may cause on this node. The budgets are in the sessions. Cheap to clone.
 #[derive(Debug, Clone)]

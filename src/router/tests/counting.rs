@@ -10,11 +10,12 @@ use super::{Hand, doubtful, doubtful_with, later, session, user_of, view};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Envelope, Reply as Said, Request};
+use crate::metrics::counters::Counters;
 use crate::metrics::histogram::{BOUNDS, Histogram};
 use crate::protocol::{Qos, Recipient, Send};
 use crate::ring::view::Member;
 use crate::ring::view::MemberState::{Alive, Down, Suspect};
-use crate::router::{Counters, PeerLink, Router};
+use crate::router::{PeerLink, Router};
 use crate::util::lock::locked;
 use crate::websocket::frame;
 

@@ -15,13 +15,14 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use super::{Clock, Router, RouterConfig, Session, SessionConfig, SystemClock};
+use super::{Router, RouterConfig, Session, SessionConfig};
 use crate::auth::login::Principal;
 use crate::config::{Config, Shares};
 use crate::id::{Generation, NodeId, UserId};
 use crate::partition::PartitionConfig;
 use crate::ring::view::{Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
+use crate::runtime::clock::{Clock, SystemClock};
 use crate::store::{Resume, StreamLimits};
 use crate::util::lock::locked;
 

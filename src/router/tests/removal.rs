@@ -12,10 +12,10 @@ use crate::id::{StreamKey, UserId};
 use crate::link::Answer;
 use crate::protocol::api::user::Removal;
 use crate::protocol::{Qos, Recipient, Send};
-use crate::router::clock::NodeClock;
 use crate::router::state::removal::RemovalPart;
 use crate::router::state::replies::ReplyTo;
-use crate::router::{Clock, SystemClock};
+use crate::runtime::clock::NodeClock;
+use crate::runtime::clock::{Clock, SystemClock};
 use crate::service::BackendService;
 
 /// A clock that advances by a millisecond with each call.

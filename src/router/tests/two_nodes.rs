@@ -13,7 +13,8 @@ use crate::id::{NodeId, StreamKey, UserId};
 use crate::link::{Answer, Append, Reply as Said, Request};
 use crate::protocol::{Qos, Recipient};
 use crate::router::state::origin::Origin;
-use crate::router::{Clock as _, ReplyQueue, Router, Session};
+use crate::router::{ReplyQueue, Router, Session};
+use crate::runtime::clock::Clock as _;
 use crate::service::Readiness;
 use crate::util::lock::locked;
 

@@ -15,9 +15,8 @@ use ringpost::partition::PartitionConfig;
 use ringpost::protocol::{Request as Asked, RequestLimits, parse};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
-use ringpost::router::{
-    Clock, PeerLink, ReplyQueue, Router, RouterConfig, Session, SessionConfig, Taken,
-};
+use ringpost::router::{PeerLink, ReplyQueue, Router, RouterConfig, Session, SessionConfig, Taken};
+use ringpost::runtime::clock::Clock;
 use ringpost::store::{Eviction, Resume, StreamLimits};
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
