@@ -1,9 +1,11 @@
 //! Nodes with panics and with threads that stand still. No input causes these, so the tests reach into the node.
 
 use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
+use std::thread::{self, JoinHandle};
 
 use super::*;
+use crate::id::NodeId;
 use crate::util::lock::{POISONED, locked};
 
 /// Deadline for every condition. Long enough for a busy machine.

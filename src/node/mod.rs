@@ -4,28 +4,29 @@
 //! *control* threads run ticks, handshakes of other nodes and the admin address. One thread has only gossip, so that nothing
 //! makes a healthy node look dead. It also runs the [`watchdog`]. The [`Supervisor`] decides what a panic means.
 
+mod addresses;
 mod drain;
+mod error;
 mod thread_activity;
+mod threads;
 mod watchdog;
 
-use std::io;
-use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Once, OnceLock};
-use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{FutureExt as _, OptionFuture};
-use socket2::SockRef;
 use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+pub use self::addresses::Ready;
+use self::addresses::bind;
 use self::drain::Drain;
-use self::thread_activity::ThreadActivity;
+pub use self::error::StartError;
+use self::threads::Threads;
 use crate::admin::Admin;
 use crate::auth::login::TicketKey;
 use crate::backend::access::AccessBackend;
@@ -36,7 +37,7 @@ use crate::credentials::{self, Trust};
 use crate::error::RunError;
 use crate::events::LANES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
-use crate::id::{Generation, NodeId};
+use crate::id::Generation;
 use crate::limits::admission::Admission;
 use crate::limits::rate::Rate;
 use crate::limits::work;
@@ -62,133 +63,6 @@ const FAREWELL: Duration = Duration::from_millis(500);
 const LAST_WRITE: Duration = Duration::from_secs(10);
 /// Maximum time for the last webhooks at shutdown.
 const WEBHOOK_FAREWELL: Duration = Duration::from_secs(3);
-
-/// Most connections that wait to be accepted, if the system allows so many. A client that finds the queue full waits a
-/// second for its next try, and after a failure thousands connect at once.
-const BACKLOG: i32 = 4096;
-
-/// Advice that ends the message about an address that could not be bound.
-fn advice(error: &io::Error) -> &'static str {
-    use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
-    match error.kind() {
-        AddrInUse => "; another process has this port: stop it, or choose another port",
-        AddrNotAvailable => "; this machine does not have this address",
-        PermissionDenied => "; choose a port from 1024 on, or allow CAP_NET_BIND_SERVICE",
-        _ => "",
-    }
-}
-
-/// Why a node could not start. Nothing keeps running.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The configuration is invalid.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// An address could not be bound.
-    #[error("cannot listen on {address} (--{key}): {error}{}", advice(.error))]
-    Bind {
-        /// The name of the setting's flag.
-        key: &'static str,
-        /// The configured address.
-        address: SocketAddr,
-        /// The operating system's error.
-        error: io::Error,
-    },
-    /// The data directory cannot be used.
-    #[error("cannot use {} (--data-dir): {reason}", .path.display())]
-    DataDir {
-        /// The directory.
-        path: PathBuf,
-        /// The reason, as a sentence.
-        reason: String,
-    },
-    /// The threads could not be created.
-    #[error("cannot start the node's threads: {0}")]
-    Threads(io::Error),
-}
-
-impl StartError {
-    fn of_data_dir(storage::OpenError { path, reason }: storage::OpenError) -> Self {
-        let reason = reason.to_string();
-        Self::DataDir { path, reason }
-    }
-}
-
-/// The addresses of a running node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ready {
-    /// The node's id.
-    pub id: NodeId,
-    /// URL for clients.
-    pub url: String,
-    /// `host:port` for other nodes.
-    pub peer: String,
-    /// `host:port` for operators.
-    pub admin: String,
-}
-
-/// A runtime beside the program's. Unlike Tokio's own type, it may be dropped in async code.
-#[derive(Debug)]
-struct Threads {
-    handle: runtime::Handle,
-    end: CancellationToken,
-    activity: Arc<ThreadActivity>,
-    owner: Option<JoinHandle<()>>,
-}
-
-impl Threads {
-    /// Starts the network threads, by default for half of the processors, the control threads, and the one for gossip.
-    /// All of them end with `halt`.
-    fn start(network: Option<u16>, halt: &CancellationToken) -> io::Result<[Self; 3]> {
-        let processors = thread::available_parallelism().map_or(1, usize::from);
-        let network = network.map_or((processors / 2).max(1), usize::from);
-        let network = Self::named("ringpost-net", network, halt)?;
-        let control = Self::named("ringpost-ctl", processors, halt)?;
-        Ok([network, control, Self::named("ringpost-gossip", 1, halt)?])
-    }
-
-    fn named(name: &str, count: usize, halt: &CancellationToken) -> io::Result<Self> {
-        let mut builder = match count {
-            // Takes about a tenth less processor time than a scheduler for several threads.
-            1 => runtime::Builder::new_current_thread(),
-            _ => runtime::Builder::new_multi_thread(),
-        };
-        builder.worker_threads(count).thread_name(name);
-        let activity = Arc::<ThreadActivity>::default();
-        let [starts, stops, of_owner] = [(); 3].map(|()| Arc::clone(&activity));
-        builder.on_thread_start(move || starts.register());
-        builder.on_thread_stop(move || stops.unregister());
-        let runtime = builder.enable_all().build()?;
-        let (handle, end) = (runtime.handle().clone(), halt.child_token());
-        let ended = end.clone();
-        let owner = thread::Builder::new().name(name.to_owned());
-        let owner = Some(owner.spawn(move || {
-            of_owner.register();
-            runtime.block_on(ended.cancelled());
-            // Tasks end at their next await.
-            runtime.shutdown_timeout(Duration::from_secs(1));
-        })?);
-        Ok(Self {
-            handle,
-            end,
-            activity,
-            owner,
-        })
-    }
-}
-
-impl Drop for Threads {
-    /// Ends all tasks at their next await. Outside of async code, waits until their sockets are closed.
-    fn drop(&mut self) {
-        self.end.cancel();
-        if let Some(owner) = self.owner.take()
-            && runtime::Handle::try_current().is_err()
-        {
-            // The owner can only panic if a task does, and the log has that panic.
-            let _ = owner.join();
-        }
-    }
-}
 
 /// A running node. Dropping it stops the node at once, without telling clients or other nodes.
 #[derive(Debug)]
@@ -593,53 +467,6 @@ fn membership(config: &Config, ready: &Ready, generation: Generation) -> Members
         .with_networks(config.peer_networks())
 }
 
-impl Ready {
-    /// Returns the advertised addresses, or those that the listeners have got.
-    fn new(config: &Config, client: SocketAddr, peer: SocketAddr, admin: SocketAddr) -> Self {
-        let advertised = config.advertise_peer.clone();
-        let peer = advertised.unwrap_or_else(|| peer.to_string());
-        let scheme = config.tls_cert.as_ref().map_or("ws", |_| "wss");
-        let url = config.advertise_url.clone();
-        let url = url.unwrap_or_else(|| format!("{scheme}://{}", reached_at(client, &peer)));
-        Self {
-            id: config.id.clone(),
-            url,
-            peer,
-            admin: admin.to_string(),
-        }
-    }
-}
-
-/// Returns the address where clients reach a listener. A wildcard gets the host of `peer`, `host:port`: with
-/// `--redirect never` no client is sent there, but members need a URL that leads to this node.
-fn reached_at(at: SocketAddr, peer: &str) -> String {
-    match peer.rsplit_once(':') {
-        Some((host, _)) if at.ip().is_unspecified() => format!("{host}:{}", at.port()),
-        _ => at.to_string(),
-    }
-}
-
-/// Binds the address of a setting. The listener belongs to the runtime in which it is created.
-async fn bind(
-    key: &'static str,
-    address: SocketAddr,
-    runtime: &runtime::Handle,
-) -> Result<(TcpListener, SocketAddr), StartError> {
-    let binding = runtime.spawn(async move {
-        let listener = TcpListener::bind(address).await?;
-        // Only changes the length of the queue.
-        SockRef::from(&listener).listen(BACKLOG)?;
-        let bound = listener.local_addr()?;
-        Ok((listener, bound))
-    });
-    let bound = binding.await.unwrap_or_else(|error| Err(error.into()));
-    bound.map_err(|error| StartError::Bind {
-        key,
-        address,
-        error,
-    })
-}
-
 /// Everything made of settings and files, which must be valid before the node starts.
 struct Prepared {
     allowed_origins: Vec<AllowedOrigin>,
@@ -665,34 +492,3 @@ impl Prepared {
 
 #[cfg(test)]
 mod failure_tests;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_wildcard_address_is_reported_with_the_host_of_the_peer_address() {
-        for (at, peer, reached) in [
-            ("10.0.0.1:7001", "n1:7101", "10.0.0.1:7001"),
-            ("0.0.0.0:7001", "n1.example:7101", "n1.example:7001"),
-            ("[::]:7001", "[fd00::1]:7101", "[fd00::1]:7001"),
-        ] {
-            assert_eq!(reached_at(at.parse().unwrap(), peer), reached);
-        }
-    }
-
-    #[test]
-    fn hundreds_of_clients_can_connect_at_once() {
-        let runtime = runtime::Runtime::new().unwrap();
-        let address = "127.0.0.1:0".parse().unwrap();
-        let binding = bind("listen", address, runtime.handle());
-        // Nobody accepts.
-        let (_listener, address) = runtime.block_on(binding).unwrap();
-        let system_max = std::fs::read_to_string("/proc/sys/net/core/somaxconn");
-        let system_max = system_max.map_or(128, |text| text.trim().parse().unwrap());
-        let connect =
-            |_| std::net::TcpStream::connect_timeout(&address, Duration::from_millis(900));
-        let clients: Result<Vec<_>, _> = (0..system_max.min(500)).map(connect).collect();
-        clients.unwrap();
-    }
-}
