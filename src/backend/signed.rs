@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::credentials::{Reloaded, Trust};
-use crate::events::{HEADER, header as signature};
+use crate::events::signature::{HEADER, header as signature};
 use crate::net::tls::{Advice, RootCertificates, dial};
 use crate::runtime::clock::{Clock as _, SystemClock};
 

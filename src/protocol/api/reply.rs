@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::user::{Removal, UserReport, UserSession};
+use super::user::{Removal, UserReport};
 use crate::error::ErrorCode;
 use crate::id::{SessionId, StreamKey, UserId};
 use crate::protocol::Receipt;
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
     use crate::id::{NodeId, RoomName};
     use crate::protocol::Object;
-    use crate::protocol::api::user::InboxReport;
+    use crate::protocol::api::user::{InboxReport, UserSession};
     use crate::protocol::room::RosterPage;
     use crate::store::Position;
 

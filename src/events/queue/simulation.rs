@@ -3,6 +3,7 @@
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
+use crate::store::Message;
 
 const STEP: Duration = Duration::from_millis(10);
 /// The body of an event that the receiver cannot handle.

@@ -1,6 +1,9 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::events::body;
+use crate::id::{Generation, NodeId, SessionId};
+use crate::store::Message;
 
 const CONFIG: LaneConfig = LaneConfig {
     bytes_max: 1024 * 1024,
@@ -296,13 +299,4 @@ fn a_body_lists_its_events_and_keeps_message_bodies_unchanged() {
     let third = format!(r#"{{"type":"inbox_full","id":"n1-17-3",{common},{message}}}"#);
     assert_eq!(text, format!(r#"{{"events":[{first},{second},{third}]}}"#));
     assert_eq!(body(&node, Generation(17), &[]), br#"{"events":[]}"#);
-}
-
-#[test]
-fn a_signature_matches_that_of_openssl() {
-    // printf '1732350000.{"events":[]}' | openssl dgst -sha256 -hmac whsec
-    assert_eq!(
-        header(b"whsec", 1_732_350_000, br#"{"events":[]}"#),
-        "t=1732350000,v1=115c3fd2a1943e0566d12beb8e4af15a888d2a0a8b1b909621fea89081f2a680"
-    );
 }

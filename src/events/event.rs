@@ -1,0 +1,125 @@
+//! The events that webhooks report, and their JSON.
+
+use std::sync::Arc;
+
+use serde::Serialize;
+
+use crate::config::WebhookEvent;
+use crate::id::{Generation, NodeId, SessionId, UserId};
+use crate::store::Message;
+use crate::util::json::{self, AsText, Verbatim};
+
+/// Estimated memory of an event without its texts, in bytes.
+const EVENT_BYTES: usize = 256;
+
+/// Something that has happened to a user, for the backend.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Event {
+    /// Counts the events of this node since it started. Node id, generation and number are unique for ever.
+    pub number: u64,
+    /// Milliseconds since the Unix epoch.
+    pub ts_ms: u64,
+    pub user: UserId,
+    pub what: What,
+}
+
+/// The kinds of [`WebhookEvent`] with their details.
+#[derive(Debug, PartialEq, Eq)]
+pub enum What {
+    Connected(SessionId),
+    Disconnected(SessionId),
+    OfflineMessage(Box<Message>),
+    InboxFull(Box<Message>),
+}
+
+impl What {
+    /// Returns the kind by which settings and requests name the event.
+    pub fn kind(&self) -> WebhookEvent {
+        match self {
+            Self::Connected(_) => WebhookEvent::Connected,
+            Self::Disconnected(_) => WebhookEvent::Disconnected,
+            Self::OfflineMessage(_) => WebhookEvent::OfflineMessage,
+            Self::InboxFull(_) => WebhookEvent::InboxFull,
+        }
+    }
+}
+
+impl Event {
+    /// Estimated memory of the event, in bytes.
+    pub fn size(&self) -> usize {
+        let message = match &self.what {
+            What::Connected(_) | What::Disconnected(_) => 0,
+            What::OfflineMessage(message) | What::InboxFull(message) => message.size(),
+        };
+        EVENT_BYTES + self.user.as_str().len() + message
+    }
+
+    /// Returns the user who has caused the event, and has chosen its content.
+    pub(super) fn sender(&self) -> UserId {
+        match &self.what {
+            What::Connected(_) | What::Disconnected(_) => self.user.clone(),
+            What::OfflineMessage(message) | What::InboxFull(message) => message.sender(),
+        }
+    }
+
+    fn json<'a>(&'a self, node: &'a NodeId, generation: Generation) -> EventJson<'a> {
+        let details = match &self.what {
+            What::Connected(session) | What::Disconnected(session) => Details::Session {
+                session: AsText(*session),
+            },
+            What::OfflineMessage(message) | What::InboxFull(message) => Details::Message {
+                from: message.from(),
+                message_id: message.id(),
+                body: matches!(self.what, What::OfflineMessage(_))
+                    .then(|| Verbatim(message.body())),
+            },
+        };
+        EventJson {
+            r#type: self.what.kind().as_str(),
+            id: format!("{node}-{generation}-{}", self.number),
+            ts: self.ts_ms,
+            node: node.as_str(),
+            user: self.user.as_str(),
+            details,
+        }
+    }
+}
+
+/// An event as the receiver gets it.
+#[derive(Serialize)]
+struct EventJson<'a> {
+    r#type: &'static str,
+    id: String,
+    ts: u64,
+    node: &'a str,
+    user: &'a str,
+    #[serde(flatten)]
+    details: Details<'a>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details<'a> {
+    Session {
+        session: AsText<SessionId>,
+    },
+    Message {
+        from: &'a str,
+        message_id: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        body: Option<Verbatim<'a>>,
+    },
+}
+
+/// Returns the JSON body of a request with these events of this node.
+pub fn body(node: &NodeId, generation: Generation, events: &[Arc<Event>]) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Body<'a> {
+        events: Vec<EventJson<'a>>,
+    }
+    let events = events
+        .iter()
+        .map(|event| event.json(node, generation))
+        .collect();
+    json::to_vec(&Body { events })
+}

@@ -1,0 +1,660 @@
+//! The queues in which events wait for the receiver, and the retries after a failure.
+//!
+//! Events wait in [`Lane`]s. A shell sends them in batches and reports the result. All events of a user are in one
+//! lane, and a lane has one batch in flight, so the events of a user arrive in order. A batch has events of many users:
+//! a thousand connects at once become a few requests.
+//!
+//! A failed request does not tell whether the receiver is down or cannot handle one event. So the lane suspects the
+//! events of the request and their senders, and keeps them apart from all others. A suspect event holds up only its
+//! own user. It is given up before [`LaneConfig::retry_for`] only if it keeps failing alone while the receiver takes
+//! other events, which the lanes of a node record in one [`Health`].
+//!
+//! *Invariant:* an event is sent after all earlier ones of its user have left. [`Lane::probe`] is the only exception.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::event::{Event, What};
+use crate::id::UserId;
+use crate::util::backoff::Backoff;
+use crate::util::map::Map;
+
+/// Lanes of a node, which is also the maximum of requests in flight.
+pub const LANES: usize = 16;
+const BATCH_EVENTS: usize = 100;
+/// Maximum size of the events in one request, in bytes. A single event may exceed it.
+const BATCH_BYTES: usize = 256 * 1024;
+const RETRY_MIN: Duration = Duration::from_millis(50);
+/// Longest pause after the first failure. It doubles with each further failure.
+const RETRY_FIRST: Duration = Duration::from_millis(500);
+/// Longest pause after any failure, and the longest `Retry-After` that is respected.
+const RETRY_MAX: Duration = Duration::from_secs(30);
+/// An event is given up after this many strikes: refusals of it alone, while the receiver takes other events. A receiver
+/// that fails on half of all requests at random loses one event in 500.
+const STRIKES_MAX: u32 = 8;
+/// Accepted events that end a sender's probation. With fewer, a sender could put a good event between two bad ones, and have
+/// each bad one hold up its user for all strikes. The probation also ends when the sender has no events in the lane.
+const PROBATION_EVENTS: usize = 100;
+/// Pause of an event after a strike. All strikes together outlast a short deploy of some of the receiver's instances.
+const STRIKE_PAUSE: Duration = Duration::from_secs(1);
+/// Time and number of refusals alone after which an event may be overtaken by a probe.
+const PROBE_AFTER: (Duration, u32) = (Duration::from_secs(8), 3);
+/// A probe starts at most this long after the start of the refused request. If the receiver recovers in between, the
+/// two events change their order.
+const PROBE_WITHIN: Duration = Duration::from_millis(500);
+/// Minimum time between two reports of the same full inbox, since senders retry.
+const FULL_EVERY: Duration = Duration::from_secs(10);
+/// Full inboxes that are remembered. Beyond this number every refusal is reported. A guess.
+const FULL_USERS: usize = 1024;
+
+/// The limits of a [`Lane`].
+#[derive(Debug, Clone, Copy)]
+pub struct LaneConfig {
+    /// Maximum size of the queued events, in bytes. A full lane drops the newest events of the sender who has most.
+    pub bytes_max: usize,
+    /// An event older than this is dropped when the next request fails.
+    pub retry_for: Duration,
+}
+
+/// What the lanes of a node know about the receiver.
+#[derive(Debug, Default)]
+pub struct Health {
+    /// The latest start of a request that the receiver has accepted.
+    accepted_at: Option<Instant>,
+    /// A request has failed since the last success.
+    has_failed: bool,
+    /// Since the last success a connection has failed, or an event that had never failed: the receiver may be down.
+    is_in_doubt: bool,
+}
+
+impl Health {
+    /// Returns whether the receiver has taken other events while this one failed, and seems to do so still.
+    fn takes_others_than(&self, failures: &Failures) -> bool {
+        (self.accepted_at).is_some_and(|at| {
+            at >= failures.last_at || at >= failures.first_at && !self.is_in_doubt
+        })
+    }
+}
+
+/// The queue of a sixteenth of the users.
+#[derive(Debug)]
+pub struct Lane {
+    config: LaneConfig,
+    events: VecDeque<Queued>,
+    bytes: usize,
+    /// The senders of the queued events.
+    senders: Map<UserId, SenderState>,
+    /// The sender with the most queued bytes, of those who have caused an event lately.
+    heaviest: Option<UserId>,
+    in_flight: Option<InFlight>,
+    /// Delays events that are not suspect. It grows only when such events fail.
+    clean_pause: Pause,
+    /// Delays suspect events. It grows with every failure.
+    suspect_pause: Pause,
+    /// No request starts before this time: the receiver's `Retry-After`.
+    not_before: Option<Instant>,
+    /// The queue is not searched before this time, which bounds the work when events wait and many new ones arrive.
+    search_at: Option<Instant>,
+    /// Until this time after a failure, the least suspect events go first. Otherwise the oldest do.
+    cautious_until: Option<Instant>,
+    /// Maximum size of a batch of events that have failed once: 1 after a failure, doubled by each success.
+    retry_batch_max: usize,
+    /// The user whose next request is a probe, and the latest time for it.
+    probe: Option<(UserId, Instant)>,
+    /// When the full inbox of a user was last reported.
+    full: Map<UserId, Instant>,
+}
+
+#[derive(Debug)]
+struct Queued {
+    at: Instant,
+    event: Arc<Event>,
+    sender: UserId,
+    is_in_flight: bool,
+    failures: Option<Box<Failures>>,
+}
+
+impl Queued {
+    fn failure_count(&self) -> u32 {
+        self.failures.as_ref().map_or(0, |it| it.count)
+    }
+
+    fn refusals_alone(&self) -> u32 {
+        self.failures.as_ref().map_or(0, |it| it.refusals_alone)
+    }
+}
+
+/// The failed requests that an event was in.
+#[derive(Debug)]
+struct Failures {
+    first_at: Instant,
+    /// The last failure alone, or the first failure.
+    last_at: Instant,
+    /// The event is not sent again before this time.
+    retry_at: Instant,
+    count: u32,
+    refusals_alone: u32,
+    /// See [`STRIKES_MAX`].
+    strikes: u32,
+}
+
+#[derive(Debug, Default)]
+struct SenderState {
+    /// Size of the sender's queued events.
+    bytes: usize,
+    /// Number of those that have failed.
+    failed_events: usize,
+    /// Failed requests with events of this sender. 0: the sender is not suspect.
+    suspicion: u32,
+    /// Events that have to be accepted before the sender is trusted again, after one was given up. Until then one strike
+    /// is enough for the next, so that a series of bad events does not hold up their user for long.
+    probation: usize,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct InFlight {
+    started_at: Instant,
+    events: usize,
+    /// No event and no sender in the request is suspect.
+    is_clean: bool,
+    /// The events have failed before.
+    is_retry: bool,
+    is_probe: bool,
+}
+
+/// A pause after failures, which grows with each.
+#[derive(Debug)]
+struct Pause {
+    backoff: Backoff,
+    /// The start and the end of the latest pause.
+    span: Option<(Instant, Instant)>,
+}
+
+impl Pause {
+    fn new() -> Self {
+        Self {
+            backoff: Backoff::spread(RETRY_MIN, RETRY_FIRST, RETRY_MAX),
+            span: None,
+        }
+    }
+
+    fn start(&mut self, now: Instant, random: u32) -> Instant {
+        let end = now + self.backoff.next(random);
+        self.span = Some((now, end));
+        end
+    }
+
+    /// Cuts the pause to at most `length`. The next one is short again.
+    fn cut(&mut self, length: Duration) {
+        self.backoff.reset();
+        self.span = self
+            .span
+            .map(|(start, end)| (start, end.min(start + length)));
+    }
+
+    fn end(&self) -> Option<Instant> {
+        self.span.map(|(_, end)| end)
+    }
+}
+
+/// What a lane has done with a new event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pushed {
+    Queued,
+    /// Queued in a full lane, which has dropped this many events of another sender.
+    Displaced(usize),
+    /// Dropped, because it repeats a recent event.
+    Like,
+    /// Dropped, because the lane is full.
+    NoRoom,
+}
+
+/// What a lane wants its shell to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Next {
+    /// Send these events, then call [`Lane::settle`].
+    Send(Vec<Arc<Event>>),
+    /// Call [`Lane::next`] again at this time.
+    Wait(Instant),
+    Nothing,
+}
+
+/// The receiver's answer to a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Taken,
+    /// The receiver has refused the request, has failed on it, or has not answered. An event may be the cause.
+    Refused,
+    /// The receiver asks for a retry, after this time at the earliest. No event is given up early for that.
+    Again(Duration),
+    /// There is no connection, so no event is the cause.
+    Unreachable,
+}
+
+impl Verdict {
+    /// Classifies an HTTP status. `retry_after` is the header field, in seconds.
+    pub fn of(status: u16, retry_after: Option<&str>) -> Self {
+        let seconds = retry_after.and_then(|text| text.trim().parse().ok());
+        let wait = seconds.map(|seconds| Duration::from_secs(seconds).min(RETRY_MAX));
+        match (status, wait) {
+            (200..300, _) => Self::Taken,
+            // Not 502: a proxy answers so when an event has crashed the worker behind it.
+            (408 | 429 | 503, _) | (500.., Some(_)) => Self::Again(wait.unwrap_or_default()),
+            // Redirects are not followed.
+            _ => Self::Refused,
+        }
+    }
+}
+
+/// The effect of a [`Verdict`] on the events of a lane.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Settled {
+    pub sent: usize,
+    pub dropped: usize,
+    /// Some events will be sent again.
+    pub again: bool,
+    /// This is the node's first success after a failure. Call [`Lane::resume`] on all lanes.
+    pub has_recovered: bool,
+}
+
+impl Lane {
+    /// Creates an empty lane.
+    pub fn new(config: LaneConfig) -> Self {
+        Self {
+            config,
+            events: VecDeque::new(),
+            bytes: 0,
+            senders: Map::default(),
+            heaviest: None,
+            in_flight: None,
+            clean_pause: Pause::new(),
+            suspect_pause: Pause::new(),
+            not_before: None,
+            search_at: None,
+            cautious_until: None,
+            retry_batch_max: 1,
+            probe: None,
+            full: Map::default(),
+        }
+    }
+
+    /// Number of queued events, including those in flight.
+    pub fn len(&self) -> usize {
+        self.events.len()
+    }
+
+    /// Queues an event. A full lane makes space at the cost of the sender who has most.
+    pub fn push(&mut self, now: Instant, event: Event) -> Pushed {
+        if matches!(event.what, What::InboxFull(_)) && self.is_known_full(now, &event.user) {
+            return Pushed::Like;
+        }
+        let (bytes, sender) = (event.size(), event.sender());
+        if self.bytes_of(Some(&sender)) + bytes > self.bytes_of(self.heaviest.as_ref()) {
+            self.heaviest = Some(sender.clone());
+        }
+        let excess = (self.bytes + bytes).saturating_sub(self.config.bytes_max);
+        let pushed = match excess {
+            0 => Pushed::Queued,
+            _ if self.heaviest.as_ref() == Some(&sender) => return Pushed::NoRoom,
+            _ => match self.displace(excess) {
+                0 => return Pushed::NoRoom,
+                count => Pushed::Displaced(count),
+            },
+        };
+        self.bytes += bytes;
+        self.senders.entry(sender.clone()).or_default().bytes += bytes;
+        self.events.push_back(Queued {
+            at: now,
+            event: Arc::new(event),
+            sender,
+            is_in_flight: false,
+            failures: None,
+        });
+        pushed
+    }
+
+    fn bytes_of(&self, sender: Option<&UserId>) -> usize {
+        let state = sender.and_then(|sender| self.senders.get(sender));
+        state.map_or(0, |state| state.bytes)
+    }
+
+    /// Drops the newest events of the heaviest sender, if that frees `bytes`. Returns their number.
+    fn displace(&mut self, bytes: usize) -> usize {
+        let (mut places, mut freed) = (Vec::new(), 0);
+        for (place, queued) in self.events.iter().enumerate().rev() {
+            if freed >= bytes {
+                break;
+            }
+            if Some(&queued.sender) == self.heaviest.as_ref() && !queued.is_in_flight {
+                freed += queued.event.size();
+                places.push(place);
+            }
+        }
+        if freed < bytes {
+            return 0;
+        }
+        self.remove(&places)
+    }
+
+    fn is_known_full(&mut self, now: Instant, user: &UserId) -> bool {
+        let recent = |at: &Instant| now < *at + FULL_EVERY;
+        if self.full.get(user).is_some_and(recent) {
+            return true;
+        }
+        if self.full.len() >= FULL_USERS {
+            self.full.retain(|_, at| recent(at));
+        }
+        if self.full.len() < FULL_USERS {
+            self.full.insert(user.clone(), now);
+        }
+        false
+    }
+
+    /// Returns the next batch to send. Panics if a batch is in flight.
+    pub fn next(&mut self, now: Instant) -> Next {
+        assert!(
+            self.in_flight.is_none(),
+            "one batch at a time keeps the order"
+        );
+        if self.events.is_empty() {
+            return Next::Nothing;
+        }
+        let probe = self.probe(now);
+        let places = match probe.map_or_else(|| self.first_of_batch(now), Ok) {
+            Ok(place) if probe.is_some() => vec![place],
+            Ok(place) => self.batch_from(place),
+            Err(until) => return Next::Wait(until),
+        };
+        let first = &self.events[places[0]];
+        self.in_flight = Some(InFlight {
+            started_at: now,
+            events: places.len(),
+            is_clean: self.suspicion(first) == 0,
+            is_retry: first.failures.is_some(),
+            is_probe: probe.is_some(),
+        });
+        let send = |place: usize| {
+            self.events[place].is_in_flight = true;
+            Arc::clone(&self.events[place].event)
+        };
+        Next::Send(places.into_iter().map(send).collect())
+    }
+
+    /// Returns the suspicion against the sender of an event. It is not 0 for an event that has failed.
+    fn suspicion(&self, queued: &Queued) -> u32 {
+        let state = self.senders.get(&queued.sender);
+        state.map_or(0, |state| state.suspicion)
+    }
+
+    /// Returns the place of the event that overtakes its user's first one, which has just been refused once more. On a
+    /// node without other events, only this shows whether the receiver takes others. If so, the first event is nearly
+    /// always given up, and the receiver sees no change of order.
+    fn probe(&mut self, now: Instant) -> Option<usize> {
+        let (user, _) = self.probe.take().filter(|(_, until)| now < *until)?;
+        let events = self.events.iter().enumerate();
+        let later = events.filter(|(_, it)| it.event.user == user).skip(1);
+        // The very next event keeps the order. If that fails as well, its sender may have sent a whole series.
+        let (next_place, next) = later.clone().next()?;
+        if next.refusals_alone() == 0 {
+            return Some(next_place);
+        }
+        let least = later.min_by_key(|(_, it)| (self.suspicion(it), it.refusals_alone()));
+        least.map(|(place, _)| place)
+    }
+
+    /// Returns the place of the first event of the next batch, or the time at which there may be one.
+    fn first_of_batch(&mut self, now: Instant) -> Result<usize, Instant> {
+        let (clean_at, suspect_at) = (self.clean_pause.end(), self.suspect_pause.end());
+        let earliest = clean_at
+            .min(suspect_at)
+            .max(self.not_before)
+            .max(self.search_at);
+        if let Some(at) = earliest.filter(|at| now < *at) {
+            return Err(at);
+        }
+        let is_cautious = self.cautious_until.is_some_and(|until| now < until);
+        let (mut users, mut best, mut soonest) = (HashSet::new(), None, now + RETRY_MAX);
+        for (place, queued) in self.events.iter().enumerate() {
+            if !users.insert(&queued.event.user) {
+                continue;
+            }
+            let rank = (self.suspicion(queued), queued.failure_count());
+            let ready_at = match rank {
+                (0, _) => clean_at,
+                _ => suspect_at.max(queued.failures.as_ref().map(|it| it.retry_at)),
+            };
+            if let Some(at) = ready_at.filter(|at| now < *at) {
+                soonest = soonest.min(at);
+            } else if !is_cautious || rank == (0, 0) {
+                return Ok(place);
+            } else if best.is_none_or(|(least, _)| rank < least) {
+                best = Some((rank, place));
+            }
+        }
+        if best.is_none() && self.events.len() > BATCH_EVENTS {
+            self.search_at = Some(now + RETRY_MIN);
+        }
+        best.map(|(_, place)| place).ok_or(soonest)
+    }
+
+    /// Returns the places of a batch: an event, and later ones that are just as suspect.
+    fn batch_from(&self, start: usize) -> Vec<usize> {
+        let first = &self.events[start];
+        let failures = first.failure_count();
+        let most = match failures {
+            0 => BATCH_EVENTS,
+            1 => self.retry_batch_max,
+            _ => return vec![start],
+        };
+        // One failure puts a suspicion of 1 on all senders of a batch. A sender with more stays apart from others.
+        let may_mix = self.suspicion(first) <= failures;
+        let is_alike = |it: &Queued| {
+            it.failure_count() == failures
+                && (it.sender == first.sender || may_mix && self.suspicion(it) <= failures)
+        };
+        let (mut places, mut bytes, mut skipped) = (Vec::new(), 0, HashSet::new());
+        for (place, queued) in self.events.iter().enumerate() {
+            if place < start || skipped.contains(&queued.event.user) || !is_alike(queued) {
+                skipped.insert(&queued.event.user);
+                continue;
+            }
+            bytes += queued.event.size();
+            // The first event is sent whatever its size.
+            if places.len() == most || place > start && bytes > BATCH_BYTES {
+                break;
+            }
+            places.push(place);
+        }
+        places
+    }
+
+    /// Applies the verdict on the batch in flight. `random` is uniform over all `u32`.
+    pub fn settle(
+        &mut self,
+        now: Instant,
+        verdict: Verdict,
+        health: &mut Health,
+        random: u32,
+    ) -> Settled {
+        let Some(request) = self.in_flight.take() else {
+            return Settled::default();
+        };
+        let mut places = Vec::with_capacity(request.events);
+        let events = self.events.iter_mut().enumerate();
+        for (place, queued) in events
+            .filter(|(_, it)| it.is_in_flight)
+            .take(request.events)
+        {
+            queued.is_in_flight = false;
+            places.push(place);
+        }
+        places.reverse();
+        if verdict == Verdict::Taken {
+            return self.accept(request, &places, health);
+        }
+        health.has_failed = true;
+        health.is_in_doubt |= !request.is_retry || verdict == Verdict::Unreachable;
+        let is_given_up = verdict != Verdict::Unreachable && {
+            self.suspect(now, &places);
+            places.len() == 1 && self.fail_alone(now, places[0], request, verdict, health)
+        };
+        self.pause(now, request, verdict, random);
+        let is_old = |it: &&Queued| now >= it.at + self.config.retry_for;
+        let old = self.events.iter().take_while(is_old).count();
+        let again = !is_given_up && places.iter().any(|place| *place >= old);
+        places.retain(|place| is_given_up && *place >= old);
+        places.extend((0..old).rev());
+        Settled {
+            dropped: self.remove(&places),
+            again,
+            ..Settled::default()
+        }
+    }
+
+    /// Removes the events of a successful request.
+    fn accept(&mut self, request: InFlight, places: &[usize], health: &mut Health) -> Settled {
+        for place in places {
+            if let Some(sender) = self.senders.get_mut(&self.events[*place].sender) {
+                sender.suspicion = sender.suspicion.min(1);
+                sender.probation = sender.probation.saturating_sub(1);
+            }
+        }
+        if request.is_retry {
+            self.retry_batch_max = (2 * self.retry_batch_max).min(BATCH_EVENTS);
+        }
+        self.resume();
+        health.accepted_at = health.accepted_at.max(Some(request.started_at));
+        health.is_in_doubt = false;
+        Settled {
+            sent: self.remove(places),
+            has_recovered: std::mem::take(&mut health.has_failed),
+            ..Settled::default()
+        }
+    }
+
+    /// Records a failed request against its events and their senders.
+    fn suspect(&mut self, now: Instant, places: &[usize]) {
+        self.retry_batch_max = 1;
+        let mut senders = HashSet::new();
+        for place in places {
+            let queued = &mut self.events[*place];
+            if let Some(sender) = self.senders.get_mut(&queued.sender) {
+                sender.failed_events += usize::from(queued.failures.is_none());
+                sender.suspicion += u32::from(senders.insert(queued.sender.clone()));
+            }
+            let failures = queued.failures.get_or_insert_with(|| {
+                Box::new(Failures {
+                    first_at: now,
+                    last_at: now,
+                    retry_at: now,
+                    count: 0,
+                    refusals_alone: 0,
+                    strikes: 0,
+                })
+            });
+            failures.count += 1;
+        }
+    }
+
+    /// Records that an event has failed alone. Returns whether it is given up.
+    fn fail_alone(
+        &mut self,
+        now: Instant,
+        place: usize,
+        request: InFlight,
+        verdict: Verdict,
+        health: &Health,
+    ) -> bool {
+        let queued = &mut self.events[place];
+        let sender = self.senders.get_mut(&queued.sender);
+        let (Some(failures), Some(sender)) = (&mut queued.failures, sender) else {
+            return false;
+        };
+        let takes_others = request.is_retry && health.takes_others_than(failures);
+        failures.last_at = now;
+        if verdict != Verdict::Refused {
+            if takes_others {
+                let pause = RETRY_MIN * 2_u32.pow(failures.count.min(16));
+                failures.retry_at = now + pause.min(RETRY_MAX);
+            }
+            return false;
+        }
+        failures.refusals_alone += 1;
+        if !takes_others {
+            let (time, refusals) = PROBE_AFTER;
+            let is_stuck = now >= failures.first_at + time && failures.refusals_alone >= refusals;
+            if is_stuck && !request.is_probe {
+                self.probe = Some((queued.event.user.clone(), request.started_at + PROBE_WITHIN));
+            }
+            return false;
+        }
+        // The receiver is up, so the pause of the lane need not grow.
+        self.suspect_pause.cut(RETRY_FIRST);
+        failures.strikes += 1;
+        failures.retry_at = now + STRIKE_PAUSE;
+        if failures.strikes >= STRIKES_MAX || sender.probation > 0 {
+            sender.probation = PROBATION_EVENTS;
+        }
+        sender.probation > 0
+    }
+
+    /// Starts the pauses after a failed request.
+    fn pause(&mut self, now: Instant, request: InFlight, verdict: Verdict, random: u32) {
+        if let Verdict::Again(wait) = verdict {
+            self.not_before = Some(now + wait);
+        }
+        if request.is_clean && !request.is_probe || verdict == Verdict::Unreachable {
+            self.clean_pause.start(now, random);
+        }
+        let end = self.suspect_pause.start(now, random);
+        // So requests that run into the timeout take at most half of the lane's time while other events wait.
+        let took = now.saturating_duration_since(request.started_at);
+        self.cautious_until = Some(end + took.max(RETRY_FIRST));
+    }
+
+    /// Removes the events at these places, which must descend, and returns their number.
+    fn remove(&mut self, places: &[usize]) -> usize {
+        for queued in places.iter().filter_map(|place| self.events.remove(*place)) {
+            self.bytes -= queued.event.size();
+            let Some(sender) = self.senders.get_mut(&queued.sender) else {
+                continue;
+            };
+            sender.bytes -= queued.event.size();
+            sender.failed_events -= usize::from(queued.failures.is_some());
+            if sender.bytes == 0 {
+                self.senders.swap_remove(&queued.sender);
+            } else if sender.failed_events == 0 && sender.probation == 0 {
+                sender.suspicion = 0;
+            }
+        }
+        places.len()
+    }
+
+    /// Shortens the pauses after failures, because the receiver takes events.
+    pub fn resume(&mut self) {
+        self.clean_pause.cut(RETRY_FIRST);
+        self.suspect_pause.cut(RETRY_FIRST);
+    }
+
+    /// Ends all pauses after failures: the next batch may be sent at once.
+    pub fn hurry(&mut self) {
+        self.clean_pause.cut(Duration::ZERO);
+        self.suspect_pause.cut(Duration::ZERO);
+        (self.not_before, self.search_at) = (None, None);
+        for failures in self.events.iter_mut().filter_map(|it| it.failures.as_mut()) {
+            failures.retry_at = failures.last_at;
+        }
+    }
+
+    /// Drops all events and returns their number.
+    pub fn give_up(&mut self) -> usize {
+        std::mem::replace(self, Self::new(self.config)).len()
+    }
+}
+
+#[cfg(test)]
+mod tests;
+
+#[cfg(test)]
+mod simulation;
