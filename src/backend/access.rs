@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
-use super::signed::{Connection, Receiver, read};
+use super::signed::{BackendConnection, Receiver, read};
 use crate::auth::access::{Answer, Answered, Answers, Lease, Question};
 use crate::config::Config;
 use crate::credentials::Trust;
@@ -74,7 +74,7 @@ pub(crate) struct AccessBackend {
     renewals: Semaphore,
     renewals_of_users: Vec<Semaphore>,
     hasher: RandomState,
-    idle: Mutex<Vec<Connection>>,
+    idle: Mutex<Vec<BackendConnection>>,
     complaints: Mutex<LogThrottle>,
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct Receiver {
 }
 
 /// A connection to the receiver. It takes one request at a time.
-pub(crate) struct Connection {
+pub(crate) struct BackendConnection {
     requests: SendRequest<Full<Bytes>>,
     /// The task that drives the connection. The sender of a request gets its error, too.
     _driver: AbortOnDropHandle<hyper::Result<()>>,
@@ -73,9 +73,9 @@ impl Receiver {
     pub async fn post(
         &self,
         body: Bytes,
-        idle: Option<Connection>,
+        idle: Option<BackendConnection>,
         deadline: Instant,
-    ) -> Result<(Response<Incoming>, Connection), String> {
+    ) -> Result<(Response<Incoming>, BackendConnection), String> {
         let request = self.request(body);
         let mut connection = self.connect_until(idle, deadline).await?;
         let place = self.authority();
@@ -89,9 +89,9 @@ impl Receiver {
     /// Like [`Self::connect`], with a deadline. The error is a reason for the log.
     pub async fn connect_until(
         &self,
-        idle: Option<Connection>,
+        idle: Option<BackendConnection>,
         deadline: Instant,
-    ) -> Result<Connection, String> {
+    ) -> Result<BackendConnection, String> {
         let connected = timeout_at(deadline, self.connect(idle)).await;
         let place = self.authority();
         connected
@@ -100,14 +100,14 @@ impl Receiver {
     }
 
     /// Returns the idle connection, if it is still open and its certificates are still trusted, or makes a new one.
-    async fn connect(&self, idle: Option<Connection>) -> io::Result<Connection> {
+    async fn connect(&self, idle: Option<BackendConnection>) -> io::Result<BackendConnection> {
         let Self { url, roots, .. } = self;
         let roots = (roots.as_ref()).map(|roots| RootCertificates::clone(&roots.load()));
-        if let Some(mut kept) = idle
-            && kept.verified_by == roots
-            && kept.requests.ready().await.is_ok()
+        if let Some(mut open) = idle
+            && open.verified_by == roots
+            && open.requests.ready().await.is_ok()
         {
-            return Ok(kept);
+            return Ok(open);
         }
         let host = url.host().unwrap_or_default().trim_matches(['[', ']']);
         let default_port = if roots.is_some() { 443 } else { 80 };
@@ -115,7 +115,7 @@ impl Receiver {
         let stream = dial(host, port, roots.as_ref(), &ADVICE).await?;
         let shaken = http1::handshake(TokioIo::new(stream)).await;
         let (requests, connection) = shaken.map_err(io::Error::other)?;
-        Ok(Connection {
+        Ok(BackendConnection {
             requests,
             _driver: AbortOnDropHandle::new(tokio::spawn(connection)),
             verified_by: roots,

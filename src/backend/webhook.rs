@@ -1,4 +1,4 @@
-//! Sends events to the operator's webhook, with a task and a connection for each lane.
+//! Sends events to the operator's webhook, with a task and a connection for each queue.
 //!
 //! [`crate::events`] decides about events, retries and answers.
 
@@ -16,7 +16,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::signed::{Receiver, read};
 use crate::config::{Config, WebhookConfig, WebhookEvent};
 use crate::credentials::Trust;
-use crate::events::{Event, Health, LANES, Lane, LaneConfig, Next, Pushed, Verdict, What, body};
+use crate::events::{
+    Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, body,
+};
 use crate::id::{Generation, NodeId, UserId};
 use crate::metrics::counters::Counters;
 use crate::metrics::gauges::Gauges;
@@ -33,8 +35,8 @@ pub(crate) struct Webhooks {
     node: NodeId,
     generation: Generation,
     next_number: AtomicU64,
-    lanes: Vec<Slot>,
-    /// Locked after a lane.
+    queues: Vec<Slot>,
+    /// Locked after a queue.
     health: Mutex<Health>,
     counters: Arc<Counters>,
     gauges: Arc<Gauges>,
@@ -43,13 +45,13 @@ pub(crate) struct Webhooks {
 }
 
 struct Slot {
-    lane: Mutex<Lane>,
+    queue: Mutex<EventQueue>,
     /// Notified when an event was queued, or a pause was shortened.
     wake: Notify,
 }
 
 impl Webhooks {
-    /// Creates empty lanes for the events of this start of the node, or returns `None` without `--webhook-url`.
+    /// Creates empty queues for the events of this start of the node, or returns `None` without `--webhook-url`.
     pub fn new(
         config: &Config,
         generation: Generation,
@@ -61,13 +63,13 @@ impl Webhooks {
         let url = webhook.url.as_ref()?;
         // An event takes at most 1 KiB beside its message.
         let least = config.limits.message_bytes_max + 1024;
-        let lane = LaneConfig {
-            // Users are spread evenly over the lanes.
-            bytes_max: (webhook.queue_bytes_max / LANES).max(least),
+        let queue = QueueConfig {
+            // Users are spread evenly over the queues.
+            bytes_max: (webhook.queue_bytes_max / QUEUES).max(least),
             retry_for: webhook.retry_for,
         };
         let slot = |_| Slot {
-            lane: Mutex::new(Lane::new(lane)),
+            queue: Mutex::new(EventQueue::new(queue)),
             wake: Notify::new(),
         };
         Some(Self {
@@ -76,7 +78,7 @@ impl Webhooks {
             node: config.id.clone(),
             generation,
             next_number: AtomicU64::new(1),
-            lanes: (0..LANES).map(slot).collect(),
+            queues: (0..QUEUES).map(slot).collect(),
             health: Mutex::default(),
             counters: Arc::clone(counters),
             gauges: Arc::clone(gauges),
@@ -85,16 +87,16 @@ impl Webhooks {
         })
     }
 
-    /// Sends the events of one of the [`LANES`], one request at a time. Never returns.
-    pub async fn send(self: Arc<Self>, lane: usize) {
-        let (slot, mut idle) = (&self.lanes[lane], None);
+    /// Sends the events of one of the [`QUEUES`], one request at a time. Never returns.
+    pub async fn send(self: Arc<Self>, queue: usize) {
+        let (slot, mut idle) = (&self.queues[queue], None);
         loop {
             let body = self.next_body(slot).await;
             let deadline = tokio::time::Instant::now() + self.config.timeout;
             let connection = match self.receiver.connect_until(idle.take(), deadline).await {
                 Ok(connection) => connection,
                 Err(reason) => {
-                    self.settle(slot, Verdict::Unreachable, &reason);
+                    self.settle(slot, Response::Unreachable, &reason);
                     continue;
                 }
             };
@@ -103,26 +105,26 @@ impl Webhooks {
                     let (head, body) = answer.into_parts();
                     let retry_after = head.headers.get(header::RETRY_AFTER);
                     let retry_after = retry_after.and_then(|value| value.to_str().ok());
-                    let verdict = Verdict::of(head.status.as_u16(), retry_after);
-                    self.settle(slot, verdict, &format!("it answered {}", head.status));
+                    let response = Response::of(head.status.as_u16(), retry_after);
+                    self.settle(slot, response, &format!("it answered {}", head.status));
                     // Only the status counts, but an unread body would block the connection.
                     idle = read(body, deadline).await.map(|_| connection);
                 }
                 // The receiver may or may not have the event.
-                Err(reason) => self.settle(slot, Verdict::Refused, &reason),
+                Err(reason) => self.settle(slot, Response::Refused, &reason),
             }
         }
     }
 
     /// Waits until the receiver has accepted all events, and drops the rest at `deadline`.
     pub async fn flush(&self, deadline: Instant) {
-        for slot in &self.lanes {
-            self.with_lane(slot, Lane::hurry);
+        for slot in &self.queues {
+            self.with_queue(slot, EventQueue::hurry);
             slot.wake.notify_one();
         }
         wait_until(deadline, || self.gauges.webhook_queued.get() == 0).await;
-        let give_up = |slot| self.with_lane(slot, Lane::give_up);
-        let left: usize = self.lanes.iter().map(give_up).sum();
+        let give_up = |slot| self.with_queue(slot, EventQueue::give_up);
+        let left: usize = self.queues.iter().map(give_up).sum();
         if left > 0 {
             self.counters.webhook_dropped.add_many(left as u64);
             tracing::warn!(node = %self.node,
@@ -130,20 +132,20 @@ impl Webhooks {
         }
     }
 
-    /// Changes a lane under its lock, and keeps the gauge of queued events right.
-    fn with_lane<R>(&self, slot: &Slot, change: impl FnOnce(&mut Lane) -> R) -> R {
-        let mut lane = locked(&slot.lane);
-        let before = lane.len();
-        let result = change(&mut lane);
-        self.gauges.webhook_queued.replace(before, lane.len());
+    /// Changes a queue under its lock, and keeps the gauge of queued events right.
+    fn with_queue<R>(&self, slot: &Slot, change: impl FnOnce(&mut EventQueue) -> R) -> R {
+        let mut queue = locked(&slot.queue);
+        let before = queue.len();
+        let result = change(&mut queue);
+        self.gauges.webhook_queued.replace(before, queue.len());
         result
     }
 
-    /// Waits for events in a lane, and returns the body of the next request. The caller must report the outcome to
+    /// Waits for events in a queue, and returns the body of the next request. The caller must report the outcome to
     /// [`Self::settle`] before the next call.
     async fn next_body(&self, slot: &Slot) -> Bytes {
         loop {
-            match self.with_lane(slot, |lane| lane.next(Instant::now())) {
+            match self.with_queue(slot, |queue| queue.next(Instant::now())) {
                 Next::Send(events) => return body(&self.node, self.generation, &events).into(),
                 Next::Nothing => slot.wake.notified().await,
                 Next::Wait(until) => _ = timeout_at(until.into(), slot.wake.notified()).await,
@@ -151,19 +153,19 @@ impl Webhooks {
         }
     }
 
-    /// Records the outcome of a lane's current request. `why` is the reason for the log.
-    fn settle(&self, slot: &Slot, verdict: Verdict, why: &str) {
-        let settled = self.with_lane(slot, |lane| {
-            lane.settle(
+    /// Records the outcome of a queue's current request. `why` is the reason for the log.
+    fn settle(&self, slot: &Slot, response: Response, why: &str) {
+        let settled = self.with_queue(slot, |queue| {
+            queue.settle(
                 Instant::now(),
-                verdict,
+                response,
                 &mut locked(&self.health),
                 rand::random(),
             )
         });
         if settled.has_recovered {
-            for slot in &self.lanes {
-                self.with_lane(slot, Lane::resume);
+            for slot in &self.queues {
+                self.with_queue(slot, EventQueue::resume);
                 slot.wake.notify_one();
             }
         }
@@ -192,19 +194,19 @@ impl EventSink for Webhooks {
         self.config.events.contains(&kind)
     }
 
-    fn emit(&self, user: &UserId, what: What) {
+    fn emit(&self, user: &UserId, payload: Payload) {
         let (now, ts_ms) = (Instant::now(), SystemClock.unix_ms());
-        let number = xxh3_64(user.as_str().as_bytes()) % LANES as u64;
-        let slot = &self.lanes[usize::try_from(number).unwrap_or_default()];
-        let pushed = self.with_lane(slot, |lane| {
+        let number = xxh3_64(user.as_str().as_bytes()) % QUEUES as u64;
+        let slot = &self.queues[usize::try_from(number).unwrap_or_default()];
+        let pushed = self.with_queue(slot, |queue| {
             let event = Event {
-                // Under the lane's lock, so that the numbers in a lane rise.
+                // Under the queue's lock, so that the numbers in a queue rise.
                 number: self.next_number.fetch_add(1, Ordering::Relaxed),
                 ts_ms,
                 user: user.clone(),
-                what,
+                payload,
             };
-            lane.push(now, event)
+            queue.push(now, event)
         });
         match pushed {
             Pushed::Queued => slot.wake.notify_one(),
@@ -212,8 +214,8 @@ impl EventSink for Webhooks {
                 slot.wake.notify_one();
                 self.count_dropped(count, "too many events are queued");
             }
-            Pushed::Like => {}
-            Pushed::NoRoom => self.count_dropped(1, "too many events are queued"),
+            Pushed::Duplicate => {}
+            Pushed::Full => self.count_dropped(1, "too many events are queued"),
         }
     }
 }

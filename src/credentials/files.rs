@@ -26,7 +26,7 @@ pub(super) type Loaded<T> = Result<Arc<Reloaded<T>>, ConfigError>;
 
 /// A setting's file, as it was read at one moment.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct File {
+pub(crate) struct LoadedFile {
     /// The name of the setting.
     pub key: &'static str,
     pub path: PathBuf,
@@ -34,7 +34,7 @@ pub(crate) struct File {
     pub content: Result<Vec<u8>, FileError>,
 }
 
-impl File {
+impl LoadedFile {
     fn read((key, path): (&'static str, &PathBuf)) -> Self {
         let (path, content) = (path.clone(), read_file(path, 1024 * 1024));
         Self { key, path, content }
@@ -60,12 +60,12 @@ impl File {
 #[derive(Default)]
 pub(crate) struct Files(Vec<Followed>);
 
-type Renew = Box<dyn FnMut(&[File]) -> Result<(), ConfigError> + Send>;
+type Renew = Box<dyn FnMut(&[LoadedFile]) -> Result<(), ConfigError> + Send>;
 
 /// The files behind one value.
 struct Followed {
     /// The files with their last contents, so that an invalid file is reported once.
-    seen: Vec<File>,
+    seen: Vec<LoadedFile>,
     renew: Renew,
     /// The last contents are invalid, and an older value is in use.
     is_stale: bool,
@@ -76,9 +76,9 @@ impl Files {
     pub fn load<'a, T: Send + Sync + 'static>(
         &mut self,
         paths: impl IntoIterator<Item = (&'static str, &'a PathBuf)>,
-        mut parse: impl FnMut(&[File]) -> Result<T, ConfigError> + Send + 'static,
+        mut parse: impl FnMut(&[LoadedFile]) -> Result<T, ConfigError> + Send + 'static,
     ) -> Loaded<T> {
-        let seen: Vec<_> = paths.into_iter().map(File::read).collect();
+        let seen: Vec<_> = paths.into_iter().map(LoadedFile::read).collect();
         let value = Arc::new(ArcSwap::from_pointee(parse(&seen)?));
         let place = Arc::clone(&value);
         self.0.push(Followed {
@@ -142,7 +142,10 @@ impl Followed {
     /// error is logged and counted, the old value stays, and counts as stale until the files are valid again.
     /// If an operator has requested the check, an error is logged again.
     fn check(&mut self, counters: &Counters, gauges: &Gauges, is_requested: bool) -> bool {
-        let read = self.seen.iter().map(|it| File::read((it.key, &it.path)));
+        let read = self
+            .seen
+            .iter()
+            .map(|it| LoadedFile::read((it.key, &it.path)));
         let read: Vec<_> = read.collect();
         if read == self.seen && !(is_requested && self.is_stale) {
             return false;

@@ -31,7 +31,7 @@ use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-use super::files::{File, Files, Loaded, Reloaded, secrets};
+use super::files::{Files, Loaded, LoadedFile, Reloaded, secrets};
 use crate::config::{Config, ConfigError, PeerTrust};
 use crate::id::NodeId;
 use crate::net::tls::{certificates, private_key};
@@ -162,7 +162,10 @@ impl Credentials {
         })
     }
 
-    fn of_files([ca, certificate, key]: &[File; 3], node: &NodeId) -> Result<Self, ConfigError> {
+    fn of_files(
+        [ca, certificate, key]: &[LoadedFile; 3],
+        node: &NodeId,
+    ) -> Result<Self, ConfigError> {
         let mut roots = RootCertStore::empty();
         for root in ca.parse(certificates)? {
             let refused = |error| ca.refuse(format!("a certificate in it is no CA's ({error})"));
@@ -278,7 +281,7 @@ pub(super) fn load(config: &Config, files: &mut Files) -> Loaded<Credentials> {
     let mut accepted: Vec<TrustAnchor<'static>> = Vec::new();
     let mut withdrawn = CancellationToken::new();
     files.load(paths, move |files| {
-        let mut new = match <&[File; 3]>::try_from(files) {
+        let mut new = match <&[LoadedFile; 3]>::try_from(files) {
             Ok(files) => Credentials::of_files(files, &node)?,
             Err(_) => files[0].parse(|file| Credentials::of_secret(file, &cluster, &node))?,
         };

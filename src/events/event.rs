@@ -20,19 +20,19 @@ pub struct Event {
     /// Milliseconds since the Unix epoch.
     pub ts_ms: u64,
     pub user: UserId,
-    pub what: What,
+    pub payload: Payload,
 }
 
 /// The kinds of [`WebhookEvent`] with their details.
 #[derive(Debug, PartialEq, Eq)]
-pub enum What {
+pub enum Payload {
     Connected(SessionId),
     Disconnected(SessionId),
     OfflineMessage(Box<Message>),
     InboxFull(Box<Message>),
 }
 
-impl What {
+impl Payload {
     /// Returns the kind by which settings and requests name the event.
     pub fn kind(&self) -> WebhookEvent {
         match self {
@@ -47,35 +47,35 @@ impl What {
 impl Event {
     /// Estimated memory of the event, in bytes.
     pub fn size(&self) -> usize {
-        let message = match &self.what {
-            What::Connected(_) | What::Disconnected(_) => 0,
-            What::OfflineMessage(message) | What::InboxFull(message) => message.size(),
+        let message = match &self.payload {
+            Payload::Connected(_) | Payload::Disconnected(_) => 0,
+            Payload::OfflineMessage(message) | Payload::InboxFull(message) => message.size(),
         };
         EVENT_BYTES + self.user.as_str().len() + message
     }
 
     /// Returns the user who has caused the event, and has chosen its content.
     pub(super) fn sender(&self) -> UserId {
-        match &self.what {
-            What::Connected(_) | What::Disconnected(_) => self.user.clone(),
-            What::OfflineMessage(message) | What::InboxFull(message) => message.sender(),
+        match &self.payload {
+            Payload::Connected(_) | Payload::Disconnected(_) => self.user.clone(),
+            Payload::OfflineMessage(message) | Payload::InboxFull(message) => message.sender(),
         }
     }
 
     fn json<'a>(&'a self, node: &'a NodeId, generation: Generation) -> EventJson<'a> {
-        let details = match &self.what {
-            What::Connected(session) | What::Disconnected(session) => Details::Session {
+        let details = match &self.payload {
+            Payload::Connected(session) | Payload::Disconnected(session) => Details::Session {
                 session: AsText(*session),
             },
-            What::OfflineMessage(message) | What::InboxFull(message) => Details::Message {
+            Payload::OfflineMessage(message) | Payload::InboxFull(message) => Details::Message {
                 from: message.from(),
                 message_id: message.id(),
-                body: matches!(self.what, What::OfflineMessage(_))
+                body: matches!(self.payload, Payload::OfflineMessage(_))
                     .then(|| Verbatim(message.body())),
             },
         };
         EventJson {
-            r#type: self.what.kind().as_str(),
+            r#type: self.payload.kind().as_str(),
             id: format!("{node}-{generation}-{}", self.number),
             ts: self.ts_ms,
             node: node.as_str(),

@@ -4,5 +4,5 @@ mod event;
 mod queue;
 pub mod signature;
 
-pub use self::event::{Event, What, body};
-pub use self::queue::{Health, LANES, Lane, LaneConfig, Next, Pushed, Verdict};
+pub use self::event::{Event, Payload, body};
+pub use self::queue::{EventQueue, Health, Next, Pushed, QUEUES, QueueConfig, Response};

@@ -1,27 +1,27 @@
 //! The queues in which events wait for the receiver, and the retries after a failure.
 //!
-//! Events wait in [`Lane`]s. A shell sends them in batches and reports the result. All events of a user are in one
-//! lane, and a lane has one batch in flight, so the events of a user arrive in order. A batch has events of many users:
+//! Events wait in [`EventQueue`]s. A shell sends them in batches and reports the result. All events of a user are in one
+//! queue, and a queue has one batch in flight, so the events of a user arrive in order. A batch has events of many users:
 //! a thousand connects at once become a few requests.
 //!
-//! A failed request does not tell whether the receiver is down or cannot handle one event. So the lane suspects the
+//! A failed request does not tell whether the receiver is down or cannot handle one event. So the queue suspects the
 //! events of the request and their senders, and keeps them apart from all others. A suspect event holds up only its
-//! own user. It is given up before [`LaneConfig::retry_for`] only if it keeps failing alone while the receiver takes
-//! other events, which the lanes of a node record in one [`Health`].
+//! own user. It is given up before [`QueueConfig::retry_for`] only if it keeps failing alone while the receiver takes
+//! other events, which the queues of a node record in one [`Health`].
 //!
-//! *Invariant:* an event is sent after all earlier ones of its user have left. [`Lane::probe`] is the only exception.
+//! *Invariant:* an event is sent after all earlier ones of its user have left. [`EventQueue::probe`] is the only exception.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::event::{Event, What};
+use super::event::{Event, Payload};
 use crate::id::UserId;
 use crate::util::backoff::Backoff;
 use crate::util::map::Map;
 
-/// Lanes of a node, which is also the maximum of requests in flight.
-pub const LANES: usize = 16;
+/// Queues of a node, which is also the maximum of requests in flight.
+pub const QUEUES: usize = 16;
 const BATCH_EVENTS: usize = 100;
 /// Maximum size of the events in one request, in bytes. A single event may exceed it.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -34,7 +34,7 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 /// that fails on half of all requests at random loses one event in 500.
 const STRIKES_MAX: u32 = 8;
 /// Accepted events that end a sender's probation. With fewer, a sender could put a good event between two bad ones, and have
-/// each bad one hold up its user for all strikes. The probation also ends when the sender has no events in the lane.
+/// each bad one hold up its user for all strikes. The probation also ends when the sender has no events in the queue.
 const PROBATION_EVENTS: usize = 100;
 /// Pause of an event after a strike. All strikes together outlast a short deploy of some of the receiver's instances.
 const STRIKE_PAUSE: Duration = Duration::from_secs(1);
@@ -48,16 +48,16 @@ const FULL_EVERY: Duration = Duration::from_secs(10);
 /// Full inboxes that are remembered. Beyond this number every refusal is reported. A guess.
 const FULL_USERS: usize = 1024;
 
-/// The limits of a [`Lane`].
+/// The limits of an [`EventQueue`].
 #[derive(Debug, Clone, Copy)]
-pub struct LaneConfig {
-    /// Maximum size of the queued events, in bytes. A full lane drops the newest events of the sender who has most.
+pub struct QueueConfig {
+    /// Maximum size of the queued events, in bytes. A full queue drops the newest events of the sender who has most.
     pub bytes_max: usize,
     /// An event older than this is dropped when the next request fails.
     pub retry_for: Duration,
 }
 
-/// What the lanes of a node know about the receiver.
+/// What the queues of a node know about the receiver.
 #[derive(Debug, Default)]
 pub struct Health {
     /// The latest start of a request that the receiver has accepted.
@@ -79,8 +79,8 @@ impl Health {
 
 /// The queue of a sixteenth of the users.
 #[derive(Debug)]
-pub struct Lane {
-    config: LaneConfig,
+pub struct EventQueue {
+    config: QueueConfig,
     events: VecDeque<Queued>,
     bytes: usize,
     /// The senders of the queued events.
@@ -198,31 +198,31 @@ impl Pause {
     }
 }
 
-/// What a lane has done with a new event.
+/// What a queue has done with a new event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pushed {
     Queued,
-    /// Queued in a full lane, which has dropped this many events of another sender.
+    /// Queued in a full queue, which has dropped this many events of another sender.
     Displaced(usize),
     /// Dropped, because it repeats a recent event.
-    Like,
-    /// Dropped, because the lane is full.
-    NoRoom,
+    Duplicate,
+    /// Dropped, because the queue is full.
+    Full,
 }
 
-/// What a lane wants its shell to do.
+/// What a queue wants its shell to do.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Next {
-    /// Send these events, then call [`Lane::settle`].
+    /// Send these events, then call [`EventQueue::settle`].
     Send(Vec<Arc<Event>>),
-    /// Call [`Lane::next`] again at this time.
+    /// Call [`EventQueue::next`] again at this time.
     Wait(Instant),
     Nothing,
 }
 
 /// The receiver's answer to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum Response {
     Taken,
     /// The receiver has refused the request, has failed on it, or has not answered. An event may be the cause.
     Refused,
@@ -232,7 +232,7 @@ pub enum Verdict {
     Unreachable,
 }
 
-impl Verdict {
+impl Response {
     /// Classifies an HTTP status. `retry_after` is the header field, in seconds.
     pub fn of(status: u16, retry_after: Option<&str>) -> Self {
         let seconds = retry_after.and_then(|text| text.trim().parse().ok());
@@ -247,20 +247,20 @@ impl Verdict {
     }
 }
 
-/// The effect of a [`Verdict`] on the events of a lane.
+/// The effect of a [`Response`] on the events of a queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Settled {
     pub sent: usize,
     pub dropped: usize,
     /// Some events will be sent again.
     pub again: bool,
-    /// This is the node's first success after a failure. Call [`Lane::resume`] on all lanes.
+    /// This is the node's first success after a failure. Call [`EventQueue::resume`] on all queues.
     pub has_recovered: bool,
 }
 
-impl Lane {
-    /// Creates an empty lane.
-    pub fn new(config: LaneConfig) -> Self {
+impl EventQueue {
+    /// Creates an empty queue.
+    pub fn new(config: QueueConfig) -> Self {
         Self {
             config,
             events: VecDeque::new(),
@@ -284,10 +284,10 @@ impl Lane {
         self.events.len()
     }
 
-    /// Queues an event. A full lane makes space at the cost of the sender who has most.
+    /// Queues an event. A full queue makes space at the cost of the sender who has most.
     pub fn push(&mut self, now: Instant, event: Event) -> Pushed {
-        if matches!(event.what, What::InboxFull(_)) && self.is_known_full(now, &event.user) {
-            return Pushed::Like;
+        if matches!(event.payload, Payload::InboxFull(_)) && self.is_known_full(now, &event.user) {
+            return Pushed::Duplicate;
         }
         let (bytes, sender) = (event.size(), event.sender());
         if self.bytes_of(Some(&sender)) + bytes > self.bytes_of(self.heaviest.as_ref()) {
@@ -296,9 +296,9 @@ impl Lane {
         let excess = (self.bytes + bytes).saturating_sub(self.config.bytes_max);
         let pushed = match excess {
             0 => Pushed::Queued,
-            _ if self.heaviest.as_ref() == Some(&sender) => return Pushed::NoRoom,
+            _ if self.heaviest.as_ref() == Some(&sender) => return Pushed::Full,
             _ => match self.displace(excess) {
-                0 => return Pushed::NoRoom,
+                0 => return Pushed::Full,
                 count => Pushed::Displaced(count),
             },
         };
@@ -469,11 +469,11 @@ impl Lane {
         places
     }
 
-    /// Applies the verdict on the batch in flight. `random` is uniform over all `u32`.
+    /// Applies the response on the batch in flight. `random` is uniform over all `u32`.
     pub fn settle(
         &mut self,
         now: Instant,
-        verdict: Verdict,
+        response: Response,
         health: &mut Health,
         random: u32,
     ) -> Settled {
@@ -490,16 +490,16 @@ impl Lane {
             places.push(place);
         }
         places.reverse();
-        if verdict == Verdict::Taken {
+        if response == Response::Taken {
             return self.accept(request, &places, health);
         }
         health.has_failed = true;
-        health.is_in_doubt |= !request.is_retry || verdict == Verdict::Unreachable;
-        let is_given_up = verdict != Verdict::Unreachable && {
+        health.is_in_doubt |= !request.is_retry || response == Response::Unreachable;
+        let is_given_up = response != Response::Unreachable && {
             self.suspect(now, &places);
-            places.len() == 1 && self.fail_alone(now, places[0], request, verdict, health)
+            places.len() == 1 && self.fail_alone(now, places[0], request, response, health)
         };
-        self.pause(now, request, verdict, random);
+        self.pause(now, request, response, random);
         let is_old = |it: &&Queued| now >= it.at + self.config.retry_for;
         let old = self.events.iter().take_while(is_old).count();
         let again = !is_given_up && places.iter().any(|place| *place >= old);
@@ -563,7 +563,7 @@ impl Lane {
         now: Instant,
         place: usize,
         request: InFlight,
-        verdict: Verdict,
+        response: Response,
         health: &Health,
     ) -> bool {
         let queued = &mut self.events[place];
@@ -573,7 +573,7 @@ impl Lane {
         };
         let takes_others = request.is_retry && health.takes_others_than(failures);
         failures.last_at = now;
-        if verdict != Verdict::Refused {
+        if response != Response::Refused {
             if takes_others {
                 let pause = RETRY_MIN * 2_u32.pow(failures.count.min(16));
                 failures.retry_at = now + pause.min(RETRY_MAX);
@@ -589,7 +589,7 @@ impl Lane {
             }
             return false;
         }
-        // The receiver is up, so the pause of the lane need not grow.
+        // The receiver is up, so the pause of the queue need not grow.
         self.suspect_pause.cut(RETRY_FIRST);
         failures.strikes += 1;
         failures.retry_at = now + STRIKE_PAUSE;
@@ -600,15 +600,15 @@ impl Lane {
     }
 
     /// Starts the pauses after a failed request.
-    fn pause(&mut self, now: Instant, request: InFlight, verdict: Verdict, random: u32) {
-        if let Verdict::Again(wait) = verdict {
+    fn pause(&mut self, now: Instant, request: InFlight, response: Response, random: u32) {
+        if let Response::Again(wait) = response {
             self.not_before = Some(now + wait);
         }
-        if request.is_clean && !request.is_probe || verdict == Verdict::Unreachable {
+        if request.is_clean && !request.is_probe || response == Response::Unreachable {
             self.clean_pause.start(now, random);
         }
         let end = self.suspect_pause.start(now, random);
-        // So requests that run into the timeout take at most half of the lane's time while other events wait.
+        // So requests that run into the timeout take at most half of the queue's time while other events wait.
         let took = now.saturating_duration_since(request.started_at);
         self.cautious_until = Some(end + took.max(RETRY_FIRST));
     }

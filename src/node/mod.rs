@@ -35,7 +35,7 @@ use crate::backend::webhook::Webhooks;
 use crate::config::{Config, ConfigError};
 use crate::credentials::{self, Trust};
 use crate::error::RunError;
-use crate::events::LANES;
+use crate::events::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::Generation;
 use crate::limits::admission::Admission;
@@ -281,8 +281,8 @@ impl Node {
         let enforcing = leases::enforce(Arc::clone(router), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         if let Some(webhooks) = &self.webhooks {
-            for lane in 0..LANES {
-                let sending = Arc::clone(webhooks).send(lane);
+            for queue in 0..QUEUES {
+                let sending = Arc::clone(webhooks).send(queue);
                 tasks.spawn_essential("webhooks", sending);
             }
         }

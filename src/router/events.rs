@@ -8,7 +8,7 @@ use super::state::origin::{Waiter, Watched};
 use super::state::shard::Shard;
 use crate::config::WebhookEvent;
 use crate::error::Outcome;
-use crate::events::What;
+use crate::events::Payload;
 use crate::id::{StreamKey, UserId};
 use crate::link::Answer;
 use crate::store::Message;
@@ -18,14 +18,14 @@ impl Router {
     pub(super) fn emit_connected(&self, session: &Session) {
         if !session.is_gone() {
             session.told.store(true, Ordering::Relaxed);
-            self.emit(session.user(), What::Connected(session.id()));
+            self.emit(session.user(), Payload::Connected(session.id()));
         }
     }
 
     /// Emits `disconnected`, if there was a `connected`. The session is no longer in its shard.
     pub(super) fn emit_disconnected(&self, session: &Session) {
         if session.told.load(Ordering::Relaxed) {
-            self.emit(session.user(), What::Disconnected(session.id()));
+            self.emit(session.user(), Payload::Disconnected(session.id()));
         }
     }
 
@@ -53,24 +53,24 @@ impl Router {
             let (directory, messages) = (&shard.directory, watched.messages);
             let is_offline = !directory.is_online(to) && directory.readers(to).is_empty();
             for (message, outcome) in messages.into_iter().zip(outcomes) {
-                let what = match outcome {
+                let payload = match outcome {
                     Outcome::InboxFull | Outcome::NodeFull => {
-                        What::InboxFull(Box::new(message.without_body()))
+                        Payload::InboxFull(Box::new(message.without_body()))
                     }
-                    Outcome::Done if is_offline => What::OfflineMessage(Box::new(message)),
+                    Outcome::Done if is_offline => Payload::OfflineMessage(Box::new(message)),
                     _ => continue,
                 };
-                self.emit(user, what);
+                self.emit(user, payload);
             }
         }
         watched.waiter
     }
 
-    fn emit(&self, user: &UserId, what: What) {
+    fn emit(&self, user: &UserId, payload: Payload) {
         if let Some(sink) = &self.hooks.events
-            && sink.wants(what.kind())
+            && sink.wants(payload.kind())
         {
-            sink.emit(user, what);
+            sink.emit(user, payload);
         }
     }
 }

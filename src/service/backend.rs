@@ -1,5 +1,5 @@
 //! Requests from backends: to send messages in a user's name, to list and close sessions, and to remove stored
-//! messages. Messages from backends at this node in one user's name to one recipient share a lane, and stay in order.
+//! messages. Messages from backends at this node in one user's name to one recipient share a send queue, and stay in order.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -162,7 +162,7 @@ pub struct Plan {
 
 /// What is known about a shortage from earlier surveys.
 #[derive(Debug, Default)]
-struct Progress {
+struct ShortageState {
     /// No survey begins before this time.
     next_ms: Millis,
     /// See [`Survey::overdue_ms`].
@@ -182,23 +182,23 @@ struct Awaited {
 /// Decides when the accounts of a node are surveyed. It has an entry for each account that is short of memory: one for the
 /// node, and one for each share that fits into what the node stores.
 #[derive(Debug, Default)]
-pub struct Evictor(BTreeMap<Account, Progress>);
+pub struct Evictor(BTreeMap<Account, ShortageState>);
 
 impl Evictor {
     /// Returns the surveys that are due for the present shortages. Give each all copies, and then to [`Self::finish`].
     pub fn begin(&mut self, now: Millis, shortages: &[Shortage]) -> Vec<Survey> {
         // A pause outlasts its shortage, which may be back with the next message.
-        self.0.retain(|account, progress| {
-            now < progress.next_ms || shortages.iter().any(|it| it.account == *account)
+        self.0.retain(|account, state| {
+            now < state.next_ms || shortages.iter().any(|it| it.account == *account)
         });
         let survey = |shortage: &Shortage| {
-            let progress = self.0.entry(shortage.account).or_default();
-            if let Some(late) = progress.awaited.take_if(|it| it.due_ms <= now) {
-                progress.overdue_ms = Some(late.youngest_ms);
+            let state = self.0.entry(shortage.account).or_default();
+            if let Some(late) = state.awaited.take_if(|it| it.due_ms <= now) {
+                state.overdue_ms = Some(late.youngest_ms);
             }
-            (now >= progress.next_ms).then(|| Survey {
+            (now >= state.next_ms).then(|| Survey {
                 shortage: *shortage,
-                overdue_ms: progress.overdue_ms,
+                overdue_ms: state.overdue_ms,
                 oldest: BinaryHeap::new(),
                 bytes: 0,
                 through: BTreeMap::new(),
@@ -210,12 +210,12 @@ impl Evictor {
 
     /// Returns the history that has to go.
     pub fn finish(&mut self, now: Millis, mut survey: Survey) -> Plan {
-        let progress = self.0.entry(survey.shortage.account).or_default();
+        let state = self.0.entry(survey.shortage.account).or_default();
         if survey.bytes < survey.shortage.limit / WORTHWHILE {
-            progress.next_ms = now + PAUSE_MS;
+            state.next_ms = now + PAUSE_MS;
         }
         if let Some(youngest) = survey.oldest.peek() {
-            progress.awaited.get_or_insert(Awaited {
+            state.awaited.get_or_insert(Awaited {
                 youngest_ms: youngest.at_ms,
                 due_ms: now + OVERDUE_MS,
             });

@@ -166,8 +166,8 @@ impl World {
     pub fn check_order(&mut self, id: usize, number: usize, value: &Value) {
         let client = self.connections[id].client;
         let sender = self.ledger.messages[number].client;
-        let lane = (sender, self.ledger.messages[number].to);
-        let last = self.clients[client].last_of.get(&lane).copied();
+        let pair = (sender, self.ledger.messages[number].to);
+        let last = self.clients[client].last_of.get(&pair).copied();
         let message = &self.ledger.messages[number];
         // A full inbox may refuse a message and accept the next one. If the sender misses the refusal, it repeats the
         // first message after the second one.
@@ -187,7 +187,7 @@ impl World {
             return self.wrong(id, &format!("arrived after {before}"), value);
         }
         let last = last.map_or(number, |last| last.max(number));
-        self.clients[client].last_of.insert(lane, last);
+        self.clients[client].last_of.insert(pair, last);
     }
 
     fn receipt(&mut self, id: usize, value: &Value) {

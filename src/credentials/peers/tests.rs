@@ -60,7 +60,7 @@ impl Ca {
     }
 
     /// Returns the files of a node: the CA, a certificate and its key.
-    fn files(&self, name: &str, until_year: i32) -> [File; 3] {
+    fn files(&self, name: &str, until_year: i32) -> [LoadedFile; 3] {
         let mut params = CertificateParams::new(vec![format!("{name}.nodes")]).unwrap();
         params.not_after = date_time_ymd(until_year, 1, 1);
         let key = KeyPair::generate().unwrap();
@@ -77,8 +77,8 @@ impl Ca {
     }
 }
 
-fn file(key: &'static str, content: &str) -> File {
-    File {
+fn file(key: &'static str, content: &str) -> LoadedFile {
+    LoadedFile {
         key,
         path: key.into(),
         content: Ok(content.into()),
@@ -179,9 +179,9 @@ fn an_error_names_the_file_that_does_not_match() {
     let ca = Ca::new("ours");
     let good = ca.files("n1", 4000);
     let other = ca.files("n2", 4000);
-    let refused = |files: [&File; 3]| {
+    let refused = |files: [&LoadedFile; 3]| {
         let keys = ["peer-ca", "peer-cert", "peer-key"];
-        let files = std::array::from_fn::<_, 3, _>(|at| File {
+        let files = std::array::from_fn::<_, 3, _>(|at| LoadedFile {
             key: keys[at],
             ..files[at].clone()
         });

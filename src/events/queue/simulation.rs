@@ -1,4 +1,4 @@
-//! All lanes of a node against receivers that fail, in simulated time.
+//! All queues of a node against receivers that fail, in simulated time.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -11,22 +11,22 @@ const BAD: &str = "0";
 const GOOD: &str = "1";
 
 /// The answer of a receiver, and the time that it takes.
-type Answer = (Verdict, Duration);
-const TAKEN: Answer = (Verdict::Taken, STEP);
-const REFUSED: Answer = (Verdict::Refused, STEP);
-const BUSY: Answer = (Verdict::Again(Duration::ZERO), STEP);
-const TIMEOUT: Answer = (Verdict::Refused, Duration::from_secs(5));
+type Answer = (Response, Duration);
+const TAKEN: Answer = (Response::Taken, STEP);
+const REFUSED: Answer = (Response::Refused, STEP);
+const BUSY: Answer = (Response::Again(Duration::ZERO), STEP);
+const TIMEOUT: Answer = (Response::Refused, Duration::from_secs(5));
 
 struct Request {
     ends_at: Instant,
-    verdict: Verdict,
+    response: Response,
     events: Vec<Arc<Event>>,
 }
 
 struct Node {
     now: Instant,
     seed: u64,
-    lanes: Vec<(Lane, Option<Request>)>,
+    queues: Vec<(EventQueue, Option<Request>)>,
     health: Health,
     pushed: u64,
     requests: usize,
@@ -37,14 +37,16 @@ struct Node {
 impl Node {
     /// Returns a node for each of some seeds.
     fn each() -> impl Iterator<Item = Self> {
-        let config = LaneConfig {
+        let config = QueueConfig {
             bytes_max: 4 << 20,
             retry_for: Duration::from_secs(600),
         };
         (0..3).map(move |seed| Self {
             now: Instant::now(),
             seed: seed << 32,
-            lanes: (0..LANES).map(|_| (Lane::new(config), None)).collect(),
+            queues: (0..QUEUES)
+                .map(|_| (EventQueue::new(config), None))
+                .collect(),
             health: Health::default(),
             pushed: 0,
             requests: 0,
@@ -55,39 +57,39 @@ impl Node {
 
     fn push(&mut self, from: &str, to: &str, body: &str) {
         let [from, user] = [from, to].map(|name| UserId::new(name).unwrap());
-        let lane = usize::try_from(xxh3_64(to.as_bytes()) % LANES as u64).unwrap();
+        let queue = usize::try_from(xxh3_64(to.as_bytes()) % QUEUES as u64).unwrap();
         self.pushed += 1;
         let event = Event {
             number: self.pushed,
             ts_ms: 0,
             user,
-            what: What::OfflineMessage(Box::new(Message::new(&from, "m", body, 0, false))),
+            payload: Payload::OfflineMessage(Box::new(Message::new(&from, "m", body, 0, false))),
         };
-        assert_eq!(self.lanes[lane].0.push(self.now, event), Pushed::Queued);
+        assert_eq!(self.queues[queue].0.push(self.now, event), Pushed::Queued);
     }
 
     /// Runs for some seconds. The receiver answers `to_good` unless a request has a bad event.
     fn run(&mut self, seconds: u64, to_good: Answer, to_bad: Answer) {
-        let is_bad = |event: &Arc<Event>| matches!(&event.what, What::OfflineMessage(it) if it.body() == BAD);
+        let is_bad = |event: &Arc<Event>| matches!(&event.payload, Payload::OfflineMessage(it) if it.body() == BAD);
         let end = self.now + Duration::from_secs(seconds);
-        // As in a node, a lane that waits is asked again only at its time, or when it is woken.
-        let mut wake_at = [self.now; LANES];
+        // As in a node, a queue that waits is asked again only at its time, or when it is woken.
+        let mut wake_at = [self.now; QUEUES];
         while self.now < end {
             self.now += STEP;
-            for lane in 0..LANES {
-                if self.settle(lane) {
-                    wake_at = [self.now; LANES];
+            for queue in 0..QUEUES {
+                if self.settle(queue) {
+                    wake_at = [self.now; QUEUES];
                 }
-                let wake_at = &mut wake_at[lane];
-                let (lane, request) = &mut self.lanes[lane];
+                let wake_at = &mut wake_at[queue];
+                let (queue, request) = &mut self.queues[queue];
                 if request.is_some() || self.now < *wake_at {
                     continue;
                 }
-                let next = lane.next(self.now);
+                let next = queue.next(self.now);
                 if let Next::Wait(until) = next {
                     *wake_at = until;
                 } else if let Next::Send(events) = next {
-                    let (verdict, time) = if events.iter().any(is_bad) {
+                    let (response, time) = if events.iter().any(is_bad) {
                         to_bad
                     } else {
                         to_good
@@ -95,7 +97,7 @@ impl Node {
                     self.requests += 1;
                     *request = Some(Request {
                         ends_at: self.now + time,
-                        verdict,
+                        response,
                         events,
                     });
                 }
@@ -103,21 +105,21 @@ impl Node {
         }
     }
 
-    /// Ends the request of a lane if its time is over. Returns whether all lanes are woken.
-    fn settle(&mut self, lane: usize) -> bool {
-        let (lane, request) = &mut self.lanes[lane];
+    /// Ends the request of a queue if its time is over. Returns whether all queues are woken.
+    fn settle(&mut self, queue: usize) -> bool {
+        let (queue, request) = &mut self.queues[queue];
         let Some(request) = request.take_if(|it| it.ends_at <= self.now) else {
             return false;
         };
         self.seed += 1;
         let random = u32::try_from(xxh3_64(&self.seed.to_le_bytes()) >> 32).unwrap();
-        let settled = lane.settle(self.now, request.verdict, &mut self.health, random);
+        let settled = queue.settle(self.now, request.response, &mut self.health, random);
         self.dropped += settled.dropped;
-        if request.verdict == Verdict::Taken {
+        if request.response == Response::Taken {
             self.taken.extend(request.events);
         }
         if settled.has_recovered {
-            self.lanes.iter_mut().for_each(|(lane, _)| lane.resume());
+            self.queues.iter_mut().for_each(|(queue, _)| queue.resume());
         }
         settled.has_recovered
     }
@@ -134,7 +136,7 @@ impl Node {
 
 #[test]
 fn an_outage_loses_no_event_and_causes_few_requests() {
-    let down = (Verdict::Unreachable, STEP);
+    let down = (Response::Unreachable, STEP);
     for (failure, seconds) in [
         (REFUSED, 2),
         (REFUSED, 40),
@@ -149,11 +151,19 @@ fn an_outage_loses_no_event_and_causes_few_requests() {
                 (0..20).for_each(|n| node.push(&format!("s{}", n % 7), &format!("u{n}"), GOOD));
                 node.run(1, failure, failure);
             }
-            assert!(node.requests < 20 * LANES, "{failure:?}: {}", node.requests);
+            assert!(
+                node.requests < 20 * QUEUES,
+                "{failure:?}: {}",
+                node.requests
+            );
             node.requests = 0;
             node.run(35, TAKEN, TAKEN);
             assert_eq!(node.taken_in_order() as u64, node.pushed, "{failure:?}");
-            assert!(node.requests < 20 * LANES, "{failure:?}: {}", node.requests);
+            assert!(
+                node.requests < 20 * QUEUES,
+                "{failure:?}: {}",
+                node.requests
+            );
         }
     }
 }
@@ -198,7 +208,7 @@ fn a_flood_of_bad_events_does_not_stop_those_of_other_senders() {
             node.run(seconds, TAKEN, failure);
             assert_eq!(node.taken_in_order(), 200, "{failure:?}");
             assert!(
-                node.requests < 100 * LANES,
+                node.requests < 100 * QUEUES,
                 "{failure:?}: {}",
                 node.requests
             );

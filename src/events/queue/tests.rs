@@ -5,7 +5,7 @@ use crate::events::body;
 use crate::id::{Generation, NodeId, SessionId};
 use crate::store::Message;
 
-const CONFIG: LaneConfig = LaneConfig {
+const CONFIG: QueueConfig = QueueConfig {
     bytes_max: 1024 * 1024,
     retry_for: Duration::from_secs(600),
 };
@@ -14,220 +14,224 @@ fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
 }
 
-fn event(number: u64, user: &UserId, what: What) -> Event {
+fn event(number: u64, user: &UserId, payload: Payload) -> Event {
     Event {
         number,
         ts_ms: number,
         user: user.clone(),
-        what,
+        payload,
     }
 }
 
 fn connected(number: u64) -> Event {
-    event(number, &user("bob"), What::Connected(SessionId(number)))
+    event(number, &user("bob"), Payload::Connected(SessionId(number)))
 }
 
 fn message(bytes: usize) -> Message {
     Message::new(&user("alice"), "m", &"1".repeat(bytes), 0, false)
 }
 
-/// Returns a lane with `count` events, numbered from 0.
-fn filled(config: LaneConfig, now: Instant, count: u64) -> Lane {
-    let mut lane = Lane::new(config);
+/// Returns a queue with `count` events, numbered from 0.
+fn filled(config: QueueConfig, now: Instant, count: u64) -> EventQueue {
+    let mut queue = EventQueue::new(config);
     for number in 0..count {
-        assert_eq!(lane.push(now, connected(number)), Pushed::Queued);
+        assert_eq!(queue.push(now, connected(number)), Pushed::Queued);
     }
-    lane
+    queue
 }
 
 /// Takes the next batch and returns the numbers of its events.
-fn sent(lane: &mut Lane, now: Instant) -> Vec<u64> {
-    match lane.next(now) {
+fn sent(queue: &mut EventQueue, now: Instant) -> Vec<u64> {
+    match queue.next(now) {
         Next::Send(batch) => batch.iter().map(|event| event.number).collect(),
         Next::Wait(_) | Next::Nothing => Vec::new(),
     }
 }
 
-/// Settles the batch in flight, on a node whose other lanes are idle.
-fn settle(lane: &mut Lane, now: Instant, verdict: Verdict, random: u32) -> Settled {
-    lane.settle(now, verdict, &mut Health::default(), random)
+/// Settles the batch in flight, on a node whose other queues are idle.
+fn settle(queue: &mut EventQueue, now: Instant, response: Response, random: u32) -> Settled {
+    queue.settle(now, response, &mut Health::default(), random)
 }
 
-const AGAIN: Verdict = Verdict::Again(Duration::ZERO);
+const AGAIN: Response = Response::Again(Duration::ZERO);
 
 #[test]
 fn events_that_arrive_during_a_request_are_in_the_next_batch() {
     let now = Instant::now();
-    let mut lane = filled(CONFIG, now, 2);
-    assert_eq!(sent(&mut lane, now), [0, 1]);
-    lane.push(now, connected(2));
-    let settled = settle(&mut lane, now, Verdict::Taken, 0);
+    let mut queue = filled(CONFIG, now, 2);
+    assert_eq!(sent(&mut queue, now), [0, 1]);
+    queue.push(now, connected(2));
+    let settled = settle(&mut queue, now, Response::Taken, 0);
     assert_eq!(
         (settled.sent, settled.dropped, settled.again),
         (2, 0, false)
     );
-    assert_eq!(sent(&mut lane, now), [2]);
-    settle(&mut lane, now, Verdict::Taken, 0);
-    assert_eq!(lane.next(now), Next::Nothing);
-    assert_eq!(lane.len(), 0);
+    assert_eq!(sent(&mut queue, now), [2]);
+    settle(&mut queue, now, Response::Taken, 0);
+    assert_eq!(queue.next(now), Next::Nothing);
+    assert_eq!(queue.len(), 0);
 }
 
 #[test]
 fn without_a_connection_the_same_events_are_sent_again_with_growing_waits() {
     let mut now = Instant::now();
-    let mut lane = filled(CONFIG, now, 3);
+    let mut queue = filled(CONFIG, now, 3);
     let mut waits = Vec::new();
     for _ in 0..8 {
-        assert_eq!(sent(&mut lane, now), [0, 1, 2]);
-        assert!(settle(&mut lane, now, Verdict::Unreachable, u32::MAX).again);
-        let Next::Wait(until) = lane.next(now) else {
-            panic!("the lane does not wait");
+        assert_eq!(sent(&mut queue, now), [0, 1, 2]);
+        assert!(settle(&mut queue, now, Response::Unreachable, u32::MAX).again);
+        let Next::Wait(until) = queue.next(now) else {
+            panic!("the queue does not wait");
         };
         waits.push((until - now).as_millis());
         now = until;
     }
     assert_eq!(waits, [500, 1000, 2000, 4000, 8000, 16000, 30000, 30000]);
     // The receiver works again.
-    assert_eq!(sent(&mut lane, now).len(), 3);
-    settle(&mut lane, now, Verdict::Taken, 0);
-    lane.push(now, connected(3));
-    assert_eq!(sent(&mut lane, now), [3]);
-    settle(&mut lane, now, AGAIN, 0);
-    assert_eq!(lane.next(now), Next::Wait(now + RETRY_MIN));
+    assert_eq!(sent(&mut queue, now).len(), 3);
+    settle(&mut queue, now, Response::Taken, 0);
+    queue.push(now, connected(3));
+    assert_eq!(sent(&mut queue, now), [3]);
+    settle(&mut queue, now, AGAIN, 0);
+    assert_eq!(queue.next(now), Next::Wait(now + RETRY_MIN));
 }
 
 #[test]
 fn a_receiver_can_set_the_wait_within_bounds() {
-    assert_eq!(Verdict::of(204, None), Verdict::Taken);
+    assert_eq!(Response::of(204, None), Response::Taken);
     for status in [301, 307, 400, 401, 404, 410, 413] {
-        assert_eq!(Verdict::of(status, Some("1")), Verdict::Refused, "{status}");
+        assert_eq!(
+            Response::of(status, Some("1")),
+            Response::Refused,
+            "{status}"
+        );
     }
-    assert_eq!(Verdict::of(502, None), Verdict::Refused);
+    assert_eq!(Response::of(502, None), Response::Refused);
     for status in [408, 429, 503] {
-        assert_eq!(Verdict::of(status, None), AGAIN, "{status}");
+        assert_eq!(Response::of(status, None), AGAIN, "{status}");
     }
-    assert_eq!(Verdict::of(500, None), Verdict::Refused);
-    assert_eq!(Verdict::of(500, Some("0")), AGAIN);
-    let seconds = |text| Verdict::of(503, Some(text));
-    assert_eq!(seconds("7"), Verdict::Again(Duration::from_secs(7)));
-    assert_eq!(seconds("86400"), Verdict::Again(RETRY_MAX));
+    assert_eq!(Response::of(500, None), Response::Refused);
+    assert_eq!(Response::of(500, Some("0")), AGAIN);
+    let seconds = |text| Response::of(503, Some(text));
+    assert_eq!(seconds("7"), Response::Again(Duration::from_secs(7)));
+    assert_eq!(seconds("86400"), Response::Again(RETRY_MAX));
     assert_eq!(seconds("Fri, 31 Dec 1999 23:59:59 GMT"), AGAIN);
     let now = Instant::now();
-    let mut lane = filled(CONFIG, now, 1);
-    sent(&mut lane, now);
-    settle(&mut lane, now, seconds("7"), 0);
-    assert_eq!(lane.next(now), Next::Wait(now + Duration::from_secs(7)));
+    let mut queue = filled(CONFIG, now, 1);
+    sent(&mut queue, now);
+    settle(&mut queue, now, seconds("7"), 0);
+    assert_eq!(queue.next(now), Next::Wait(now + Duration::from_secs(7)));
 }
 
 #[test]
 fn a_failed_request_drops_only_events_that_are_too_old() {
     let start = Instant::now();
-    let mut lane = filled(CONFIG, start, 2);
-    lane.push(start + Duration::from_secs(1), connected(2));
+    let mut queue = filled(CONFIG, start, 2);
+    queue.push(start + Duration::from_secs(1), connected(2));
     let later = start + CONFIG.retry_for;
     // Even old events are sent once.
-    assert_eq!(sent(&mut lane, later), [0, 1, 2]);
-    let settled = settle(&mut lane, later, Verdict::Unreachable, 0);
+    assert_eq!(sent(&mut queue, later), [0, 1, 2]);
+    let settled = settle(&mut queue, later, Response::Unreachable, 0);
     assert_eq!((settled.sent, settled.dropped, settled.again), (0, 2, true));
     let later = later + Duration::from_secs(1);
-    assert_eq!(sent(&mut lane, later), [2]);
-    let settled = settle(&mut lane, later, Verdict::Unreachable, 0);
+    assert_eq!(sent(&mut queue, later), [2]);
+    let settled = settle(&mut queue, later, Response::Unreachable, 0);
     assert_eq!((settled.dropped, settled.again), (1, false));
-    assert_eq!(lane.len(), 0);
-    assert_eq!(lane.bytes, 0);
+    assert_eq!(queue.len(), 0);
+    assert_eq!(queue.bytes, 0);
 }
 
 #[test]
-fn a_sender_who_fills_a_lane_loses_its_newest_events_to_other_senders() {
+fn a_sender_who_fills_a_queue_loses_its_newest_events_to_other_senders() {
     let now = Instant::now();
-    let config = LaneConfig {
+    let config = QueueConfig {
         bytes_max: 3 * connected(0).size(),
         ..CONFIG
     };
-    let mut lane = filled(config, now, 3);
-    let of_ann = |number| event(number, &user("ann"), What::Connected(SessionId(number)));
-    assert_eq!(lane.push(now, of_ann(3)), Pushed::Displaced(1));
-    assert_eq!(lane.push(now, connected(4)), Pushed::NoRoom);
-    assert_eq!(sent(&mut lane, now), [0, 1, 3]);
+    let mut queue = filled(config, now, 3);
+    let of_ann = |number| event(number, &user("ann"), Payload::Connected(SessionId(number)));
+    assert_eq!(queue.push(now, of_ann(3)), Pushed::Displaced(1));
+    assert_eq!(queue.push(now, connected(4)), Pushed::Full);
+    assert_eq!(sent(&mut queue, now), [0, 1, 3]);
     assert_eq!(
-        lane.push(now, of_ann(5)),
-        Pushed::NoRoom,
+        queue.push(now, of_ann(5)),
+        Pushed::Full,
         "all are in flight"
     );
 }
 
 #[test]
-fn a_full_lane_drops_new_events_until_a_batch_is_settled() {
+fn a_full_queue_drops_new_events_until_a_batch_is_settled() {
     let now = Instant::now();
     let size = connected(0).size();
-    let config = LaneConfig {
+    let config = QueueConfig {
         bytes_max: 3 * size,
         ..CONFIG
     };
-    let mut lane = filled(config, now, 3);
-    assert_eq!(lane.push(now, connected(3)), Pushed::NoRoom);
-    assert_eq!(sent(&mut lane, now), [0, 1, 2]);
+    let mut queue = filled(config, now, 3);
+    assert_eq!(queue.push(now, connected(3)), Pushed::Full);
+    assert_eq!(sent(&mut queue, now), [0, 1, 2]);
     assert_eq!(
-        lane.push(now, connected(4)),
-        Pushed::NoRoom,
+        queue.push(now, connected(4)),
+        Pushed::Full,
         "the batch is in flight"
     );
-    settle(&mut lane, now, Verdict::Taken, 0);
-    assert_eq!(lane.push(now, connected(5)), Pushed::Queued);
-    assert_eq!(sent(&mut lane, now), [5]);
+    settle(&mut queue, now, Response::Taken, 0);
+    assert_eq!(queue.push(now, connected(5)), Pushed::Queued);
+    assert_eq!(sent(&mut queue, now), [5]);
 }
 
 #[test]
 fn a_batch_is_bounded_in_events_and_bytes_but_takes_one_large_event() {
     let now = Instant::now();
-    let mut lane = filled(CONFIG, now, 150);
-    assert_eq!(sent(&mut lane, now).len(), BATCH_EVENTS);
-    settle(&mut lane, now, Verdict::Taken, 0);
-    assert_eq!(sent(&mut lane, now).len(), 50);
-    settle(&mut lane, now, Verdict::Taken, 0);
+    let mut queue = filled(CONFIG, now, 150);
+    assert_eq!(sent(&mut queue, now).len(), BATCH_EVENTS);
+    settle(&mut queue, now, Response::Taken, 0);
+    assert_eq!(sent(&mut queue, now).len(), 50);
+    settle(&mut queue, now, Response::Taken, 0);
     for (number, bytes) in [(0, BATCH_BYTES * 2), (1, BATCH_BYTES / 2), (2, 10)] {
-        let what = What::OfflineMessage(Box::new(message(bytes)));
-        lane.push(now, event(number, &user("bob"), what));
+        let payload = Payload::OfflineMessage(Box::new(message(bytes)));
+        queue.push(now, event(number, &user("bob"), payload));
     }
     for expected in [&[0][..], &[1, 2]] {
-        assert_eq!(sent(&mut lane, now), expected);
-        settle(&mut lane, now, Verdict::Taken, 0);
+        assert_eq!(sent(&mut queue, now), expected);
+        settle(&mut queue, now, Response::Taken, 0);
     }
 }
 
 #[test]
 fn a_full_inbox_is_reported_once_per_interval_for_each_user() {
     let mut now = Instant::now();
-    let mut lane = Lane::new(CONFIG);
+    let mut queue = EventQueue::new(CONFIG);
     let mut push = |now, name| {
-        let what = What::InboxFull(Box::new(message(1)));
-        lane.push(now, event(0, &user(name), what))
+        let payload = Payload::InboxFull(Box::new(message(1)));
+        queue.push(now, event(0, &user(name), payload))
     };
     assert_eq!(push(now, "bob"), Pushed::Queued);
-    assert_eq!(push(now, "bob"), Pushed::Like);
+    assert_eq!(push(now, "bob"), Pushed::Duplicate);
     assert_eq!(push(now, "carol"), Pushed::Queued);
     now += FULL_EVERY;
     assert_eq!(push(now, "bob"), Pushed::Queued);
-    assert_eq!(push(now, "bob"), Pushed::Like);
-    assert_eq!(lane.len(), 3);
+    assert_eq!(push(now, "bob"), Pushed::Duplicate);
+    assert_eq!(queue.len(), 3);
 }
 
 #[test]
 fn at_the_end_waiting_events_are_sent_at_once_and_the_rest_is_counted() {
     let now = Instant::now();
-    let mut lane = filled(CONFIG, now, 2);
-    sent(&mut lane, now);
-    settle(&mut lane, now, Verdict::Again(RETRY_MAX), 0);
-    assert!(matches!(lane.next(now), Next::Wait(_)));
-    lane.hurry();
-    assert_eq!(sent(&mut lane, now), [0]);
-    assert_eq!(lane.give_up(), 2);
+    let mut queue = filled(CONFIG, now, 2);
+    sent(&mut queue, now);
+    settle(&mut queue, now, Response::Again(RETRY_MAX), 0);
+    assert!(matches!(queue.next(now), Next::Wait(_)));
+    queue.hurry();
+    assert_eq!(sent(&mut queue, now), [0]);
+    assert_eq!(queue.give_up(), 2);
     // The answer comes too late to count.
     assert_eq!(
-        settle(&mut lane, now, Verdict::Taken, 0),
+        settle(&mut queue, now, Response::Taken, 0),
         Settled::default()
     );
-    assert_eq!(lane.len(), 0);
+    assert_eq!(queue.len(), 0);
 }
 
 proptest! {
@@ -235,8 +239,8 @@ proptest! {
     fn events_of_a_user_stay_in_order_and_count_once_for_any_answers(
         steps in prop::collection::vec((0_u8..5, any::<u32>(), 0_u64..40), 1..300),
     ) {
-        let config = LaneConfig { bytes_max: 20 * connected(0).size(), ..CONFIG };
-        let (mut lane, mut health) = (Lane::new(config), Health::default());
+        let config = QueueConfig { bytes_max: 20 * connected(0).size(), ..CONFIG };
+        let (mut queue, mut health) = (EventQueue::new(config), Health::default());
         let mut now = Instant::now();
         let (mut pushed, mut gone) = (0, 0);
         for (step, random, seconds) in steps {
@@ -244,29 +248,29 @@ proptest! {
             if step == 0 {
                 for bits in (0..random % 5).map(|turn| random >> (4 * turn + 4)) {
                     let [from, to] = [bits & 3, bits >> 2 & 3].map(|it| user(&it.to_string()));
-                    let what = What::OfflineMessage(Box::new(Message::new(&from, "m", "1", 0, false)));
-                    match lane.push(now, event(pushed as u64, &to, what)) {
+                    let payload = Payload::OfflineMessage(Box::new(Message::new(&from, "m", "1", 0, false)));
+                    match queue.push(now, event(pushed as u64, &to, payload)) {
                         Pushed::Queued => pushed += 1,
                         Pushed::Displaced(count) => (pushed, gone) = (pushed + 1, gone + count),
-                        Pushed::NoRoom => {}
-                        Pushed::Like => panic!("unexpected duplicate"),
+                        Pushed::Full => {}
+                        Pushed::Duplicate => panic!("unexpected duplicate"),
                     }
                 }
-            } else if let Next::Send(_) = lane.next(now) {
+            } else if let Next::Send(_) = queue.next(now) {
                 let mut waiting = HashSet::new();
-                for queued in &lane.events {
+                for queued in &queue.events {
                     let overtakes = queued.is_in_flight && waiting.contains(&queued.event.user);
-                    prop_assert!(!overtakes || lane.in_flight.unwrap().is_probe);
+                    prop_assert!(!overtakes || queue.in_flight.unwrap().is_probe);
                     waiting.extend((!queued.is_in_flight).then_some(&queued.event.user));
                 }
-                let verdicts = [Verdict::Taken, Verdict::Refused, AGAIN, Verdict::Unreachable];
-                let settled = lane.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
+                let verdicts = [Response::Taken, Response::Refused, AGAIN, Response::Unreachable];
+                let settled = queue.settle(now, verdicts[usize::from(step) - 1], &mut health, random);
                 gone += settled.sent + settled.dropped;
             }
-            prop_assert_eq!(lane.len(), pushed - gone);
-            prop_assert!(lane.bytes <= config.bytes_max);
-            prop_assert_eq!(lane.bytes, lane.senders.values().map(|it| it.bytes).sum::<usize>());
-            prop_assert!(lane.events.iter().all(|it| it.failures.is_none() || lane.suspicion(it) > 0));
+            prop_assert_eq!(queue.len(), pushed - gone);
+            prop_assert!(queue.bytes <= config.bytes_max);
+            prop_assert_eq!(queue.bytes, queue.senders.values().map(|it| it.bytes).sum::<usize>());
+            prop_assert!(queue.events.iter().all(|it| it.failures.is_none() || queue.suspicion(it) > 0));
         }
     }
 }
@@ -275,17 +279,17 @@ proptest! {
 fn a_body_lists_its_events_and_keeps_message_bodies_unchanged() {
     let from = UserId::new("alice").unwrap();
     let message = Box::new(Message::new(&from, "m1", r#"{"a" : 1.0}"#, 7, false));
-    let event = |number, what| {
+    let event = |number, payload| {
         let user = user("bob \"b\"");
         Arc::new(Event {
             ts_ms: 1_732_350_000_123,
-            ..event(number, &user, what)
+            ..event(number, &user, payload)
         })
     };
     let events = [
-        event(1, What::Connected(SessionId(26))),
-        event(2, What::OfflineMessage(message.clone())),
-        event(3, What::InboxFull(message)),
+        event(1, Payload::Connected(SessionId(26))),
+        event(2, Payload::OfflineMessage(message.clone())),
+        event(3, Payload::InboxFull(message)),
     ];
     let node = NodeId::new("n1").unwrap();
     let text = String::from_utf8(body(&node, Generation(17), &events)).unwrap();

@@ -1,10 +1,10 @@
-//! What the router reports to the parts of a node above it. A simulation has none of them.
+//! Payload the router reports to the parts of a node above it. A simulation has none of them.
 
 use std::fmt::Debug;
 use std::sync::Arc;
 
 use crate::config::WebhookEvent;
-use crate::events::What;
+use crate::events::Payload;
 use crate::id::UserId;
 
 /// The listeners of a router. Their methods must neither block nor call the router, which may hold a shard's lock.
@@ -22,7 +22,7 @@ pub(crate) trait EventSink: Debug + Send + Sync {
     fn wants(&self, kind: WebhookEvent) -> bool;
 
     /// Takes an event. The events of one user arrive in their order.
-    fn emit(&self, user: &UserId, what: What);
+    fn emit(&self, user: &UserId, payload: Payload);
 }
 
 /// Remembers what users may do.

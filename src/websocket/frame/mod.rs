@@ -106,7 +106,7 @@ pub struct Decoder {
     filled: u8,
     frame: Option<Frame>,
     /// The data message between two of its fragments. Control frames may come there.
-    data: Option<Message>,
+    data: Option<PartialMessage>,
     /// Frames that have begun. An event may have thousands. The caller takes them.
     pub frames: u32,
 }
@@ -114,7 +114,7 @@ pub struct Decoder {
 #[derive(Debug)]
 struct Frame {
     /// The message or control frame that its payload belongs to.
-    message: Message,
+    message: PartialMessage,
     remaining: usize,
     /// The masking key, rotated to begin with the key byte of the next payload byte.
     mask: [u8; MASK_BYTES],
@@ -123,7 +123,7 @@ struct Frame {
 
 /// An unfinished data message or control frame.
 #[derive(Debug)]
-struct Message {
+struct PartialMessage {
     opcode: OpCode,
     is_deflated: bool,
     /// Frames so far, including the current one.
@@ -263,7 +263,7 @@ impl Decoder {
         }
         let remaining = usize::try_from(length).map_err(|_| TOO_LARGE)?;
         let begun = self.data.take_if(|_| goes_on);
-        let mut message = begun.unwrap_or(Message {
+        let mut message = begun.unwrap_or(PartialMessage {
             opcode,
             is_deflated,
             fragments: 0,
@@ -300,7 +300,7 @@ impl Decoder {
     }
 }
 
-impl Message {
+impl PartialMessage {
     fn is_text(&self) -> bool {
         self.opcode == OpCode::Text && !self.is_deflated
     }

@@ -95,7 +95,7 @@ fn events_without_success_are_repeated_before_later_events() {
         answers.get(number).copied().unwrap_or(200)
     });
     let (mut alice, session) = session_at(&cluster.nodes[0], "alice");
-    // The messages cause events of the same user, in the same lane, while the node repeats the first event.
+    // The messages cause events of the same user, in the same queue, while the node repeats the first event.
     for id in ["m1", "m2"] {
         alice.keep_accepted("alice", id, "1");
     }
@@ -160,7 +160,7 @@ fn a_user_whose_events_get_no_answer_delays_few_other_users() {
     for user in &users {
         come_and_go(&cluster.nodes[0], user);
     }
-    // A sixteenth of the users share the lane: 2 of 32 on average.
+    // A sixteenth of the users share the queue: 2 of 32 on average.
     wait_until(
         Duration::from_secs(20),
         "the events of most users arrive",

@@ -62,7 +62,7 @@ fn the_node_of_a_session_sends_its_events_in_order() {
         let signed = request.verified(SECRET);
         assert!((now - 60..=now + 1).contains(&signed), "{signed} at {now}");
     }
-    // All events are of one user, so each node uses one lane and keeps its connection.
+    // All events are of one user, so each node uses one queue and keeps its connection.
     assert_eq!(receiver.connections(), 2);
 }
 
