@@ -41,6 +41,23 @@ pub(crate) struct BackendConnection {
     verified_by: Option<RootCertificates>,
 }
 
+/// Why a request to the receiver has no answer. `place` is the receiver's `host:port`.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PostError {
+    /// The request was not sent.
+    #[error("no connection to {place} in time")]
+    ConnectTimeout { place: String },
+    /// The request was not sent.
+    #[error("no connection to {place}: {error}")]
+    Connect { place: String, error: io::Error },
+    /// The receiver may or may not have the request.
+    #[error("{place} gave no answer in time")]
+    Timeout { place: String },
+    /// The receiver may or may not have the request.
+    #[error("the request to {place} failed: {error}")]
+    Request { place: String, error: hyper::Error },
+}
+
 impl Receiver {
     /// Creates the receiver for a URL that [`crate::Config::check`] has accepted.
     pub fn new(url: &str, trust: &Trust) -> Self {
@@ -69,34 +86,40 @@ impl Receiver {
     }
 
     /// Sends a request, over the `idle` connection if possible. Returns the answer when its head has arrived. The
-    /// connection is idle again after [`read`]. After an error the receiver may or may not have the request.
+    /// connection is idle again after [`read`].
     pub async fn post(
         &self,
         body: Bytes,
         idle: Option<BackendConnection>,
         deadline: Instant,
-    ) -> Result<(Response<Incoming>, BackendConnection), String> {
+    ) -> Result<(Response<Incoming>, BackendConnection), PostError> {
         let request = self.request(body);
         let mut connection = self.connect_until(idle, deadline).await?;
-        let place = self.authority();
+        let place = || self.authority().to_owned();
         let answer = timeout_at(deadline, connection.requests.send_request(request))
             .await
-            .map_err(|_| format!("{place} gave no answer in time"))?
-            .map_err(|error| format!("the request to {place} failed: {error}"))?;
+            .map_err(|_| PostError::Timeout { place: place() })?
+            .map_err(|error| PostError::Request {
+                place: place(),
+                error,
+            })?;
         Ok((answer, connection))
     }
 
-    /// Like [`Self::connect`], with a deadline. The error is a reason for the log.
+    /// Like [`Self::connect`], with a deadline.
     pub async fn connect_until(
         &self,
         idle: Option<BackendConnection>,
         deadline: Instant,
-    ) -> Result<BackendConnection, String> {
+    ) -> Result<BackendConnection, PostError> {
         let connected = timeout_at(deadline, self.connect(idle)).await;
-        let place = self.authority();
+        let place = || self.authority().to_owned();
         connected
-            .map_err(|_| format!("no connection to {place} in time"))?
-            .map_err(|reason| format!("no connection to {place}: {reason}"))
+            .map_err(|_| PostError::ConnectTimeout { place: place() })?
+            .map_err(|error| PostError::Connect {
+                place: place(),
+                error,
+            })
     }
 
     /// Returns the idle connection, if it is still open and its certificates are still trusted, or makes a new one.

@@ -95,8 +95,8 @@ impl Webhooks {
             let deadline = tokio::time::Instant::now() + self.config.timeout;
             let connection = match self.receiver.connect_until(idle.take(), deadline).await {
                 Ok(connection) => connection,
-                Err(reason) => {
-                    self.settle(slot, Response::Unreachable, &reason);
+                Err(error) => {
+                    self.settle(slot, Response::Unreachable, &error.to_string());
                     continue;
                 }
             };
@@ -111,7 +111,7 @@ impl Webhooks {
                     idle = read(body, deadline).await.map(|_| connection);
                 }
                 // The receiver may or may not have the event.
-                Err(reason) => self.settle(slot, Response::Refused, &reason),
+                Err(error) => self.settle(slot, Response::Refused, &error.to_string()),
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use ring::digest::{self, SHA256};
 
-use super::files::secrets;
+use super::files::{SecretsError, secrets};
 
 const KEY_CHARS_MIN: usize = 16;
 
@@ -11,13 +11,11 @@ pub(crate) struct ApiKeys(Vec<digest::Digest>);
 
 impl ApiKeys {
     /// Parses a file with a key on each line. The error quotes nothing of it.
-    pub fn parse(file: &[u8]) -> Result<Self, String> {
+    pub fn parse(file: &[u8]) -> Result<Self, SecretsError> {
         let mut keys = Vec::new();
         for (line, key) in secrets(file, "key", KEY_CHARS_MIN)? {
             if !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-                return Err(format!(
-                    "line {line} has characters that an HTTP header cannot contain: only visible ASCII is allowed"
-                ));
+                return Err(SecretsError::NotForHeader { line });
             }
             keys.push(digest::digest(&SHA256, key.as_bytes()));
         }
@@ -67,7 +65,10 @@ mod tests {
     #[test]
     fn a_file_without_a_valid_key_is_refused_and_not_quoted() {
         let refused = |file: &[u8], words: &str| {
-            let reason = ApiKeys::parse(file).err().expect("the file is refused");
+            let reason = ApiKeys::parse(file)
+                .err()
+                .expect("the file is refused")
+                .to_string();
             assert!(reason.contains(words), "{reason}");
             assert!(!reason.contains("secret"), "{reason}");
         };

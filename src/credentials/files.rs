@@ -166,24 +166,46 @@ impl Followed {
     }
 }
 
+/// Why a file with a secret on each line is refused. The message quotes nothing of it. Lines count from 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SecretsError {
+    #[error("it is not UTF-8 text")]
+    NotText,
+    #[error("there is no {kind} in it; `openssl rand -hex 32` makes a good one")]
+    Empty { kind: &'static str },
+    #[error(
+        "line {line} has fewer than {chars_min} characters; `openssl rand -hex 32` makes a good {kind}"
+    )]
+    TooShort {
+        line: usize,
+        chars_min: usize,
+        kind: &'static str,
+    },
+    #[error(
+        "line {line} has characters that an HTTP header cannot contain: only visible ASCII is allowed"
+    )]
+    NotForHeader { line: usize },
+}
+
 /// Returns the secrets in a file with one on each line, with their line numbers. White space around secrets and empty
 /// lines are ignored. `kind` names a secret in errors, which quote nothing of the file.
 pub(super) fn secrets<'a>(
     file: &'a [u8],
-    kind: &str,
+    kind: &'static str,
     chars_min: usize,
-) -> Result<Vec<(usize, &'a str)>, String> {
-    let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
+) -> Result<Vec<(usize, &'a str)>, SecretsError> {
+    let text = std::str::from_utf8(file).map_err(|_| SecretsError::NotText)?;
     let lines = (1..).zip(text.lines().map(str::trim));
     let secrets: Vec<_> = lines.filter(|(_, line)| !line.is_empty()).collect();
     if secrets.is_empty() {
-        let reason = format!("there is no {kind} in it; `openssl rand -hex 32` makes a good one");
-        return Err(reason);
+        return Err(SecretsError::Empty { kind });
     }
     match (secrets.iter()).find(|(_, secret)| secret.chars().count() < chars_min) {
-        Some((line, _)) => Err(format!(
-            "line {line} has fewer than {chars_min} characters; `openssl rand -hex 32` makes a good {kind}"
-        )),
+        Some(&(line, _)) => Err(SecretsError::TooShort {
+            line,
+            chars_min,
+            kind,
+        }),
         None => Ok(secrets),
     }
 }
@@ -232,13 +254,13 @@ mod tests {
         let found = of(two.as_bytes()).unwrap();
         assert_eq!(found, [(2, SECRET), (4, longer.as_str())]);
         let short = format!("{SECRET}\n{}", &SECRET[1..]);
-        let refused = of(short.as_bytes()).unwrap_err();
+        let refused = of(short.as_bytes()).unwrap_err().to_string();
         assert!(
             refused.contains("line 2") && refused.contains("32"),
             "{refused}"
         );
         assert!(!refused.contains(&SECRET[1..]), "{refused}");
-        assert!(of(b"\n \n").unwrap_err().contains("no secret"));
+        assert!(of(b"\n \n").unwrap_err().to_string().contains("no secret"));
         assert!(of(b"\xff").is_err());
     }
 }

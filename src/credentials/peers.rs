@@ -31,7 +31,7 @@ use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 
-use super::files::{Files, Loaded, LoadedFile, Reloaded, secrets};
+use super::files::{Files, Loaded, LoadedFile, Reloaded, SecretsError, secrets};
 use crate::config::{Config, ConfigError, PeerTrust};
 use crate::id::NodeId;
 use crate::net::tls::{certificates, private_key};
@@ -123,6 +123,26 @@ pub(crate) struct Credentials {
     withdrawn: CancellationToken,
 }
 
+/// Why no credentials can be made from the cluster's secrets.
+#[derive(Debug, thiserror::Error)]
+enum DeriveError {
+    #[error(transparent)]
+    Secrets(#[from] SecretsError),
+    #[error("no certificate can be made ({0})")]
+    Certificate(#[from] rcgen::Error),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+}
+
+/// Why another node is refused although its handshake has succeeded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdmitError {
+    #[error("it has shown no certificate")]
+    NoCertificate,
+    #[error(transparent)]
+    Unreadable(#[from] X509Error),
+}
+
 impl Credentials {
     fn new(
         roots: RootCertStore,
@@ -188,26 +208,25 @@ impl Credentials {
     }
 
     /// Makes the credentials from a file of secrets. The first one signs this node's certificate; all are accepted.
-    fn of_secret(file: &[u8], cluster: &str, node: &NodeId) -> Result<Self, String> {
-        let unusable = |error: rcgen::Error| format!("no certificate can be made ({error})");
+    fn of_secret(file: &[u8], cluster: &str, node: &NodeId) -> Result<Self, DeriveError> {
         let mut roots = RootCertStore::empty();
         let mut own = None;
         for (_, secret) in secrets(file, "secret", SECRET_CHARS_MIN)? {
-            let (root, ca) = derive_ca(secret, cluster).map_err(unusable)?;
-            roots.add(root).map_err(|error| error.to_string())?;
+            let (root, ca) = derive_ca(secret, cluster)?;
+            roots.add(root)?;
             own.get_or_insert(ca);
         }
-        let own = own.ok_or("there is no secret in it")?;
-        let (certificate, key) = issue(&own, node).map_err(unusable)?;
-        Self::new(roots, vec![certificate], key).map_err(|error| error.to_string())
+        let own = own.ok_or(SecretsError::Empty { kind: "secret" })?;
+        let (certificate, key) = issue(&own, node)?;
+        Ok(Self::new(roots, vec![certificate], key)?)
     }
 
     /// Returns the other node after a handshake with these credentials, if it has shown a valid certificate.
-    pub fn admit(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<Arc<Admitted>, String> {
+    pub fn admit(&self, chain: Option<&[CertificateDer<'_>]>) -> Result<Arc<Admitted>, AdmitError> {
         let first = chain.and_then(|chain| chain.first());
-        let first = first.ok_or("it has shown no certificate")?;
+        let first = first.ok_or(AdmitError::NoCertificate)?;
         Ok(Arc::new(Admitted {
-            names: Names::of(first).map_err(|error| error.to_string())?,
+            names: Names::of(first)?,
             withdrawn: self.withdrawn.clone(),
         }))
     }

@@ -66,12 +66,12 @@ impl RootCertificates {
         for certificate in certificates(pem).map_err(|error| invalid(&error))? {
             roots.add(certificate).map_err(|error| invalid(&error))?;
         }
-        let config = trusting(roots).map_err(InvalidCertificates)?;
+        let config = trusting(roots).map_err(|error| InvalidCertificates(error.to_string()))?;
         Ok(Self(Some(config)))
     }
 
     /// Returns the client's TLS configuration. Reads the system's certificates if no others were given.
-    pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, String> {
+    pub(crate) fn config(&self) -> Result<Arc<ClientConfig>, SystemRootsError> {
         match &self.0 {
             Some(config) => Ok(Arc::clone(config)),
             None => SYSTEM.clone(),
@@ -113,17 +113,27 @@ pub(crate) async fn dial(
     Ok(Socket::Right(Box::new(stream.into())))
 }
 
+/// Why the system's root certificates cannot be used.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum SystemRootsError {
+    /// None was found. Has the text of the first failure.
+    #[error("the system's root certificates: {0}")]
+    Missing(String),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+}
+
 /// The system's root certificates. On some systems they are a hundred files.
-static SYSTEM: LazyLock<Result<Arc<ClientConfig>, String>> = LazyLock::new(|| {
+static SYSTEM: LazyLock<Result<Arc<ClientConfig>, SystemRootsError>> = LazyLock::new(|| {
     let found = rustls_native_certs::load_native_certs();
     let mut roots = RootCertStore::empty();
     let (added, _) = roots.add_parsable_certificates(found.certs);
     if added == 0 {
         let why = found.errors.first().map(ToString::to_string);
         let why = why.unwrap_or_else(|| "there are none".to_owned());
-        return Err(format!("the system's root certificates: {why}"));
+        return Err(SystemRootsError::Missing(why));
     }
-    trusting(roots)
+    Ok(trusting(roots)?)
 });
 
 /// Explains a failed handshake, with advice for frequent mistakes.
@@ -204,10 +214,9 @@ impl fmt::Debug for RootCertificates {
     }
 }
 
-fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, String> {
+fn trusting(roots: RootCertStore) -> Result<Arc<ClientConfig>, rustls::Error> {
     let config = ClientConfig::builder_with_provider(ring::default_provider().into())
-        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-        .map_err(|error| error.to_string())?;
+        .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let mut config = config.with_root_certificates(roots).with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))

@@ -229,7 +229,7 @@ impl Driver {
                 Target::Seed(index) => {
                     let seed = &pool.seeds[index];
                     let (is_one_host, answers) = match resolve(seed).await {
-                        Err(reason) => (false, vec![Err(Status::unavailable(reason))]),
+                        Err(error) => (false, vec![Err(Status::unavailable(error.to_string()))]),
                         Ok(addresses) => {
                             let is_one_host = is_one_host(&addresses);
                             // Asked concurrently, so that an address that does not answer delays no others.
@@ -284,12 +284,20 @@ fn is_one_host(addresses: &[SocketAddr]) -> bool {
     pairs.all(|two| host(&two[0]) == host(&two[1]))
 }
 
-async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, String> {
-    let limit = RESOLVE_TIMEOUT;
-    match tokio::time::timeout(limit, tokio::net::lookup_host(seed)).await {
+/// Why a seed has no addresses. The next round of exchanges tries again.
+#[derive(Debug, thiserror::Error)]
+enum ResolveError {
+    #[error("its name cannot be resolved: {0}")]
+    Failed(std::io::Error),
+    #[error("its name cannot be resolved within {RESOLVE_TIMEOUT:?}")]
+    Timeout,
+}
+
+async fn resolve(seed: &str) -> Result<Vec<SocketAddr>, ResolveError> {
+    match tokio::time::timeout(RESOLVE_TIMEOUT, tokio::net::lookup_host(seed)).await {
         Ok(Ok(addresses)) => Ok(addresses.collect()),
-        Ok(Err(error)) => Err(format!("its name cannot be resolved: {error}")),
-        Err(_) => Err(format!("its name cannot be resolved within {limit:?}")),
+        Ok(Err(error)) => Err(ResolveError::Failed(error)),
+        Err(_) => Err(ResolveError::Timeout),
     }
 }
 

@@ -37,7 +37,7 @@ pub(crate) fn open_file(path: &Path) -> io::Result<File> {
 
 /// Writes and deletes a file in the directory, or in its nearest parent that exists. Modes alone do not show a file
 /// system that is read-only or full.
-pub(crate) fn check_writable(directory: &Path) -> Result<(), String> {
+pub(crate) fn check_writable(directory: &Path) -> io::Result<()> {
     let mut ancestors = directory.ancestors();
     let nearest = ancestors.find(|path| path.symlink_metadata().is_ok());
     let nearest = nearest.unwrap_or(Path::new("."));
@@ -47,7 +47,10 @@ pub(crate) fn check_writable(directory: &Path) -> Result<(), String> {
         drop(file);
         fs::remove_file(&probe).and(written)
     });
-    written.map_err(|error| format!("{} cannot be written ({error})", nearest.display()))
+    written.map_err(|error| {
+        let reason = format!("{} cannot be written ({error})", nearest.display());
+        io::Error::new(error.kind(), reason)
+    })
 }
 
 /// Takes all rights away from the group and from others. A failure is only logged: a volume of Kubernetes belongs to
