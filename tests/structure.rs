@@ -46,9 +46,7 @@ const WITHOUT_CIRCLES: &[&str] = &["cli", "router", "partition", "store"];
 const EXCEPTIONS: &[&str] = &[
     "frontend imports backend",
     "frontend::pump imports backend",
-    "net::accept imports router",
     "router has a circle",
-    "runtime::supervisor imports router",
 ];
 
 /// The path of a module below the crate's root.
