@@ -4,10 +4,11 @@
 
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
+use serde::Serialize;
 
 use crate::config::RedirectLocation;
 use crate::id::{NodeId, UserId};
-use crate::protocol::Object;
+use crate::util::json::to_vec;
 
 /// The answer to a client whose user another node owns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -50,20 +51,34 @@ pub fn location(url: &str, form: RedirectLocation) -> String {
 
 /// The JSON body of an HTTP redirect.
 pub fn redirect_body(node: &NodeId, url: &str) -> Vec<u8> {
-    let object = Object::empty().text("node", node.as_str());
-    object.text("url", url).end()
+    #[derive(Serialize)]
+    struct Redirect<'a> {
+        node: &'a str,
+        url: &'a str,
+    }
+    let node = node.as_str();
+    to_vec(&Redirect { node, url })
 }
 
 /// The JSON body of an answer of `/locate`, which clients may use for 30 seconds. Without a `url` the client connects to
 /// the address that it has asked. `digest` is the fingerprint of the ring.
 pub fn locate_body(user: &UserId, node: &NodeId, url: Option<&str>, digest: &str) -> Vec<u8> {
-    Object::empty()
-        .text("user", user.as_str())
-        .text("node", node.as_str())
-        .maybe("url", url)
-        .field("ttl_ms", 30_000)
-        .text("digest", digest)
-        .end()
+    #[derive(Serialize)]
+    struct Located<'a> {
+        user: &'a str,
+        node: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        url: Option<&'a str>,
+        ttl_ms: u64,
+        digest: &'a str,
+    }
+    to_vec(&Located {
+        user: user.as_str(),
+        node: node.as_str(),
+        url,
+        ttl_ms: 30_000,
+        digest,
+    })
 }
 
 #[cfg(test)]
