@@ -48,7 +48,7 @@ pub enum Effect<T> {
     /// Count unread messages that a full inbox has dropped for newer ones.
     Displaced(usize),
     /// Report a replica that was left out because it does not acknowledge.
-    Silent(Process),
+    Silent(PartitionId, Process),
 }
 
 /// Transfers from one node to this shard. Only one chunk is under way at a time, so that copying does not delay messages.
@@ -311,7 +311,7 @@ impl<T> PartitionSet<T> {
                 self.opened.insert(partition);
                 return;
             }
-            Output::Silent(node) => Effect::Silent(node),
+            Output::Silent(node) => Effect::Silent(partition, node),
         };
         self.effects.push_back(effect);
     }

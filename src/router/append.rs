@@ -44,7 +44,9 @@ impl Router {
         append: Append,
         waiter: Waiter,
     ) {
-        self.log_trace(append.trace.as_deref(), append.messages[0].id());
+        if let Some(trace) = &append.trace {
+            self.log_trace(ctx.partition(&append.to), trace, append.messages[0].id());
+        }
         let waiter = self.watched(&append.to, &append.messages, waiter);
         (shard.streams).append(ctx, &append.to, append.messages, append.previous, waiter);
     }

@@ -29,6 +29,7 @@ use crate::protocol::room::PAGE_BYTES;
 use crate::store::{Position, StreamHistory};
 use crate::subscriptions::rooms::{Fetch, JOINING_PAGES_MAX, PAGES_MAX, Purpose, Room};
 use crate::util::lock::locked;
+use crate::util::span;
 
 /// The work that is charged for a fetch until its page has arrived. Most pages are nearly empty.
 const FETCH_WORK: u32 = 4 * work::PAGE;
@@ -187,7 +188,9 @@ impl Router {
         }
         self.counters.room_gaps.add();
         if let Some(count) = locked(&self.gap_warnings).allow() {
-            tracing::warn!(node = %self.me, room = %Shown::new(room.as_str()), count,
+            let partition = self.topology().view.partition(room.as_str());
+            let _span = span::partition(&self.me, partition.0).entered();
+            tracing::warn!(room = %Shown::new(room.as_str()), count,
                 "members of a room may have missed messages");
         }
     }

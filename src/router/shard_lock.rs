@@ -11,6 +11,7 @@ use crate::link::{Answer, Envelope, Request};
 use crate::partition::{Context, Effect, ReplicaMessage};
 use crate::protocol::Reply;
 use crate::util::lock::locked;
+use crate::util::span;
 
 /// Maximum time of a replication message in a link's queue. The replication protocol has timeouts of its own.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
@@ -112,10 +113,11 @@ impl Router {
                 Effect::Expired(count) => self.counters.expired.add_many(count as u64),
                 Effect::Evicted(count) => self.counters.history_evicted.add_many(count as u64),
                 Effect::Displaced(count) => self.counters.unread_dropped.add_many(count as u64),
-                Effect::Silent(process) => {
+                Effect::Silent(partition, process) => {
                     self.counters.holders_passed_over.add();
-                    let peer = ctx.placement.member(ctx.view, process);
-                    tracing::debug!(node = %self.me, peer = ?peer.map(|member| &member.id),
+                    let replica = ctx.placement.member(ctx.view, process);
+                    let _span = span::partition(&self.me, partition.0).entered();
+                    tracing::debug!(replica = ?replica.map(|member| &member.id),
                         "a replica does not acknowledge; another node takes its place");
                 }
             }

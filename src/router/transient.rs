@@ -120,7 +120,7 @@ impl Router {
         mut sender: Option<TransientSender>,
     ) {
         if let Some(traced) = &envelope.trace {
-            self.log_trace(Some(&traced.context), &traced.id);
+            self.log_trace(partition, &traced.context, &traced.id);
         }
         let (to, to_guests) = (&envelope.to, envelope.to_guests);
         let (mut handed, mut nodes, messages) = (0, Vec::new(), envelope.messages());

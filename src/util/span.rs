@@ -17,3 +17,8 @@ pub const TARGET: &str = module_path!();
 pub(crate) fn link(node: impl Display, peer: impl Display) -> Span {
     error_span!("link", %node, %peer)
 }
+
+/// The work of this `node` on the partition with this number.
+pub(crate) fn partition(node: impl Display, partition: u16) -> Span {
+    error_span!("partition", %node, partition)
+}

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Cluster, Node};
+use crate::support::{Cluster, Node, http};
 
 /// Starts two nodes: n1 logs text, and n2 JSON. `filter` is their `RUST_LOG`; empty for the default.
 fn text_and_json(filter: &str) -> Cluster {
@@ -42,4 +42,30 @@ fn the_lines_of_a_link_name_the_peer() {
         );
         assert_eq!(json["fields"], json!({"message": "link is up"}));
     }
+}
+
+#[test]
+fn the_lines_of_a_partition_name_it() {
+    let cluster = text_and_json("ringpost::router=debug");
+    let headers = [(
+        "traceparent",
+        "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+    )];
+    for (owner, node) in cluster.nodes.iter().enumerate() {
+        let to = json!({"user": cluster.user_of(owner, "bob")});
+        let message = json!({"from": "shop", "to": to, "id": "m1", "body": 1}).to_string();
+        let sent = http::call(
+            node.admin,
+            ("POST", "/v1/send"),
+            &headers,
+            message.as_bytes(),
+        );
+        assert_eq!(sent.expect("an answer").status, 200);
+    }
+    let text = line_with(&cluster.nodes[0], "traced message");
+    assert!(text.contains("partition{node=n1 partition="), "{text}");
+    let json = json_with(&cluster.nodes[1], "traced message");
+    assert_eq!(json["span"]["name"], "partition", "{json}");
+    assert!(json["span"]["partition"].is_u64(), "{json}");
+    assert_eq!(json["fields"]["id"], "m1");
 }

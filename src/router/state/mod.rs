@@ -55,6 +55,7 @@ use crate::runtime::clock::{Clock, NodeClock};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::store::{Budget, Evictor, Process};
 use crate::util::lock::locked;
+use crate::util::span;
 use crate::util::trace::TraceContext;
 
 #[derive(Debug)]
@@ -264,9 +265,11 @@ impl Router {
     }
 
     /// Logs a traced message where it is stored or delivered.
-    pub(super) fn log_trace(&self, trace: Option<&TraceContext>, id: &str) {
-        if let Some(trace) = trace {
-            tracing::debug!(node = %self.me, id, traceparent = %trace, "traced message");
+    pub(super) fn log_trace(&self, partition: PartitionId, trace: &TraceContext, id: &str) {
+        // A backend may trace all its messages, which must not cost a span each.
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            let _span = span::partition(&self.me, partition.0).entered();
+            tracing::debug!(id, traceparent = %trace, "traced message");
         }
     }
 }
