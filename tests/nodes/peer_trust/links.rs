@@ -84,22 +84,53 @@ fn a_link_shares_its_connection_with_no_other_call() {
     });
 }
 
-#[test]
-fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
-    const BATCHES: usize = 500;
-    let cluster = Cluster::of(1, &[]);
-    let node = &cluster.nodes[0];
+/// Sends `batches` with 1,000 invalid requests each, and waits for all replies.
+fn flood(node: &Node, batches: usize) {
     // Each item has only the number 1.
     let requests = vec![proto::Request { seq: 1, kind: None }; 1000];
     peer::runtime().block_on(async {
-        let mut link = call(node, vec![proto::RequestBatch { requests }; BATCHES]).await;
+        let mut link = call(node, vec![proto::RequestBatch { requests }; batches]).await;
         let mut answered = 0;
-        while answered < BATCHES * 1000 {
+        while answered < batches * 1000 {
             let batch = tokio::time::timeout(PATIENCE, link.message()).await;
             let batch = batch.expect("the node answers").expect("the call goes on");
             answered += batch.expect("a batch").replies.len();
         }
     });
+}
+
+/// Returns the processor time of the node's threads with this name, in nanoseconds.
+#[cfg(target_os = "linux")]
+fn time_of_threads(node: &Node, name: &str) -> u64 {
+    use std::fs;
+    let threads = fs::read_dir(format!("/proc/{}/task", node.pid())).expect("the node runs");
+    let time = |thread: fs::DirEntry| {
+        let read = |file| fs::read_to_string(thread.path().join(file)).ok();
+        read("comm").filter(|it| it.trim_end() == name)?;
+        read("schedstat")?.split(' ').next()?.parse::<u64>().ok()
+    };
+    threads.flatten().filter_map(time).sum()
+}
+
+/// A busy link on the thread of gossip would make a healthy node look dead.
+#[test]
+#[cfg(target_os = "linux")]
+fn the_link_of_a_peer_runs_on_the_network_threads() {
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    let times = || ["ringpost-net", "ringpost-gossip"].map(|name| time_of_threads(node, name));
+    let before = times();
+    flood(node, 500);
+    let after = times();
+    let (network, gossip) = (after[0] - before[0], after[1] - before[1]);
+    assert!(network > 2 * gossip, "{network} ns, and {gossip} ns");
+}
+
+#[test]
+fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
+    let cluster = Cluster::of(1, &[]);
+    let node = &cluster.nodes[0];
+    flood(node, 500);
     let log = node.log_with("an invalid request");
     let warnings = log.matches("an invalid request").count();
     assert!((1..100).contains(&warnings), "{warnings} warnings");
