@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use ringpost::auth::login::Principal;
 use ringpost::config::Config;
 use ringpost::id::{Generation, NodeId, UserId};
-use ringpost::protocol::{Qos, Recipient, Send};
+use ringpost::protocol::{Qos, Recipient, SendRequest};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
 use ringpost::router::{Router, RouterConfig, SessionConfig, TICK};
@@ -100,7 +100,7 @@ fn main() {
                 resume: Resume::Unread,
                 may_move: true,
             });
-            let send = Send {
+            let send = SendRequest {
                 id: "m1".into(),
                 to: Recipient::from(&user),
                 body: "1",

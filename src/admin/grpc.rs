@@ -282,7 +282,7 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
     check_promise(&to, qos, message.notify).map_err(bad)?;
     Ok(Item {
         from: user_id(&message.from)?,
-        send: protocol::Send {
+        send: protocol::SendRequest {
             id: message.id.as_str().into(),
             to,
             body: check_body(body).map_err(bad)?,

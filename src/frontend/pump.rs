@@ -870,9 +870,10 @@ impl<S: Stream> ConnectionDriver<'_, S> {
         let passes = is_free || self.admit(id);
         let (Message::Text(payload) | Message::Binary(payload)) = message;
         let body_bytes = match &parsed {
-            Ok(Request::Send(protocol::Send { body, .. }) | Request::Call(Call { body, .. })) => {
-                body.len()
-            }
+            Ok(
+                Request::Send(protocol::SendRequest { body, .. })
+                | Request::Call(Call { body, .. }),
+            ) => body.len(),
             _ => 0,
         };
         self.work
@@ -1018,7 +1019,7 @@ impl<S: Stream> ConnectionDriver<'_, S> {
                     }
                     Verdict::Rewrite { to, body } => {
                         let body = body.as_str();
-                        let send = protocol::Send { to, body, ..send };
+                        let send = protocol::SendRequest { to, body, ..send };
                         server.router.send_rewritten(self.session, send);
                     }
                     Verdict::Refuse(refusal) => self.session.fail(&send.id, refusal),

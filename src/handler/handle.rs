@@ -14,7 +14,7 @@ use crate::protocol::api::route::ROOM_USERS_MAX;
 use crate::protocol::api::user::{Removal, UserSession};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{
-    Messages, Page, Qos, Receipt, Recipient, Send as Request, check_promise, is_request_id,
+    Messages, Page, Qos, Receipt, Recipient, SendRequest, check_promise, is_request_id,
 };
 use crate::router::Router;
 use crate::service::BackendService;
@@ -107,7 +107,7 @@ impl Handle {
         if !is_request_id(&id) {
             return Err(bad("an id has 1 to 64 bytes"));
         }
-        let send = Request {
+        let send = SendRequest {
             id: id.into(),
             to,
             body: body.as_str(),

@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 pub use crate::error::Refusal;
 use crate::error::{CloseCode, ErrorCode};
-use crate::protocol::{Qos, Recipient, Send, check_body};
+use crate::protocol::{Qos, Recipient, SendRequest, check_body};
 
 /// A JSON value as text. A `&str` or a `String` becomes a JSON string.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -91,7 +91,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    pub(crate) fn of(send: &Send<'_>) -> Self {
+    pub(crate) fn of(send: &SendRequest<'_>) -> Self {
         Self {
             id: Box::from(&*send.id),
             to: send.to.clone(),

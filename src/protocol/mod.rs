@@ -86,7 +86,7 @@ impl Qos {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Send<'a> {
+pub struct SendRequest<'a> {
     /// The sender's id for the message, 1 to 64 bytes. Empty if the sender wants no receipt, only with [`Qos::AtMostOnce`].
     pub id: Cow<'a, str>,
     pub to: Recipient,
@@ -160,7 +160,7 @@ pub struct Call<'a> {
 /// A valid request. docs/protocol.md describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request<'a> {
-    Send(Send<'a>),
+    Send(SendRequest<'a>),
     Join(Join<'a>),
     Leave {
         id: Cow<'a, str>,
@@ -205,7 +205,7 @@ pub enum Request<'a> {
 impl Request<'_> {
     pub fn id(&self) -> Option<&str> {
         match self {
-            Self::Send(Send { id, .. })
+            Self::Send(SendRequest { id, .. })
             | Self::Join(Join { id, .. })
             | Self::Leave { id, .. }
             | Self::Presence { id, .. }
@@ -257,7 +257,7 @@ pub(crate) struct BackendMessage<'a> {
     /// The JSON list in `"to":{"users":[…]}`, also if the message is invalid.
     pub users: Option<&'a str>,
     /// The sender and the message. With `users`, the recipient is a placeholder that the caller must replace.
-    pub message: Result<(UserId, Send<'a>), Refusal>,
+    pub message: Result<(UserId, SendRequest<'a>), Refusal>,
 }
 
 /// Parses a message of a backend: a `send` that needs no `type`, with the sender in `from`. Unknown fields are refused.
@@ -362,12 +362,12 @@ fn room(name: &str) -> Result<RoomName, Fault> {
     RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
 }
 
-fn send<'a>(fields: &Fields<'a>) -> Result<Send<'a>, Fault> {
+fn send<'a>(fields: &Fields<'a>) -> Result<SendRequest<'a>, Fault> {
     send_to(fields, recipient(fields.required("to")?)?)
 }
 
 /// Reads all fields of a `send` except `to`.
-fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<Send<'a>, Fault> {
+fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Fault> {
     let body = within_limits(fields.required("body")?).map_err(bad)?;
     let qos = match fields.get("qos")? {
         None => Qos::default_for(&to),
@@ -382,7 +382,7 @@ fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<Send<'a>, Fault> {
         (Qos::AtMostOnce, None) => Cow::Borrowed(""),
         _ => id(fields)?,
     };
-    Ok(Send {
+    Ok(SendRequest {
         id,
         to,
         body,

@@ -11,7 +11,7 @@ use super::state::Router;
 use super::state::senders::{Sender, TransientSender};
 use crate::id::{StreamKey, UserId};
 use crate::link::{Envelope, Source};
-use crate::protocol::Send;
+use crate::protocol::SendRequest;
 use crate::store::Message;
 use crate::util::trace::TraceContext;
 
@@ -48,7 +48,7 @@ impl Router {
         &self,
         session: &Arc<Session>,
         to: &StreamKey,
-        send: &Send<'_>,
+        send: &SendRequest<'_>,
         batches: &mut Batches,
     ) {
         if !batches.unkept.is_empty() {
@@ -66,7 +66,7 @@ impl Router {
         &self,
         session: &Arc<Session>,
         to: &StreamKey,
-        send: &Send<'_>,
+        send: &SendRequest<'_>,
         batches: &mut Batches,
     ) {
         let has_receipt = !send.id.is_empty();
@@ -148,7 +148,7 @@ impl Router {
     }
 
     /// Makes the message to be kept.
-    pub(super) fn kept(&self, from: &UserId, send: &Send<'_>) -> Message {
+    pub(super) fn kept(&self, from: &UserId, send: &SendRequest<'_>) -> Message {
         Message::new(from, &send.id, send.body, self.clock.unix_ms(), send.notify)
     }
 

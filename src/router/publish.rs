@@ -9,19 +9,19 @@ use super::state::senders::{PendingReceipt, Sender, TransientSender};
 use crate::error::ErrorCode;
 use crate::id::UserId;
 use crate::link::Source;
-use crate::protocol::{Qos, Receipt, Recipient, Send, check_promise};
+use crate::protocol::{Qos, Receipt, Recipient, SendRequest, check_promise};
 use crate::util::trace::TraceContext;
 
 impl Router {
     /// Sends a client's message. The caller has checked the rights. The receipt goes to the client, now or later.
-    pub fn send(&self, session: &Arc<Session>, send: &Send<'_>) {
+    pub fn send(&self, session: &Arc<Session>, send: &SendRequest<'_>) {
         let mut batches = Batches::default();
         self.enqueue(session, send, &mut batches);
         self.flush_batches(session, &mut batches);
     }
 
     /// Like [`Self::send`], but the message may wait in `batches` until the next [`Self::flush_batches`].
-    pub fn enqueue(&self, session: &Arc<Session>, send: &Send<'_>, batches: &mut Batches) {
+    pub fn enqueue(&self, session: &Arc<Session>, send: &SendRequest<'_>, batches: &mut Batches) {
         if let (Recipient::Stream(to), Qos::AtMostOnce) = (&send.to, send.qos) {
             return self.batch_unkept(session, to, send, batches);
         }
@@ -53,7 +53,7 @@ impl Router {
     }
 
     /// Sends a client's message that a handler has changed, like [`Self::send`].
-    pub(crate) fn send_rewritten(&self, session: &Arc<Session>, mut send: Send<'_>) {
+    pub(crate) fn send_rewritten(&self, session: &Arc<Session>, mut send: SendRequest<'_>) {
         send.notify &= check_promise(&send.to, send.qos, true).is_ok();
         // The program may send to everyone, even if its clients may not.
         self.send(session, &send);
@@ -63,7 +63,7 @@ impl Router {
     pub(crate) fn send_for_backend(
         &self,
         from: &UserId,
-        send: &Send<'_>,
+        send: &SendRequest<'_>,
         trace: Option<TraceContext>,
         pending: PendingReceipt,
     ) {

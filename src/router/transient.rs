@@ -17,7 +17,7 @@ use super::state::topology::Topology;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Envelope, HOPS_MAX, Request, Traced};
-use crate::protocol::{self, Reply, Send};
+use crate::protocol::{self, Reply, SendRequest};
 use crate::ring::PartitionId;
 use crate::util::lock::locked;
 use crate::util::trace::TraceContext;
@@ -46,7 +46,7 @@ impl Router {
         &self,
         from: &UserId,
         to: &StreamKey,
-        send: &Send<'_>,
+        send: &SendRequest<'_>,
         trace: Option<TraceContext>,
     ) -> Envelope {
         let message = self.unkept(from, Some(to), &send.id, send.body);

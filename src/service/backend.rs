@@ -12,7 +12,7 @@ use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::link::{Answer, Question, Request};
 use crate::protocol::api::user::{Removal, UserReport};
 use crate::protocol::room::RosterPage;
-use crate::protocol::{Messages, Page, Receipt, Send};
+use crate::protocol::{Messages, Page, Receipt, SendRequest};
 use crate::router::{PeerLink, PendingReceipt, Router};
 use crate::util::trace::TraceContext;
 
@@ -42,7 +42,7 @@ impl BackendService {
     pub fn send(
         &self,
         from: &UserId,
-        send: &Send<'_>,
+        send: &SendRequest<'_>,
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<Receipt> {
         let counters = self.router.counters();

@@ -11,7 +11,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use super::*;
 use crate::error::ErrorCode;
 use crate::id::{NodeId, StreamKey, UserId};
-use crate::protocol::{Qos, Receipt, Recipient, Send as Message};
+use crate::protocol::{Qos, Receipt, Recipient, SendRequest};
 use crate::router::RouterConfig;
 use crate::router::tests::view;
 use crate::runtime::clock::SystemClock;
@@ -52,7 +52,7 @@ fn node(config: &Config) -> Router {
 
 fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<Receipt> {
     let user = UserId::new("bob").unwrap();
-    let message = Message {
+    let message = SendRequest {
         id: id.into(),
         to: Recipient::Stream(StreamKey::from(&user)),
         body: "1",

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use ringpost::auth::login::Principal;
 use ringpost::id::{StreamKey, UserId};
-use ringpost::protocol::{Qos, Recipient, Send};
+use ringpost::protocol::{Qos, Recipient, SendRequest};
 use ringpost::router::{Batches, FEED_BYTES, Router, SessionConfig, Taken};
 use ringpost::store::{PartitionLog, Resume};
 use ringpost::websocket::frame;
@@ -86,7 +86,7 @@ impl World {
                 number % 40
             };
             let body = format!("{{\"n\":{number},\"pad\":\"{}\"}}", "x".repeat(padding));
-            let send = Send {
+            let send = SendRequest {
                 id: Cow::Borrowed(&message.id),
                 to: Recipient::Stream(match message.to {
                     Target::User(user) => StreamKey::Inbox(user_id(user)),

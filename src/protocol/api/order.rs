@@ -5,7 +5,7 @@ use serde_json::value::RawValue;
 use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
 use crate::error::ErrorCode;
 use crate::id::UserId;
-use crate::protocol::{BackendMessage, Recipient, Send, parse_of_backend};
+use crate::protocol::{BackendMessage, Recipient, SendRequest, parse_of_backend};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order<'a> {
@@ -18,7 +18,7 @@ pub enum Order<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item<'a> {
     pub from: UserId,
-    pub send: Send<'a>,
+    pub send: SendRequest<'a>,
 }
 
 /// The id of a refused message, if it has a usable one, and the reason.

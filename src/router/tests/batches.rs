@@ -5,7 +5,7 @@ use super::{doubtful, session, user_of, written};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Reply as Said, Request};
-use crate::protocol::{Qos, Recipient, Send};
+use crate::protocol::{Qos, Recipient, SendRequest};
 use crate::router::{Batches, PeerLink, Router, Session};
 use crate::websocket::frame;
 
@@ -81,7 +81,7 @@ fn messages_without_an_id_get_different_ones() {
     let (router, link, theirs, sender) = linked();
     let mut batches = Batches::default();
     for body in ["1", "2"] {
-        let send = Send {
+        let send = SendRequest {
             body,
             ..message("", Recipient::from(&theirs), Qos::AtMostOnce)
         };
@@ -137,7 +137,7 @@ fn messages_to_one_recipient_stay_in_order() {
         ("kept too", Qos::AtLeastOnce, true),
         ("named", Qos::AtMostOnce, true),
     ] {
-        let send = Send {
+        let send = SendRequest {
             echo,
             ..message(id, to(), qos)
         };
@@ -172,7 +172,7 @@ fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
     let (router, _, theirs, sender) = linked();
     let to = [Recipient::from(&theirs), Recipient::from(sender.user())];
     for (to, echo) in to.into_iter().zip([true, false]) {
-        let send = Send {
+        let send = SendRequest {
             echo,
             ..message("m", to, Qos::AtLeastOnce)
         };
@@ -185,7 +185,7 @@ fn a_message_with_a_reused_id_does_not_hide_the_earlier_one_from_its_sender() {
 fn a_message_without_echo_does_not_hide_its_id_in_another_stream() {
     let (router, _, _, sender) = linked();
     let room = |name| StreamKey::Room(crate::id::RoomName::new(name).unwrap());
-    let send = Send {
+    let send = SendRequest {
         echo: false,
         ..message("m", Recipient::Stream(room("a")), Qos::AtLeastOnce)
     };

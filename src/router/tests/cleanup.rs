@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{later, session, starting_with};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
+use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendRequest};
 use crate::router::Router;
 use crate::util::lock::locked;
 
@@ -48,7 +48,7 @@ fn visit(router: &Router, number: usize) {
     for to in [StreamKey::from(&friend), StreamKey::Room(rooms[0].clone())] {
         router.send(
             &visitor,
-            &Send {
+            &SendRequest {
                 id: format!("{to:?}").into(),
                 to: Recipient::Stream(to),
                 body: "1",

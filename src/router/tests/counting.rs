@@ -12,7 +12,7 @@ use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Envelope, Reply as Said, Request};
 use crate::metrics::counters::Counters;
 use crate::metrics::histogram::{BOUNDS, Histogram};
-use crate::protocol::{Qos, Recipient, Send};
+use crate::protocol::{Qos, Recipient, SendRequest};
 use crate::ring::view::Member;
 use crate::ring::view::MemberState::{Alive, Down, Suspect};
 use crate::router::{PeerLink, Router};
@@ -26,8 +26,8 @@ pub(super) fn user_elsewhere(router: &Router) -> UserId {
     theirs.next().unwrap()
 }
 
-pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> Send<'_> {
-    Send {
+pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> SendRequest<'_> {
+    SendRequest {
         id: id.into(),
         to,
         body: "12345",

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{later, session, starting_with};
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
+use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendRequest};
 
 const MEMBERS: u64 = 500;
 const TURN_MAX: u64 = 100;
@@ -32,7 +32,7 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
     let handed = || router.counters.messages_out.get();
     for (id, qos) in [("m1", Qos::AtLeastOnce), ("m2", Qos::AtMostOnce)] {
         let before = handed();
-        let send = Send {
+        let send = SendRequest {
             id: id.into(),
             to: Recipient::Stream(StreamKey::Room(room.clone())),
             body: "1",

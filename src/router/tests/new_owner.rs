@@ -7,7 +7,7 @@ use super::{doubtful, doubtful_with, later, session, user_of, view, written};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{Answer, Question, Registration, Reply as Said, Request};
-use crate::protocol::{Join, JoinRoom, Qos, Recipient, Send};
+use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendRequest};
 use crate::router::Router;
 use crate::store::{Ballot, Position, Resume, StreamHistory};
 use crate::util::lock::locked;
@@ -106,7 +106,7 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
     let sender = session(&router, &UserId::new("sender").unwrap());
     sender.outbox().open(None);
     let send = |id: &str| {
-        let send = Send {
+        let send = SendRequest {
             id: id.into(),
             to: Recipient::Stream(StreamKey::from(&user)),
             body: "1",

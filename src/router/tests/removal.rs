@@ -11,7 +11,7 @@ use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::Answer;
 use crate::protocol::api::user::Removal;
-use crate::protocol::{Qos, Recipient, Send};
+use crate::protocol::{Qos, Recipient, SendRequest};
 use crate::router::state::removal::RemovalPart;
 use crate::router::state::replies::ReplyTo;
 use crate::runtime::clock::NodeClock;
@@ -42,7 +42,7 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
     let sender = session(&router, &spammer);
     for number in 0..INBOXES {
         let to = StreamKey::Inbox(UserId::new(&format!("u{number}")).unwrap());
-        let send = Send {
+        let send = SendRequest {
             id: number.to_string().into(),
             to: Recipient::Stream(to),
             body: "1",

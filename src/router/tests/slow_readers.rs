@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::{Hand, later, session, starting_with};
 use crate::id::{RoomName, UserId};
-use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, Send};
+use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, SendRequest};
 use crate::router::{Router, Session};
 use crate::store::Resume;
 use crate::websocket::frame;
@@ -81,7 +81,7 @@ impl Node {
     fn send(&self, count: usize, to: &Recipient, qos: Qos) -> Vec<Value> {
         let body = format!("\"{}\"", "x".repeat(BODY_BYTES));
         for id in 0..count {
-            let send = Send {
+            let send = SendRequest {
                 id: id.to_string().into(),
                 to: to.clone(),
                 body: &body,

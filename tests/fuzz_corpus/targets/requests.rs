@@ -2,7 +2,7 @@
 
 use ringpost::protocol::{
     PAGE_MESSAGES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Refusal, Reply, Request,
-    RequestLimits, Send, check_body, parse,
+    RequestLimits, SendRequest, check_body, parse,
 };
 use ringpost::websocket::frame;
 
@@ -53,7 +53,7 @@ fn check_request(request: &Request<'_>) {
 }
 
 /// Checks an accepted message of a client or backend.
-pub fn check_send(send: &Send<'_>) {
+pub fn check_send(send: &SendRequest<'_>) {
     let is_unnamed = send.id.is_empty() && send.qos == Qos::AtMostOnce;
     if !is_unnamed {
         check_id(&send.id);
