@@ -14,9 +14,8 @@ const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
 /// The protocol of Centrifugo's clients, which is also spoken in JSON. Fields with their default value are left out.
 const CENTRIFUGE: &str = ".ringpost.centrifuge";
 const JSON_TYPE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
-const JSON_FIELD: &str =
-    r#"#[serde(skip_serializing_if = "crate::frontend::centrifuge::json::is_default")]"#;
-const JSON_BYTES: &str = r#"#[serde(with = "crate::frontend::centrifuge::json")]"#;
+const JSON_FIELD: &str = r#"#[serde(skip_serializing_if = "super::json::is_default")]"#;
+const JSON_BYTES: &str = r#"#[serde(with = "super::json")]"#;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");

@@ -103,7 +103,7 @@ fn main() {
             let send = SendRequest {
                 id: "m1".into(),
                 to: Recipient::from(&user),
-                body: "1",
+                body: "1".into(),
                 qos: Qos::AtLeastOnce,
                 notify: false,
                 echo: true,

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::link::wire::{Requests, Wire as _};
-use ringpost::link::{Envelope, Request};
-use ringpost::protocol::{self, Message, Reply, RequestLimits};
+use ringpost::link::{Contents, Envelope, Request};
+use ringpost::protocol::{Outgoing, RequestLimits, Shared, TransientMessages, json};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
 use ringpost::websocket::frame::{Decoder, FrameLimits};
@@ -43,29 +43,17 @@ fn view() -> View {
     )
 }
 
-fn frame() -> Bytes {
-    let to = StreamKey::Inbox(UserId::new("user-123456").expect("a valid id"));
-    Reply::Message(Message {
-        position: None,
-        id: "0d7f9a62-5b0e-4f0a-9d50-8f1f6a2f5d11",
-        from: "user-654321",
-        to: Some(&to),
-        body: black_box(r#"{"text":"hello there, this is a message of usual size"}"#),
-        ts: 1_732_350_000_123,
-    })
-    .frame()
+fn message() -> Shared<TransientMessages> {
+    let [from, to] = ["user-654321", "user-123456"].map(|it| UserId::new(it).expect("a valid id"));
+    let mut message = TransientMessages::new(from, (&to).into(), 1_732_350_000_123);
+    let body = r#"{"text":"hello there, this is a message of usual size"}"#;
+    message.push("0d7f9a62-5b0e-4f0a-9d50-8f1f6a2f5d11", body);
+    Shared::new(message)
 }
 
 fn envelope() -> Envelope {
-    Envelope {
-        to: StreamKey::Inbox(UserId::new("user-123456").expect("a valid id")),
-        frames: frame(),
-        body_bytes: 55,
-        except: None,
-        hops: 1,
-        to_guests: false,
-        trace: None,
-    }
+    let to = StreamKey::Inbox(UserId::new("user-123456").expect("a valid id"));
+    Envelope::new(to, Contents::Messages(message()))
 }
 
 fn decide(c: &mut Criterion) {
@@ -79,7 +67,7 @@ fn decide(c: &mut Criterion) {
 
 fn client_side(c: &mut Criterion) {
     c.bench_function("parse a send", |b| {
-        b.iter(|| protocol::parse(black_box(REQUEST), &LIMITS).is_ok());
+        b.iter(|| json::parse(black_box(REQUEST), &LIMITS).is_ok());
     });
     let limits = FrameLimits {
         message_bytes_max: 65_536,
@@ -96,7 +84,9 @@ fn client_side(c: &mut Criterion) {
         });
     });
     c.bench_function("encode the frame for the recipient", |b| {
-        b.iter(self::frame);
+        // Nothing else has the message, so its encoding is not remembered.
+        let outgoing = Outgoing::Transient(message());
+        b.iter(|| json::encode(black_box(&outgoing)));
     });
 }
 

@@ -33,6 +33,7 @@ pub mod router;
 #[doc(hidden)]
 pub mod runtime;
 mod service;
+mod session;
 mod storage;
 
 // These modules are pure: time and random seeds are arguments, and effects are return values. See clippy.toml.

@@ -40,14 +40,18 @@ const LAYERS: &[&[&str]] = &[
 ];
 
 /// Folders in which no file imports itself by way of others.
-const WITHOUT_CIRCLES: &[&str] = &["cli", "router", "partition", "store"];
+const WITHOUT_CIRCLES: &[&str] = &[
+    "cli",
+    "frontend",
+    "protocol",
+    "router",
+    "session",
+    "partition",
+    "store",
+];
 
 /// Violations that are still to be removed. One that no longer occurs must leave this list.
-const EXCEPTIONS: &[&str] = &[
-    "frontend imports backend",
-    "frontend::pump imports backend",
-    "router has a circle",
-];
+const EXCEPTIONS: &[&str] = &["router has a circle"];
 
 /// The path of a module below the crate's root.
 type Module = Vec<String>;

@@ -68,7 +68,10 @@ impl Admin {
         Ok(match parse(&body, self.message_bytes_max)? {
             Order::One(item) => {
                 let (id, receipt) = self.send_one(item, trace).await;
-                json(reply::status(&receipt), receipt.json(id.as_deref()))
+                json(
+                    reply::status(&receipt),
+                    reply::receipt(id.as_deref(), &receipt),
+                )
             }
             Order::Many(items) => {
                 let sent = items.into_iter().map(|item| self.send_one(item, trace));

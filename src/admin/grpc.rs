@@ -285,7 +285,9 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         send: protocol::SendRequest {
             id: message.id.as_str().into(),
             to,
-            body: check_body(body).map_err(bad)?,
+            body: check_body(body)
+                .map_err(|error| bad(error.to_string()))?
+                .into(),
             qos,
             notify: message.notify,
             echo: true,
@@ -348,7 +350,7 @@ mod tests {
                 to: Some(api::target::To::User("bob".into())),
             }),
             id: "o1".into(),
-            body: Bytes::from_static(b"{ \"a\" : 1e400 }"),
+            body: Bytes::from_static(b"{ \"a\" : 1e400 }").into(),
             qos: 0,
             notify: false,
         }

@@ -35,7 +35,6 @@ use crate::metrics::gauges::Gauges;
 use crate::net::accept::accept_all;
 use crate::net::strangers::Strangers;
 use crate::net::tls::Socket;
-use crate::protocol::Object;
 use crate::protocol::api::route::{CLIENT_PATHS, check_query, messages_of, page_of, route};
 use crate::protocol::api::user::Removal;
 use crate::protocol::api::{Fault, bad, reply, room_name, user_id};
@@ -289,7 +288,7 @@ impl Admin {
                 let room = room_name(&name)?;
                 let (after, limit) = page_of(request.uri().query().unwrap_or_default())?;
                 let page = self.service.room(&room, after.as_ref(), limit).await?;
-                json(200, Object::empty().members(&room, &page).end())
+                json(200, reply::room(&room, &page))
             }
             _ => unreachable!("a path without an answer: {pattern}"),
         })
@@ -301,7 +300,7 @@ impl Admin {
         }
         let page = messages_of(request.uri().query().unwrap_or_default())?;
         let page = self.service.messages(&key, page).await?;
-        Ok(json(200, Object::empty().messages(&key, &page).end()))
+        Ok(json(200, reply::messages(&key, &page)))
     }
 
     async fn removed(&self, removal: Removal) -> Answer {

@@ -19,18 +19,17 @@ use crate::auth::access::{Answer, Answered, Answers, Lease, Question};
 use crate::config::Config;
 use crate::credentials::Trust;
 use crate::error::{ErrorCode, Refusal};
-use crate::handler::Body;
 use crate::id::UserId;
 use crate::metrics::counters::Counters;
+use crate::protocol::check_body;
 use crate::router::AccessCache;
 use crate::runtime::log_throttle::LogThrottle;
+use crate::session::{Backend, QUESTIONS_OF_USER_MAX};
 use crate::util::lock::locked;
 
 /// Most questions of a node at the backend at a time, and as many calls and renewals; more wait. A guess: enough for 6,000 a second at 10 ms each.
 const UNDER_WAY_MAX: usize = 64;
-/// Maximum number of these for one user, over all sessions, so that no user can block the others.
-pub(crate) const OF_USER_MAX: usize = 16;
-/// Number of groups of users that share a limit of [`OF_USER_MAX`], so that no state per user is needed.
+/// Number of groups of users that share a limit of [`QUESTIONS_OF_USER_MAX`], so that no state per user is needed.
 const GROUPS: u64 = 1024;
 /// Maximum wait of a question before it is sent, in multiples of `--access-timeout`.
 const WAIT_TIMEOUTS: u32 = 4;
@@ -89,31 +88,17 @@ impl AccessBackend {
             timeout: config.access.timeout,
             turns: Semaphore::new(UNDER_WAY_MAX),
             calls: Semaphore::new(UNDER_WAY_MAX),
-            of_users: (0..GROUPS).map(|_| Semaphore::new(OF_USER_MAX)).collect(),
+            of_users: (0..GROUPS)
+                .map(|_| Semaphore::new(QUESTIONS_OF_USER_MAX))
+                .collect(),
             renewals: Semaphore::new(UNDER_WAY_MAX),
-            renewals_of_users: (0..GROUPS).map(|_| Semaphore::new(OF_USER_MAX)).collect(),
+            renewals_of_users: (0..GROUPS)
+                .map(|_| Semaphore::new(QUESTIONS_OF_USER_MAX))
+                .collect(),
             hasher: RandomState::new(),
             idle: Mutex::default(),
             complaints: Mutex::default(),
         })
-    }
-
-    /// The maximum time from a question to its answer, including the wait for a turn.
-    pub fn patience(&self) -> Duration {
-        self.timeout * (WAIT_TIMEOUTS + 1)
-    }
-
-    /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
-    /// or gives no valid answer in time.
-    pub async fn ask(&self, question: &Question) -> Result<Lease, Refusal> {
-        let answered = async {
-            if let Some(cached) = self.cached(question, Instant::now().into()) {
-                return Ok(cached);
-            }
-            let _turn = self.client_turn(&question.user, &self.turns).await?;
-            self.answer(question).await
-        };
-        self.lease(question, answered.await)
     }
 
     /// Waits for a turn to renew a lease of this user. The wait has no limit: the lease ends on time anyway.
@@ -134,7 +119,7 @@ impl AccessBackend {
         fresh.map(|cached| self.lease(question, Ok(cached)))
     }
 
-    /// Like [`Self::ask`], but always asks the backend.
+    /// Like [`Backend::ask`], but always asks the backend.
     pub async fn renew(&self, question: &Question, _turn: Turn<'_>) -> Result<Lease, Refusal> {
         self.lease(question, self.answer(question).await)
     }
@@ -154,34 +139,6 @@ impl AccessBackend {
         })?;
         let lease = answered.lease(Instant::now().into());
         lease.ok_or_else(|| question.refused())
-    }
-
-    /// Passes a client's call on to the backend. Returns the result, a JSON value.
-    pub async fn call(&self, question: &Question) -> Result<Body, Refusal> {
-        let turn = self.client_turn(&question.user, &self.calls).await;
-        let _turn = turn.map_err(|reason| {
-            self.complain(&reason);
-            let message = "too many calls wait for the backend; this one was not sent";
-            Refusal::new(ErrorCode::Unreachable, message)
-        })?;
-        let answer = self.post(question, false).await;
-        let called = answer.and_then(|answer| {
-            let fields: HashMap<String, &RawValue> =
-                serde_json::from_slice(&answer).unwrap_or_default();
-            let error = fields.get("error").map_or("null", |error| error.get());
-            let error: Result<Option<String>, _> = serde_json::from_str(error);
-            let called = match (error, fields.get("result")) {
-                (Ok(Some(message)), _) => Some(Err(Refusal::new(ErrorCode::NotAllowed, message))),
-                (Ok(None), Some(result)) => Body::from_json_text(result.get()).ok().map(Ok),
-                _ => None,
-            };
-            called.ok_or(BackendError::InvalidResult)
-        });
-        called.unwrap_or_else(|reason| {
-            self.complain(&reason);
-            let message = "the backend gave no valid answer; it may have carried out the call";
-            Err(Refusal::new(ErrorCode::Unknown, message))
-        })
     }
 
     fn complain(&self, reason: &BackendError) {
@@ -255,6 +212,55 @@ impl AccessBackend {
             return Err(BackendError::Status(status));
         }
         Ok(body)
+    }
+}
+
+#[async_trait::async_trait]
+impl Backend for AccessBackend {
+    /// The maximum time from a question to its answer, including the wait for a turn.
+    fn patience(&self) -> Duration {
+        self.timeout * (WAIT_TIMEOUTS + 1)
+    }
+
+    /// Asks the backend, unless the answer is cached. Returns the lease for what it allows. Fails if the backend refuses,
+    /// or gives no valid answer in time.
+    async fn ask(&self, question: &Question) -> Result<Lease, Refusal> {
+        let answered = async {
+            if let Some(cached) = self.cached(question, Instant::now().into()) {
+                return Ok(cached);
+            }
+            let _turn = self.client_turn(&question.user, &self.turns).await?;
+            self.answer(question).await
+        };
+        self.lease(question, answered.await)
+    }
+
+    /// Passes a client's call on to the backend. Returns the result, a JSON value.
+    async fn call(&self, question: &Question) -> Result<Box<str>, Refusal> {
+        let turn = self.client_turn(&question.user, &self.calls).await;
+        let _turn = turn.map_err(|reason| {
+            self.complain(&reason);
+            let message = "too many calls wait for the backend; this one was not sent";
+            Refusal::new(ErrorCode::Unreachable, message)
+        })?;
+        let answer = self.post(question, false).await;
+        let called = answer.and_then(|answer| {
+            let fields: HashMap<String, &RawValue> =
+                serde_json::from_slice(&answer).unwrap_or_default();
+            let error = fields.get("error").map_or("null", |error| error.get());
+            let error: Result<Option<String>, _> = serde_json::from_str(error);
+            let called = match (error, fields.get("result")) {
+                (Ok(Some(message)), _) => Some(Err(Refusal::new(ErrorCode::NotAllowed, message))),
+                (Ok(None), Some(result)) => check_body(result.get()).ok().map(|it| Ok(it.into())),
+                _ => None,
+            };
+            called.ok_or(BackendError::InvalidResult)
+        });
+        called.unwrap_or_else(|reason| {
+            self.complain(&reason);
+            let message = "the backend gave no valid answer; it may have carried out the call";
+            Err(Refusal::new(ErrorCode::Unknown, message))
+        })
     }
 }
 

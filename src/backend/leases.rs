@@ -7,10 +7,11 @@ use futures_util::future::join;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::MissedTickBehavior;
 
-use super::access::{AccessBackend, OF_USER_MAX};
+use super::access::AccessBackend;
 use crate::auth::access::{Lease, Leased};
 use crate::router::{Router, Session, TICK};
 use crate::runtime::tasks::Tasks;
+use crate::session::QUESTIONS_OF_USER_MAX;
 
 /// Checks the sessions that are due, until the node stops. It never waits for the backend: renewals have their own
 /// tasks. A lease has one question at a time, but the question about a lease that has ended still waits for its turn.
@@ -57,7 +58,9 @@ async fn renew_all(
         renew_one(router, backend, session, &leased, &lease).await;
     };
     let leases = stream::iter(leases);
-    leases.for_each_concurrent(OF_USER_MAX, renew).await;
+    leases
+        .for_each_concurrent(QUESTIONS_OF_USER_MAX, renew)
+        .await;
 }
 
 async fn renew_one(

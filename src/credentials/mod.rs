@@ -19,6 +19,7 @@ use crate::auth::access::{Access, Rules};
 use crate::auth::login::Keyring;
 use crate::config::{Config, ConfigError, UserTrust};
 use crate::net::tls::RootCertificates;
+use crate::session::KeySource;
 
 /// All that a node reads from files to authenticate others and itself.
 pub(crate) struct Trust {
@@ -137,4 +138,10 @@ fn roots(config: &Config, files: &mut Files) -> Loaded<RootCertificates> {
         None => Ok(RootCertificates::system()),
         Some(file) => file.parse(RootCertificates::from_pem),
     })
+}
+
+impl KeySource for Reloaded<Keyring> {
+    fn keys(&self) -> Arc<Keyring> {
+        self.load_full()
+    }
 }

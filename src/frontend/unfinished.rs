@@ -1,12 +1,18 @@
 //! Memory for unfinished requests of clients that are not authenticated yet.
 //!
-//! In Centrifugo's protocol the token or the session is inside the first message or the body, so the node has to read
+//! In some protocols the token or the session is inside the first message or the body, so the node has to read
 //! that first. Small ones are free. Larger ones share a budget while the node waits for their rest.
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::body::{Body as _, Incoming};
+use tokio::time::timeout;
 
 use super::admitted::Admitted;
 use crate::net::strangers::{Reservation, Strangers};
 use crate::util::lock::locked;
 use crate::websocket::frame::FrameLimits;
+use crate::websocket::handshake::Rejection;
 
 /// Bytes that each connection may hold outside the budget. Usual tokens and commands are smaller.
 const FREE_BYTES: usize = 4096;
@@ -31,6 +37,7 @@ pub(super) struct Unfinished<'a> {
 }
 
 impl<'a> Unfinished<'a> {
+    /// Begins to count a request of this client.
     pub fn new(client: &'a Admitted) -> Self {
         let reservation = None;
         Self {
@@ -56,4 +63,27 @@ impl<'a> Unfinished<'a> {
         }
         next
     }
+}
+
+/// Reads a body that is not much larger than a message may be. JSON text in JSON text takes up to twice the space.
+pub(super) async fn read_body(client: &Admitted, mut body: Incoming) -> Result<Bytes, Rejection> {
+    let bytes_max = 2 * client.server.frames.message_bytes_max;
+    let reading = async {
+        let (mut read, mut unfinished) = (Vec::new(), Unfinished::new(client));
+        while !body.is_end_stream() {
+            let next = unfinished.wait(read.capacity(), body.frame()).await;
+            let Some(frame) = next.ok_or_else(|| Rejection::new(429, EVICTED))? else {
+                break;
+            };
+            let frame = frame.map_err(|_| Rejection::new(400, "the request has broken off"))?;
+            let data = frame.into_data().unwrap_or_default();
+            if read.len() + data.len() > bytes_max {
+                return Err(Rejection::new(413, format!("more than {bytes_max} bytes")));
+            }
+            read.extend_from_slice(&data);
+        }
+        Ok(read.into())
+    };
+    let read = timeout(client.server.config.limits.handshake_timeout, reading).await;
+    read.map_err(|_| Rejection::new(408, "the request did not arrive in time"))?
 }

@@ -110,7 +110,7 @@ impl Handle {
         let send = SendRequest {
             id: id.into(),
             to,
-            body: body.as_str(),
+            body: body.as_str().into(),
             qos,
             notify: options.notify,
             echo: true,

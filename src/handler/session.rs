@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex};
 
 use hyper::http::Extensions;
 
+use super::handle::Handle;
 use super::handle::new_id;
-use super::{Body, Handle, Message};
+use super::verdict::Body;
 pub use crate::auth::login::Claims;
 use crate::error::{CloseCode, ErrorCode};
 use crate::id::{RoomName, SessionId, UserId};
+use crate::protocol::{Close, Outgoing, RawMessage as Message};
 use crate::router;
 use crate::util::lock::locked_ignoring_poison;
-use crate::websocket::frame;
 
 /// A client's connection, the common part of [`Session`] and [`RawSession`]. Clones share the connection. After its end
 /// a connection can be kept, but does nothing.
@@ -98,7 +99,7 @@ impl Connection {
     }
 
     fn close_as(&self, code: u16, reason: &str) -> bool {
-        let first = self.0.session.outbox().close(None, code, reason);
+        let first = self.0.session.outbox().close(Close::new(code, reason));
         self.0.closed.fetch_or(first, Ordering::Relaxed);
         first
     }
@@ -169,11 +170,7 @@ pub struct RawSession(pub(crate) Connection);
 impl RawSession {
     /// Queues a message for the client. Returns false if the session is closing, as if the client does not read (4413).
     pub fn send(&self, message: &Message) -> bool {
-        let frame = match message {
-            Message::Text(text) => frame::text(text),
-            Message::Binary(bytes) => frame::binary(bytes),
-        };
-        self.0.0.session.push(frame)
+        self.0.0.session.push(Outgoing::Raw(message.clone()))
     }
 }
 

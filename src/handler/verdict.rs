@@ -36,13 +36,18 @@ impl Body {
     /// [`InvalidBody`] if the text is not JSON, is nested more than 126 deep, has a number of more than 1,000 digits,
     /// or a field name of more than 50,000 bytes.
     pub fn from_json_text(text: &str) -> Result<Self, InvalidBody> {
-        let text = check_body(text).map_err(InvalidBody)?;
+        let text = check_body(text).map_err(|error| InvalidBody(error.to_string()))?;
         Ok(Self(text.trim_ascii().into()))
     }
 
     /// Wraps the body of a request, which is checked already.
     pub(crate) fn checked(text: &str) -> Self {
         Self(text.into())
+    }
+
+    /// Returns the JSON text without a copy.
+    pub(crate) fn into_text(self) -> Box<str> {
+        self.0
     }
 
     /// The JSON text.
@@ -95,7 +100,7 @@ impl Incoming {
         Self {
             id: Box::from(&*send.id),
             to: send.to.clone(),
-            body: Body::checked(send.body),
+            body: Body::checked(&send.body),
             qos: send.qos,
         }
     }

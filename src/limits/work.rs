@@ -45,13 +45,15 @@ pub fn of_request(request: &Request<'_>) -> u32 {
         Request::Ack { .. } => FRAME,
         Request::Ping { .. } => PING,
         Request::Leave { .. } => ROOM,
-        Request::Join(join) => times(join.rooms.len(), ROOM),
+        Request::Join(join) | Request::JoinClaimed(join) => times(join.rooms.len(), ROOM),
+        Request::JoinWithToken { .. } => PAGE + ROOM,
         Request::Presence {
             users, subscribe, ..
         } => times(users.len(), USER + subscribe.map_or(0, |_| ROOM)),
         Request::RoomPresence { .. }
         | Request::History { .. }
         | Request::Call(_)
+        | Request::RenewRoomToken { .. }
         | Request::Auth { .. } => PAGE,
     }
 }

@@ -1,18 +1,16 @@
 //! What nodes ask of each other, and what they answer. [`super::wire`] converts these types to and from protobuf.
 
-use bytes::Bytes;
-
 use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::partition::ReplicaMessage;
 use crate::protocol::Page;
 use crate::protocol::api::user::{Removal, UserReport};
 use crate::protocol::room::RosterPage;
+use crate::protocol::{RequestId, Shared, TransientMessages};
 use crate::ring::view::Member;
 use crate::ring::{Digest, PartitionId};
 use crate::store::{Eviction, Message, MessageKey, Offset, Position, Resume, StreamHistory};
 use crate::util::trace::TraceContext;
-use crate::websocket::frame;
 
 /// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
 pub const HOPS_MAX: u8 = 4;
@@ -37,10 +35,7 @@ impl From<&Member> for PeerId {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
     pub to: StreamKey,
-    /// The WebSocket frames for the sessions, one behind the other. The sender's node makes them; others pass them on.
-    pub frames: Bytes,
-    /// Size of the messages' bodies. A notice has 0.
-    pub body_bytes: usize,
+    pub payload: Contents,
     /// The sender's session, if it does not want its own message.
     pub except: Option<SessionId>,
     /// Number of steps between nodes so far, at most [`HOPS_MAX`].
@@ -50,11 +45,50 @@ pub struct Envelope {
     pub trace: Option<Box<Traced>>,
 }
 
+/// What an [`Envelope`] carries.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Contents {
+    /// At least one message. Their recipient is that of the envelope.
+    Messages(Shared<TransientMessages>),
+    /// The notice that `user` has acknowledged the message `id` of the envelope's recipient.
+    Delivered { id: RequestId, user: UserId },
+}
+
 impl Envelope {
+    /// Creates an envelope at the start of its way, for all sessions of a stream.
+    pub fn new(to: StreamKey, payload: Contents) -> Self {
+        Self {
+            to,
+            payload,
+            except: None,
+            hops: 0,
+            to_guests: false,
+            trace: None,
+        }
+    }
+
     /// Returns the number of messages. A notice has 0.
     pub fn messages(&self) -> u64 {
-        let frames = Some(&self.frames).filter(|_| self.body_bytes > 0);
-        frames.map_or(0, |frames| frame::each(frames).count() as u64)
+        match &self.payload {
+            Contents::Messages(messages) => messages.count(),
+            Contents::Delivered { .. } => 0,
+        }
+    }
+
+    /// Returns the size of the messages' bodies, in bytes. A notice has 0.
+    pub fn body_bytes(&self) -> usize {
+        match &self.payload {
+            Contents::Messages(messages) => messages.body_bytes(),
+            Contents::Delivered { .. } => 0,
+        }
+    }
+
+    /// Returns what the payload counts against the bounds of queues, in bytes.
+    pub fn size(&self) -> usize {
+        match &self.payload {
+            Contents::Messages(messages) => messages.size(),
+            Contents::Delivered { id, user } => id.len() + user.as_str().len(),
+        }
     }
 }
 
@@ -189,10 +223,7 @@ pub enum Request {
         who: Option<(UserId, bool)>,
     },
     /// Delivers a message to all sessions of the receiver. Gets no reply.
-    Broadcast {
-        frame: Bytes,
-        body_bytes: usize,
-    },
+    Broadcast(Shared<TransientMessages>),
     /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no reply.
     Replace(UserId, SessionId),
     Remove {
@@ -226,8 +257,8 @@ impl Request {
         const NAME: usize = 32;
         let size = |message: &Message| FIXED + message.size();
         let content = match self {
-            Self::Envelope(envelope) => envelope.frames.len(),
-            Self::Broadcast { frame, .. } => frame.len(),
+            Self::Envelope(envelope) => envelope.size(),
+            Self::Broadcast(messages) => messages.size(),
             Self::Append(append) => append.messages.iter().map(size).sum(),
             Self::Command(_, command) => command.len(),
             Self::Replica(_, message) => message.size(),

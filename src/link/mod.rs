@@ -23,8 +23,8 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use self::messages::{
-    Answer, Append, Delivery, Envelope, HOPS_MAX, PeerId, Question, Registration, Reply, Request,
-    Standing, Traced,
+    Answer, Append, Contents, Delivery, Envelope, HOPS_MAX, PeerId, Question, Registration, Reply,
+    Request, Standing, Traced,
 };
 pub(crate) use self::send_queue::SendQueues;
 pub use self::send_queue::{Item, Source, Ticket};
@@ -259,8 +259,6 @@ impl<T> Link<T> {
 mod tests {
     use std::time::Duration;
 
-    use bytes::Bytes;
-
     use super::*;
     use crate::id::{StreamKey, UserId};
 
@@ -270,15 +268,12 @@ mod tests {
 
     fn message() -> Request {
         let user = UserId::new("u").unwrap();
-        Request::Envelope(Envelope {
-            to: StreamKey::from(&user),
-            frames: Bytes::from_static(b"1"),
-            body_bytes: 1,
-            except: None,
-            hops: 0,
-            to_guests: false,
-            trace: None,
-        })
+        // The smallest envelope: it counts in the window like any other.
+        let payload = Contents::Delivered {
+            id: "m".into(),
+            user: user.clone(),
+        };
+        Request::Envelope(Envelope::new(StreamKey::from(&user), payload))
     }
 
     fn link_with(count: usize, now: Instant) -> Link<usize> {

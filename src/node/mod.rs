@@ -39,8 +39,6 @@ use crate::events::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::Generation;
 use crate::limits::admission::Admission;
-use crate::limits::rate::Rate;
-use crate::limits::work;
 use crate::link::wire::GossipCodec;
 use crate::membership::{Identity, Input, Membership};
 use crate::metrics::gauges::Gauges;
@@ -51,6 +49,7 @@ use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, Readiness};
+use crate::session::{CommandRelay, SessionContext};
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::{frontend, storage};
@@ -164,7 +163,9 @@ impl Node {
         let counters = Arc::clone(router.counters());
         let webhooks = Webhooks::new(&config, generation, &trust, &counters, &gauges).map(Arc::new);
         let backend = AccessBackend::new(&config, &trust, &counters).map(Arc::new);
+        let relay = Arc::new(CommandRelay::new(config.limits.peer_queue_bytes_max));
         let router = router.with_hooks(Hooks {
+            commands: Some(Arc::clone(&relay) as _),
             events: webhooks.clone().map(|it| it as _),
             access_cache: backend.clone().map(|it| it as _),
         });
@@ -174,7 +175,12 @@ impl Node {
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
             router.join();
         }
-        let gate = Arc::new(Gate::new(&config, trust.peers, Arc::clone(&router)));
+        let gate = Arc::new(Gate::new(
+            &config,
+            trust.peers,
+            Arc::clone(&router),
+            relay.key(),
+        ));
         let readiness = Arc::new(Readiness::new(Arc::clone(&router)));
         let driver = Driver::new(
             membership,
@@ -224,6 +230,10 @@ impl Node {
         };
         tasks.spawn_essential("admin listener", Arc::new(admin).run(operators));
         let limits = &config.limits;
+        let (keys, backend) = (
+            trust.tokens.clone().map(|it| it as _),
+            backend.map(|it| it as _),
+        );
         let server = frontend::Server {
             router: Arc::clone(router),
             readiness: Arc::clone(&node.readiness),
@@ -234,7 +244,8 @@ impl Node {
                 fragments_max: limits.fragments_max,
             },
             tokens: trust.tokens,
-            access_backend: backend,
+            sessions: SessionContext::new(Arc::clone(router), Arc::clone(&config), keys, backend),
+            relay,
             allowed_origins: prepared.allowed_origins,
             compressor: Compressor::default(),
             foreign_pages: Mutex::default(),
@@ -244,8 +255,6 @@ impl Node {
             refusals: Mutex::default(),
             proxy_headers: Mutex::default(),
             said_nameless: Once::new(),
-            message_rate: Rate::new(limits.message_rate, limits.message_burst),
-            work_rate: work::rate(limits.message_rate, config.room.per_session_max),
             tls: trust.tls,
             started: Instant::now(),
             tasks: tasks.clone(),

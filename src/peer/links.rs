@@ -28,7 +28,7 @@ use crate::link::wire::proto::links_client::LinksClient;
 use crate::link::wire::proto::{Caller, ReplyBatch, RequestBatch};
 use crate::link::wire::{Replies, Requests, Wire};
 use crate::link::{Answer, PeerId, Reply};
-use crate::router::{PeerLink, ReplyQueue, SessionSigner, Topology};
+use crate::router::{PeerLink, ReplyQueue, Topology};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::runtime::tasks::Tasks;
 use crate::util::backoff::Backoff;
@@ -149,7 +149,7 @@ impl Carrier {
             let _ = self.link.ticket_key.set(TicketKey(key));
         }
         if let Some(key) = key(SESSION_KEY) {
-            let _ = self.link.session_signer.set(SessionSigner(key));
+            let _ = self.link.session_key.set(key);
         }
         Ok(replies)
     }
@@ -248,8 +248,7 @@ pub(super) fn answer(
     if let Some(key) = gate.router.redirects().ticket_key() {
         insert(answer.metadata_mut(), TICKET_KEY, &key.0);
     }
-    let signer = &gate.router.session_signer;
-    insert(answer.metadata_mut(), SESSION_KEY, &signer.0);
+    insert(answer.metadata_mut(), SESSION_KEY, &gate.session_key);
     answer
 }
 

@@ -60,6 +60,8 @@ pub(crate) struct Gate {
     tls: Option<Arc<PeerTls>>,
     networks: Vec<IpNet>,
     router: Arc<Router>,
+    /// The key with which other nodes verify the names of this node's sessions.
+    session_key: [u8; 32],
     newest: Newest,
     refused: Mutex<LogThrottle>,
     failed: Mutex<LogThrottle>,
@@ -68,12 +70,18 @@ pub(crate) struct Gate {
 
 impl Gate {
     /// Without `tls` peers are not authenticated; without `networks` any address is allowed.
-    pub fn new(config: &Config, tls: Option<Arc<PeerTls>>, router: Arc<Router>) -> Self {
+    pub fn new(
+        config: &Config,
+        tls: Option<Arc<PeerTls>>,
+        router: Arc<Router>,
+        session_key: [u8; 32],
+    ) -> Self {
         Self {
             cluster: config.cluster.clone(),
             tls,
             networks: config.peer_networks(),
             router,
+            session_key,
             newest: Newest::default(),
             refused: Mutex::default(),
             failed: Mutex::default(),

@@ -3,6 +3,9 @@
 //! A recipient that cannot parse a stored message never acknowledges it, and gets it first on every connection.
 
 use memchr::memchr2;
+use serde_json::value::RawValue;
+
+use crate::error::{ErrorCode, Refusal};
 
 /// Maximum nesting of arrays and objects in a body. `serde_json` reads 127 levels with the message around the body.
 pub const BODY_DEPTH_MAX: usize = 126;
@@ -11,8 +14,33 @@ const NUMBER_DIGITS_MAX: usize = 1000;
 /// Maximum length of a field's name as it is written, in bytes. Jackson refuses more.
 const NAME_BYTES_MAX: usize = 50_000;
 
-/// Checks a valid JSON value against the limits. An error is an explanation for humans.
-pub fn within_limits(body: &str) -> Result<&str, String> {
+/// Why a text cannot be a body. The same text is always refused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum BodyError {
+    #[error("the body is not JSON")]
+    NotJson,
+    #[error("the body has a number of more than {NUMBER_DIGITS_MAX} digits")]
+    LongNumber,
+    #[error("the body is nested deeper than {BODY_DEPTH_MAX} levels")]
+    TooDeep,
+    #[error("the body has a field name of more than {NAME_BYTES_MAX} bytes")]
+    LongName,
+}
+
+impl From<BodyError> for Refusal {
+    fn from(error: BodyError) -> Self {
+        Self::new(ErrorCode::BadRequest, error.to_string())
+    }
+}
+
+/// Checks that a text is one JSON value that common libraries can parse. Returns it without the white space around it.
+pub fn check_body(body: &str) -> Result<&str, BodyError> {
+    let value: &RawValue = serde_json::from_str(body).map_err(|_| BodyError::NotJson)?;
+    within_limits(value.get())
+}
+
+/// Checks a valid JSON value against the limits.
+pub(super) fn within_limits(body: &str) -> Result<&str, BodyError> {
     // Each level has two brackets, so a short body need not be searched.
     if body.len() <= 2 * BODY_DEPTH_MAX {
         return Ok(body);
@@ -21,30 +49,18 @@ pub fn within_limits(body: &str) -> Result<&str, String> {
     while let Some((&byte, after)) = rest.split_first() {
         rest = after;
         match byte {
-            b'0'..=b'9' if digits == NUMBER_DIGITS_MAX => {
-                return Err(format!(
-                    "the body has a number of more than {NUMBER_DIGITS_MAX} digits"
-                ));
-            }
+            b'0'..=b'9' if digits == NUMBER_DIGITS_MAX => return Err(BodyError::LongNumber),
             b'0'..=b'9' => digits += 1,
             // Between two numbers there is always a comma.
             b',' => digits = 0,
-            b'[' | b'{' if depth == BODY_DEPTH_MAX => {
-                return Err(format!(
-                    "the body is nested deeper than {BODY_DEPTH_MAX} levels"
-                ));
-            }
+            b'[' | b'{' if depth == BODY_DEPTH_MAX => return Err(BodyError::TooDeep),
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),
             b'"' => {
                 string_bytes = string_length(rest);
                 rest = rest.get(string_bytes + 1..).unwrap_or_default();
             }
-            b':' if string_bytes > NAME_BYTES_MAX => {
-                return Err(format!(
-                    "the body has a field name of more than {NAME_BYTES_MAX} bytes"
-                ));
-            }
+            b':' if string_bytes > NAME_BYTES_MAX => return Err(BodyError::LongName),
             _ => {}
         }
     }

@@ -1,14 +1,14 @@
-//! The bytes that wait in a session's outbox, by the kind of their frames.
+//! The bytes that wait in a session's outbox, by their kind.
 //!
-//! Frames are written in the order in which they were queued. But each kind has a limit of its own, so a flood of one
+//! Entries are written in the order in which they were queued. But each kind has a limit of its own, so a flood of one
 //! kind never takes the space of another.
 
 use std::collections::VecDeque;
 
-/// The kind of a frame, which decides what happens when too many bytes of that kind wait.
+/// The kind of an entry, which decides what happens when too many bytes of that kind wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FrameKind {
-    /// An answer to the client, or a frame of the program. At the limit the session is closed.
+pub enum Kind {
+    /// An answer to the client, or a message of the program. At the limit the session is closed.
     Reply,
     /// Stored messages, or a page. Always queued: their sources wait while the outbox is full.
     Paced,
@@ -23,20 +23,20 @@ pub enum FrameKind {
 /// The kinds of the bytes in an outbox. It exists only while a client lags behind.
 #[derive(Debug, Default)]
 pub struct Backlog {
-    /// Consecutive bytes of one kind, the oldest first. There is at most one entry for each frame.
-    runs: VecDeque<(FrameKind, usize)>,
+    /// Consecutive bytes of one kind, the oldest first. There is at most one run for each entry.
+    runs: VecDeque<(Kind, usize)>,
     /// The sum of the runs of each kind.
-    bytes: [usize; FrameKind::EventGap as usize + 1],
-    /// Frames were dropped or held back, because there was no space.
+    bytes: [usize; Kind::EventGap as usize + 1],
+    /// Entries were dropped or held back, because there was no space.
     pub is_overrun: bool,
 }
 
 impl Backlog {
-    pub fn bytes(&self, kind: FrameKind) -> usize {
+    pub fn bytes(&self, kind: Kind) -> usize {
         self.bytes[kind as usize]
     }
 
-    pub fn push_back(&mut self, kind: FrameKind, bytes: usize) {
+    pub fn push_back(&mut self, kind: Kind, bytes: usize) {
         self.bytes[kind as usize] += bytes;
         match self.runs.back_mut() {
             Some((last, run)) if *last == kind => *run += bytes,
@@ -44,7 +44,7 @@ impl Backlog {
         }
     }
 
-    pub fn push_front(&mut self, kind: FrameKind, bytes: usize) {
+    pub fn push_front(&mut self, kind: Kind, bytes: usize) {
         self.bytes[kind as usize] += bytes;
         self.runs.push_front((kind, bytes));
     }

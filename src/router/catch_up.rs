@@ -11,7 +11,6 @@ use std::time::Duration;
 use std::vec;
 
 use super::config::FEED_BYTES;
-use super::fan_out::told;
 use super::session::Session;
 use super::state::Router;
 use super::state::catch_ups::TICK_WORK;
@@ -20,12 +19,13 @@ use super::state::origin::{Origin, SentFetch};
 use super::state::room_turns::RoomTurns;
 use super::state::shard::{LocalRooms, Shard};
 use crate::error::ErrorCode;
+use crate::error::Refusal;
 use crate::id::{RoomName, SessionId, Shown, StreamKey};
 use crate::limits::work;
 use crate::link::{Answer, Question, Request};
 use crate::partition::Context;
-use crate::protocol::Reply;
 use crate::protocol::room::PAGE_BYTES;
+use crate::protocol::{Event, Outgoing, Shared, StoredMessages};
 use crate::store::{Position, StreamHistory};
 use crate::subscriptions::rooms::{Fetch, JOINING_PAGES_MAX, PAGES_MAX, Purpose, Room};
 use crate::util::lock::locked;
@@ -161,9 +161,10 @@ impl Router {
         let epoch = page.upto.epoch;
         for (offset, message) in page.messages {
             if !session.is_muted(&key, message.from(), message.id()) {
-                let reply = told(&key, &message, Some(Position { epoch, offset }));
-                let taken = session.push_paced(&reply.frame());
-                (self.counters).handed(u64::from(taken), 1, message.body_len());
+                let bytes = message.body_len();
+                let stored = StoredMessages::one(&key, Position { epoch, offset }, message);
+                let taken = session.push_paced(Outgoing::Stored(Shared::new(stored)));
+                (self.counters).handed(u64::from(taken), 1, bytes);
             }
         }
         true
@@ -177,14 +178,13 @@ impl Router {
     }
 
     fn tell_gap<'a>(&self, room: &RoomName, members: impl IntoIterator<Item = &'a Arc<Session>>) {
-        let error = Reply::RoomError {
-            room,
-            code: ErrorCode::Unknown,
-            message: &format!("messages of the room {room} may be missing"),
-        };
-        let frame = error.frame();
+        let message = format!("messages of the room {room} may be missing");
+        let error = Outgoing::from(Event::RoomError {
+            room: room.clone(),
+            refusal: Refusal::new(ErrorCode::Unknown, message),
+        });
         for session in members {
-            session.pass_on(&frame);
+            session.push(error.clone());
         }
         self.counters.room_gaps.add();
         if let Some(count) = locked(&self.gap_warnings).allow() {
@@ -222,7 +222,7 @@ impl Router {
             session.is_inbox_next.store(true, Ordering::Relaxed);
         } else if is_full {
             // If the outbox has drained meanwhile, the next tick goes on.
-            session.hungry.store(true, Ordering::Relaxed);
+            session.delivery_paused.store(true, Ordering::Relaxed);
         } else if has_space {
             let mut all = locked(&self.catch_ups);
             if all.queued.insert(session.id()) {

@@ -15,7 +15,8 @@ use crate::id::{NodeId, SessionId, StreamKey};
 use crate::limits::work;
 use crate::link::{Delivery, Request};
 use crate::partition::Context;
-use crate::protocol;
+use crate::protocol::{Outgoing, Shared, StoredMessage, StoredMessages};
+use crate::store::Message;
 use crate::store::{Position, Resume};
 use crate::subscriptions::directory::Progress;
 use crate::subscriptions::rooms::Content;
@@ -118,21 +119,28 @@ impl Router {
         let new = new.filter(|(offset, _)| *offset > at.offset);
         let new = new.map(|&(offset, ref message)| (message, Position { epoch, offset }));
         if let Some(session) = session {
-            let new = new.map(|(message, at)| protocol::Message::of(key, message, Some(at)));
-            let mut frames = Vec::with_capacity(new.clone().map(|it| it.frame_bytes()).sum());
-            let (mut count, mut bytes, mut replayed) = (0, 0, 0);
-            for message in new {
-                message.append_frame(&mut frames);
-                replayed += usize::from(message.ts < reader.since_ms);
-                (count, bytes) = (count + 1, bytes + message.body.len());
-            }
-            frames.shrink_to_fit();
+            let stored = |(message, position): (&Message, _)| StoredMessage {
+                position,
+                message: message.clone(),
+            };
+            let messages: Vec<_> = new.map(stored).collect();
+            let each = messages.iter().map(|it| &it.message);
+            let (count, bytes) = (
+                messages.len() as u64,
+                each.clone().map(Message::body_len).sum(),
+            );
+            let replayed = each.filter(|it| it.ts_ms < reader.since_ms).count();
             if replayed > 0 {
                 // The user has asked for these by connecting. New messages count for their senders.
                 self.user_work
                     .charge(&session, work::of_stored(replayed, bytes));
             }
-            let taken = count > 0 && session.push_paced(&frames.into());
+            let stream = key.clone();
+            let taken = count > 0
+                && session.push_paced(Outgoing::Stored(Shared::new(StoredMessages {
+                    stream,
+                    messages,
+                })));
             (self.counters).handed(u64::from(taken), count, bytes);
         } else {
             members_moved(&mut shard.rooms, key, Resume::After(at), delivery.position);
@@ -196,7 +204,7 @@ fn is_full(session: &Session) -> bool {
     if outbox.bytes() <= FEED_BYTES / 2 || session.is_inbox_next.swap(false, Ordering::Relaxed) {
         return false;
     }
-    session.hungry.store(true, Ordering::Relaxed);
+    session.delivery_paused.store(true, Ordering::Relaxed);
     // The writer may have emptied the outbox before the flag was set, and would not call `feed_session`. So check again.
-    outbox.bytes() > FEED_BYTES / 2 || !session.take_hungry()
+    outbox.bytes() > FEED_BYTES / 2 || !session.take_delivery_paused()
 }

@@ -17,14 +17,14 @@ impl Router {
     /// Emits `connected`. The caller holds the lock of the user's shard, so `disconnected` comes later.
     pub(super) fn emit_connected(&self, session: &Session) {
         if !session.is_gone() {
-            session.told.store(true, Ordering::Relaxed);
+            session.event_sent.store(true, Ordering::Relaxed);
             self.emit(session.user(), Payload::Connected(session.id()));
         }
     }
 
     /// Emits `disconnected`, if there was a `connected`. The session is no longer in its shard.
     pub(super) fn emit_disconnected(&self, session: &Session) {
-        if session.told.load(Ordering::Relaxed) {
+        if session.event_sent.load(Ordering::Relaxed) {
             self.emit(session.user(), Payload::Disconnected(session.id()));
         }
     }

@@ -4,7 +4,8 @@
 
 use std::sync::Arc;
 
-use super::session::{Queued, Session};
+use super::outbox::Queued;
+use super::session::Session;
 use super::state::Router;
 use super::state::join::Ticket;
 use super::state::senders::TransientSender;
@@ -12,8 +13,7 @@ use super::state::shard::{LocalRoom, LocalRooms, room_at};
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::link::Envelope;
-use crate::protocol::{self, Reply};
-use crate::store::{Message, Position};
+use crate::protocol::{Outgoing, Shared, StoredMessages};
 use crate::subscriptions::rooms::{Content, Posted};
 
 impl Router {
@@ -52,8 +52,8 @@ impl Router {
             let messages = envelope.messages();
             // Members that still catch up get nothing from the queue.
             for session in room.behind(Ticket::let_in) {
-                let taken = self.offer_to_member(session, envelope, messages);
-                (self.counters).handed(taken.into(), messages, envelope.body_bytes);
+                let taken = self.offer_to_member(session, envelope);
+                (self.counters).handed(taken.into(), messages, envelope.body_bytes());
             }
             let content = Content::Unkept(envelope.clone(), messages);
             room.post(content, None, sender.take().map(Box::new));
@@ -61,10 +61,10 @@ impl Router {
         true
     }
 
-    /// Gives the `messages` of an envelope to a member, unless it has sent them or reads too slowly. Returns whether it did.
-    fn offer_to_member(&self, session: &Session, envelope: &Envelope, messages: u64) -> bool {
+    /// Gives the messages of an envelope to a member, unless it has sent them or reads too slowly. Returns whether it did.
+    fn offer_to_member(&self, session: &Session, envelope: &Envelope) -> bool {
         envelope.except != Some(session.id())
-            && session.offer_enveloped(&envelope.frames, messages, &self.counters) == Queued::Yes
+            && session.offer_payload(&envelope.payload, &self.counters) == Queued::Yes
     }
 
     pub(super) fn fan_out(&self, rooms: &mut LocalRooms, key: &StreamKey) {
@@ -74,18 +74,19 @@ impl Router {
         let (mut taken, mut bytes) = (0, 0);
         let give = |session: &Arc<Session>, posted: &mut Posted<_>| {
             let (is_taken, messages, body_bytes) = match &mut posted.content {
-                Content::Kept(message, encoded) => (
-                    !session.is_muted(key, message.from(), message.id())
-                        && session.push_paced(
-                            encoded.get_or_insert_with(|| told(key, message, posted.at).frame()),
-                        ),
-                    1,
-                    message.body_len(),
-                ),
+                Content::Kept(message, shared) => {
+                    let shared = shared.get_or_insert_with(|| {
+                        let position = posted.at.expect("a stored message has a position");
+                        Shared::new(StoredMessages::one(key, position, message.clone()))
+                    });
+                    let is_taken = !session.is_muted(key, message.from(), message.id())
+                        && session.push_paced(Outgoing::Stored(shared.clone()));
+                    (is_taken, 1, message.body_len())
+                }
                 Content::Unkept(it, messages) => (
-                    self.offer_to_member(session, it, *messages),
+                    self.offer_to_member(session, it),
                     *messages,
-                    it.body_bytes,
+                    it.body_bytes(),
                 ),
             };
             if is_taken {
@@ -106,9 +107,4 @@ impl Router {
             self.fan_out_queue.push(key.clone());
         }
     }
-}
-
-/// Returns the client's frame for a message. `at` is the position of a stored message.
-pub(super) fn told<'a>(to: &'a StreamKey, message: &'a Message, at: Option<Position>) -> Reply<'a> {
-    Reply::Message(protocol::Message::of(to, message, at))
 }

@@ -177,8 +177,11 @@ impl Router {
             Request::Presence { key, count, who } => self.with_shard(&key, |shard, ctx, _| {
                 self.take_presence(shard, ctx, (&key, count), who.as_ref());
             }),
-            Request::Command(key, command) => outcome = self.command_here(&key, command.into()),
-            Request::Broadcast { frame, body_bytes } => self.take_broadcast(&frame, body_bytes),
+            Request::Command(key, command) => {
+                let sink = self.hooks.commands.as_ref();
+                outcome = sink.map_or(Outcome::Offline, |it| it.deliver(&key, command.into()));
+            }
+            Request::Broadcast(messages) => self.take_broadcast(&messages),
             Request::Ask(question) => (outcome, answer) = self.answer(question),
             Request::Replace(user, session) => {
                 let inbox = StreamKey::Inbox(user);

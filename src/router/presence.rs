@@ -14,7 +14,7 @@ use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{NodeId, StreamKey, UserId};
 use crate::link::{Answer, Request};
 use crate::partition::Context;
-use crate::protocol::Reply;
+use crate::protocol::{Event, Shared};
 use crate::store::share;
 use crate::subscriptions::roster::Change;
 
@@ -191,8 +191,11 @@ impl Router {
         let (StreamKey::Room(room), Some((user, joined))) = (key, who) else {
             return self.tell_count(key, count, &changed);
         };
-        let (joined, who) = (*joined, Some((user, *joined)));
-        let change = Reply::RoomChanged { room, count, who };
+        let change = Event::RoomChanged {
+            room: room.clone(),
+            count,
+            who: who.cloned(),
+        };
         self.tell_all(shard.watches.watchers(key), change);
         if let Some(known) = shard.rooms.by_name.get(room)
             && announces(&self.config.access.load().rules, key, count)
@@ -200,7 +203,14 @@ impl Router {
             let live = known.live().map(|(session, _)| session);
             let members = live.chain(known.behind(Ticket::let_in));
             let others = members.filter(|session| session.user() != user);
-            self.tell_all(others, Reply::Member { room, user, joined });
+            self.tell_all(
+                others,
+                Event::Member {
+                    room: room.clone(),
+                    user: user.clone(),
+                    joined: *joined,
+                },
+            );
             self.counters.announcements.add();
         }
     }
@@ -233,18 +243,18 @@ impl Router {
 
     fn tell_count(&self, key: &StreamKey, count: u64, sessions: &[Arc<Session>]) {
         let (online, who) = (count > 0, None);
-        let change = match key {
-            StreamKey::Inbox(user) => Reply::UserChanged { user, online },
-            StreamKey::Room(room) => Reply::RoomChanged { room, count, who },
+        let change = match key.clone() {
+            StreamKey::Inbox(user) => Event::UserChanged { user, online },
+            StreamKey::Room(room) => Event::RoomChanged { room, count, who },
         };
         self.tell_all(sessions, change);
     }
 
-    /// Queues an event for several sessions, and encodes it only once. Those that read too slowly miss it.
-    fn tell_all<'a>(&self, sessions: impl IntoIterator<Item = &'a Arc<Session>>, event: Reply<'_>) {
-        let mut encoded = None;
+    /// Queues an event for several sessions. Those that read too slowly miss it.
+    fn tell_all<'a>(&self, sessions: impl IntoIterator<Item = &'a Arc<Session>>, event: Event) {
+        let event = Shared::new(event);
         for session in sessions {
-            session.offer_event(encoded.get_or_insert_with(|| event.frame()), &self.counters);
+            session.offer_event(event.clone(), &self.counters);
         }
     }
 }

@@ -17,13 +17,13 @@ impl Router {
     pub fn send(&self, session: &Arc<Session>, send: &SendRequest<'_>) {
         let mut batches = Batches::default();
         self.enqueue(session, send, &mut batches);
-        self.flush_batches(session, &mut batches);
+        self.flush(session, &mut batches);
     }
 
-    /// Like [`Self::send`], but the message may wait in `batches` until the next [`Self::flush_batches`].
+    /// Like [`Self::send`], but the message may wait in `batches` until the next [`Self::flush`].
     pub fn enqueue(&self, session: &Arc<Session>, send: &SendRequest<'_>, batches: &mut Batches) {
         if let (Recipient::Stream(to), Qos::AtMostOnce) = (&send.to, send.qos) {
-            return self.batch_unkept(session, to, send, batches);
+            return self.batch_transient(session, to, send, batches);
         }
         self.count_received(1, send.body.len());
         match &send.to {
@@ -33,20 +33,20 @@ impl Router {
                         session.mute(to, &send.id);
                     }
                     session.add_pending(send.body.len());
-                    self.batch_kept(session, to, send, batches);
+                    self.batch_stored(session, to, send, batches);
                 } else {
                     session.fail(&send.id, ErrorCode::IdReused);
                 }
             }
             Recipient::Everyone => {
-                self.flush_batches(session, batches);
+                self.flush(session, batches);
                 let id = match &*send.id {
                     "" => &random_id().to_string(),
                     id => id,
                 };
-                self.broadcast(session.user(), id, send.body);
+                self.broadcast(session.user(), id, &send.body);
                 if !send.id.is_empty() {
-                    session.tell_receipt(&send.id, &Receipt::Sent);
+                    session.send_receipt(&send.id, Receipt::Sent);
                 }
             }
         }
@@ -81,7 +81,7 @@ impl Router {
                 self.route(self.envelope(from, to, send, trace), Some(sender));
             }
             (Recipient::Everyone, _) => {
-                self.broadcast(from, &send.id, send.body);
+                self.broadcast(from, &send.id, &send.body);
                 pending.settle(Receipt::Sent);
             }
         }

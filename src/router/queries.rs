@@ -14,6 +14,7 @@ use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::link::{Answer, Question, Request};
+use crate::protocol::RequestId;
 use crate::protocol::api::route::ROOM_USERS_MAX;
 use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
 use crate::protocol::room::PAGE_BYTES;
@@ -35,9 +36,8 @@ impl Drop for Gather {
     fn drop(&mut self) {
         let (id, known) = (&self.id, locked(&self.online));
         if known.len() == self.users {
-            let online = known.iter().map(|(user, online)| (user, *online));
-            let online = &online.collect::<Vec<_>>();
-            (self.session).tell(&Reply::Presence { id, online });
+            let (id, online) = (RequestId::new(id), known.clone());
+            self.session.send_reply(Reply::Presence { id, online });
         } else {
             (self.session).unanswered(id, "a user's node did not answer");
         }
@@ -90,11 +90,11 @@ impl Router {
         let user_work = self.user_work.clone();
         let origin = Origin::callback(move |_, answer| {
             let mut cost = 0;
-            if let Answer::Roster(page) = &answer {
-                let (id, room) = (&id, &room);
-                let frame = Reply::RoomPresence { id, room, page }.frame();
-                cost = work::of_roster(page.users.len()) + work::of_message(frame.len());
-                session.push_paced(&frame);
+            if let Answer::Roster(page) = answer {
+                let (id, users) = (RequestId::new(id), page.users.len());
+                let reply = Reply::RoomPresence { id, room, page };
+                cost = work::of_roster(users) + work::of_message(reply.size());
+                session.push_paced(reply.into());
             } else {
                 session.unanswered(&id, "the room's node did not answer");
             }
@@ -121,12 +121,16 @@ impl Router {
         let origin = Origin::callback(move |_, answer| {
             let mut cost = 0;
             if let Answer::History(history) = &answer {
-                let (id, key, page) = (&id, &key, &page.of(history));
-                let frame = Reply::History { id, key, page }.frame();
-                // The frame repeats the room's name for each message, and may be much larger than the messages.
-                cost = work::of_history(history)
-                    .max(work::of_stored(page.messages.len(), frame.len()));
-                session.push_paced(&frame);
+                let (id, page) = (RequestId::new(id), page.of(history));
+                let messages = page.messages.len();
+                let reply = Reply::History {
+                    id,
+                    stream: key,
+                    page,
+                };
+                // The reply repeats the room's name for each message, and may be much larger than the messages.
+                cost = work::of_history(history).max(work::of_stored(messages, reply.size()));
+                session.push_paced(reply.into());
             } else {
                 session.unanswered(&id, "the node that owns the messages did not answer");
             }
@@ -160,6 +164,23 @@ impl Router {
             deadline,
         );
         answer
+    }
+
+    /// Passes a client's command to the [`CommandSink`](super::CommandSink) of another node. `done` gets the outcome.
+    pub(crate) fn send_command(
+        &self,
+        node: &NodeId,
+        key: [u8; 16],
+        command: &[u8],
+        done: impl FnOnce(Outcome) + Send + 'static,
+    ) {
+        let origin = Origin::callback(move |outcome, _| done(outcome));
+        self.request(
+            node,
+            Request::Command(key, command.into()),
+            origin,
+            self.deadline(),
+        );
     }
 
     /// Queues a request to another node, also while there is no connection. The origin gets the outcome.

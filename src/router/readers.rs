@@ -14,7 +14,8 @@ use crate::error::{CloseCode, ErrorCode, Outcome};
 use crate::id::{NodeId, SessionId, StreamKey};
 use crate::link::{Answer, Registration, Request};
 use crate::partition::Context;
-use crate::protocol::{Reason, Reply};
+use crate::protocol::Event;
+use crate::protocol::Reason;
 use crate::store::Resume;
 use crate::subscriptions::directory::{Progress, Subscriber};
 
@@ -307,8 +308,8 @@ impl Router {
         });
         url.is_some_and(|url| {
             self.counters.moves.add();
-            session.tell(&Reply::Redirect {
-                url: &url,
+            session.push(Event::Redirect {
+                url,
                 reason,
                 after_ms: Some(after_ms),
             })

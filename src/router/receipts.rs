@@ -9,7 +9,8 @@ use crate::error::{ErrorCode, Outcome};
 use crate::id::Shown;
 use crate::link::{Answer, Item};
 use crate::metrics::histogram::Histogram;
-use crate::protocol::{Receipt, receipts};
+use crate::protocol::Receipt;
+use crate::protocol::Reply;
 use crate::util::lock::locked;
 
 impl Router {
@@ -54,8 +55,8 @@ impl Router {
             Sender::Session(session) => Some(Arc::clone(session)),
             Sender::Backend(_) => None,
         };
-        let ids = items.iter().map(|item| item.message.id());
-        let frames = session.map(|session| (session, receipts(ids, &receipt)));
+        let ids = items.iter().map(|item| item.message.id().into());
+        let waiting = session.map(|session| (session, ids.collect()));
         // The id of a refused message may be used for another recipient.
         for Item {
             sender, message, ..
@@ -71,8 +72,8 @@ impl Router {
                 Sender::Backend(pending) => pending.settle(receipt.clone()),
             }
         }
-        if let Some((session, frames)) = frames {
-            session.pass_on(&frames);
+        if let Some((session, ids)) = waiting {
+            session.send_reply(Reply::Receipts { ids, receipt });
         }
     }
 
@@ -97,7 +98,7 @@ impl Router {
                 taken,
             } => {
                 let receipt = self.unkept_receipt((taken, ids.len()), path, outcome);
-                session.pass_on(&receipts(ids.iter().map(|id| &**id), &receipt));
+                session.send_reply(Reply::Receipts { ids, receipt });
             }
             TransientSender::Backend { pending, taken } => {
                 pending.settle(self.unkept_receipt((taken, 1), path, outcome));

@@ -13,7 +13,7 @@ use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::SessionId;
 use crate::limits::work;
 use crate::link::Standing;
-use crate::protocol::Reply;
+use crate::protocol::Event;
 use crate::util::lock::locked;
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.
@@ -215,28 +215,28 @@ impl Router {
                     self.check_at(session, at);
                 }
             }
-            Some(Err(refusal)) => self.withdraw(session, leased, &refusal),
+            Some(Err(refusal)) => self.withdraw(session, leased, refusal),
             None => {}
         }
     }
 
     /// Stops delivering what a session has lost, and tells the client why.
-    fn withdraw(&self, session: &Session, leased: &Leased, refusal: &Refusal) {
-        let (code, message) = (refusal.code, &*refusal.message);
+    fn withdraw(&self, session: &Session, leased: &Leased, refusal: Refusal) {
         match leased {
             Leased::Room(room) => {
                 self.remove_member(session, room, Standing::Left);
-                let (user, joined) = (session.user(), false);
-                session.tell(&Reply::Member { room, user, joined });
-                session.tell(&Reply::RoomError {
-                    room,
-                    code,
-                    message,
+                let (room, user) = (room.clone(), session.user().clone());
+                session.send_event(Event::Member {
+                    room: room.clone(),
+                    user,
+                    joined: false,
                 });
+                session.send_event(Event::RoomError { room, refusal });
             }
             Leased::Presence(key) => {
                 self.unwatch(session, key);
-                session.tell(&Reply::PresenceError { key, code, message });
+                let key = key.clone();
+                session.send_event(Event::PresenceError { key, refusal });
             }
         }
     }

@@ -166,7 +166,7 @@ impl Router {
     /// Removes a session from a room at its client's request.
     pub fn leave_room(&self, session: &Arc<Session>, id: &str, room: &RoomName) {
         self.leave(session, room);
-        session.tell(&Reply::Left { id });
+        session.send_reply(Reply::Left { id: id.into() });
     }
 
     /// Removes an ended session from all rooms and presence subscriptions.

@@ -1,45 +1,34 @@
-//! A session: its state, what it may do, and the queue of frames to its client.
+//! The router's handle of a client: what it has, what it waits for, and the way to its outbox.
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard};
-use std::task::{Context, Poll, Waker};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Instant;
 
-use bytes::Bytes;
-
-use super::backlog::{Backlog, FrameKind};
-use super::config::FEED_BYTES;
-use super::state::Router;
+use super::backlog::Kind;
+use super::outbox::{Outbox, Queued};
 use super::state::room_turns::RoomTurns;
-use crate::auth::access::{Action, Basis, Lease, Leased, Question, Subject, Verdict};
+use crate::auth::access::{Lease, Leased};
 use crate::auth::login::{KeptClaims, Principal};
 use crate::config::{Limits, millis};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::limits::user_work::UserBudget;
-use crate::limits::work::{self, Work};
+use crate::link::Contents;
 use crate::metrics::counters::Counters;
 use crate::protocol::room::PAGE_BYTES;
-use crate::protocol::{Receipt, Recipient, Reply, Request};
+use crate::protocol::{Close, Event, Outgoing, Receipt, Reply, Shared, TransientMessages, Welcome};
 use crate::store::{Position, Resume};
 use crate::util::lock::locked;
 use crate::util::map::{Map, Set};
-use crate::websocket::frame;
 
 /// Recent sends that are remembered, to detect one id for two recipients. A guess at a client's sends in flight.
 const RECENT_MAX: usize = 64;
 /// Recent sends with `echo` off that are remembered. A guess at the sends without a receipt.
 const MUTED_MAX: usize = 1024;
-/// Maximum number of buffers in one write. More would not fit into one `writev`. A buffer has one frame or several.
-const BATCH_FRAMES: usize = 64;
-/// A write ends after so many bytes. It may be compressed before, about 1 ms for this size.
-const BATCH_BYTES: usize = 64 * 1024;
-/// Up to so many waiting bytes all frames count as replies. So a client that keeps up needs no [`Backlog`].
-const UNSORTED_BYTES_MAX: usize = 16 * 1024;
 
-/// A client connection after its handshake.
+/// The part of a client's session that the router and other tasks share.
 #[derive(Debug)]
 pub struct Session {
     id: SessionId,
@@ -51,9 +40,9 @@ pub struct Session {
     pub(super) may_move: bool,
     pub(super) gone: AtomicBool,
     /// The webhooks have got a `connected` event.
-    pub(super) told: AtomicBool,
+    pub(super) event_sent: AtomicBool,
     /// The inbox or a room waits until the client has read more.
-    pub(super) hungry: AtomicBool,
+    pub(super) delivery_paused: AtomicBool,
     /// A room has fetched a page, so the inbox may add one delivery to a full outbox. Otherwise rooms could starve it.
     pub(super) is_inbox_next: AtomicBool,
     /// Number of `qos` 1 sends and requested pages without an answer.
@@ -109,13 +98,14 @@ pub(super) struct Subscriptions {
     pub watched: usize,
 }
 
+/// What the handshake has found out about a client.
 #[derive(Debug)]
 pub struct SessionConfig {
     /// The authenticated user with the token's expiry and claims.
     pub principal: Principal,
     /// Query string for the URL of a redirect, without a position.
     pub onward: Box<str>,
-    /// The program's handler defines the frames, instead of `ringpost.v1.json`.
+    /// The program's handler has a protocol of its own, so the session has no inbox and gets no messages of others.
     pub is_raw: bool,
     /// Start position in the user's inbox.
     pub resume: Resume,
@@ -139,8 +129,8 @@ impl Session {
             is_raw: config.is_raw,
             may_move: config.may_move,
             gone: AtomicBool::new(false),
-            told: AtomicBool::new(false),
-            hungry: AtomicBool::new(false),
+            event_sent: AtomicBool::new(false),
+            delivery_paused: AtomicBool::new(false),
             is_inbox_next: AtomicBool::new(false),
             pending: AtomicUsize::new(0),
             pending_bytes: AtomicUsize::new(0),
@@ -154,14 +144,17 @@ impl Session {
         }
     }
 
+    /// Returns the id, which is unique on this node.
     pub fn id(&self) -> SessionId {
         self.id
     }
 
+    /// Returns the session's user, who never changes.
     pub fn user(&self) -> &UserId {
         &self.user
     }
 
+    /// Returns the user with the expiry and the claims of the present token.
     pub(crate) fn principal(&self) -> Principal {
         locked(&self.principal).clone()
     }
@@ -171,6 +164,7 @@ impl Session {
         locked(&self.principal).expires_at
     }
 
+    /// Returns the claims of the present token; `None` without a token.
     pub(crate) fn claims(&self) -> Option<Arc<KeptClaims>> {
         locked(&self.principal).claims.clone()
     }
@@ -196,7 +190,7 @@ impl Session {
         self.recheck.load(Ordering::Relaxed) && self.recheck.swap(false, Ordering::Relaxed)
     }
 
-    /// Returns whether the program's handler defines the frames.
+    /// Returns whether the program's handler has a protocol of its own.
     pub fn is_raw(&self) -> bool {
         self.is_raw
     }
@@ -207,17 +201,20 @@ impl Session {
         self.may_move && !self.is_raw() && self.principal().fits_into_ticket()
     }
 
+    /// Returns the queue to the client.
     pub fn outbox(&self) -> &Outbox {
         &self.outbox
     }
 
+    /// Returns whether the router has removed the session.
     pub fn is_gone(&self) -> bool {
         self.gone.load(Ordering::Relaxed)
     }
 
     /// Returns whether the inbox or a room waits until the client has read more, and clears the mark.
-    pub fn take_hungry(&self) -> bool {
-        self.hungry.load(Ordering::Relaxed) && self.hungry.swap(false, Ordering::Relaxed)
+    pub fn take_delivery_paused(&self) -> bool {
+        self.delivery_paused.load(Ordering::Relaxed)
+            && self.delivery_paused.swap(false, Ordering::Relaxed)
     }
 
     /// Returns the number of `qos` 1 sends and requested pages without an answer, and the bytes of their bodies.
@@ -284,7 +281,7 @@ impl Session {
     }
 
     /// Returns whether the session has joined or is joining a room. An ended session is in no room.
-    pub(super) fn is_in(&self, room: &RoomName) -> bool {
+    pub(crate) fn is_in(&self, room: &RoomName) -> bool {
         let all = locked(&self.rooms);
         // Check `is_gone` last: a join can still add a name after the end.
         (all.as_ref()).is_some_and(|rooms| rooms.names.contains(room)) && !self.is_gone()
@@ -406,63 +403,73 @@ impl Session {
         if !self.outbox.is_held() {
             return false;
         }
-        let welcome = Reply::Welcome {
-            user: &self.user,
+        let welcome = Welcome {
+            user: self.user.clone(),
             session: self.id,
-            node,
+            node: node.clone(),
             start,
             heartbeat_ms: millis(limits.heartbeat_interval),
-            max_message_bytes: limits.message_bytes_max,
+            message_bytes_max: limits.message_bytes_max,
+            expires_at: self.expires_at(),
         };
-        self.outbox.open((!self.is_raw).then(|| welcome.frame()))
+        self.outbox
+            .open(Some(Event::Welcome(Box::new(welcome)).into()))
     }
 
-    /// Queues a whole frame. Returns whether the outbox took it.
-    pub fn push(&self, frame: Bytes) -> bool {
-        self.outbox.push(frame, self.outbound_bytes_max)
+    /// Queues something that must not be dropped, and closes the session if too much of that waits. Returns whether the
+    /// outbox took it.
+    pub fn push(&self, outgoing: impl Into<Outgoing>) -> bool {
+        let queued = self
+            .outbox
+            .queue(outgoing.into(), Kind::Reply, self.outbound_bytes_max);
+        queued == Queued::Yes
     }
 
-    /// Queues frames of this kind, unless the session is raw.
-    fn queue(&self, frames: &Bytes, kind: FrameKind) -> Queued {
-        if self.is_raw() {
+    /// Queues what others have sent, unless the session is raw.
+    fn queue(&self, outgoing: Outgoing, kind: Kind) -> Queued {
+        if self.is_raw {
             return Queued::Closed;
         }
-        (self.outbox).queue(frames.clone(), kind, self.outbound_bytes_max)
+        self.outbox.queue(outgoing, kind, self.outbound_bytes_max)
     }
 
     /// Queues stored messages or a page. The caller has waited for space. Returns whether the outbox took them.
-    pub(super) fn push_paced(&self, frames: &Bytes) -> bool {
-        self.queue(frames, FrameKind::Paced) == Queued::Yes
+    pub(super) fn push_paced(&self, outgoing: Outgoing) -> bool {
+        self.queue(outgoing, Kind::Paced) == Queued::Yes
     }
 
-    /// Queues messages with `qos` 0, or drops and counts them. `messages` is their number.
-    pub(super) fn offer(&self, frames: &Bytes, messages: u64, counters: &Counters) -> Queued {
-        let queued = self.queue(frames, FrameKind::Transient);
+    /// Queues messages with `qos` 0, or drops and counts them.
+    pub(super) fn offer(
+        &self,
+        messages: &Shared<TransientMessages>,
+        counters: &Counters,
+    ) -> Queued {
+        let queued = self.queue(Outgoing::Transient(messages.clone()), Kind::Transient);
         if queued == Queued::Dropped {
-            counters.slow_reader_messages_dropped.add_many(messages);
+            counters
+                .slow_reader_messages_dropped
+                .add_many(messages.count());
         }
         queued
     }
 
     /// Queues an event, or drops and counts it.
-    pub(super) fn offer_event(&self, frame: &Bytes, counters: &Counters) -> Queued {
-        let queued = self.queue(frame, FrameKind::Event);
+    pub(super) fn offer_event(&self, event: Shared<Event>, counters: &Counters) -> Queued {
+        let queued = self.queue(Outgoing::Event(event), Kind::Event);
         if queued == Queued::Dropped {
             counters.slow_reader_events_dropped.add();
         }
         queued
     }
 
-    /// Queues what an envelope has: `messages` messages with `qos` 0, or an event if it has no message.
-    pub(super) fn offer_enveloped(
-        &self,
-        frames: &Bytes,
-        messages: u64,
-        counters: &Counters,
-    ) -> Queued {
-        match messages {
-            0 => self.offer_event(frames, counters),
-            _ => self.offer(frames, messages, counters),
+    /// Queues the payload of an envelope, or drops and counts it.
+    pub(super) fn offer_payload(&self, payload: &Contents, counters: &Counters) -> Queued {
+        match payload {
+            Contents::Messages(messages) => self.offer(messages, counters),
+            Contents::Delivered { id, user } => {
+                let (id, user) = (id.clone(), user.clone());
+                self.offer_event(Shared::new(Event::Delivered { id, user }), counters)
+            }
         }
     }
 
@@ -471,27 +478,28 @@ impl Session {
         self.outbox.is_full(self.outbound_bytes_max)
     }
 
-    /// Queues the frames of replies, unless the session is raw. Returns whether the outbox took them.
-    pub(super) fn pass_on(&self, frames: &Bytes) -> bool {
-        !self.is_raw() && self.push(frames.clone())
-    }
-
-    /// Queues a reply, unless it answers a send without an `id` or the session is raw. Returns whether it was queued.
-    pub(crate) fn tell(&self, reply: &Reply<'_>) -> bool {
-        match reply {
-            Reply::Failed { id: "", .. } | Reply::Receipt { id: "", .. } => false,
-            _ => !self.is_raw() && self.push(reply.frame()),
+    /// Queues a reply, unless it answers a send without an id.
+    pub(crate) fn send_reply(&self, reply: Reply) {
+        if !matches!(reply.ids(), [id] if id.is_empty()) {
+            self.push(reply);
         }
     }
 
-    pub(crate) fn tell_receipt(&self, id: &str, receipt: &Receipt) {
-        self.tell(&Reply::Receipt { id, receipt });
+    /// Queues an event that must not be dropped.
+    pub(crate) fn send_event(&self, event: Event) {
+        self.push(event);
     }
 
+    /// Queues the receipt of the message `id`.
+    pub(crate) fn send_receipt(&self, id: &str, receipt: Receipt) {
+        let ids = vec![id.into()];
+        self.send_reply(Reply::Receipts { ids, receipt });
+    }
+
+    /// Answers the request `id` with an error.
     pub(crate) fn fail(&self, id: &str, refusal: impl Into<Refusal>) {
-        let Refusal { code, message } = refusal.into();
-        let message = &message;
-        self.tell(&Reply::Failed { id, code, message });
+        let (id, refusal) = (id.into(), refusal.into());
+        self.send_reply(Reply::Failed { id, refusal });
     }
 
     /// Tells the client that another node did not answer.
@@ -499,9 +507,13 @@ impl Session {
         self.fail(id, Refusal::new(ErrorCode::Unreachable, message));
     }
 
+    /// Closes the session after an error for its client.
     pub fn refuse(&self, code: ErrorCode, message: &str, close: CloseCode) {
-        let error = (!self.is_raw()).then(|| Reply::Error { code, message }.frame());
-        self.outbox.close(error, close.number(), message);
+        let error = Some(code);
+        self.outbox.close(Close {
+            error,
+            ..Close::new(close.number(), message)
+        });
     }
 }
 
@@ -519,450 +531,4 @@ fn extend<T: Hash + Eq + Clone>(set: &mut Set<T>, values: &[T], max: usize) -> b
 fn secret_hash<T: Hash + ?Sized>(text: &T) -> u64 {
     static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
     KEY.hash_one(text)
-}
-
-/// The reason why an action is not allowed yet: the access rules refuse it, or the backend has to decide.
-#[derive(Debug)]
-pub enum Denial {
-    Refused(Refusal),
-    Ask(Question),
-}
-
-impl Denial {
-    /// Returns the refusal for a caller that cannot ask the backend.
-    pub fn unasked(self) -> Refusal {
-        match self {
-            Self::Refused(refusal) => refusal,
-            Self::Ask(question) => question.unanswered(),
-        }
-    }
-}
-
-/// Returns the action that a request needs a right for. `place` is an index into its list of rooms or users, and 0
-/// for requests without a list. Returns `None` after the last one, and for requests that need no right.
-pub fn wanted<'r>(session: &Session, request: &'r Request<'_>, place: usize) -> Option<Action<'r>> {
-    match request {
-        Request::Join(join) => (join.rooms.get(place)).map(|join| Action::Join(&join.room)),
-        Request::Presence { users, .. } => users.get(place).map(Action::UserPresence),
-        Request::History { room, .. } if place == 0 => room.as_ref().map(Action::Join),
-        Request::RoomPresence { room, .. } if place == 0 => Some(Action::RoomPresence(room)),
-        Request::Send(send) if place == 0 => Some(match &send.to {
-            Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
-            Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
-                room,
-                is_member: session.is_in(room),
-            },
-            Recipient::Everyone => Action::SendToEveryone,
-        }),
-        Request::RoomPresence { .. }
-        | Request::History { .. }
-        | Request::Send(_)
-        | Request::Leave { .. }
-        | Request::Ack { .. }
-        | Request::Call(_)
-        | Request::Auth { .. }
-        | Request::Ping { .. } => None,
-    }
-}
-
-impl Router {
-    /// Checks one action of a client. Returns `None` if it is allowed. Adds the cost to `work`.
-    pub(crate) fn denial(
-        &self,
-        session: &Session,
-        basis: Basis,
-        action: Action<'_>,
-        work: &mut Work,
-    ) -> Option<Denial> {
-        let access = self.config.access.load();
-        let claims = session.claims();
-        let subject = Subject::new(session.user(), claims.as_deref());
-        work.add(work::of_check(access.patterns(&subject)));
-        let decision = access.decide_on(basis, &subject, action);
-        match decision.verdict {
-            Verdict::Allowed => None,
-            Verdict::Refused => {
-                let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
-                Some(Denial::Refused(refusal))
-            }
-            Verdict::AskBackend => Some(Denial::Ask(Question::new(&subject, &action))),
-        }
-    }
-}
-
-/// The queue of frames to one session, bounded in bytes for each kind of frame. What others send never closes a
-/// session here: it is dropped, or waits at its source. If the replies overflow, the queue is dropped and the session is
-/// closed with 4413. The frames are held back until [`Self::open`].
-#[derive(Debug, Default)]
-pub struct Outbox {
-    inner: Mutex<Inner>,
-}
-
-#[derive(Debug, Default)]
-struct Inner {
-    frames: VecDeque<Bytes>,
-    /// Bytes of the frames that are queued or being written.
-    bytes: usize,
-    /// The kinds of these bytes. `None` if they all count as replies.
-    backlog: Option<Box<Backlog>>,
-    /// The session is accepted or refused. Nothing is written before, so that the `welcome` frame is the first.
-    open: bool,
-    /// A Close frame is queued. No frame may follow it.
-    closing: bool,
-    /// Code of the Close frame, if the node has closed the session.
-    close_code: Option<u16>,
-    /// Waker of the writer while it has nothing to write.
-    writer: Option<Waker>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
-    /// There are frames to write, and more may follow.
-    Frames,
-    /// There are frames to write, and the last one is the Close frame.
-    Last,
-}
-
-/// What has become of frames for a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Queued {
-    Yes,
-    /// The client reads too slowly. The session stays open.
-    Dropped,
-    /// The session is closing, or takes no such frames.
-    Closed,
-}
-
-impl Outbox {
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        locked(&self.inner)
-    }
-
-    /// Wakes the writer, like a new frame.
-    pub fn wake(&self) {
-        self.lock().wake();
-    }
-
-    /// Queues a frame, or closes the session if the queue would exceed `bytes_max`. Returns whether it is queued.
-    pub fn push(&self, frame: Bytes, bytes_max: usize) -> bool {
-        self.queue(frame, FrameKind::Reply, bytes_max) == Queued::Yes
-    }
-
-    /// Queues a frame. [`FrameKind`] says what happens if more than `bytes_max` of its kind would wait.
-    fn queue(&self, frame: Bytes, kind: FrameKind, bytes_max: usize) -> Queued {
-        let mut inner = self.lock();
-        if inner.closing {
-            return Queued::Closed;
-        }
-        let bytes_max = match kind {
-            FrameKind::Paced => usize::MAX,
-            // Stored messages are held back now. They get a larger part of the connection if less waits before them.
-            FrameKind::Transient if inner.bytes_of(FrameKind::Paced) > FEED_BYTES / 2 => {
-                bytes_max / 8
-            }
-            FrameKind::Event => bytes_max / 2,
-            FrameKind::Reply | FrameKind::Transient | FrameKind::EventGap => bytes_max,
-        };
-        let waiting = inner.bytes_of(kind);
-        let queued = if waiting == 0 || waiting + frame.len() <= bytes_max {
-            inner.push_as(frame, kind);
-            Queued::Yes
-        } else if kind == FrameKind::Reply {
-            inner.close_as_too_slow();
-            Queued::Closed
-        } else {
-            inner.backlog().is_overrun = true;
-            if kind != FrameKind::Event || inner.bytes_of(FrameKind::EventGap) > 0 {
-                return Queued::Dropped;
-            }
-            let message = "events were dropped, because the client reads too slowly: ask for `presence` again";
-            let code = ErrorCode::Unknown;
-            inner.push_as(Reply::Error { code, message }.frame(), FrameKind::EventGap);
-            Queued::Dropped
-        };
-        inner.wake();
-        queued
-    }
-
-    /// Returns whether [`Self::bytes`] has reached `bytes_max`. The caller holds frames back then.
-    fn is_full(&self, bytes_max: usize) -> bool {
-        let mut inner = self.lock();
-        let is_full = inner.reliable_bytes() >= bytes_max;
-        if is_full {
-            inner.backlog().is_overrun = true;
-        }
-        is_full
-    }
-
-    /// Closes the session with 4413 if frames were dropped or held back since the queue was last empty. For a client that
-    /// has stopped reading.
-    pub fn close_if_overrun(&self) {
-        let mut inner = self.lock();
-        if !inner.closing && inner.backlog.as_ref().is_some_and(|it| it.is_overrun) {
-            inner.close_as_too_slow();
-            inner.wake();
-        }
-    }
-
-    /// Releases the frames that were held back, after `first`. Returns `false`, without any change, if the session was
-    /// accepted or refused before.
-    pub fn open(&self, first: Option<Bytes>) -> bool {
-        let mut inner = self.lock();
-        if inner.open {
-            return false;
-        }
-        inner.open = true;
-        if let Some(first) = first {
-            inner.bytes += first.len();
-            if let Some(backlog) = &mut inner.backlog {
-                backlog.push_front(FrameKind::Reply, first.len());
-            }
-            inner.frames.push_front(first);
-        }
-        inner.wake();
-        true
-    }
-
-    /// Queues a Close frame after all other frames. Returns `false` if one was queued before; then nothing changes.
-    pub fn finish(&self, code: CloseCode, reason: &str) -> bool {
-        self.close(None, code.number(), reason)
-    }
-
-    /// Like [`Self::finish`], with any code, and with the frame `last` before the Close frame.
-    pub fn close(&self, last: Option<Bytes>, code: u16, reason: &str) -> bool {
-        let mut inner = self.lock();
-        let first = !inner.closing;
-        inner.forgo();
-        if first {
-            if let Some(last) = last {
-                inner.push(last);
-            }
-            inner.close_code = Some(code);
-            inner.end(Some(code), reason);
-        }
-        inner.wake();
-        first
-    }
-
-    /// Answers the client's Close frame with the same code, unless a Close frame is queued already.
-    pub fn answer_close(&self, code: Option<u16>) {
-        let mut inner = self.lock();
-        inner.forgo();
-        if !inner.closing {
-            inner.end(code, "");
-        }
-    }
-
-    /// Returns the bytes of replies and stored messages that are queued or being written. Frames that may be dropped do
-    /// not count, so they hold up neither the client's requests nor its stored messages.
-    pub fn bytes(&self) -> usize {
-        self.lock().reliable_bytes()
-    }
-
-    /// Returns whether frames are held back, because the session was neither accepted nor refused.
-    pub fn is_held(&self) -> bool {
-        !self.lock().open
-    }
-
-    /// Returns whether a Close frame is queued or written.
-    pub fn is_closing(&self) -> bool {
-        self.lock().closing
-    }
-
-    pub fn close_code(&self) -> Option<u16> {
-        self.lock().close_code
-    }
-
-    /// Returns [`Self::is_closing`], the number of queued buffers, and all waiting bytes. A new buffer wakes the caller.
-    pub fn poll_state(&self, cx: &Context<'_>) -> (bool, usize, usize) {
-        let mut inner = self.lock();
-        inner.remember(cx.waker());
-        (inner.closing, inner.frames.len(), inner.bytes)
-    }
-
-    /// Takes the next frames. If there are none, wakes the caller when a frame is queued.
-    pub fn poll_take(&self, cx: &Context<'_>) -> Poll<(VecDeque<Bytes>, Taken)> {
-        let mut inner = self.lock();
-        if !inner.open || inner.frames.is_empty() {
-            inner.remember(cx.waker());
-            return Poll::Pending;
-        }
-        let mut bytes = 0;
-        let next = inner.frames.iter().take(BATCH_FRAMES).take_while(|frame| {
-            let is_next = bytes < BATCH_BYTES;
-            bytes += frame.len();
-            is_next
-        });
-        let count = next.count();
-        if count < inner.frames.len() {
-            let batch = inner.frames.drain(..count).collect();
-            return Poll::Ready((batch, Taken::Frames));
-        }
-        let taken = if inner.closing {
-            Taken::Last
-        } else {
-            Taken::Frames
-        };
-        // An idle session keeps no buffer.
-        Poll::Ready((std::mem::take(&mut inner.frames), taken))
-    }
-
-    /// Records that `bytes` bytes were written. Returns [`Self::bytes`].
-    pub fn written(&self, bytes: usize) -> usize {
-        let mut inner = self.lock();
-        inner.bytes = inner.bytes.saturating_sub(bytes);
-        if inner.bytes == 0 {
-            inner.backlog = None;
-        } else if let Some(backlog) = &mut inner.backlog {
-            backlog.written(bytes);
-        }
-        inner.reliable_bytes()
-    }
-}
-
-impl Inner {
-    fn remember(&mut self, writer: &Waker) {
-        match &mut self.writer {
-            Some(waker) => waker.clone_from(writer),
-            none => *none = Some(writer.clone()),
-        }
-    }
-
-    fn push(&mut self, frame: Bytes) {
-        self.push_as(frame, FrameKind::Reply);
-    }
-
-    fn push_as(&mut self, frame: Bytes, kind: FrameKind) {
-        let is_much = self.bytes + frame.len() > UNSORTED_BYTES_MAX;
-        if self.backlog.is_some() || is_much && kind != FrameKind::Reply {
-            self.backlog().push_back(kind, frame.len());
-        }
-        self.bytes += frame.len();
-        self.frames.push_back(frame);
-    }
-
-    fn backlog(&mut self) -> &mut Backlog {
-        self.backlog.get_or_insert_with(|| {
-            let mut backlog = Box::<Backlog>::default();
-            backlog.push_back(FrameKind::Reply, self.bytes);
-            backlog
-        })
-    }
-
-    fn bytes_of(&self, kind: FrameKind) -> usize {
-        match &self.backlog {
-            Some(backlog) => backlog.bytes(kind),
-            None if kind == FrameKind::Reply => self.bytes,
-            None => 0,
-        }
-    }
-
-    fn reliable_bytes(&self) -> usize {
-        self.bytes_of(FrameKind::Reply) + self.bytes_of(FrameKind::Paced)
-    }
-
-    fn close_as_too_slow(&mut self) {
-        self.frames.clear();
-        self.open = true;
-        self.close_code = Some(CloseCode::TooSlow.number());
-        self.end(Some(CloseCode::TooSlow.number()), "reads too slowly");
-    }
-
-    /// Drops the frames that were held back for the `welcome` frame, which will not come.
-    fn forgo(&mut self) {
-        if !self.open {
-            self.open = true;
-            self.frames.clear();
-            self.bytes = 0;
-            self.backlog = None;
-        }
-    }
-
-    fn end(&mut self, code: Option<u16>, reason: &str) {
-        self.closing = true;
-        self.push(frame::close(code, reason));
-    }
-
-    fn wake(&mut self) {
-        if self.open
-            && let Some(writer) = self.writer.take()
-        {
-            writer.wake();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn take(outbox: &Outbox) -> (Poll<Taken>, Vec<Bytes>) {
-        match outbox.poll_take(&Context::from_waker(Waker::noop())) {
-            Poll::Ready((batch, taken)) => (Poll::Ready(taken), batch.into()),
-            Poll::Pending => (Poll::Pending, Vec::new()),
-        }
-    }
-
-    #[test]
-    fn the_welcome_is_sent_before_all_queued_frames() {
-        let outbox = Outbox::default();
-        assert!(outbox.push(Bytes::from("message"), 100));
-        assert_eq!(take(&outbox).0, Poll::Pending);
-        outbox.open(Some(Bytes::from("welcome")));
-        assert_eq!(take(&outbox).1, ["welcome", "message"]);
-    }
-
-    #[test]
-    fn a_session_refused_before_its_welcome_gets_no_queued_messages() {
-        let outbox = Outbox::default();
-        outbox.push(Bytes::from("message"), 100);
-        assert!(outbox.is_held());
-        outbox.close(Some(Bytes::from("error")), 4509, "full");
-        assert!(!outbox.is_held() && outbox.is_closing());
-        let frames = take(&outbox).1;
-        assert_eq!((&frames[0][..], frames.len()), (&b"error"[..], 2));
-        let outbox = Outbox::default();
-        outbox.push(Bytes::from("message"), 100);
-        assert!(outbox.finish(CloseCode::Replaced, "replaced"));
-        assert!(!outbox.close(Some(Bytes::from("error")), 4509, ""));
-        assert_eq!(take(&outbox).1.len(), 1, "only the first Close frame");
-        // An accepted session gets its queued frames first.
-        let outbox = Outbox::default();
-        outbox.open(Some(Bytes::from("welcome")));
-        outbox.push(Bytes::from("message"), 100);
-        outbox.close(None, 4509, "full");
-        assert_eq!(take(&outbox).1[..2], ["welcome", "message"]);
-    }
-
-    #[test]
-    fn an_overflow_leaves_only_a_close_frame() {
-        let outbox = Outbox::default();
-        outbox.open(None);
-        assert!(outbox.push(Bytes::from(vec![0; 60]), 100));
-        assert!(!outbox.push(Bytes::from(vec![0; 60]), 100));
-        assert!(!outbox.push(Bytes::from("later"), 100));
-        let (taken, frames) = take(&outbox);
-        assert_eq!(taken, Poll::Ready(Taken::Last));
-        assert_eq!(frames.len(), 1);
-    }
-
-    #[test]
-    fn an_empty_outbox_accepts_a_frame_above_its_limit() {
-        let outbox = Outbox::default();
-        outbox.open(None);
-        assert!(outbox.push(Bytes::from(vec![0; 200]), 100));
-        assert_eq!(take(&outbox).0, Poll::Ready(Taken::Frames));
-        outbox.written(200);
-        assert!(outbox.push(Bytes::from(vec![0; 200]), 100));
-    }
-
-    #[test]
-    fn no_frame_follows_a_close_frame() {
-        let outbox = Outbox::default();
-        outbox.open(None);
-        assert!(outbox.finish(CloseCode::GoingAway, "bye"));
-        assert!(!outbox.finish(CloseCode::TooSlow, "no"));
-        assert!(!outbox.push(Bytes::from("x"), 100));
-        assert_eq!(take(&outbox).0, Poll::Ready(Taken::Last));
-    }
 }

@@ -7,9 +7,9 @@ use super::state::shard::{Locked, Shard};
 use super::state::topology::Topology;
 use crate::error::Outcome;
 use crate::id::StreamKey;
+use crate::link::Contents;
 use crate::link::{Answer, Envelope, Request};
 use crate::partition::{Context, Effect, ReplicaMessage};
-use crate::protocol::Reply;
 use crate::util::lock::locked;
 use crate::util::span;
 
@@ -98,16 +98,14 @@ impl Router {
                 }
                 Effect::Committed(key) => self.feed(shard, ctx, &key),
                 Effect::Read(sender, id, by) => {
-                    if let StreamKey::Inbox(user) = &by {
-                        shard.notices.push(Envelope {
-                            to: StreamKey::Inbox(sender),
-                            frames: Reply::Delivered { id: &id, user }.frame(),
-                            body_bytes: 0,
-                            except: None,
-                            hops: 0,
-                            to_guests: false,
-                            trace: None,
-                        });
+                    if let StreamKey::Inbox(user) = by {
+                        let notice = Contents::Delivered {
+                            id: id.into(),
+                            user,
+                        };
+                        shard
+                            .notices
+                            .push(Envelope::new(StreamKey::Inbox(sender), notice));
                     }
                 }
                 Effect::Expired(count) => self.counters.expired.add_many(count as u64),

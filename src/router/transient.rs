@@ -5,9 +5,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
-
-use super::session::{Queued, Session};
+use super::outbox::Queued;
+use super::session::Session;
 use super::state::Router;
 use super::state::held::Held;
 use super::state::origin::Origin;
@@ -16,29 +15,25 @@ use super::state::senders::{GuestCopies, TransientSender};
 use super::state::topology::Topology;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
+use crate::link::Contents;
 use crate::link::{Envelope, HOPS_MAX, Request, Traced};
-use crate::protocol::{self, Reply, SendRequest};
+use crate::protocol::{Recipient, SendRequest, Shared, TransientMessages};
 use crate::ring::PartitionId;
 use crate::util::lock::locked;
 use crate::util::trace::TraceContext;
 
 impl Router {
-    /// Returns a message that is not kept, to a stream or to everyone.
-    pub(super) fn unkept<'a>(
+    /// Returns a single transient message, accepted now.
+    fn transient(
         &self,
-        from: &'a UserId,
-        to: Option<&'a StreamKey>,
-        id: &'a str,
-        body: &'a str,
-    ) -> protocol::Message<'a> {
-        protocol::Message {
-            position: None,
-            id,
-            from: from.as_str(),
-            to,
-            body,
-            ts: self.clock.unix_ms(),
-        }
+        from: &UserId,
+        to: Recipient,
+        id: &str,
+        body: &str,
+    ) -> Shared<TransientMessages> {
+        let mut messages = TransientMessages::new(from.clone(), to, self.clock.unix_ms());
+        messages.push(id, body);
+        Shared::new(messages)
     }
 
     /// Makes the envelope of a `qos` 0 message.
@@ -49,18 +44,13 @@ impl Router {
         send: &SendRequest<'_>,
         trace: Option<TraceContext>,
     ) -> Envelope {
-        let message = self.unkept(from, Some(to), &send.id, send.body);
+        let message = self.transient(from, Recipient::Stream(to.clone()), &send.id, &send.body);
         Envelope {
-            to: to.clone(),
-            frames: Reply::Message(message).frame(),
-            body_bytes: send.body.len(),
-            except: None,
-            hops: 0,
-            to_guests: false,
             trace: trace.map(|context| {
                 let id = Box::from(&*send.id);
                 Box::new(Traced { context, id })
             }),
+            ..Envelope::new(to.clone(), Contents::Messages(message))
         }
     }
 
@@ -97,8 +87,11 @@ impl Router {
         mut envelope: Envelope,
         mut sender: Option<TransientSender>,
     ) {
-        let (messages, bytes, to_guests) =
-            (envelope.messages(), envelope.body_bytes, envelope.to_guests);
+        let (messages, bytes, to_guests) = (
+            envelope.messages(),
+            envelope.body_bytes(),
+            envelope.to_guests,
+        );
         if let Some(link) = link.filter(|_| envelope.hops < HOPS_MAX) {
             envelope.hops += 1;
             let origin = sender.map(Origin::Transient);
@@ -130,7 +123,7 @@ impl Router {
             for reader in shard.directory.readers(to) {
                 // The members of a room may get the message later, so the room takes the sender and answers it then.
                 if let Some(session) = &reader.session {
-                    match session.offer_enveloped(&envelope.frames, messages, &self.counters) {
+                    match session.offer_payload(&envelope.payload, &self.counters) {
                         Queued::Yes => handed += 1,
                         Queued::Dropped => here = Outcome::Busy,
                         Queued::Closed => {}
@@ -144,7 +137,8 @@ impl Router {
                 nodes = shard.directory.guest_nodes(to);
             }
         }
-        self.counters.handed(handed, messages, envelope.body_bytes);
+        self.counters
+            .handed(handed, messages, envelope.body_bytes());
         // A message to a room counts as sent even if the room is empty.
         let sent = handed > 0 || to.is_room();
         let outcome = if sent || !nodes.is_empty() {
@@ -225,37 +219,35 @@ impl Router {
 
     /// Queues a message of the program for one session, without storing it. Returns whether the session took it.
     pub(crate) fn say(&self, session: &Session, from: &UserId, id: &str, body: &str) -> bool {
-        let message = self.unkept(from, Some(&session.inbox), id, body);
-        let frame = Reply::Message(message).frame();
-        let taken = session.offer(&frame, 1, &self.counters) == Queued::Yes;
+        let message = self.transient(from, session.user().into(), id, body);
+        let taken = session.offer(&message, &self.counters) == Queued::Yes;
         self.counters.handed(u64::from(taken), 1, body.len());
         taken
     }
 
     /// Sends a message to every session in the cluster. Deliveries are not confirmed.
     pub(super) fn broadcast(&self, from: &UserId, id: &str, body: &str) {
-        let frame = Reply::Message(self.unkept(from, None, id, body)).frame();
-        let body_bytes = body.len();
+        let message = self.transient(from, Recipient::Everyone, id, body);
         for link in self.topology.load().links() {
-            let frame = frame.clone();
-            let request = Request::Broadcast { frame, body_bytes };
+            let request = Request::Broadcast(message.clone());
             // Nodes without a connection miss the message.
             if link.is_connected() && link.push(request, None, self.deadline()).is_ok() {
-                self.counters.sent_on(1, body_bytes);
+                self.counters.sent_on(1, body.len());
             }
         }
-        self.take_broadcast(&frame, body_bytes);
+        self.take_broadcast(&message);
     }
 
     /// Sends a message to every session of this node.
-    pub(super) fn take_broadcast(&self, frame: &Bytes, body_bytes: usize) {
+    pub(super) fn take_broadcast(&self, messages: &Shared<TransientMessages>) {
         for shard in &self.shards {
             let shard = locked(shard);
             let sessions = shard.directory.sessions();
             let offer =
-                |session: &&Arc<Session>| session.offer(frame, 1, &self.counters) == Queued::Yes;
+                |session: &&Arc<Session>| session.offer(messages, &self.counters) == Queued::Yes;
             let taken = sessions.filter(offer).count();
-            self.counters.handed(taken as u64, 1, body_bytes);
+            self.counters
+                .handed(taken as u64, messages.count(), messages.body_bytes());
         }
     }
 }

@@ -55,7 +55,7 @@ fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<Receipt> {
     let message = SendRequest {
         id: id.into(),
         to: Recipient::Stream(StreamKey::from(&user)),
-        body: "1",
+        body: "1".into(),
         qos: Qos::AtLeastOnce,
         notify: false,
         echo: true,

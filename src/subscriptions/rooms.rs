@@ -19,11 +19,10 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::{Envelope, Standing};
 use crate::protocol::room::{PAGE_BYTES, Start};
+use crate::protocol::{Shared, StoredMessages};
 use crate::store::{Message, Position, Resume, StreamHistory};
 use crate::util::map::{Map, Set};
 
@@ -118,8 +117,8 @@ pub struct Posted<R> {
 /// The messages of an entry in the queue.
 #[derive(Debug)]
 pub enum Content {
-    /// A kept message, and its frame, which is encoded on first use.
-    Kept(Message, Option<Bytes>),
+    /// A kept message, and the form that all members share, which is made on first use.
+    Kept(Message, Option<Shared<StoredMessages>>),
     /// Messages that are not kept, and their number.
     Unkept(Envelope, u64),
 }
@@ -625,7 +624,7 @@ impl<R> Posted<R> {
     fn size(&self) -> usize {
         match &self.content {
             Content::Kept(message, _) => message.size(),
-            Content::Unkept(envelope, _) => envelope.frames.len(),
+            Content::Unkept(envelope, _) => envelope.size(),
         }
     }
 

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use ringpost::auth::login::Principal;
 use ringpost::id::{StreamKey, UserId};
+use ringpost::protocol::json;
 use ringpost::protocol::{Qos, Recipient, SendRequest};
-use ringpost::router::{Batches, FEED_BYTES, Router, SessionConfig, Taken};
+use ringpost::router::{Batches, FEED_BYTES, Router, SessionConfig};
 use ringpost::store::{PartitionLog, Resume};
 use ringpost::websocket::frame;
 
@@ -92,7 +93,7 @@ impl World {
                     Target::User(user) => StreamKey::Inbox(user_id(user)),
                     Target::Room(room) => StreamKey::Room(room_name(room)),
                 }),
-                body: &body,
+                body: body.as_str().into(),
                 qos: Qos::AtLeastOnce,
                 notify: message.notify,
                 echo: message.echo,
@@ -105,7 +106,7 @@ impl World {
             next = self.next_send(id);
         }
         if let Some(session) = &self.connections[id].session {
-            router.flush_batches(session, &mut batches);
+            router.flush(session, &mut batches);
         }
     }
 
@@ -197,7 +198,7 @@ impl World {
             if connection.next_read > self.now {
                 return;
             }
-            let Poll::Ready((batch, taken)) = session.outbox().poll_take(&cx) else {
+            let Poll::Ready(taken) = session.outbox().poll_take(&cx) else {
                 if !session.outbox().is_held() {
                     connection.silent_at = self.now;
                 }
@@ -205,20 +206,21 @@ impl World {
             };
             let reads_every = self.clients[connection.client].reads_every;
             connection.next_read = self.now + reads_every;
-            let bytes = batch.iter().map(Bytes::len).sum();
-            let queued = session.outbox().written(bytes);
+            let is_last = taken.is_last;
+            let queued = session.outbox().written(taken.bytes);
             let pid = connection.pid;
             if queued <= FEED_BYTES / 2
-                && session.take_hungry()
+                && session.take_delivery_paused()
                 && let Some(process) = self.process(pid)
             {
                 process.router.feed_session(&session);
                 self.touch(pid);
             }
+            let batch: Vec<_> = taken.into_outgoing().map(|it| json::encode(&it)).collect();
             let frames = (batch.iter())
                 .flat_map(|some| frame::each(some).map(|frame| some.slice_ref(frame)));
             self.deliver(id, frames.collect());
-            if taken == Taken::Last {
+            if is_last {
                 self.end(id);
                 return;
             }

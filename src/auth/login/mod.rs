@@ -34,7 +34,7 @@ pub struct KeptClaims {
     pub json: Box<str>,
     pub rooms: Rights,
     pub users: Rights,
-    /// The names in Centrifugo's claims `channels` and `subs`, sorted, each once.
+    /// The names in the claims `channels` and `subs`, sorted, each once.
     pub channels: Box<[Box<str>]>,
 }
 

@@ -1,6 +1,7 @@
 use super::*;
 use crate::limits::rate::PAUSE_MAX;
-use crate::protocol::{RequestLimits, parse};
+use crate::protocol::RequestLimits;
+use crate::protocol::json::parse;
 
 const LIMITS: RequestLimits = RequestLimits {
     presence_users_max: 1000,

@@ -2,19 +2,20 @@
 
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::link::Contents;
 use crate::link::{
     Answer, Append, Delivery, Envelope, Question, Registration, Reply, Request, Standing, Traced,
 };
 use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 use crate::protocol::api::user::{InboxReport, Removal, UserReport, UserSession};
 use crate::protocol::room::RosterPage;
+use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
     Ballot, Branch, Change, Changes, Entry, Epoch, Eviction, History, Message, Offset, Operation,
     Position, Process, Resume, SnapshotMeta, StreamHash, StreamHistory, StreamState,
 };
 use crate::util::trace::TraceContext;
-use crate::websocket::frame;
 
 const SESSION: SessionId = SessionId(0x0123_4567_89ab_cdef);
 
@@ -75,11 +76,17 @@ pub fn inbox_report() -> InboxReport {
     }
 }
 
-pub fn envelope(body_bytes: usize) -> Envelope {
+fn transient(to: Recipient) -> Shared<TransientMessages> {
+    let mut messages = TransientMessages::new(user("alice"), to, message().ts_ms);
+    messages.push("m1", "{ }");
+    messages.push("m2", "2");
+    Shared::new(messages)
+}
+
+pub fn envelope() -> Envelope {
     Envelope {
         to: inbox("bob"),
-        frames: frame::text(b"{}"),
-        body_bytes,
+        payload: Contents::Messages(transient(Recipient::Stream(inbox("bob")))),
         except: None,
         hops: 2,
         to_guests: true,
@@ -165,10 +172,7 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
         ),
         (
             "broadcast",
-            Request::Broadcast {
-                frame: frame::text(b"{}"),
-                body_bytes: 1,
-            },
+            Request::Broadcast(transient(Recipient::Everyone)),
         ),
         ("command", Request::Command([7; 16], b"{}"[..].into())),
     ]
@@ -206,7 +210,14 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
             })
         }),
         except: Some(SESSION),
-        ..envelope(1)
+        ..envelope()
+    };
+    let notice = Envelope {
+        payload: Contents::Delivered {
+            id: "m1".into(),
+            user: user("alice"),
+        },
+        ..envelope()
     };
     let traced_append = Append {
         to: inbox(),
@@ -216,8 +227,8 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
     };
     let register = |resume| register(resume, false, 0);
     vec![
-        ("envelope", Request::Envelope(envelope(1))),
-        ("notice", Request::Envelope(envelope(0))),
+        ("envelope", Request::Envelope(envelope())),
+        ("notice", Request::Envelope(notice)),
         ("traced envelope", Request::Envelope(traced_envelope)),
         ("traced append", Request::Append(traced_append)),
         ("append", append(None)),

@@ -2,23 +2,25 @@
 
 use bytes::Bytes;
 
-use super::field::{ensure, list, number, optional, required};
+use super::field::{ensure, list, number, optional, required, text};
 use super::proto::request::{self, Kind, remove};
-use super::proto::{question, reply, resume};
+use super::proto::{envelope, question, reply, resume, transient_messages};
 use super::store::is_rising;
 use super::{Wire, WireError, proto};
 use crate::error::Outcome;
+use crate::id::StreamKey;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
+use crate::link::Contents;
 use crate::link::{
     Answer, Append, Delivery, Envelope, Question, Registration, Reply, Request, Standing, Traced,
 };
 use crate::protocol::api::user::{InboxReport, Removal, UserReport, UserSession};
 use crate::protocol::is_request_id;
 use crate::protocol::room::RosterPage;
+use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{Eviction, Message, Offset, Position, Resume, StreamHistory};
 use crate::util::trace::TraceContext;
-use crate::websocket::frame::are_texts;
 
 /// Maximum number of items in a received batch. Nodes send at most 256.
 const ITEMS_MAX: usize = 1024;
@@ -123,9 +125,8 @@ impl Wire for Request {
                 user: user.into_proto(),
                 through: Some(through.into_proto()),
             }),
-            Self::Broadcast { frame, body_bytes } => Kind::Broadcast(request::Broadcast {
-                frame,
-                body_bytes: body_bytes as u64,
+            Self::Broadcast(messages) => Kind::Broadcast(request::Broadcast {
+                messages: Some(write_transient(&messages)),
             }),
             Self::Register(registration) => Kind::Register(registration.into_proto()),
             Self::Unregister(stream, session) => Kind::Unregister(request::Unregister {
@@ -186,10 +187,10 @@ impl Wire for Request {
             }
             Kind::Deliver(delivery) => Self::Deliver(Wire::from_proto(delivery)?),
             Kind::Ack(it) => Self::Ack(UserId::from_proto(it.user)?, required(it.through)?),
-            Kind::Broadcast(it) => Self::Broadcast {
-                frame: frames(&it.frame)?,
-                body_bytes: number(it.body_bytes)?,
-            },
+            Kind::Broadcast(it) => {
+                let messages = it.messages.ok_or(WireError::Missing("messages"))?;
+                Self::Broadcast(read_transient(messages, Recipient::Everyone)?)
+            }
             Kind::Register(registration) => Self::Register(Wire::from_proto(registration)?),
             Kind::Unregister(it) => Self::Unregister(required(it.stream)?, SessionId(it.session)),
             Kind::Members(it) => Self::Members {
@@ -233,10 +234,16 @@ impl Wire for Envelope {
     type Proto = proto::Envelope;
 
     fn into_proto(self) -> Self::Proto {
+        let payload = match self.payload {
+            Contents::Messages(messages) => envelope::Payload::Messages(write_transient(&messages)),
+            Contents::Delivered { id, user } => envelope::Payload::Delivered(proto::Delivered {
+                id: id.into(),
+                user: user.into_proto(),
+            }),
+        };
         proto::Envelope {
             to: Some(self.to.into_proto()),
-            frames: self.frames,
-            body_bytes: self.body_bytes as u64,
+            payload: Some(payload),
             except: self.except.map(|session| session.0),
             hops: self.hops.into(),
             to_guests: self.to_guests,
@@ -245,10 +252,22 @@ impl Wire for Envelope {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let to: StreamKey = required(proto.to)?;
+        let payload = match proto.payload.ok_or(WireError::UnknownKind("payload"))? {
+            envelope::Payload::Messages(it) => {
+                Contents::Messages(read_transient(it, Recipient::Stream(to.clone()))?)
+            }
+            envelope::Payload::Delivered(it) => {
+                ensure(is_request_id(&it.id), "message id")?;
+                Contents::Delivered {
+                    id: it.id.into(),
+                    user: UserId::from_proto(it.user)?,
+                }
+            }
+        };
         Ok(Self {
-            to: required(proto.to)?,
-            frames: frames(&proto.frames)?,
-            body_bytes: number(proto.body_bytes)?,
+            to,
+            payload,
             except: proto.except.map(SessionId),
             hops: number(proto.hops)?,
             to_guests: proto.to_guests,
@@ -257,10 +276,44 @@ impl Wire for Envelope {
     }
 }
 
-/// Reads frames for clients, each a whole text message.
-fn frames(field: &[u8]) -> Result<Bytes, WireError> {
-    ensure(are_texts(field), "frame")?;
-    Ok(Bytes::copy_from_slice(field))
+/// Converts transient messages without their recipient. The ids and bodies are not copied.
+fn write_transient(messages: &Shared<TransientMessages>) -> proto::TransientMessages {
+    struct Text(Shared<TransientMessages>);
+
+    impl AsRef<[u8]> for Text {
+        fn as_ref(&self) -> &[u8] {
+            self.0.text().as_bytes()
+        }
+    }
+
+    let text = Bytes::from_owner(Text(messages.clone()));
+    let items = messages.messages().map(|it| transient_messages::Item {
+        id: text.slice_ref(it.id.as_bytes()),
+        body: text.slice_ref(it.body.as_bytes()),
+    });
+    proto::TransientMessages {
+        sender: messages.from.clone().into_proto(),
+        ts_ms: messages.ts_ms,
+        items: items.collect(),
+    }
+}
+
+/// Reads transient messages for a recipient. It copies them, because a slice would keep the whole received buffer.
+fn read_transient(
+    proto: proto::TransientMessages,
+    to: Recipient,
+) -> Result<Shared<TransientMessages>, WireError> {
+    ensure(!proto.items.is_empty(), "list of messages")?;
+    let mut messages =
+        TransientMessages::new(UserId::from_proto(proto.sender)?, to, number(proto.ts_ms)?);
+    let bytes = proto.items.iter().map(|it| it.id.len() + it.body.len());
+    messages.reserve(proto.items.len(), bytes.sum());
+    for item in &proto.items {
+        let id = text(&item.id)?;
+        ensure(is_request_id(id), "message id")?;
+        messages.push(id, text(&item.body)?);
+    }
+    Ok(Shared::new(messages))
 }
 
 impl Wire for Traced {

@@ -12,6 +12,7 @@ use super::examples::{
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
 use crate::error::Outcome;
 use crate::id::{Generation, NodeId, StreamKey};
+use crate::link::Contents;
 use crate::link::{Answer, Append, Delivery, Envelope, Registration, Reply, Request};
 use crate::membership::{Identity, Record};
 use crate::partition::{Configuration, ReplicaMessage};
@@ -186,11 +187,11 @@ fn stored_bodies_do_not_keep_the_received_buffer() {
     }
     assert_eq!(checked, 10);
 
-    let received = encoded(&envelope(1));
+    let received = encoded(&envelope());
     let envelope: Envelope = decode(&received).unwrap();
     assert!(
-        !lies_in(&envelope.frames, &received),
-        "frames do not keep it either"
+        matches!(&envelope.payload, Contents::Messages(it) if !lies_in(it.text().as_bytes(), &received)),
+        "transient messages do not keep it either"
     );
 }
 
@@ -219,13 +220,21 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
 
 #[test]
 fn invalid_requests_are_refused() {
-    let with = |change: fn(&mut Envelope)| changed(envelope(1), change);
+    let with = |change: fn(&mut proto::TransientMessages)| {
+        forged(envelope(), |it| match &mut it.payload {
+            Some(proto::envelope::Payload::Messages(messages)) => change(messages),
+            other => panic!("{other:?}"),
+        })
+    };
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.frames = Bytes::new()).is_err());
-    assert!(with(|it| it.frames = Bytes::from_static(b"{}")).is_err());
+    assert!(with(|it| it.items.clear()).is_err());
+    assert!(with(|it| it.sender.clear()).is_err());
+    assert!(with(|it| it.items[1].id = Bytes::new()).is_err());
+    assert!(with(|it| it.items[1].body = Bytes::from_static(b"\xff")).is_err());
 
-    assert!(forged(envelope(1), |it| it.hops = 256).is_err());
-    assert!(forged(envelope(1), |it| it.to = None).is_err());
+    assert!(forged(envelope(), |it| it.payload = None).is_err());
+    assert!(forged(envelope(), |it| it.hops = 256).is_err());
+    assert!(forged(envelope(), |it| it.to = None).is_err());
 
     let append = Append {
         to: inbox("bob"),

@@ -5,7 +5,9 @@ use serde_json::value::RawValue;
 use super::{BATCH_MESSAGES_MAX, Fault, bad, user_id};
 use crate::error::ErrorCode;
 use crate::id::UserId;
-use crate::protocol::{BackendMessage, Recipient, SendRequest, parse_of_backend};
+use crate::protocol::json::{BackendMessage, parse_of_backend};
+use crate::protocol::message::Recipient;
+use crate::protocol::request::SendRequest;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order<'a> {
@@ -66,7 +68,7 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
 fn item(text: &str, message_bytes_max: usize) -> (Result<Item<'_>, Refused>, Option<&str>) {
     let BackendMessage { users, message } = parse_of_backend(text);
     let item = match message {
-        Err(it) => Err((it.id, Fault::new(it.code, it.message))),
+        Err(it) => Err((it.id, Fault::new(it.refusal.code, it.refusal.message))),
         Ok((_, send)) if text.len() - users.map_or(0, str::len) > message_bytes_max => {
             Err((Some(send.id.into_owned()), too_large(message_bytes_max)))
         }

@@ -5,8 +5,12 @@ use serde::Serialize;
 
 use super::user::{Removal, UserReport};
 use crate::error::ErrorCode;
+use crate::id::RoomName;
 use crate::id::{SessionId, StreamKey, UserId};
-use crate::protocol::Receipt;
+use crate::protocol::json::objects::{self, History, ReceiptObject, Roster};
+use crate::protocol::page::Messages;
+use crate::protocol::reply::Receipt;
+use crate::protocol::room::RosterPage;
 use crate::store::{Ballot, Offset};
 use crate::util::json::{AsText, to_vec};
 
@@ -20,10 +24,33 @@ pub(crate) fn status(receipt: &Receipt) -> u16 {
 
 /// A list of receipts, each as a client gets it.
 pub fn receipts(all: &[(Option<String>, Receipt)]) -> Bytes {
-    let all = all.iter();
-    let each = all.map(|(id, receipt)| receipt.json(id.as_deref()));
-    let list = each.collect::<Vec<_>>().join(&b',');
-    [b"[", &*list, b"]"].concat().into()
+    let each = all.iter().map(|(id, receipt)| ReceiptObject {
+        id: id.as_deref(),
+        status: receipt.into(),
+    });
+    encoded(&each.collect::<Vec<_>>())
+}
+
+/// One receipt, as a client gets it.
+pub(crate) fn receipt(id: Option<&str>, receipt: &Receipt) -> Bytes {
+    let status = receipt.into();
+    encoded(&ReceiptObject { id, status })
+}
+
+/// A page of the users in a room.
+pub(crate) fn room(room: &RoomName, page: &RosterPage) -> Bytes {
+    encoded(&Roster::new(room, page))
+}
+
+/// A page of the stored messages of a stream.
+pub(crate) fn messages(stream: &StreamKey, page: &Messages) -> Bytes {
+    encoded(&History::new(stream, page))
+}
+
+fn encoded(object: &impl serde::Serialize) -> Bytes {
+    let mut json = Vec::new();
+    objects::write(&mut json, object);
+    json.into()
 }
 
 #[derive(Serialize)]
@@ -135,10 +162,8 @@ pub fn error(code: ErrorCode, message: &str) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::{NodeId, RoomName};
-    use crate::protocol::Object;
+    use crate::id::NodeId;
     use crate::protocol::api::user::{InboxReport, UserSession};
-    use crate::protocol::room::RosterPage;
     use crate::store::Position;
 
     fn bob() -> UserId {
@@ -218,7 +243,7 @@ mod tests {
                 users: vec![UserId::new("alice").unwrap(), bob()],
                 more,
             };
-            Bytes::from(Object::empty().members(&lobby, &page).end())
+            room(&lobby, &page)
         };
         assert_eq!(
             page(true),

@@ -46,7 +46,7 @@ impl HeldMessages {
     /// Lets an envelope wait. Returns it if its time is over, or if there is no space.
     pub fn push(&self, held: Held, now: Instant) -> Option<Held> {
         let mut queue = locked(&self.queue);
-        let bytes = queue.bytes + held.envelope.frames.len();
+        let bytes = queue.bytes + held.envelope.size();
         if now >= held.until || bytes > BYTES_MAX || queue.waiting.len() >= self.envelopes_max {
             return Some(held);
         }

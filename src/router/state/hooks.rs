@@ -3,7 +3,10 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use bytes::Bytes;
+
 use crate::config::WebhookEvent;
+use crate::error::Outcome;
 use crate::events::Payload;
 use crate::id::UserId;
 
@@ -14,6 +17,8 @@ pub(crate) struct Hooks {
     pub events: Option<Arc<dyn EventSink>>,
     /// `None` without `--access-url`.
     pub access_cache: Option<Arc<dyn AccessCache>>,
+    /// `None` in a simulation.
+    pub commands: Option<Arc<dyn CommandSink>>,
 }
 
 /// Takes events about users.
@@ -29,4 +34,11 @@ pub(crate) trait EventSink: Debug + Send + Sync {
 pub(crate) trait AccessCache: Debug + Send + Sync {
     /// Forgets the rights of a user whom a backend disconnects. Called before the user's sessions are closed.
     fn forget(&self, user: &UserId);
+}
+
+/// Takes the commands that other nodes pass on for clients without a WebSocket.
+pub(crate) trait CommandSink: Debug + Send + Sync {
+    /// Gives a command to the session with this secret id. Returns `Offline` without one, and `Busy` if too many commands
+    /// wait.
+    fn deliver(&self, key: &[u8; 16], command: Bytes) -> Outcome;
 }

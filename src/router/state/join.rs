@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use crate::error::{ErrorCode, Refusal};
 use crate::id::RoomName;
+use crate::protocol::JoinedRoom;
 use crate::protocol::room::Start;
 use crate::protocol::{JoinRoom, Reply};
 use crate::router::session::Session;
@@ -33,24 +34,29 @@ impl JoinRequest {
         let Some(answer) = outcomes.answer.take_if(|_| outcomes.left == 0) else {
             return;
         };
-        let done = self.rooms.iter().zip(outcomes.by_room.iter().flatten());
-        let done = done.map(|(room, outcome)| (room, outcome.as_ref().map(|joined| *joined)));
-        let done: Vec<_> = done.collect();
+        let mut done = outcomes.by_room.iter().flatten();
         let (id, single) = match answer {
-            JoinAnswer::Client { ref id, single } => (id, single),
+            JoinAnswer::Client { id, single } => (id.into(), single),
             JoinAnswer::Program(answer) => {
-                let failed = done.iter().find_map(|(_, outcome)| outcome.err());
+                let failed = done.find_map(|outcome| outcome.as_ref().err());
                 // The program may have stopped waiting.
                 let _ = answer.send(failed.map_or(Ok(()), |refusal| Err(refusal.code)));
                 return;
             }
         };
-        let reply = match done[..] {
-            [(_, Err(refusal))] if single => return self.session.fail(id, refusal.clone()),
-            [(_, Ok(start))] if single => Reply::Joined { id, start },
-            _ => Reply::JoinedAll { id, rooms: &done },
-        };
-        self.session.tell(&reply);
+        let rooms = self.rooms.iter().cloned().zip(done.cloned());
+        let rooms: Vec<_> = rooms
+            .map(|(room, outcome)| JoinedRoom { room, outcome })
+            .collect();
+        let only = rooms
+            .first()
+            .filter(|_| single)
+            .map(|it| it.outcome.clone());
+        self.session.send_reply(match only {
+            Some(Err(refusal)) => Reply::Failed { id, refusal },
+            Some(Ok(start)) => Reply::Joined { id, start },
+            None => Reply::JoinedAll { id, rooms },
+        });
     }
 }
 

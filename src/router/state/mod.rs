@@ -20,7 +20,6 @@ pub(super) mod takeover;
 pub(super) mod topology;
 pub(super) mod user_work;
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
@@ -40,7 +39,6 @@ use self::shard::{Locked, Shard};
 use self::takeover::Takeover;
 use self::topology::Topology;
 use self::user_work::UserWork;
-use super::commands::{CommandKey, Forwarded, Inlet, SessionSigner};
 use super::config::RouterConfig;
 use super::rights::RightsTimers;
 use crate::id::{Generation, NodeId, StreamKey};
@@ -81,10 +79,6 @@ pub struct Router {
     /// Number of changes of the members or the ring that not all shards have applied yet.
     pub(super) updates: AtomicUsize,
     pub(super) next_session: AtomicU64,
-    pub(super) commands: Mutex<HashMap<CommandKey, Inlet>>,
-    /// Signs the names of sessions without a WebSocket. Other nodes get it with their links.
-    pub(crate) session_signer: SessionSigner,
-    pub(super) forwarded: Arc<Mutex<Forwarded>>,
     pub(super) rights_timers: Mutex<RightsTimers>,
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
@@ -149,9 +143,6 @@ impl Router {
             ticks: AtomicU32::new(0),
             updates: AtomicUsize::new(0),
             next_session: AtomicU64::new(first_session),
-            commands: Mutex::default(),
-            session_signer: SessionSigner(rand::random()),
-            forwarded: Arc::default(),
             rights_timers: Mutex::default(),
             counters: Arc::default(),
             timings: Timings::default(),

@@ -15,7 +15,6 @@ use crate::id::NodeId;
 use crate::link::{Link, PeerId, Request};
 use crate::metrics::counters::Counters;
 use crate::ring::view::Member;
-use crate::router::commands::SessionSigner;
 use crate::util::lock::locked;
 
 /// The link to one peer. A peer that restarts gets a new link.
@@ -35,7 +34,7 @@ pub struct PeerLink {
     /// Key of tickets for the peer, once the peer has sent it.
     pub ticket_key: OnceLock<TicketKey>,
     /// Verifies the names of the peer's sessions, once the peer has sent it.
-    pub(crate) session_signer: OnceLock<SessionSigner>,
+    pub(crate) session_key: OnceLock<[u8; 32]>,
 }
 
 impl PeerLink {
@@ -53,7 +52,7 @@ impl PeerLink {
             broken: AtomicBool::new(false),
             gone: CancellationToken::new(),
             ticket_key: OnceLock::new(),
-            session_signer: OnceLock::new(),
+            session_key: OnceLock::new(),
         }
     }
 

@@ -5,9 +5,10 @@ use super::{doubtful, session, user_of, written};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Reply as Said, Request};
+use crate::link::{Contents, Envelope};
+use crate::protocol;
 use crate::protocol::{Qos, Recipient, SendRequest};
 use crate::router::{Batches, PeerLink, Router, Session};
-use crate::websocket::frame;
 
 /// Returns a node with a connection to another one, a user whom the other owns, and a session of a user here.
 fn linked() -> (Router, Arc<PeerLink>, UserId, Arc<Session>) {
@@ -28,16 +29,15 @@ fn send_all(router: &Router, from: &Arc<Session>, to: [&UserId; 2], ids: &[&str]
             router.enqueue(from, &send, &mut batches);
         }
     }
-    router.flush_batches(from, &mut batches);
+    router.flush(from, &mut batches);
 }
 
-/// Returns the ids of the messages in some frames.
-fn ids(frames: &[u8]) -> Vec<String> {
-    let each = frame::each(frames).map(|frame| frame::parts(frame).1);
-    let parsed = each.map(|json| serde_json::from_slice::<serde_json::Value>(json).unwrap());
-    parsed
-        .map(|it| it["id"].as_str().unwrap().to_owned())
-        .collect()
+/// Returns the messages in an envelope.
+fn messages(envelope: &Envelope) -> Vec<protocol::Message<'_>> {
+    match &envelope.payload {
+        Contents::Messages(messages) => messages.messages().collect(),
+        Contents::Delivered { .. } => Vec::new(),
+    }
 }
 
 #[test]
@@ -53,8 +53,9 @@ fn messages_sent_in_one_go_travel_together_in_order() {
     let [(seq, Request::Envelope(envelope))] = &batch[..] else {
         panic!("{batch:?}");
     };
-    assert_eq!(ids(&envelope.frames), ["a", "b", "c"]);
-    assert_eq!((envelope.messages(), envelope.body_bytes), (3, 15));
+    let ids: Vec<_> = messages(envelope).iter().map(|it| it.id).collect();
+    assert_eq!(ids, ["a", "b", "c"]);
+    assert_eq!((envelope.messages(), envelope.body_bytes()), (3, 15));
     let counters = router.counters();
     assert_eq!(counters.messages_in.get(), 6);
     assert_eq!(counters.messages_out.get(), 3);
@@ -82,26 +83,21 @@ fn messages_without_an_id_get_different_ones() {
     let mut batches = Batches::default();
     for body in ["1", "2"] {
         let send = SendRequest {
-            body,
+            body: body.into(),
             ..message("", Recipient::from(&theirs), Qos::AtMostOnce)
         };
         router.enqueue(&sender, &send, &mut batches);
     }
-    router.flush_batches(&sender, &mut batches);
+    router.flush(&sender, &mut batches);
     let batch = link.take_batch(10, 1 << 20);
     let [(0, Request::Envelope(envelope))] = &batch[..] else {
         panic!("{batch:?}");
     };
-    let (ids, frames) = (
-        ids(&envelope.frames),
-        String::from_utf8_lossy(&envelope.frames),
-    );
-    assert_ne!(ids[0], ids[1]);
-    for (id, body) in ids.iter().zip([1, 2]) {
-        let (to, from) = (&theirs, sender.user());
-        let expected =
-            format!(r#""id":"{id}","from":"{from}","to":{{"user":"{to}"}},"body":{body},"#);
-        assert!(frames.contains(&expected), "{frames}");
+    let messages = messages(envelope);
+    assert_ne!(messages[0].id, messages[1].id);
+    for (message, body) in messages.iter().zip(["1", "2"]) {
+        assert_eq!((message.from, message.body), (sender.user().as_str(), body));
+        assert_eq!(message.to, Some(&StreamKey::from(&theirs)));
     }
     assert_eq!(router.counters().messages_in.get(), 2);
 }
@@ -117,7 +113,7 @@ fn messages_without_an_id_need_no_answer_but_their_failures_are_counted() {
     let before = router.counters().unreachable.get();
     let large = "x".repeat(1 << 20);
     let mut send = message("", Recipient::from(&theirs), Qos::AtMostOnce);
-    send.body = &large;
+    send.body = large.into();
     router.send(&sender, &send);
     send_all(&router, &sender, [&theirs, &theirs], &["", ""]);
     assert_eq!(router.counters().unreachable.get() - before, 4);
@@ -143,7 +139,7 @@ fn messages_to_one_recipient_stay_in_order() {
         };
         router.enqueue(&sender, &send, &mut batches);
     }
-    router.flush_batches(&sender, &mut batches);
+    router.flush(&sender, &mut batches);
     let batch = link.take_batch(10, 1 << 20);
     let kinds = batch.iter().map(|(seq, request)| match request {
         Request::Envelope(_) if *seq == 0 => "unnamed",

@@ -51,7 +51,7 @@ fn visit(router: &Router, number: usize) {
             &SendRequest {
                 id: format!("{to:?}").into(),
                 to: Recipient::Stream(to),
-                body: "1",
+                body: "1".into(),
                 qos: Qos::AtLeastOnce,
                 notify: false,
                 echo: true,

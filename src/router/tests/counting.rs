@@ -9,15 +9,16 @@ use std::time::Duration;
 use super::{Hand, doubtful, doubtful_with, later, session, user_of, view};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
+use crate::link::Contents;
 use crate::link::{Answer, Envelope, Reply as Said, Request};
 use crate::metrics::counters::Counters;
 use crate::metrics::histogram::{BOUNDS, Histogram};
 use crate::protocol::{Qos, Recipient, SendRequest};
+use crate::protocol::{Shared, TransientMessages};
 use crate::ring::view::Member;
 use crate::ring::view::MemberState::{Alive, Down, Suspect};
 use crate::router::{PeerLink, Router};
 use crate::util::lock::locked;
-use crate::websocket::frame;
 
 /// Returns a user whom the other node owns.
 pub(super) fn user_elsewhere(router: &Router) -> UserId {
@@ -30,7 +31,7 @@ pub(super) fn message(id: &str, to: Recipient, qos: Qos) -> SendRequest<'_> {
     SendRequest {
         id: id.into(),
         to,
-        body: "12345",
+        body: "12345".into(),
         qos,
         notify: false,
         echo: true,
@@ -111,15 +112,17 @@ fn a_delivery_notice_does_not_count_as_a_message() {
     let here = session(&router, &mine);
     here.outbox().open(None);
     let route = |to: &UserId, body_bytes| {
-        let envelope = Envelope {
-            to: StreamKey::from(to),
-            frames: frame::text(b"{}"),
-            body_bytes,
-            except: None,
-            hops: 0,
-            to_guests: false,
-            trace: None,
+        let payload = if body_bytes == 0 {
+            Contents::Delivered {
+                id: "m".into(),
+                user: mine.clone(),
+            }
+        } else {
+            let mut messages = TransientMessages::new(mine.clone(), to.into(), 0);
+            messages.push("m", &"1".repeat(body_bytes));
+            Contents::Messages(Shared::new(messages))
         };
+        let envelope = Envelope::new(to.into(), payload);
         router.route(envelope, None);
     };
     let counted = || {

@@ -35,7 +35,7 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
         let send = SendRequest {
             id: id.into(),
             to: Recipient::Stream(StreamKey::Room(room.clone())),
-            body: "1",
+            body: "1".into(),
             qos,
             notify: false,
             echo: true,

@@ -20,6 +20,7 @@ use crate::auth::login::Principal;
 use crate::config::{Config, Shares};
 use crate::id::{Generation, NodeId, UserId};
 use crate::partition::PartitionConfig;
+use crate::protocol::json;
 use crate::ring::view::{Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
 use crate::runtime::clock::{Clock, SystemClock};
@@ -150,10 +151,12 @@ pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
 /// Takes everything that was written to a session.
 fn written(session: &Session) -> String {
     let taken = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()));
-    let Poll::Ready((frames, _)) = taken else {
+    let Poll::Ready(taken) = taken else {
         return String::new();
     };
-    let texts = frames.iter().map(|frame| String::from_utf8_lossy(frame));
+    let texts = taken
+        .into_outgoing()
+        .map(|it| String::from_utf8_lossy(&json::encode(&it)).into_owned());
     texts.collect()
 }
 

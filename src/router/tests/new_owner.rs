@@ -109,7 +109,7 @@ fn a_qos_0_message_waits_until_all_readers_are_known() {
         let send = SendRequest {
             id: id.into(),
             to: Recipient::Stream(StreamKey::from(&user)),
-            body: "1",
+            body: "1".into(),
             qos: Qos::AtMostOnce,
             notify: false,
             echo: true,

@@ -45,7 +45,7 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
         let send = SendRequest {
             id: number.to_string().into(),
             to: Recipient::Stream(to),
-            body: "1",
+            body: "1".into(),
             qos: Qos::AtLeastOnce,
             notify: false,
             echo: true,

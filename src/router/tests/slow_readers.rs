@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::{Hand, later, session, starting_with};
 use crate::id::{RoomName, UserId};
+use crate::protocol::json;
 use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, SendRequest};
 use crate::router::{Router, Session};
 use crate::store::Resume;
@@ -31,11 +32,10 @@ fn lobby() -> RoomName {
 /// Reads all that is queued for a session.
 fn read(session: &Session) -> Vec<Value> {
     let mut replies = Vec::new();
-    while let Poll::Ready((batch, _)) =
-        (session.outbox()).poll_take(&Context::from_waker(Waker::noop()))
+    while let Poll::Ready(taken) = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()))
     {
-        for frames in batch {
-            session.outbox().written(frames.len());
+        session.outbox().written(taken.bytes);
+        for frames in taken.into_outgoing().map(|it| json::encode(&it)) {
             let texts = frame::each(&frames).map(|it| frame::parts(it).1);
             replies.extend(texts.map(|text| serde_json::from_slice::<Value>(text).unwrap()));
         }
@@ -84,7 +84,7 @@ impl Node {
             let send = SendRequest {
                 id: id.to_string().into(),
                 to: to.clone(),
-                body: &body,
+                body: body.as_str().into(),
                 qos,
                 notify: false,
                 echo: true,
@@ -243,7 +243,7 @@ fn messages(replies: &[Value]) -> usize {
 /// Reads like a connection, which feeds the session when its outbox has drained. No time passes.
 fn drain(node: &Node) -> Vec<Value> {
     let mut all = read(&node.reader);
-    while node.reader.take_hungry() {
+    while node.reader.take_delivery_paused() {
         node.router.feed_session(&node.reader);
         all.extend(read(&node.reader));
     }
@@ -320,10 +320,8 @@ fn members_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
     let take = |member: &Arc<Session>| {
         let bytes = member.outbox().bytes();
         let cx = Context::from_waker(Waker::noop());
-        while let Poll::Ready((batch, _)) = member.outbox().poll_take(&cx) {
-            member
-                .outbox()
-                .written(batch.iter().map(bytes::Bytes::len).sum());
+        while let Poll::Ready(taken) = member.outbox().poll_take(&cx) {
+            member.outbox().written(taken.bytes);
         }
         bytes > 0
     };

@@ -22,28 +22,15 @@ fn frames_are_final_unmasked_and_have_the_shortest_length() {
 }
 
 #[test]
-fn a_frame_from_another_node_is_checked() {
+fn appended_frames_are_like_single_ones_and_can_be_divided() {
     for length in [0, 125, 126, 65535, 65536] {
         let payload = vec![b'a'; length];
         let frame = text(&payload);
-        assert!(are_texts(&frame), "{length}");
-        assert!(!are_texts(&frame[..frame.len() - 1]), "{length}");
         let mut both = text(b"first").to_vec();
         let start = both.len();
         append_text(&mut both, |both| both.extend(&payload));
         assert_eq!(both[start..], frame, "{length}");
         assert_eq!(each(&both).collect::<Vec<_>>(), [&both[..start], &frame]);
-        assert!(are_texts(&both), "{length}");
-        assert!(!are_texts(&both[..both.len() - 1]), "{length}");
-    }
-    for wrong in [
-        &b""[..],
-        b"\x81",
-        b"\x82\x01a",
-        b"\x81\x01\xff",
-        b"\x81\x7e\0\x01a",
-    ] {
-        assert!(!are_texts(wrong), "{wrong:?}");
     }
 }
 

@@ -76,6 +76,20 @@ pub struct Violation {
 /// The messages and control frames in some bytes, in order. Only the last entry can be a violation.
 pub type Events = Vec<Result<Event, Violation>>;
 
+impl Event {
+    /// Checks a whole message that has arrived without frames, as the decoder would.
+    pub fn message(is_text: bool, payload: Bytes, limits: &FrameLimits) -> Result<Self, Violation> {
+        if payload.len() > limits.message_bytes_max {
+            return Err(TOO_LARGE);
+        }
+        if !is_text {
+            return Ok(Self::Binary(payload));
+        }
+        std::str::from_utf8(&payload).map_err(|_| NOT_UTF8)?;
+        Ok(Self::Text(payload))
+    }
+}
+
 impl Violation {
     const fn new(code: CloseCode, reason: &'static str) -> Self {
         Self { code, reason }
@@ -388,18 +402,6 @@ pub fn each(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
         frames = rest;
         Some(frame)
     })
-}
-
-/// Returns whether these bytes are frames that [`text`] has made, at least one.
-pub fn are_texts(frames: &[u8]) -> bool {
-    let mut size = 0;
-    let is_text = |frame: &[u8]| {
-        size += frame.len();
-        let payload = &frame[head_size(frame)..];
-        let (head, size) = head(OpCode::Text, payload);
-        frame.starts_with(&head[..size]) && std::str::from_utf8(payload).is_ok()
-    };
-    each(frames).all(is_text) && size == frames.len() && size > 0
 }
 
 /// A text message. The payload must be UTF-8.

@@ -12,10 +12,11 @@ use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::link::wire::{Replies, Requests, Wire as _};
 use ringpost::link::{PeerId, Request};
 use ringpost::partition::PartitionConfig;
-use ringpost::protocol::{Request as Asked, RequestLimits, parse};
+use ringpost::protocol::json::{encode, parse};
+use ringpost::protocol::{Request as Asked, RequestLimits};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
-use ringpost::router::{PeerLink, ReplyQueue, Router, RouterConfig, Session, SessionConfig, Taken};
+use ringpost::router::{PeerLink, ReplyQueue, Router, RouterConfig, Session, SessionConfig};
 use ringpost::runtime::clock::Clock;
 use ringpost::store::{Eviction, Resume, StreamLimits};
 
@@ -219,7 +220,12 @@ impl Node {
                 self.router.room_presence(session, &id, room, after);
             }
             // Without authentication there are no tokens, and there is no backend for calls.
-            Asked::Ping { .. } | Asked::Auth { .. } | Asked::Call(_) => {}
+            Asked::Ping { .. }
+            | Asked::Auth { .. }
+            | Asked::JoinClaimed(_)
+            | Asked::JoinWithToken { .. }
+            | Asked::RenewRoomToken { .. }
+            | Asked::Call(_) => {}
         }
     }
 
@@ -238,16 +244,17 @@ impl Node {
         let router = &self.router;
         self.sessions.retain(|session| {
             loop {
-                let Poll::Ready((batch, taken)) = session.outbox().poll_take(&cx) else {
+                let Poll::Ready(taken) = session.outbox().poll_take(&cx) else {
                     return true;
                 };
-                let bytes = batch.iter().map(bytes::Bytes::len).sum();
+                let is_last = taken.is_last;
+                session.outbox().written(taken.bytes);
+                let bytes: usize = taken.into_outgoing().map(|it| encode(&it).len()).sum();
                 assert!(bytes <= 2 * OUTBOUND_BYTES_MAX);
-                session.outbox().written(bytes);
-                if session.take_hungry() {
+                if session.take_delivery_paused() {
                     router.feed_session(session);
                 }
-                if taken == Taken::Last {
+                if is_last {
                     router.close(session);
                     return false;
                 }

@@ -1,8 +1,9 @@
 //! Requests of clients.
 
+use ringpost::protocol::json::{encode, parse};
 use ringpost::protocol::{
-    PAGE_MESSAGES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient, Refusal, Reply, Request,
-    RequestLimits, SendRequest, check_body, parse,
+    Event, InvalidRequest, Outgoing, PAGE_MESSAGES_MAX, Qos, REQUEST_ID_BYTES_MAX, Recipient,
+    Reply, Request, RequestLimits, SendRequest, check_body,
 };
 use ringpost::websocket::frame;
 
@@ -45,7 +46,12 @@ fn check_request(request: &Request<'_>) {
         }
         Request::Call(call) => {
             check_id(&call.id);
-            assert_eq!(check_body(call.body), Ok(call.body));
+            assert_eq!(check_body(&call.body), Ok(&*call.body));
+        }
+        Request::JoinClaimed(_)
+        | Request::JoinWithToken { .. }
+        | Request::RenewRoomToken { .. } => {
+            panic!("this protocol has no tokens for rooms");
         }
         Request::Ack { .. } | Request::Ping { id: None } => {}
         Request::Ping { id: Some(id) } => check_id(id),
@@ -58,20 +64,32 @@ pub fn check_send(send: &SendRequest<'_>) {
     if !is_unnamed {
         check_id(&send.id);
     }
-    assert_eq!(check_body(send.body), Ok(send.body), "the body has changed");
-    assert!(serde_json::from_str::<&serde_json::value::RawValue>(send.body).is_ok());
+    assert_eq!(
+        check_body(&send.body),
+        Ok(&*send.body),
+        "the body has changed"
+    );
+    assert!(serde_json::from_str::<&serde_json::value::RawValue>(&send.body).is_ok());
     let kept = send.qos == Qos::AtLeastOnce;
     assert!(!(kept && send.to == Recipient::Everyone));
     assert!(kept || !send.notify);
 }
 
-fn check_refusal(refusal: &Refusal) {
-    if let Some(id) = &refusal.id {
+fn check_refusal(invalid: &InvalidRequest) {
+    if let Some(id) = &invalid.id {
         check_id(id);
     }
+    let refusal = invalid.refusal.clone();
     let message = &refusal.message;
     assert!(message.len() <= SENTENCE_BYTES_MAX, "{message}");
-    let reply = Reply::from(refusal).frame();
+    let reply = encode(&match &invalid.id {
+        Some(id) => Reply::Failed {
+            id: id.into(),
+            refusal,
+        }
+        .into(),
+        None => Outgoing::from(Event::Error(refusal)),
+    });
     let (_, json) = frame::parts(&reply);
     assert!(serde_json::from_slice::<serde_json::Value>(json).is_ok());
 }

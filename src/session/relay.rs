@@ -5,7 +5,8 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -13,11 +14,9 @@ use bytes::Bytes;
 use ring::hmac;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-use super::state::Router;
-use super::state::origin::Origin;
 use crate::error::Outcome;
 use crate::id::NodeId;
-use crate::link::Request;
+use crate::router::{CommandSink, Router};
 use crate::util::lock::locked;
 
 /// Size of the commands that wait for one session, in bytes. A single one may be larger.
@@ -34,24 +33,24 @@ const QUEUE_PARTS: usize = 4;
 const NAME_CHARS: usize = 64;
 
 /// The secret id of a session for commands that come without its connection.
-pub type CommandKey = [u8; 16];
+type CommandKey = [u8; 16];
 
 /// The key with which a node signs the names of its sessions.
-#[derive(Clone)]
-pub struct SessionSigner(pub [u8; 32]);
+#[derive(Clone, Copy)]
+struct SessionSigner([u8; 32]);
 
 impl SessionSigner {
-    fn hmac(&self) -> hmac::Key {
+    fn hmac(self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, &self.0)
     }
 
     /// Returns the name of a session: its id and the signature, in Base64.
-    fn sign(&self, key: &CommandKey) -> String {
+    fn sign(self, key: &CommandKey) -> String {
         URL_SAFE_NO_PAD.encode([key, hmac::sign(&self.hmac(), key).as_ref()].concat())
     }
 
     /// Returns the id in a name, if this key has signed it.
-    fn verify(&self, name: &str) -> Option<CommandKey> {
+    fn verify(self, name: &str) -> Option<CommandKey> {
         let mut bytes = [0; NAME_CHARS / 4 * 3];
         let length = URL_SAFE_NO_PAD.decode_slice(name, &mut bytes).ok()?;
         let (key, signature) = bytes[..length].split_first_chunk()?;
@@ -68,7 +67,7 @@ impl fmt::Debug for SessionSigner {
 
 /// The commands that this node passes on to other nodes.
 #[derive(Debug, Default)]
-pub(super) struct Forwarded {
+struct Forwarded {
     /// Bytes of the commands without an answer, in all and for each session that has some.
     bytes: usize,
     by_session: HashMap<CommandKey, usize>,
@@ -108,59 +107,131 @@ impl Forwarded {
     }
 }
 
-/// The commands for one session. They are refused once this value is dropped.
+/// Why a command has not reached its session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum RelayError {
+    /// The name is made up, or the session has ended. The client has to connect again.
+    #[error("there is no such session")]
+    NoSession,
+    /// The command was dropped, and may be repeated.
+    #[error("too many commands wait for the session")]
+    Busy,
+    /// The command may or may not have arrived.
+    #[error("the node of the session did not answer")]
+    Unanswered,
+}
+
+/// The sessions of this node whose clients have no WebSocket, and the commands on their way to other nodes.
 #[derive(Debug)]
-pub struct Commands {
-    router: Arc<Router>,
-    key: CommandKey,
-    waiting: mpsc::UnboundedReceiver<Command>,
+pub(crate) struct CommandRelay {
+    signer: SessionSigner,
+    inlets: Mutex<HashMap<CommandKey, Inlet>>,
+    forwarded: Mutex<Forwarded>,
+    /// The bound of the commands on their way to other nodes, in bytes.
+    forwarded_bytes_max: usize,
+}
+
+/// The way into one session.
+#[derive(Debug, Clone)]
+struct Inlet {
+    commands: mpsc::UnboundedSender<Command>,
+    /// Free bytes for waiting commands. A command that finds too few is refused.
+    space: Arc<Semaphore>,
 }
 
 /// A command with its part of the space, which is released on drop.
 type Command = (Bytes, OwnedSemaphorePermit);
 
-#[derive(Debug, Clone)]
-pub struct Inlet {
-    commands: mpsc::UnboundedSender<Command>,
-    /// Free bytes for waiting commands.
-    space: Arc<Semaphore>,
-}
-
-impl Commands {
-    /// Returns the name under which the client sends its commands.
-    pub fn name(&self) -> String {
-        self.router.session_signer.sign(&self.key)
+impl CommandRelay {
+    /// Creates a relay with a new key. `peer_queue_bytes_max` is the bound of the queue to another node.
+    pub fn new(peer_queue_bytes_max: usize) -> Self {
+        Self {
+            signer: SessionSigner(rand::random()),
+            inlets: Mutex::default(),
+            forwarded: Mutex::default(),
+            forwarded_bytes_max: peer_queue_bytes_max / QUEUE_PARTS,
+        }
     }
 
-    pub async fn next(&mut self) -> Option<Bytes> {
-        let (command, _) = self.waiting.recv().await?;
-        Some(command)
+    /// Returns the key with which other nodes verify the names of this node's sessions.
+    pub fn key(&self) -> [u8; 32] {
+        self.signer.0
     }
-}
 
-impl Drop for Commands {
-    fn drop(&mut self) {
-        locked(&self.router.commands).remove(&self.key);
-    }
-}
-
-impl Router {
-    /// Takes commands under a new key from now on.
-    pub(crate) fn take_commands(self: &Arc<Self>) -> Commands {
+    /// Takes commands under a new name from now on.
+    pub fn register(self: &Arc<Self>) -> Commands {
         let (commands, waiting) = mpsc::unbounded_channel();
         let key = rand::random();
         let space = Arc::new(Semaphore::new(WAITING_BYTES_MAX as usize));
-        locked(&self.commands).insert(key, Inlet { commands, space });
+        locked(&self.inlets).insert(key, Inlet { commands, space });
         Commands {
-            router: Arc::clone(self),
+            relay: Arc::clone(self),
             key,
             waiting,
         }
     }
 
-    /// Gives a command to a session of this node. Returns `Offline` without one, and `Busy` if too many commands wait.
-    pub(super) fn command_here(&self, key: &CommandKey, command: Bytes) -> Outcome {
-        let Some(inlet) = locked(&self.commands).get(key).cloned() else {
+    /// Gives a command to the session with this name at any node.
+    pub async fn pass(
+        self: &Arc<Self>,
+        router: &Router,
+        node: &NodeId,
+        name: &str,
+        command: Bytes,
+    ) -> Result<(), RelayError> {
+        let key = self.verify(router, node, name)?;
+        let outcome = if node == router.me() {
+            self.deliver(&key, command)
+        } else {
+            self.forward(router, node, key, &command).await
+        };
+        match outcome {
+            Outcome::Done => Ok(()),
+            Outcome::Offline => Err(RelayError::NoSession),
+            Outcome::Busy => Err(RelayError::Busy),
+            _ => Err(RelayError::Unanswered),
+        }
+    }
+
+    /// Returns the id in the name of a session, if `node` has signed it.
+    fn verify(&self, router: &Router, node: &NodeId, name: &str) -> Result<CommandKey, RelayError> {
+        let signer = match router.topology().link(node) {
+            Some(link) => link.session_key.get().copied().map(SessionSigner),
+            None if node == router.me() => Some(self.signer),
+            None => return Err(RelayError::NoSession),
+        };
+        match signer {
+            Some(signer) => signer.verify(name).ok_or(RelayError::NoSession),
+            // The key arrives with the first connection to the node.
+            None if name.len() == NAME_CHARS => Err(RelayError::Unanswered),
+            None => Err(RelayError::NoSession),
+        }
+    }
+
+    async fn forward(
+        self: &Arc<Self>,
+        router: &Router,
+        node: &NodeId,
+        key: CommandKey,
+        command: &[u8],
+    ) -> Outcome {
+        let bytes = command.len() + COMMAND_BYTES;
+        if let Err(outcome) = locked(&self.forwarded).begin(key, bytes, self.forwarded_bytes_max) {
+            return outcome;
+        }
+        // The command counts until its outcome, even if the client has stopped waiting.
+        let (relay, (reply, answer)) = (Arc::clone(self), oneshot::channel());
+        router.send_command(node, key, command, move |outcome| {
+            locked(&relay.forwarded).end(key, bytes, outcome);
+            let _ = reply.send(outcome);
+        });
+        answer.await.unwrap_or(Outcome::Unknown)
+    }
+}
+
+impl CommandSink for CommandRelay {
+    fn deliver(&self, key: &CommandKey, command: Bytes) -> Outcome {
+        let Some(inlet) = locked(&self.inlets).get(key).cloned() else {
             return Outcome::Offline;
         };
         let bytes = u32::try_from(command.len() + COMMAND_BYTES).unwrap_or(u32::MAX);
@@ -173,38 +244,33 @@ impl Router {
             Err(_) => Outcome::Offline,
         }
     }
+}
 
-    /// Gives a command to the session with this name at any node, and returns the outcome.
-    pub async fn pass_command(&self, node: &NodeId, name: &str, command: Bytes) -> Outcome {
-        let signer = match self.topology.load().link(node) {
-            Some(link) => link.session_signer.get().cloned(),
-            None if *node == self.me => Some(self.session_signer.clone()),
-            None => return Outcome::Offline,
-        };
-        // The key arrives with the first connection to the node.
-        let key = match signer.map(|signer| signer.verify(name)) {
-            Some(Some(key)) => key,
-            None if name.len() == NAME_CHARS => return Outcome::Unreachable,
-            Some(None) | None => return Outcome::Offline,
-        };
-        if *node == self.me {
-            return self.command_here(&key, command);
-        }
-        let bytes = command.len() + COMMAND_BYTES;
-        let bytes_max = self.config.node.limits.peer_queue_bytes_max / QUEUE_PARTS;
-        if let Err(outcome) = locked(&self.forwarded).begin(key, bytes, bytes_max) {
-            return outcome;
-        }
-        // The command counts until its outcome, even if the client has stopped waiting.
-        let (reply, answer) = oneshot::channel();
-        let forwarded = Arc::clone(&self.forwarded);
-        let origin = Origin::callback(move |outcome, _| {
-            locked(&forwarded).end(key, bytes, outcome);
-            let _ = reply.send(outcome);
-        });
-        let request = Request::Command(key, Vec::from(command).into());
-        self.request(node, request, origin, self.deadline());
-        answer.await.unwrap_or(Outcome::Unknown)
+/// The commands for one session. They are refused once this value is dropped.
+#[derive(Debug)]
+pub(crate) struct Commands {
+    relay: Arc<CommandRelay>,
+    key: CommandKey,
+    waiting: mpsc::UnboundedReceiver<Command>,
+}
+
+impl Commands {
+    /// Returns the name under which the client sends its commands.
+    pub fn name(&self) -> String {
+        self.relay.signer.sign(&self.key)
+    }
+
+    /// Takes the next command.
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        self.waiting
+            .poll_recv(cx)
+            .map(|it| it.map(|(command, _)| command))
+    }
+}
+
+impl Drop for Commands {
+    fn drop(&mut self) {
+        locked(&self.relay.inlets).remove(&self.key);
     }
 }
 

@@ -1,11 +1,20 @@
+use std::borrow::Cow;
+
 use proptest::prelude::*;
 use serde_json::Value;
 
-use super::*;
-use crate::id::Generation;
-use crate::store::{Ballot, Process};
+use serde_json::value::RawValue;
 
-fn read(text: &str) -> Result<Request<'_>, Refusal> {
+use super::*;
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::protocol::room::RosterPage;
+use crate::protocol::*;
+use crate::store::{self, Ballot, OFFSET_END, Position, Process, Resume};
+use crate::util::hidden::Hidden;
+use crate::websocket::frame;
+
+fn read(text: &str) -> Result<Request<'_>, InvalidRequest> {
     let limits = RequestLimits {
         presence_users_max: 3,
         rooms_max: 3,
@@ -23,26 +32,27 @@ fn room(name: &str) -> RoomName {
 
 fn failed(text: &str) -> (String, ErrorCode) {
     match read(text) {
-        Err(Refusal {
-            id: Some(id), code, ..
-        }) => (id, code),
+        Err(InvalidRequest {
+            id: Some(id),
+            refusal,
+            ..
+        }) => (id, refusal.code),
         other => panic!("{text}: {other:?}"),
     }
 }
 
 fn nameless(text: &str) -> ErrorCode {
     match read(text) {
-        Err(Refusal {
+        Err(InvalidRequest {
             id: None,
-            code,
+            refusal,
             is_malformed: false,
-            ..
-        }) => code,
+        }) => refusal.code,
         other => panic!("{text}: {other:?}"),
     }
 }
 
-fn body(text: &str) -> &str {
+fn body(text: &str) -> Cow<'_, str> {
     match read(text) {
         Ok(Request::Send(send)) => send.body,
         other => panic!("{text}: {other:?}"),
@@ -73,7 +83,7 @@ fn a_sender_is_read_from_backends_and_ignored_from_clients() {
     let text = r#"{"from":"a","from":"b","to":{"user":"bob"},"id":"m1","body":1}"#;
     let twice = parse_of_backend(text).message.unwrap_err();
     assert_eq!(
-        (twice.id.as_deref(), twice.code),
+        (twice.id.as_deref(), twice.refusal.code),
         (Some("m1"), ErrorCode::BadRequest)
     );
 }
@@ -274,10 +284,10 @@ fn qos_defaults_to_1_and_only_qos_1_allows_notify() {
         assert_eq!((send.qos, send.notify), (qos, notify), "{text}");
     }
     let text = r#"{"type":"send","id":"a","to":{"user":"b"},"body":1,"qos":0,"notify":true}"#;
-    let Err(Refusal { message, .. }) = read(text) else {
+    let Err(InvalidRequest { refusal, .. }) = read(text) else {
         panic!("{:?}", read(text));
     };
-    assert_eq!(message, "`notify` needs qos 1");
+    assert_eq!(refusal.message, "`notify` needs qos 1");
 }
 
 fn ack(epoch: &str, offset: &str) -> String {
@@ -588,14 +598,11 @@ fn a_page_of_history_is_before_or_after_a_position() {
         ),
     ] {
         let refusal = read(&format!(r#"{{"type":"history","id":"h"{fields}}}"#)).unwrap_err();
-        assert!(refusal.message.contains(reason), "{fields}: {refusal:?}");
+        assert!(
+            refusal.refusal.message.contains(reason),
+            "{fields}: {refusal:?}"
+        );
         assert_eq!(refusal.id.as_deref(), Some("h"));
-    }
-}
-
-impl Reply<'_> {
-    fn json(&self) -> Vec<u8> {
-        frame::parts(&self.frame()).1.to_vec()
     }
 }
 
@@ -603,230 +610,355 @@ fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
 }
 
-fn text(reply: &[u8]) -> &str {
-    let text = std::str::from_utf8(reply).unwrap();
-    let value: Value = serde_json::from_str(text).unwrap();
-    assert!(value["type"].is_string(), "{text}");
-    text
+/// Returns the texts of the frames for a client, one in each line.
+fn text(outgoing: impl Into<Outgoing>) -> String {
+    let frames = encode(&outgoing.into());
+    let texts = frame::each(&frames).map(|it| String::from_utf8_lossy(frame::parts(it).1));
+    texts.collect::<Vec<_>>().join("\n")
 }
 
-fn value(reply: &Reply<'_>) -> Value {
-    serde_json::from_slice(&reply.json()).unwrap()
+fn value(outgoing: impl Into<Outgoing>) -> Value {
+    serde_json::from_str(&text(outgoing)).unwrap()
 }
 
-fn of<'a>(id: &'a str, receipt: &'a Receipt) -> Reply<'a> {
-    Reply::Receipt { id, receipt }
+fn receipts(ids: &[&str], receipt: Receipt) -> Reply {
+    let ids = ids.iter().copied().map(Into::into).collect();
+    Reply::Receipts { ids, receipt }
 }
 
 fn accepted(copies: u8, duplicate: bool) -> Receipt {
     Receipt::Accepted { copies, duplicate }
 }
 
-#[test]
-fn an_error_about_a_room_names_the_room() {
-    let room = RoomName::new("a\"b").unwrap();
-    let expected = r#"{"type":"error","code":"unknown","message":"messages of the room a\"b may be missing","retry":true,"room":"a\"b"}"#;
-    let message = "messages of the room a\"b may be missing";
-    let code = ErrorCode::Unknown;
-    let told = Reply::RoomError {
-        room: &room,
-        code,
-        message,
-    };
-    assert_eq!(text(&told.json()), expected);
+fn transient(to: Recipient, messages: &[(&str, &str)]) -> Outgoing {
+    let mut all = TransientMessages::new(user("alice"), to, 1_732_350_000_123);
+    for (id, body) in messages {
+        all.push(id, body);
+    }
+    Outgoing::Transient(Shared::new(all))
 }
 
-#[test]
-fn a_receipt_has_the_id_of_its_message_if_there_is_one() {
-    let told = accepted(2, false).json(Some("m1"));
-    let expected = r#"{"type":"receipt","id":"m1","status":"accepted","copies":2}"#;
-    assert_eq!(text(&told), expected);
-    let told = Receipt::from(ErrorCode::Offline).json(None);
-    let expected = r#"{"type":"receipt","status":"failed","error":{"code":"offline","message":"the user has no session","retry":true}}"#;
-    assert_eq!(text(&told), expected);
+/// A position of a usual size. `PLACE` in an expected text stands for its fields.
+const AT: Position = Position {
+    epoch: Ballot {
+        round: 10,
+        owner: Process {
+            started_ms: 1_732_350_000_123,
+            id: 0xabcd_1234,
+        },
+    },
+    offset: 12,
+};
+
+fn stored() -> store::Message {
+    store::Message::new(&user("alice"), "m1", "1", 1_732_350_000_123, false)
 }
 
-#[test]
-fn receipts_that_are_sent_together_are_the_same_frames() {
-    let ids: [Box<str>; 3] = ["m1", "a\"b", "é\n"].map(Box::from);
-    for receipt in [Receipt::Sent, ErrorCode::Offline.into()] {
-        let receipt = &receipt;
-        let alone = ids.iter().map(|id| Reply::Receipt { id, receipt }.frame());
-        let alone: Vec<_> = alone.collect();
-        assert_eq!(
-            receipts(ids.iter().map(|id| &**id), receipt),
-            alone.concat()
+/// Checks the texts, and that what each counts against the outbox is near its size.
+fn assert_texts<T: Into<Outgoing>>(cases: impl IntoIterator<Item = (T, &'static str)>) {
+    let place = format!(r#""epoch":"{}","offset":12"#, AT.epoch);
+    for (outgoing, expected) in cases {
+        let outgoing = outgoing.into();
+        let (counted, size) = (outgoing.size(), encode(&outgoing).len());
+        assert_eq!(text(outgoing), expected.replace("PLACE", &place));
+        assert!(
+            counted.abs_diff(size) <= 48.max(size / 4),
+            "{counted} for {size} bytes: {expected}"
         );
     }
 }
 
 #[test]
-fn replies_are_compact_and_have_their_fields_in_the_documented_order() {
-    let (alice, bob) = (user("alice"), user("b\"o\\b"));
-    let first = Reply::Welcome {
-        user: &alice,
-        session: SessionId(31),
-        node: &NodeId::new("n2").unwrap(),
-        start: None,
-        heartbeat_ms: 25_000,
-        max_message_bytes: 65_536,
-    };
-    let inbox = Message {
-        position: None,
-        id: "m1",
-        from: alice.as_str(),
-        to: Some(&StreamKey::from(&bob)),
-        body: "{ \"a\":1.0 }",
-        ts: 1_732_350_000_123,
-    };
-    for (reply, expected) in [
+fn messages_are_compact_and_have_their_fields_in_the_documented_order() {
+    let in_room = StoredMessages::one(&StreamKey::Room(room("a\"b")), AT, stored());
+    assert_texts([
         (
-            first,
-            r#"{"type":"welcome","user":"alice","session":"000000000000001f","node":"n2","heartbeat_ms":25000,"max_message_bytes":65536}"#,
-        ),
-        (
-            Reply::Message(inbox),
+            transient(inbox("b\"o\\b"), &[("m1", "{ \"a\":1.0 }")]),
             r#"{"type":"message","stream":"inbox","id":"m1","from":"alice","to":{"user":"b\"o\\b"},"body":{ "a":1.0 },"ts":1732350000123}"#,
         ),
         (
-            of("m1", &Receipt::Sent),
-            r#"{"type":"receipt","id":"m1","status":"sent"}"#,
+            transient(Recipient::Everyone, &[("m1", "1"), ("m\n", "[]")]),
+            r#"{"type":"message","stream":"everyone","id":"m1","from":"alice","to":"everyone","body":1,"ts":1732350000123}
+{"type":"message","stream":"everyone","id":"m\n","from":"alice","to":"everyone","body":[],"ts":1732350000123}"#,
         ),
         (
-            of("m1", &accepted(2, false)),
+            Outgoing::Stored(Shared::new(in_room)),
+            r#"{"type":"message","stream":"room:a\"b",PLACE,"id":"m1","from":"alice","to":{"room":"a\"b"},"body":1,"ts":1732350000123}"#,
+        ),
+    ]);
+}
+
+#[test]
+fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
+    let id = || RequestId::new("m\n1");
+    let refusal = |code| Refusal::new(code, "no");
+    let rooms = vec![
+        JoinedRoom {
+            room: room("a"),
+            outcome: Ok((AT, Some(false))),
+        },
+        JoinedRoom {
+            room: room("b"),
+            outcome: Err(refusal(ErrorCode::NotAllowed)),
+        },
+    ];
+    assert_texts([
+        (
+            receipts(&["m1", "a\"b"], Receipt::Sent),
+            r#"{"type":"receipt","id":"m1","status":"sent"}
+{"type":"receipt","id":"a\"b","status":"sent"}"#,
+        ),
+        (
+            receipts(&["m1"], accepted(2, false)),
             r#"{"type":"receipt","id":"m1","status":"accepted","copies":2}"#,
         ),
         (
-            of("m\"1", &accepted(1, true)),
-            r#"{"type":"receipt","id":"m\"1","status":"accepted","copies":1,"duplicate":true}"#,
+            receipts(&["m1"], accepted(1, true)),
+            r#"{"type":"receipt","id":"m1","status":"accepted","copies":1,"duplicate":true}"#,
         ),
         (
-            Reply::Delivered {
-                id: "m1",
-                user: &bob,
-            },
-            r#"{"type":"delivered","id":"m1","user":"b\"o\\b"}"#,
+            receipts(&["m1"], ErrorCode::Offline.into()),
+            r#"{"type":"receipt","id":"m1","status":"failed","error":{"code":"offline","message":"the user has no session","retry":true}}"#,
         ),
         (
             Reply::Failed {
-                id: "m\n1",
-                code: ErrorCode::Offline,
-                message: "gone",
+                id: id(),
+                refusal: refusal(ErrorCode::Unknown),
             },
-            r#"{"type":"receipt","id":"m\n1","status":"failed","error":{"code":"offline","message":"gone","retry":true}}"#,
+            r#"{"type":"receipt","id":"m\n1","status":"failed","error":{"code":"unknown","message":"no","retry":true}}"#,
+        ),
+        (
+            Reply::CallFailed {
+                id: id(),
+                refusal: refusal(ErrorCode::Unknown),
+            },
+            r#"{"type":"receipt","id":"m\n1","status":"failed","error":{"code":"unknown","message":"no","retry":false}}"#,
+        ),
+        (
+            Reply::Joined {
+                id: id(),
+                start: (AT, None),
+            },
+            r#"{"type":"receipt","id":"m\n1","status":"joined",PLACE}"#,
+        ),
+        (
+            Reply::JoinedAll { id: id(), rooms },
+            r#"{"type":"receipt","id":"m\n1","status":"joined","rooms":[{"room":"a",PLACE,"recovered":false},{"room":"b","error":{"code":"not_allowed","message":"no","retry":false}}]}"#,
+        ),
+        (
+            Reply::Left { id: id() },
+            r#"{"type":"receipt","id":"m\n1","status":"left"}"#,
+        ),
+        (
+            Reply::Renewed {
+                id: id(),
+                expires_at: Some(5),
+            },
+            r#"{"type":"receipt","id":"m\n1","status":"accepted"}"#,
+        ),
+    ]);
+}
+
+#[test]
+fn other_replies_have_the_documented_order() {
+    let (id, alice, bob) = (|| RequestId::new("p1"), user("alice"), user("b\"o\\b"));
+    let roster = RosterPage {
+        count: 7,
+        users: vec![alice.clone()],
+        more: true,
+    };
+    let page = Messages {
+        messages: vec![StoredMessage {
+            position: AT,
+            message: stored(),
+        }],
+        position: AT,
+        recovered: Some(true),
+        more: false,
+    };
+    assert_texts([
+        (
+            Reply::History {
+                id: id(),
+                stream: StreamKey::from(&alice),
+                page,
+            },
+            r#"{"type":"history","id":"p1",PLACE,"recovered":true,"messages":[{"type":"message","stream":"inbox",PLACE,"id":"m1","from":"alice","to":{"user":"alice"},"body":1,"ts":1732350000123}],"more":false}"#,
         ),
         (
             Reply::Presence {
-                id: "p1",
-                online: &[(&bob, true), (&alice, false), (&bob, false)],
+                id: id(),
+                online: vec![(bob.clone(), true), (alice, false), (bob, false)],
             },
             r#"{"type":"presence","id":"p1","online":{"alice":false,"b\"o\\b":true}}"#,
         ),
         (
             Reply::Presence {
-                id: "p1",
-                online: &[],
+                id: id(),
+                online: Vec::new(),
             },
             r#"{"type":"presence","id":"p1","online":{}}"#,
         ),
+        (
+            Reply::RoomPresence {
+                id: id(),
+                room: room("a"),
+                page: roster,
+            },
+            r#"{"type":"presence","id":"p1","room":"a","count":7,"users":["alice"],"next":"alice"}"#,
+        ),
+        (
+            Reply::Result {
+                id: id(),
+                body: "[ 1.0 ]".into(),
+            },
+            r#"{"type":"result","id":"p1","body":[ 1.0 ]}"#,
+        ),
+        (Reply::Pong { id: None }, r#"{"type":"pong"}"#),
+        (
+            Reply::Pong { id: Some(id()) },
+            r#"{"type":"pong","id":"p1"}"#,
+        ),
+    ]);
+}
+
+#[test]
+fn the_position_in_a_welcome_follows_the_node() {
+    let welcome = |start| {
+        Event::Welcome(Box::new(Welcome {
+            user: user("alice"),
+            session: SessionId(31),
+            node: NodeId::new("n2").unwrap(),
+            start,
+            heartbeat_ms: 25_000,
+            message_bytes_max: 65_536,
+            expires_at: None,
+        }))
+    };
+    let without = r#"{"type":"welcome","user":"alice","session":"000000000000001f","node":"n2","heartbeat_ms":25000,"max_message_bytes":65536}"#;
+    assert_eq!(text(welcome(None)), without);
+    for (recovered, said) in [
+        (None, ""),
+        (Some(true), r#","recovered":true"#),
+        (Some(false), r#","recovered":false"#),
     ] {
-        assert_eq!(text(&reply.json()), expected);
+        let fields = format!(r#""n2","epoch":"{}","offset":12{said}"#, AT.epoch);
+        assert_eq!(
+            text(welcome(Some((AT, recovered)))),
+            without.replace(r#""n2""#, &fields)
+        );
     }
 }
 
 #[test]
-fn replies_without_a_message_also_have_the_documented_order() {
-    for (reply, expected) in [
+fn events_have_the_documented_order() {
+    let (bob, lobby) = (|| user("bob"), || room("a\"b"));
+    let refusal = |code| Refusal::new(code, "no");
+    assert_texts([
         (
-            Reply::Redirect {
-                url: "ws://h:1/ws?user=a&hop=1",
+            Event::Member {
+                room: lobby(),
+                user: bob(),
+                joined: true,
+            },
+            r#"{"type":"joined","room":"a\"b","user":"bob"}"#,
+        ),
+        (
+            Event::Member {
+                room: lobby(),
+                user: bob(),
+                joined: false,
+            },
+            r#"{"type":"left","room":"a\"b","user":"bob"}"#,
+        ),
+        (
+            Event::UserChanged {
+                user: bob(),
+                online: true,
+            },
+            r#"{"type":"presence_change","user":"bob","online":true}"#,
+        ),
+        (
+            Event::RoomChanged {
+                room: lobby(),
+                count: 2,
+                who: Some((bob(), false)),
+            },
+            r#"{"type":"presence_change","room":"a\"b","count":2,"joined":[],"left":["bob"]}"#,
+        ),
+        (
+            Event::Delivered {
+                id: "m1".into(),
+                user: bob(),
+            },
+            r#"{"type":"delivered","id":"m1","user":"bob"}"#,
+        ),
+        (
+            Event::TokenExpiring { in_ms: 60_000 },
+            r#"{"type":"token_expiring","in_ms":60000}"#,
+        ),
+        (
+            Event::Redirect {
+                url: "ws://h:1/ws?user=a&hop=1".into(),
                 reason: Reason::NotOwner,
                 after_ms: None,
             },
             r#"{"type":"redirect","url":"ws://h:1/ws?user=a&hop=1","reason":"not_owner"}"#,
         ),
         (
-            Reply::Redirect {
-                url: "wss://h/ws",
+            Event::Redirect {
+                url: "wss://h/ws".into(),
                 reason: Reason::Drain,
                 after_ms: Some(350),
             },
             r#"{"type":"redirect","url":"wss://h/ws","reason":"drain","after_ms":350}"#,
         ),
         (
-            Reply::Error {
-                code: ErrorCode::BadRequest,
-                message: "no",
-            },
+            Event::Error(refusal(ErrorCode::BadRequest)),
             r#"{"type":"error","code":"bad_request","message":"no","retry":false}"#,
         ),
         (
-            Reply::Renewed { id: "a1" },
-            r#"{"type":"receipt","id":"a1","status":"accepted"}"#,
+            Event::RoomError {
+                room: lobby(),
+                refusal: refusal(ErrorCode::Unknown),
+            },
+            r#"{"type":"error","code":"unknown","message":"no","retry":true,"room":"a\"b"}"#,
         ),
         (
-            Reply::TokenExpiring { in_ms: 60_000 },
-            r#"{"type":"token_expiring","in_ms":60000}"#,
+            Event::PresenceError {
+                key: StreamKey::Inbox(bob()),
+                refusal: refusal(ErrorCode::NotAllowed),
+            },
+            r#"{"type":"error","code":"not_allowed","message":"no","retry":false,"presence":{"user":"bob"}}"#,
         ),
-        (Reply::Pong { id: None }, r#"{"type":"pong"}"#),
-        (Reply::Pong { id: Some("x") }, r#"{"type":"pong","id":"x"}"#),
-    ] {
-        assert_eq!(text(&reply.json()), expected);
-    }
+    ]);
 }
 
 #[test]
-fn a_position_follows_the_node_or_the_stream() {
-    let alice = user("alice");
-    let node = NodeId::new("n2").unwrap();
-    let epoch = Ballot {
-        round: 10,
-        owner: Process::new(&node, Generation(7)),
-    };
-    let position = Position { epoch, offset: 12 };
-    let there = format!(r#""epoch":"{epoch}","offset":12"#);
-    for (recovered, said) in [
-        (None, ""),
-        (Some(true), r#","recovered":true"#),
-        (Some(false), r#","recovered":false"#),
-    ] {
-        let first = Reply::Welcome {
-            user: &alice,
-            session: SessionId(31),
-            node: &node,
-            start: Some((position, recovered)),
-            heartbeat_ms: 25_000,
-            max_message_bytes: 65_536,
-        };
-        let expected = format!(r#","node":"n2",{there}{said},"heartbeat_ms":25000,"#);
-        let reply = first.json();
-        assert!(text(&reply).contains(&expected), "{reply:?}");
-    }
-    let kept = Message {
-        position: Some(position),
-        id: "m1",
-        from: alice.as_str(),
-        to: Some(&StreamKey::from(&alice)),
-        body: "1",
-        ts: 1,
-    };
-    let expected = format!(r#"{{"type":"message","stream":"inbox",{there},"id":"m1","from""#);
-    let reply = Reply::Message(kept).json();
-    assert!(text(&reply).starts_with(&expected), "{reply:?}");
+fn an_end_with_an_error_is_that_error_and_a_close_frame() {
+    let close = Close::new(4509, "full");
+    assert_eq!(
+        encode(&close.clone().into()),
+        frame::close(Some(4509), "full")
+    );
+    let error = br#"{"type":"error","code":"not_allowed","message":"full","retry":false}"#;
+    let expected = [frame::text(error), close.frame()].concat();
+    let error = Some(ErrorCode::NotAllowed);
+    assert_eq!(encode(&Close { error, ..close }.into()), expected);
 }
 
 #[test]
-fn an_error_is_answered_once_and_with_the_id_if_there_is_one() {
-    for (request, expected) in [
-        ("x", r#"{"type":"error","code":"bad_request""#),
-        (r#"{"type":"x"}"#, r#"{"type":"error","code":"bad_request""#),
-        (
-            r#"{"type":"join","id":"j"}"#,
-            r#"{"type":"receipt","id":"j","status":"failed","error":{"code":"bad_request""#,
-        ),
+fn an_invalid_request_has_its_id_if_there_is_one() {
+    for (request, id) in [
+        ("x", None),
+        (r#"{"type":"x"}"#, None),
+        (r#"{"type":"join","id":"j"}"#, Some("j")),
     ] {
-        let answer = Reply::from(&read(request).unwrap_err()).json();
-        assert!(text(&answer).starts_with(expected), "{answer:?}");
+        let invalid = read(request).unwrap_err();
+        assert_eq!(
+            (invalid.id.as_deref(), invalid.refusal.code),
+            (id, ErrorCode::BadRequest)
+        );
     }
 }
 
@@ -873,11 +1005,9 @@ proptest! {
         let Ok(Request::Send(send)) = read(&request) else {
             return Err(TestCaseError::fail(request));
         };
-        prop_assert_eq!(send.body, &body);
-        let out = Reply::Message(Message {
-            position: None, id: &send.id, from: "a", to: send.to.key(), body: send.body, ts: 1,
-        }).json();
-        let read: Read<'_> = serde_json::from_slice(&out).unwrap();
+        prop_assert_eq!(&*send.body, &body);
+        let out = text(transient(send.to, &[(&send.id, &send.body)]));
+        let read: Read<'_> = serde_json::from_str(&out).unwrap();
         prop_assert_eq!(read.body.get(), &body);
     }
 
@@ -885,16 +1015,16 @@ proptest! {
     fn any_text_in_any_field_is_encoded_correctly(
         id in "\\PC{1,20}|.{1,20}", name in "\\PC{1,20}", message in any::<String>(),
     ) {
-        let reply = value(&Reply::Failed { id: &id, code: ErrorCode::Unknown, message: &message });
+        let reply = value(Reply::Failed { id: (&id).into(), refusal: Refusal::new(ErrorCode::Unknown, message.clone()) });
         prop_assert_eq!(reply["id"].as_str(), Some(&*id));
         prop_assert_eq!(reply["error"]["message"].as_str(), Some(&*message));
         if let Ok(user) = UserId::new(&name) {
-            let reply = value(&Reply::Presence { id: &id, online: &[(&user, true)] });
+            let reply = value(Reply::Presence { id: (&id).into(), online: vec![(user, true)] });
             prop_assert_eq!(&reply["online"][&name], &Value::Bool(true));
         }
-        let reply = value(&of(&id, &accepted(2, true)));
+        let reply = value(receipts(&[&id], accepted(2, true)));
         prop_assert_eq!(reply["id"].as_str(), Some(&*id));
-        let reply = value(&Reply::Pong { id: Some(&id) });
+        let reply = value(Reply::Pong { id: Some((&id).into()) });
         prop_assert_eq!(reply["id"].as_str(), Some(&*id));
     }
 }

@@ -1,0 +1,140 @@
+//! The `connect` command, which is the first one of a client and authenticates it.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+
+use super::client::{Client, Inbox, Kind, Phase};
+use super::commands::{known_position, tag};
+use super::format::Format;
+use super::messages::{
+    BAD_REQUEST, CONNECTION_EXPIRED, INBOX, INVALID_TOKEN, STALE, channel_of, token_expired,
+};
+use super::proto::{ConnectRequest, SubscribeRequest};
+use crate::auth::login::{Principal, TokenError};
+use crate::frontend::driver::NewSession;
+use crate::frontend::login::{Login, NoLogin};
+use crate::frontend::server::Server;
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::{Join, JoinRoom};
+use crate::router::SessionConfig;
+use crate::store::Resume;
+
+/// What the handshake has told of a client that has not sent `connect` yet.
+#[derive(Debug)]
+pub(super) struct Opening {
+    pub format: Format,
+    /// The user in the URL. Believed only if the node takes no tokens.
+    pub user: Option<UserId>,
+    /// Names the session for commands that come in other requests. Empty on a WebSocket.
+    pub session: String,
+}
+
+impl Login for Opening {
+    fn accept(&self, server: &Server, mut first: Bytes) -> Result<NewSession, Bytes> {
+        let command = self.format.next_command(&mut first).and_then(Result::ok);
+        let Some((id, connect)) = command.and_then(|it| Some((it.id, it.connect?))) else {
+            return Err(self.close(BAD_REQUEST, "the first command must be connect"));
+        };
+        let principal = self.authenticate(server, id, &connect)?;
+        let inbox = connect
+            .subs
+            .get(&channel_of(&StreamKey::from(&principal.user)));
+        let client = self.client(id, &connect, &principal, server.config.room.per_session_max);
+        let config = SessionConfig {
+            principal,
+            onward: Box::default(),
+            resume: resume(inbox).unwrap_or(Resume::Unread),
+            is_raw: false,
+            // These clients do not follow redirects.
+            may_move: false,
+        };
+        let protocol = Box::new(client);
+        Ok(NewSession { config, protocol })
+    }
+
+    fn refuse(&self, failure: NoLogin) -> Bytes {
+        match failure {
+            NoLogin::TimedOut => self.close(STALE, "no connect command in time"),
+            NoLogin::Flooded => self.close(BAD_REQUEST, "no connect command"),
+            NoLogin::Closed(code, reason) => self.close(code.number(), reason),
+        }
+    }
+}
+
+impl Opening {
+    /// Checks the token of the `connect` command `id`. An error is the last bytes for the client.
+    fn authenticate(
+        &self,
+        server: &Server,
+        id: u32,
+        connect: &ConnectRequest,
+    ) -> Result<Principal, Bytes> {
+        let Some(tokens) = &server.tokens else {
+            let user = self.user.clone().map(Principal::believed);
+            return user.ok_or_else(|| self.close(INVALID_TOKEN, "add ?user=NAME to the URL"));
+        };
+        let (wanted, now) = (&server.config.users, server.router.unix_ms());
+        let verified = tokens.load().verify(&connect.token, wanted, now);
+        match verified.inspect_err(|_| server.router.counters().unauthorized.add()) {
+            Ok(it) if self.user.as_ref().is_some_and(|user| *user != it.user) => {
+                Err(self.close(INVALID_TOKEN, "`user` is not the user of the token"))
+            }
+            Ok(principal) => Ok(principal),
+            Err(TokenError::Expired) => {
+                let reply = self.format.encode([token_expired(id, "token expired")]);
+                let close = self.close(CONNECTION_EXPIRED, "the token has expired");
+                Err([reply, close].concat().into())
+            }
+            Err(error) => Err(self.close(INVALID_TOKEN, &error.to_string())),
+        }
+    }
+
+    /// Returns the client after the `connect` command `id`. It gets up to `rooms_max` rooms in its claims `channels` and
+    /// `subs` without asking for them, from the positions in the command.
+    pub fn client(
+        &self,
+        id: u32,
+        connect: &ConnectRequest,
+        principal: &Principal,
+        rooms_max: usize,
+    ) -> Client {
+        let names = principal.claims.iter().flat_map(|claims| &claims.channels);
+        let rooms = names
+            .filter(|name| !name.starts_with(INBOX))
+            .filter_map(|name| RoomName::new(name).ok());
+        let rooms = rooms.take(rooms_max).map(|room| {
+            let since = resume(connect.subs.get(room.as_str()));
+            JoinRoom::new(room, since)
+        });
+        let rooms: Vec<_> = rooms.collect();
+        let has_rooms = !rooms.is_empty();
+        Client {
+            format: self.format,
+            user: principal.user.clone(),
+            connect_id: id,
+            has_read_connect: false,
+            phase: Phase::Connecting {
+                session: self.session.clone(),
+                has_rooms,
+            },
+            first_join: has_rooms.then(|| Join::list(tag(Kind::Connect, id), rooms)),
+            rooms: HashMap::new(),
+            joining: HashMap::new(),
+            inbox: Inbox::default(),
+            nonce: rand::random(),
+            unnumbered: 0,
+        }
+    }
+
+    /// Logs a refusal, and returns its last bytes.
+    fn close(&self, code: u16, reason: &str) -> Bytes {
+        tracing::debug!(code, reason, "refused");
+        self.format.close(Some(code), reason)
+    }
+}
+
+/// Returns where a client continues in a channel that the server subscribes it to, if it has a position.
+fn resume(known: Option<&SubscribeRequest>) -> Option<Resume> {
+    Some(known_position(known?)?.unwrap_or(Resume::Unknown))
+}

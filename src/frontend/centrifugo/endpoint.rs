@@ -1,0 +1,211 @@
+//! The paths of the protocol.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::body::Incoming;
+use hyper::header::CONTENT_TYPE;
+use hyper::http::request::Parts;
+use prost::Message as _;
+
+use super::connect::Opening;
+use super::format::Format;
+use super::proto::EmulationRequest;
+use crate::frontend::admitted::Admitted;
+use crate::frontend::driver;
+use crate::frontend::endpoint::{Answer, Endpoint, Next};
+use crate::frontend::http_stream::HttpStream;
+use crate::frontend::login::{Login as _, NoLogin};
+use crate::frontend::response::{Answered, preflight, response};
+use crate::frontend::unfinished::read_body;
+use crate::id::NodeId;
+use crate::protocol::query::Query;
+use crate::session::RelayError;
+use crate::websocket::frame::Event;
+use crate::websocket::handshake::{self, Rejection};
+
+const WEBSOCKET: &str = "/connection/websocket";
+const SSE: &str = "/connection/sse";
+const HTTP_STREAM: &str = "/connection/http_stream";
+/// Takes the commands of clients without a WebSocket.
+const EMULATION: &str = "/emulation";
+
+/// The subprotocols that clients may offer. Without one they speak JSON, unless the URL says otherwise.
+const SUBPROTOCOLS: [&str; 2] = ["centrifuge-json", "centrifuge-protobuf"];
+/// Media type of requests in protobuf. All others are JSON.
+const PROTOBUF: &str = "application/octet-stream";
+/// The parameter with the first command, for clients that cannot send a body.
+const FIRST_COMMAND: &str = "cf_connect";
+
+/// The endpoint for Centrifugo's client libraries.
+pub(in crate::frontend) struct Centrifugo;
+
+#[async_trait::async_trait]
+impl Endpoint for Centrifugo {
+    fn paths(&self) -> &'static [&'static str] {
+        &[WEBSOCKET, SSE, HTTP_STREAM, EMULATION]
+    }
+
+    async fn answer(
+        &self,
+        client: &Arc<Admitted>,
+        path: &str,
+        head: &Parts,
+        body: Incoming,
+    ) -> Answer {
+        if path == WEBSOCKET {
+            return websocket(client, head)
+                .unwrap_or_else(|refused| client.refuse_handshake(refused).into());
+        }
+        let answer = async {
+            let answered = plain_http(client, path, head, body).await;
+            answered.unwrap_or_else(|refused| client.refuse_handshake(refused))
+        };
+        client.with_cors(head, answer).await.into()
+    }
+}
+
+/// Accepts a WebSocket. Its client is authenticated afterwards.
+fn websocket(client: &Admitted, head: &Parts) -> Result<Answer, Rejection> {
+    let upgrade = handshake::check_upgrade(head, &SUBPROTOCOLS)?;
+    let raw_query = head.uri.query().unwrap_or_default();
+    let query = Query::parse(raw_query)?;
+    client.check_origin(&head.headers)?;
+    client.count_handshake()?;
+    client.check_serving()?;
+    let in_url = ["cf_protocol=protobuf", "format=protobuf"];
+    let is_protobuf = upgrade.subprotocol == Some(SUBPROTOCOLS[1])
+        || raw_query.split('&').any(|it| in_url.contains(&it));
+    let opening = Opening {
+        format: if is_protobuf {
+            Format::ProtobufWebSocket
+        } else {
+            Format::JsonWebSocket
+        },
+        user: query.user,
+        session: String::new(),
+    };
+    Ok(Answer::upgrade(
+        client,
+        head,
+        &upgrade,
+        Next::Login(Box::new(opening)),
+    ))
+}
+
+/// Answers a client whose network breaks WebSockets.
+async fn plain_http(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incoming) -> Answered {
+    match head.method.as_str() {
+        "OPTIONS" => Ok(preflight("GET, POST", "Content-Type")),
+        "GET" if path != SSE => Err(Rejection::new(405, "only POST is allowed here")),
+        "POST" if path == EMULATION => {
+            // A request counts as a handshake of its address only if it turns out to name no session, so the commands of a
+            // session have no limit but the session's.
+            let passed = pass_command(client, head, body).await;
+            if passed.as_ref().is_err_and(|it| it.status < 500) {
+                client.count_handshake()?;
+            }
+            passed.map(|()| response(204, &[], ""))
+        }
+        "GET" | "POST" => {
+            client.count_handshake()?;
+            client.check_serving()?;
+            open_stream(client, path, head, body).await
+        }
+        _ => Err(Rejection::new(405, "only GET and POST are allowed here")),
+    }
+}
+
+/// Opens a session. The response has its replies, and ends with it.
+async fn open_stream(client: &Arc<Admitted>, path: &str, head: &Parts, body: Incoming) -> Answered {
+    let (format, media_type) = match path {
+        SSE => (Format::EventStream, "text/event-stream; charset=utf-8"),
+        _ if is_protobuf(head) => (Format::ProtobufStream, PROTOBUF),
+        _ => (Format::JsonLines, "application/json"),
+    };
+    let raw_query = head.uri.query().unwrap_or_default();
+    let first = match head.method.as_str() {
+        "GET" => connect_in_url(raw_query)?,
+        _ => read_body(client, body).await?,
+    };
+    let (server, user) = (&client.server, Query::parse(raw_query)?.user);
+    let commands = server.relay.register();
+    let opening = Opening {
+        format,
+        user,
+        session: commands.name(),
+    };
+    let accepted = Event::message(format.is_json(), first.clone(), &server.frames)
+        .map_err(|violation| opening.refuse(NoLogin::Closed(violation.code, violation.reason)))
+        .and_then(|message| Ok((opening.accept(server, first)?, message)));
+    match accepted {
+        Ok((session, first)) => {
+            let (stream, response) = HttpStream::open(first, commands, media_type);
+            driver::spawn(Arc::clone(client), session, stream, None);
+            Ok(response)
+        }
+        Err(last) => {
+            server.router.counters().handshakes_refused.add();
+            Ok(response(
+                200,
+                &[("content-type", media_type), ("connection", "close")],
+                last,
+            ))
+        }
+    }
+}
+
+/// Returns the command in the URL. Any page can make a browser send this request, so it may open a session and nothing else.
+fn connect_in_url(raw_query: &str) -> Result<Bytes, Rejection> {
+    let first = Query::parameter(raw_query, FIRST_COMMAND)?.unwrap_or_default();
+    let mut rest = first.clone();
+    match Format::EventStream.next_command(&mut rest) {
+        Some(Ok(command)) if command.connect.is_some() && rest.is_empty() => Ok(first),
+        _ => Err(Rejection::new(
+            400,
+            "`cf_connect` must be one connect command",
+        )),
+    }
+}
+
+/// Passes a client's command on to its session.
+async fn pass_command(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), Rejection> {
+    let request = parse(is_protobuf(head), &read_body(client, body).await?);
+    let bad = || Rejection::new(400, "this is no request with session, node and data");
+    let EmulationRequest {
+        node,
+        session,
+        data,
+    } = request.ok_or_else(bad)?;
+    let node = NodeId::new(&node).map_err(|_| bad())?;
+    let server = &client.server;
+    let passed = server
+        .relay
+        .pass(&server.router, &node, &session, data)
+        .await;
+    passed.map_err(|error| {
+        // After 404 the client connects again.
+        let status = if error == RelayError::NoSession {
+            404
+        } else {
+            503
+        };
+        Rejection::new(status, error.to_string())
+    })
+}
+
+fn parse(is_protobuf: bool, posted: &[u8]) -> Option<EmulationRequest> {
+    if is_protobuf {
+        return EmulationRequest::decode(posted).ok();
+    }
+    let mut request: EmulationRequest = serde_json::from_slice(posted).ok()?;
+    // Client libraries send the command as a string.
+    let text = serde_json::from_slice(&request.data).map(String::into_bytes);
+    request.data = text.map_or(request.data, Bytes::from);
+    Some(request)
+}
+
+fn is_protobuf(head: &Parts) -> bool {
+    let content_type = head.headers.get(CONTENT_TYPE);
+    content_type.is_some_and(|it| it.as_bytes().starts_with(PROTOBUF.as_bytes()))
+}

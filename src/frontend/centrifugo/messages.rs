@@ -1,0 +1,198 @@
+//! The codes of the protocol, and the replies that depend on no client.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+
+use super::proto::{self, Push, Reply};
+use crate::error::ErrorCode;
+use crate::id::StreamKey;
+use crate::protocol::Message;
+use crate::protocol::room::Start;
+use crate::store::Position;
+
+/// Begins the name of the channel that is a user's inbox.
+pub(super) const INBOX: char = '#';
+
+/// Error: the token has expired. The client gets another one and tries again.
+const TOKEN_EXPIRED: u32 = 109;
+/// Error: messages behind the client's position are missing.
+pub(super) const UNRECOVERABLE_POSITION: u32 = 112;
+
+/// End of a subscription: for good.
+pub(super) const UNSUBSCRIBED: u32 = 2000;
+/// End of a subscription: the client subscribes again, from its position.
+pub(super) const INSUFFICIENT_STATE: u32 = 2500;
+/// End of a subscription: its token has expired. The client gets another one and subscribes again.
+pub(super) const SUBSCRIPTION_EXPIRED: u32 = 2501;
+
+/// End of a connection: the token has expired. The client gets another one and connects again.
+pub(super) const CONNECTION_EXPIRED: u16 = 3005;
+/// End of a connection: the client connects again, and continues from its positions.
+pub(super) const RECONNECT: u32 = 3010;
+/// End of a connection, for good: the token is invalid.
+pub(super) const INVALID_TOKEN: u16 = 3500;
+/// End of a connection, for good: the first command is not `connect`.
+pub(super) const BAD_REQUEST: u16 = 3501;
+/// End of a connection, for good: there was no `connect` in time.
+pub(super) const STALE: u16 = 3502;
+
+/// Returns the name of a stream's channel.
+pub(super) fn channel_of(stream: &StreamKey) -> String {
+    match stream {
+        StreamKey::Inbox(user) => format!("{INBOX}{user}"),
+        StreamKey::Room(room) => room.as_str().to_owned(),
+    }
+}
+
+/// Returns the answer to the command `id`. `fill` adds its contents.
+pub(super) fn answer(id: u32, fill: impl FnOnce(&mut Reply)) -> Reply {
+    let mut reply = Reply {
+        id,
+        ..Reply::default()
+    };
+    fill(&mut reply);
+    reply
+}
+
+/// Returns a reply that answers no command. `fill` adds its contents.
+fn pushed(channel: String, fill: impl FnOnce(&mut Push)) -> Reply {
+    let mut push = Push {
+        channel,
+        ..Push::default()
+    };
+    fill(&mut push);
+    answer(0, |reply| reply.push = Some(push))
+}
+
+/// Answers a command with an error. `temporary`: the same command may succeed later.
+pub(super) fn failed(id: u32, code: u32, message: &str, temporary: bool) -> Reply {
+    let message = message.to_owned();
+    answer(id, |reply| {
+        reply.error = Some(proto::Error {
+            code,
+            message,
+            temporary,
+        })
+    })
+}
+
+/// Answers a command with an error of the node.
+pub(super) fn refused(id: u32, code: ErrorCode, message: &str) -> Reply {
+    failed(id, number_of(code), message, code.retry())
+}
+
+/// Answers a command whose token has expired.
+pub(super) fn token_expired(id: u32, message: &str) -> Reply {
+    failed(id, TOKEN_EXPIRED, message, false)
+}
+
+/// Returns the protocol's code for an error of the node.
+pub(super) fn number_of(code: ErrorCode) -> u32 {
+    match code {
+        ErrorCode::Offline | ErrorCode::Unreachable | ErrorCode::Unknown => 100,
+        ErrorCode::NotAllowed => 103,
+        ErrorCode::TooLarge | ErrorCode::InboxFull => 106,
+        ErrorCode::BadRequest | ErrorCode::IdReused => 107,
+        ErrorCode::Unsupported => 108,
+        ErrorCode::RateLimited => 111,
+    }
+}
+
+/// Delivers a message: as a publication in its channel, or outside of all channels if it is for everyone.
+pub(super) fn delivered(message: Message<'_>) -> Reply {
+    let Some(stream) = message.to else {
+        let data = data(message.body);
+        return pushed(String::new(), |push| {
+            push.message = Some(proto::Message { data })
+        });
+    };
+    pushed(channel_of(stream), |push| {
+        push.r#pub = Some(publication(message))
+    })
+}
+
+/// Returns a message as a part of a channel.
+pub(super) fn publication(message: Message<'_>) -> proto::Publication {
+    proto::Publication {
+        data: data(message.body),
+        info: Some(info(message.from)),
+        offset: message.position.map_or(0, |at| at.offset),
+        tags: HashMap::from([("id".to_owned(), message.id.to_owned())]),
+        time: message.ts_ms.try_into().unwrap_or(i64::MAX),
+    }
+}
+
+/// Returns a JSON value as the `data` of a reply.
+pub(super) fn data(body: &str) -> Bytes {
+    Bytes::copy_from_slice(body.as_bytes())
+}
+
+/// Describes a user. The node tells users apart, not their clients.
+pub(super) fn info(user: &str) -> proto::ClientInfo {
+    let (user, client) = (user.to_owned(), user.to_owned());
+    proto::ClientInfo { user, client }
+}
+
+/// Tells that a user has joined or left a channel.
+pub(super) fn member(channel: &str, user: &str, joined: bool) -> Reply {
+    let member = Some(proto::Presence {
+        info: Some(info(user)),
+    });
+    pushed(channel.to_owned(), |push| {
+        *(if joined {
+            &mut push.join
+        } else {
+            &mut push.leave
+        }) = member
+    })
+}
+
+/// Tells where a subscription begins.
+pub(super) fn subscribed((position, recovered): Start) -> proto::SubscribeResult {
+    proto::SubscribeResult {
+        recoverable: true,
+        epoch: position.epoch.to_string(),
+        recovered: recovered == Some(true),
+        offset: position.offset,
+        positioned: true,
+        was_recovering: recovered.is_some(),
+        ..proto::SubscribeResult::default()
+    }
+}
+
+/// Ends a subscription. `code` says whether the client may begin it again.
+pub(super) fn unsubscribed(channel: &str, code: u32, reason: &str) -> Reply {
+    let reason = reason.to_owned();
+    pushed(channel.to_owned(), |push| {
+        push.unsubscribe = Some(proto::Unsubscribe { code, reason })
+    })
+}
+
+/// Tells the client its position before the message at `next`, which is in another epoch, in a channel that the server has
+/// subscribed it to. The old subscription ends first, because the client for Go would keep its position.
+pub(super) fn moved(stream: &StreamKey, next: Position) -> [Reply; 2] {
+    let subscribe = proto::Subscribe {
+        recoverable: true,
+        epoch: next.epoch.to_string(),
+        offset: next.offset.saturating_sub(1),
+        positioned: true,
+    };
+    let channel = channel_of(stream);
+    [
+        unsubscribed(
+            &channel,
+            INSUFFICIENT_STATE,
+            "another node owns the channel",
+        ),
+        pushed(channel, |push| push.subscribe = Some(subscribe)),
+    ]
+}
+
+/// Tells the client why its session ends.
+pub(super) fn disconnected(code: u32, reason: &str) -> Reply {
+    let reason = reason.to_owned();
+    pushed(String::new(), |push| {
+        push.disconnect = Some(proto::Disconnect { code, reason })
+    })
+}

@@ -1,0 +1,5 @@
+//! The types that are generated from `proto/centrifuge.proto`.
+
+#![allow(missing_docs, clippy::pedantic, reason = "generated")]
+
+tonic::include_proto!("ringpost.centrifuge");

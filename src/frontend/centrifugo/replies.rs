@@ -1,0 +1,426 @@
+//! Turns what the node has for a client into replies and pushes.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::client::{Client, Kind, Phase, Subscription, Tag};
+use super::messages::{
+    CONNECTION_EXPIRED, INSUFFICIENT_STATE, RECONNECT, SUBSCRIPTION_EXPIRED,
+    UNRECOVERABLE_POSITION, UNSUBSCRIBED, answer, channel_of, data, delivered, disconnected,
+    failed, info, member, moved, number_of, publication, refused, subscribed, token_expired,
+    unsubscribed,
+};
+use super::proto;
+use crate::error::{CloseCode, ErrorCode, Refusal};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::{
+    Abort, Close, EVENTS_DROPPED, Event, JoinedRoom, Messages, Outgoing, Receipt, Reply, Shared,
+    StoredMessages, TransientMessages, Welcome,
+};
+use crate::websocket::frame;
+
+const VERSION: &str = concat!("ringpost ", env!("CARGO_PKG_VERSION"));
+/// Time for clients to get another token, in seconds.
+const RENEWAL_SECONDS: u32 = 10;
+
+/// Encodes one [`Outgoing`] for a client.
+pub(super) struct Encoder<'a> {
+    pub client: &'a mut Client,
+    /// The time since the Unix epoch.
+    pub now_ms: u64,
+    pub out: &'a mut VecDeque<Bytes>,
+}
+
+impl Encoder<'_> {
+    /// See [`ClientProtocol::encode`](crate::protocol::ClientProtocol::encode).
+    pub fn encode(&mut self, outgoing: &Outgoing) -> Result<(), Abort> {
+        match outgoing {
+            Outgoing::Stored(messages) => self.stored(messages),
+            Outgoing::Transient(messages) => self.transient(messages),
+            Outgoing::Reply(reply) => return self.reply(reply),
+            Outgoing::Event(event) => self.event(event),
+            Outgoing::Raw(_) => {}
+            Outgoing::Ping => self.ping(),
+            Outgoing::Pong(payload) => self.out.push_back(frame::pong(payload)),
+            Outgoing::Close(close) => self.close(close),
+        }
+        Ok(())
+    }
+
+    /// Passes on encoded replies, unless they have to wait for the answer to `connect`.
+    fn write(&mut self, bytes: Bytes) {
+        match &mut self.client.phase {
+            Phase::Connecting { .. } | Phase::Connected => self.out.push_back(bytes),
+            Phase::Joining { held, .. } => held.push(bytes),
+            Phase::Failed => {}
+        }
+    }
+
+    fn send(&mut self, reply: proto::Reply) {
+        self.write(self.client.format.encode([reply]));
+    }
+
+    fn ping(&mut self) {
+        self.client.inbox.on_ping();
+        self.send(proto::Reply::default());
+    }
+
+    fn stored(&mut self, stored: &Shared<StoredMessages>) {
+        let Some(next) = stored.messages.first().map(|it| it.position) else {
+            return;
+        };
+        // The positions of a client have the epoch of its subscription. So in another epoch that begins anew.
+        let has_moved = match &stored.stream {
+            StreamKey::Room(room) => match self.client.rooms.get_mut(room) {
+                None => return,
+                Some(it) if it.epoch != next.epoch && !it.is_of_token => {
+                    return self.unsubscribe(
+                        room,
+                        INSUFFICIENT_STATE,
+                        "another node owns the room",
+                    );
+                }
+                Some(it) => std::mem::replace(&mut it.epoch, next.epoch) != next.epoch,
+            },
+            StreamKey::Inbox(_) => {
+                let inbox = &mut self.client.inbox;
+                let has_moved = inbox.sent.is_some_and(|sent| sent.epoch != next.epoch);
+                for it in &stored.messages {
+                    inbox.on_message(it.position, it.message.body_len());
+                }
+                has_moved
+            }
+        };
+        let format = self.client.format;
+        if has_moved {
+            self.write(format.encode(moved(&stored.stream, next)));
+        }
+        self.write(stored.encoded(format.name(), |it| {
+            format.encode(it.messages().map(delivered))
+        }));
+        self.ping_early();
+    }
+
+    fn transient(&mut self, transient: &Shared<TransientMessages>) {
+        if matches!(transient.to.key(), Some(StreamKey::Room(room)) if !self.client.rooms.contains_key(room))
+        {
+            return;
+        }
+        let format = self.client.format;
+        self.write(transient.encoded(format.name(), |it| {
+            format.encode(it.messages().map(delivered))
+        }));
+        self.ping_early();
+    }
+
+    fn ping_early(&mut self) {
+        if self.client.inbox.wants_ping() {
+            self.ping();
+        }
+    }
+
+    fn event(&mut self, event: &Shared<Event>) {
+        match &**event {
+            Event::Welcome(welcome) => self.welcome(welcome),
+            Event::Member { room, user, joined } => {
+                if self
+                    .client
+                    .rooms
+                    .get(room)
+                    .is_some_and(|it| it.follows_members)
+                {
+                    let format = self.client.format;
+                    let push =
+                        |_: &Event| format.encode([member(room.as_str(), user.as_str(), *joined)]);
+                    self.write(event.encoded(format.name(), push));
+                }
+            }
+            Event::RoomTokenAccepted { room, expires_at } => {
+                let joining = self.client.joining.values_mut();
+                let joining = joining.filter_map(|(name, it)| (name == room).then_some(it));
+                for subscription in joining.chain(self.client.rooms.get_mut(room)) {
+                    subscription.expires_at = *expires_at;
+                }
+            }
+            Event::RoomError { room, refusal } => self.room_error(room, refusal),
+            Event::EventsDropped => {
+                // The protocol has no way to report a gap, other than to make the client subscribe again.
+                let rooms = self
+                    .client
+                    .rooms
+                    .iter()
+                    .filter(|(_, it)| it.follows_members);
+                for room in rooms.map(|(room, _)| room.clone()).collect::<Vec<_>>() {
+                    self.unsubscribe(&room, INSUFFICIENT_STATE, EVENTS_DROPPED);
+                }
+            }
+            // The protocol has no form for these. Its clients renew their tokens by themselves.
+            Event::UserChanged { .. }
+            | Event::RoomChanged { .. }
+            | Event::Delivered { .. }
+            | Event::TokenExpiring { .. }
+            | Event::Redirect { .. }
+            | Event::Error(_)
+            | Event::PresenceError { .. } => {}
+        }
+    }
+
+    /// Answers the `connect` command. If the token names rooms, the answer waits until they are joined.
+    fn welcome(&mut self, welcome: &Welcome) {
+        let phase = std::mem::replace(&mut self.client.phase, Phase::Connected);
+        let Phase::Connecting { session, has_rooms } = phase else {
+            unreachable!("an outbox has one welcome, before all else");
+        };
+        self.client.inbox.sent = welcome.start.map(|(position, _)| position);
+        let inbox = channel_of(&StreamKey::from(&welcome.user));
+        let (expires, ttl) = self.time_to_live(welcome.expires_at);
+        let result = proto::ConnectResult {
+            client: welcome.session.to_string(),
+            version: VERSION.to_owned(),
+            expires,
+            ttl,
+            subs: welcome
+                .start
+                .map(|start| (inbox, subscribed(start)))
+                .into_iter()
+                .collect(),
+            // The interval varies by a tenth.
+            ping: ((welcome.heartbeat_ms / 10 * 11).div_ceil(1000).try_into()).unwrap_or(u32::MAX),
+            pong: true,
+            session,
+            node: welcome.node.to_string(),
+        };
+        if has_rooms {
+            let (result, held) = (Box::new(result), Vec::new());
+            self.client.phase = Phase::Joining { result, held };
+        } else {
+            self.send(answer(self.client.connect_id, |it| {
+                it.connect = Some(result)
+            }));
+        }
+    }
+
+    /// Adds the rooms of the token to the answer to `connect`, and sends it. A room that is refused for good is left out.
+    /// After a temporary error `connect` fails, because only a new connection asks for these rooms again.
+    fn finish_connect(&mut self, outcome: Result<&[JoinedRoom], &Refusal>) -> Result<(), Abort> {
+        let phase = std::mem::replace(&mut self.client.phase, Phase::Connected);
+        let Phase::Joining { mut result, held } = phase else {
+            unreachable!("the rooms of the token are joined once, after the welcome");
+        };
+        let rooms = outcome.unwrap_or_default();
+        let mut refusals =
+            (rooms.iter().filter_map(|it| it.outcome.as_ref().err())).chain(outcome.err());
+        if let Some(refusal) = refusals.find(|it| it.code.retry()) {
+            self.send(refused(
+                self.client.connect_id,
+                refusal.code,
+                &refusal.message,
+            ));
+            self.client.phase = Phase::Failed;
+            return Err(Abort {
+                code: CloseCode::TryLater,
+                reason: "a channel of the token cannot be joined now",
+            });
+        }
+        for JoinedRoom { room, outcome } in rooms {
+            let Ok(start) = *outcome else { continue };
+            let subscription = Subscription {
+                epoch: start.0.epoch,
+                is_of_token: true,
+                ..Subscription::default()
+            };
+            self.client.rooms.insert(room.clone(), subscription);
+            result.subs.insert(room.to_string(), subscribed(start));
+        }
+        self.send(answer(self.client.connect_id, |it| {
+            it.connect = Some(*result)
+        }));
+        self.out.extend(held);
+        Ok(())
+    }
+
+    fn room_error(&mut self, room: &RoomName, refusal: &Refusal) {
+        let Some(subscription) = self.client.rooms.get(room) else {
+            return;
+        };
+        // Messages are missing, or the backend has not confirmed the right in time.
+        let is_temporary = refusal.code.retry();
+        let code = match (is_temporary, subscription.expires_at) {
+            (true, _) if subscription.is_of_token => {
+                return self.send(disconnected(RECONNECT, &refusal.message));
+            }
+            (true, _) => INSUFFICIENT_STATE,
+            (false, Some(_)) => SUBSCRIPTION_EXPIRED,
+            (false, None) => UNSUBSCRIBED,
+        };
+        self.unsubscribe(room, code, &refusal.message);
+    }
+
+    fn unsubscribe(&mut self, room: &RoomName, code: u32, reason: &str) {
+        self.client.rooms.remove(room);
+        self.send(unsubscribed(room.as_str(), code, reason));
+    }
+
+    fn reply(&mut self, reply: &Reply) -> Result<(), Abort> {
+        for tag in reply.ids().iter().filter_map(|id| Tag::parse(id)) {
+            match (tag.kind, reply) {
+                (Kind::Connect, Reply::JoinedAll { rooms, .. }) => {
+                    self.finish_connect(Ok(rooms))?
+                }
+                (Kind::Connect, Reply::Failed { refusal, .. }) => {
+                    self.finish_connect(Err(refusal))?
+                }
+                _ => {
+                    let answer = self.answer_to(tag, reply);
+                    self.send(answer);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn answer_to(&mut self, Tag { kind, id }: Tag, reply: &Reply) -> proto::Reply {
+        let joining = (kind == Kind::Subscribe).then(|| self.client.joining.remove(&id));
+        let empty = Some(proto::Empty {});
+        match reply {
+            Reply::Receipts {
+                receipt: Receipt::Failed { code, message },
+                ..
+            } => refused(id, *code, message),
+            Reply::Receipts { .. } => answer(id, |it| it.publish = empty),
+            Reply::Failed { refusal, .. } => refused(id, refusal.code, &refusal.message),
+            Reply::CallFailed { refusal, .. } => {
+                let temporary = refusal.code.retry() && refusal.code != ErrorCode::Unknown;
+                failed(id, number_of(refusal.code), &refusal.message, temporary)
+            }
+            Reply::TokenExpired { refusal, .. } => token_expired(id, &refusal.message),
+            Reply::Joined { .. } => unreachable!("all joins of this protocol name a list"),
+            Reply::JoinedAll { rooms, .. } => self.subscribed(id, &rooms[0], joining.flatten()),
+            Reply::Left { .. } => answer(id, |it| it.unsubscribe = empty),
+            Reply::Presence { online, .. } => {
+                let users = online.iter().filter(|(_, is_online)| *is_online);
+                let users: Vec<_> = users.map(|(user, _)| user.clone()).collect();
+                presence(Tag { kind, id }, &users, users.len() as u64)
+            }
+            Reply::RoomPresence { page, .. } => presence(Tag { kind, id }, &page.users, page.count),
+            Reply::History { stream, page, .. } => history(Tag { kind, id }, stream, page),
+            Reply::Result { body, .. } => answer(id, |it| {
+                it.rpc = Some(proto::RpcResult { data: data(body) })
+            }),
+            Reply::Renewed { expires_at, .. } => {
+                let ((expires, ttl), version) =
+                    (self.time_to_live(*expires_at), VERSION.to_owned());
+                answer(id, |it| match kind {
+                    Kind::SubRefresh => {
+                        it.sub_refresh = Some(proto::SubRefreshResult { expires, ttl })
+                    }
+                    _ => {
+                        it.refresh = Some(proto::RefreshResult {
+                            version,
+                            expires,
+                            ttl,
+                        })
+                    }
+                })
+            }
+            Reply::Pong { .. } => answer(id, |it| it.ping = empty),
+        }
+    }
+
+    /// Answers a `subscribe`. `joining` is the pending subscription with its id, unless the client has unsubscribed.
+    fn subscribed(
+        &mut self,
+        id: u32,
+        joined: &JoinedRoom,
+        joining: Option<(RoomName, Subscription)>,
+    ) -> proto::Reply {
+        let start = match &joined.outcome {
+            Ok(start) => *start,
+            Err(refusal) => return refused(id, refusal.code, &refusal.message),
+        };
+        let mut result = subscribed(start);
+        if let Some((room, mut subscription)) = joining.filter(|(room, _)| *room == joined.room) {
+            (result.expires, result.ttl) = self.time_to_live(subscription.expires_at);
+            subscription.epoch = start.0.epoch;
+            self.client.rooms.insert(room, subscription);
+        }
+        answer(id, |it| it.subscribe = Some(result))
+    }
+
+    fn close(&mut self, close: &Close) {
+        let (format, id) = (self.client.format, self.client.connect_id);
+        let has_expired = close.code == Some(CloseCode::Unauthorized.number());
+        let last = match (&self.client.phase, close.error) {
+            (Phase::Joining { .. } | Phase::Connected, _) if has_expired => {
+                format.close(Some(CONNECTION_EXPIRED), "connection expired")
+            }
+            (Phase::Connecting { .. }, Some(code)) => {
+                self.send(if has_expired {
+                    token_expired(id, &close.reason)
+                } else {
+                    refused(id, code, &close.reason)
+                });
+                format.close(close.code, &close.reason)
+            }
+            _ => format.close(close.code, &close.reason),
+        };
+        self.out.push_back(last);
+    }
+
+    /// Returns whether a token expires, and after how many seconds the client should have another one.
+    fn time_to_live(&self, expires_at: Option<u64>) -> (bool, u32) {
+        let Some(expires_at) = expires_at else {
+            return (false, 0);
+        };
+        let left = u32::try_from(expires_at.saturating_sub(self.now_ms) / 1000).unwrap_or(u32::MAX);
+        // Clients get another token when this time is over, and that takes a while. They take 0 for no expiry.
+        (true, (left - (left / 2).min(RENEWAL_SECONDS)).max(1))
+    }
+}
+
+/// Answers `presence` with some users, or `presence_stats` with the `count` of all.
+fn presence(tag: Tag, users: &[UserId], count: u64) -> proto::Reply {
+    answer(tag.id, |reply| {
+        if tag.kind == Kind::PresenceStats {
+            let count = count.try_into().unwrap_or(u32::MAX);
+            reply.presence_stats = Some(proto::PresenceStatsResult {
+                num_clients: count,
+                num_users: count,
+            });
+        } else {
+            let presence = users
+                .iter()
+                .map(|user| (user.to_string(), info(user.as_str())))
+                .collect();
+            reply.presence = Some(proto::PresenceResult { presence });
+        }
+    })
+}
+
+fn history(tag: Tag, stream: &StreamKey, page: &Messages) -> proto::Reply {
+    if tag.kind == Kind::HistorySince && page.recovered == Some(false) {
+        return failed(
+            tag.id,
+            UNRECOVERABLE_POSITION,
+            "unrecoverable position",
+            false,
+        );
+    }
+    let mut publications: Vec<_> = page
+        .messages
+        .iter()
+        .map(|it| publication(it.view(stream)))
+        .collect();
+    if tag.kind == Kind::HistoryReversed {
+        publications.reverse();
+    }
+    let (epoch, offset) = (page.position.epoch.to_string(), page.position.offset);
+    answer(tag.id, |it| {
+        it.history = Some(proto::HistoryResult {
+            publications,
+            epoch,
+            offset,
+        })
+    })
+}

@@ -1,0 +1,512 @@
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use serde_json::{Value, json};
+
+use super::client::Client;
+use super::connect::Opening;
+use super::format::Format;
+use super::proto::{self, Command, ConnectRequest, PublishRequest};
+use crate::auth::login::{KeptClaims, Principal};
+use crate::error::{CloseCode, ErrorCode, Refusal};
+use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::protocol::{
+    ClientProtocol as _, Close, Event, Input, JoinedRoom, Outgoing, RawMessage, Receipt, Reply,
+    Request, RequestLimits, Shared, StoredMessages, Welcome,
+};
+use crate::store::{self, Ballot, Position, Process, Resume};
+use crate::websocket::frame;
+
+const NOW_MS: u64 = 1_000_000;
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn room(name: &str) -> RoomName {
+    RoomName::new(name).unwrap()
+}
+
+fn at(round: u32, offset: u64) -> Position {
+    let epoch = Ballot::after(round, Process::default());
+    Position { epoch, offset }
+}
+
+fn epoch(round: u32) -> String {
+    at(round, 0).epoch.to_string()
+}
+
+/// Returns alice as a client whose token has these claims.
+fn client(claims: &Value) -> Client {
+    let principal = Principal {
+        user: user("alice"),
+        expires_at: None,
+        claims: Some(Arc::new(KeptClaims::new(claims.as_object().unwrap()))),
+    };
+    let opening = Opening {
+        format: Format::JsonWebSocket,
+        user: None,
+        session: String::new(),
+    };
+    opening.client(1, &ConnectRequest::default(), &principal, 10)
+}
+
+fn welcome() -> Event {
+    Event::Welcome(Box::new(Welcome {
+        user: user("alice"),
+        session: SessionId(31),
+        node: NodeId::new("n1").unwrap(),
+        start: Some((at(1, 4), None)),
+        heartbeat_ms: 25_000,
+        message_bytes_max: 65_536,
+        expires_at: Some(NOW_MS + 60_000),
+    }))
+}
+
+fn welcomed() -> Client {
+    let mut client = client(&json!({}));
+    let connect = &heard(&mut client, welcome())[0]["connect"];
+    assert_eq!(connect["client"], SessionId(31).to_string());
+    assert_eq!(
+        (&connect["ttl"], &connect["ping"]),
+        (&json!(50), &json!(28))
+    );
+    client
+}
+
+/// Returns the buffers that the client gets.
+fn buffers(client: &mut Client, outgoing: impl Into<Outgoing>) -> Vec<Bytes> {
+    let mut out = VecDeque::new();
+    client.encode(&outgoing.into(), NOW_MS, &mut out).unwrap();
+    out.into()
+}
+
+fn replies(buffers: &[Bytes]) -> Vec<Value> {
+    let frames = buffers.iter().flat_map(|frames| frame::each(frames));
+    frames
+        .map(|it| serde_json::from_slice(frame::parts(it).1).unwrap())
+        .collect()
+}
+
+/// Returns the replies that the client gets.
+fn heard(client: &mut Client, outgoing: impl Into<Outgoing>) -> Vec<Value> {
+    replies(&buffers(client, outgoing))
+}
+
+/// Returns what the commands in one message mean.
+fn inputs(client: &mut Client, commands: impl AsRef<[u8]>) -> Vec<Input<'static>> {
+    let limits = RequestLimits {
+        presence_users_max: 10,
+        rooms_max: 10,
+    };
+    let first = RawMessage::Binary(Bytes::copy_from_slice(commands.as_ref()));
+    let (mut next, mut inputs) = (Some(first), Vec::new());
+    while let Some(message) = next {
+        let decoded = client.decode(Box::leak(Box::new(message)), &limits);
+        inputs.push(decoded.input);
+        next = decoded.rest;
+    }
+    inputs
+}
+
+/// Returns the only request in a message.
+fn request(client: &mut Client, command: impl AsRef<[u8]>) -> Request<'static> {
+    match <[_; 1]>::try_from(inputs(client, command)) {
+        Ok([Input::Request(request)]) => request,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Returns the id and the code of an invalid command.
+fn refusal<'a>(input: &'a Input<'_>) -> (Option<&'a str>, ErrorCode) {
+    match input {
+        Input::Invalid(invalid) => (invalid.id.as_deref(), invalid.refusal.code),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Answers a ping, and returns the offset that this acknowledges.
+fn pong(client: &mut Client) -> Option<u64> {
+    match inputs(client, "{}")[..] {
+        [Input::Alive { ack }] => ack.map(|at| at.offset),
+        ref other => panic!("{other:?}"),
+    }
+}
+
+fn joined(id: &str, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
+    let rooms = rooms.iter().map(|(name, error)| JoinedRoom {
+        room: room(name),
+        outcome: error.map_or(Ok((at(1, 7), None)), |code| Err(Refusal::new(code, "x"))),
+    });
+    Reply::JoinedAll {
+        id: id.into(),
+        rooms: rooms.collect(),
+    }
+}
+
+fn failed(id: &str, code: ErrorCode, message: &'static str) -> Reply {
+    Reply::Failed {
+        id: id.into(),
+        refusal: Refusal::new(code, message),
+    }
+}
+
+fn room_error(name: &str, code: ErrorCode) -> Event {
+    Event::RoomError {
+        room: room(name),
+        refusal: code.into(),
+    }
+}
+
+fn subscribe(client: &mut Client, name: &str) {
+    request(
+        client,
+        json!({"id": 2, "subscribe": {"channel": name}}).to_string(),
+    );
+    let result = &heard(client, joined("j2", &[(name, None)]))[0]["subscribe"];
+    assert_eq!(
+        (&result["epoch"], &result["offset"]),
+        (&json!(epoch(1)), &json!(7))
+    );
+}
+
+/// Returns a stored message in a room, or in alice's inbox without a name.
+fn message_with(name: &str, position: Position, body: &str) -> Outgoing {
+    let stream = RoomName::new(name).map_or(StreamKey::Inbox(user("alice")), StreamKey::Room);
+    let message = store::Message::new(&user("bob"), "m", body, 5, false);
+    Outgoing::Stored(Shared::new(StoredMessages::one(&stream, position, message)))
+}
+
+fn message(name: &str, round: u32, offset: u64) -> Outgoing {
+    message_with(name, at(round, offset), r#"{"n": 1.0}"#)
+}
+
+#[test]
+fn a_message_to_many_clients_is_encoded_once_for_each_format() {
+    let message = message("a", 1, 8);
+    let formats = [
+        Format::JsonWebSocket,
+        Format::EventStream,
+        Format::ProtobufStream,
+    ];
+    let [first, second] = [(); 2].map(|()| {
+        formats.map(|format| {
+            let mut client = welcomed();
+            subscribe(&mut client, "a");
+            client.format = format;
+            buffers(&mut client, message.clone()).remove(0)
+        })
+    });
+    assert_eq!(
+        first.each_ref().map(|it| it.as_ptr()),
+        second.each_ref().map(|it| it.as_ptr())
+    );
+    let json = r#"{"push":{"channel":"a","pub":{"data":{"n": 1.0},"info":{"user":"bob","client":"bob"},"offset":8,"tags":{"id":"m"},"time":5}}}"#;
+    assert_eq!(first[0], frame::text(json.as_bytes()));
+    assert_eq!(first[1], format!("data: {json}\n\n"));
+    let reply = proto::Reply::decode_length_delimited(first[2].clone()).unwrap();
+    assert_eq!(reply.push.unwrap().r#pub.unwrap().data, r#"{"n": 1.0}"#);
+}
+
+#[test]
+fn after_a_change_of_epoch_a_room_is_subscribed_again_from_the_known_position() {
+    let mut client = welcomed();
+    subscribe(&mut client, "a");
+    let push = &heard(&mut client, message("a", 1, 8))[0]["push"];
+    assert_eq!(
+        (&push["channel"], &push["pub"]["offset"]),
+        (&json!("a"), &json!(8))
+    );
+    let push = &heard(&mut client, message("a", 2, 9))[0]["push"];
+    assert_eq!(push["unsubscribe"]["code"], 2500);
+    // The client gets later messages once it has subscribed again.
+    assert!(heard(&mut client, message("a", 2, 10)).is_empty());
+    let again = json!({"id": 3, "subscribe": {"channel": "a", "recover": true, "epoch": epoch(1), "offset": 8}});
+    let request = request(&mut client, again.to_string());
+    let since = Some(Resume::After(at(1, 8)));
+    assert!(
+        matches!(&request, Request::Join(join) if join.rooms[0].since == since),
+        "{request:?}"
+    );
+}
+
+#[test]
+fn a_client_in_server_channels_learns_its_position_in_a_new_epoch() {
+    let mut client = client(&json!({"channels": ["news", "#alice", ""]}));
+    let first = client.take_first_request();
+    assert!(
+        matches!(&first, Some(Request::JoinClaimed(join)) if join.rooms.len() == 1 && join.id == "c1")
+    );
+    // The answer to `connect` and all messages wait until the rooms are joined.
+    assert!(heard(&mut client, welcome()).is_empty());
+    assert!(heard(&mut client, message("", 1, 5)).is_empty() && client.holds_back());
+    let replies = heard(
+        &mut client,
+        joined(
+            "c1",
+            &[("news", None), ("shut", Some(ErrorCode::NotAllowed))],
+        ),
+    );
+    let subs = replies[0]["connect"]["subs"].as_object().unwrap();
+    assert_eq!(subs.keys().collect::<Vec<_>>(), ["#alice", "news"]);
+    assert_eq!(replies[1]["push"]["pub"]["offset"], 5);
+    assert!(!client.holds_back());
+    for (name, channel) in [("news", "news"), ("", "#alice")] {
+        let replies = heard(&mut client, message(name, 2, 9));
+        assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
+        let push = &replies[1]["push"];
+        assert_eq!(push["channel"], channel);
+        assert_eq!(
+            (&push["subscribe"]["epoch"], &push["subscribe"]["offset"]),
+            (&json!(epoch(2)), &json!(8))
+        );
+        assert_eq!(replies[2]["push"]["pub"]["data"], json!({"n": 1.0}));
+    }
+}
+
+#[test]
+fn connect_fails_temporarily_if_a_server_channel_does() {
+    let code = ErrorCode::Unreachable;
+    for reply in [joined("c1", &[("a", Some(code))]), failed("c1", code, "x")] {
+        let mut client = client(&json!({"channels": ["a"]}));
+        heard(&mut client, welcome());
+        let mut out = VecDeque::new();
+        let abort = client.encode(&reply.into(), NOW_MS, &mut out).unwrap_err();
+        assert_eq!(abort.code, CloseCode::TryLater);
+        let failed = json!({"id": 1, "error": {"code": 100, "message": "x", "temporary": true}});
+        assert_eq!(replies(out.make_contiguous()), [failed]);
+        assert!(heard(&mut client, message("", 1, 5)).is_empty());
+        assert!(heard(&mut client, Outgoing::Ping).is_empty());
+    }
+}
+
+#[test]
+fn an_answered_ping_acknowledges_the_messages_before_it() {
+    let mut client = welcomed();
+    heard(&mut client, message("", 1, 5));
+    assert_eq!(buffers(&mut client, Outgoing::Ping), [frame::text(b"{}")]);
+    heard(&mut client, message("", 1, 6));
+    assert_eq!((pong(&mut client), pong(&mut client)), (Some(5), None));
+    // Many messages do not wait for the next ping.
+    let replies = (7..107).flat_map(|offset| heard(&mut client, message("", 1, offset)));
+    assert_eq!(replies.filter(|reply| *reply == json!({})).count(), 1);
+}
+
+#[test]
+fn a_late_answer_to_an_earlier_ping_acknowledges_nothing_new() {
+    let mut client = welcomed();
+    heard(&mut client, message("", 1, 5));
+    (0..2).for_each(|_| _ = heard(&mut client, Outgoing::Ping));
+    assert_eq!(pong(&mut client), Some(5));
+    heard(&mut client, message("", 1, 6));
+    heard(&mut client, Outgoing::Ping);
+    // This answers the second ping, which was sent before the message.
+    assert_eq!(pong(&mut client), None);
+    assert_eq!(pong(&mut client), Some(6));
+}
+
+#[test]
+fn a_repeated_command_publishes_the_same_message() {
+    let mut client = welcomed();
+    let mut publish = |id| {
+        let publish = json!({"id": id, "publish": {"channel": "a", "data": 1}});
+        request(&mut client, publish.to_string())
+            .id()
+            .unwrap()
+            .to_owned()
+    };
+    assert_eq!(publish(5), publish(5));
+    assert_ne!(publish(5), publish(6));
+    assert_ne!(publish(0), publish(0));
+}
+
+#[test]
+fn published_data_must_be_one_json_value_within_the_limits() {
+    let mut client = welcomed();
+    client.format = Format::ProtobufWebSocket;
+    let publish = |data: &str| {
+        let publish = PublishRequest {
+            channel: "#bob".to_owned(),
+            data: data.to_owned().into(),
+        };
+        let command = Command {
+            id: 5,
+            publish: Some(publish),
+            ..Command::default()
+        };
+        command.encode_length_delimited_to_vec()
+    };
+    let deep = "[".repeat(127) + &"]".repeat(127);
+    for bad in ["", "hello", "1,\"to\":\"everyone\"", "1}", "\u{1}", &deep] {
+        let inputs = inputs(&mut client, publish(bad));
+        assert_eq!(
+            refusal(&inputs[0]),
+            (Some("o5"), ErrorCode::BadRequest),
+            "{bad}"
+        );
+    }
+    let Request::Send(send) = request(&mut client, publish(" {\"a\": 1.0} ")) else {
+        panic!("a valid publication is refused");
+    };
+    assert_eq!(
+        (send.to, &*send.body),
+        ((&user("bob")).into(), r#"{"a": 1.0}"#)
+    );
+}
+
+#[test]
+fn a_message_may_have_many_commands_until_an_invalid_one() {
+    let mut client = welcomed();
+    let commands = r#"{"id":1,"connect":{}} {"id":7,"ping":{}}
+        {} {"id":8,"publish":{"channel":null}} {"id":9,"future":{}} {"id":10,"connect":{}} 5 x{}"#;
+    let inputs = inputs(&mut client, commands);
+    assert!(matches!(
+        inputs[..3],
+        [
+            Input::Alive { ack: None },
+            Input::Request(Request::Ping { .. }),
+            Input::Alive { ack: None }
+        ]
+    ));
+    assert_eq!(refusal(&inputs[3]), (Some("o8"), ErrorCode::BadRequest));
+    assert_eq!(refusal(&inputs[4]), (Some("o9"), ErrorCode::Unsupported));
+    assert_eq!(refusal(&inputs[5]), (Some("o10"), ErrorCode::BadRequest));
+    assert!(
+        matches!(&inputs[6..], [Input::Invalid(a), Input::Invalid(b)] if a.is_malformed && b.is_malformed)
+    );
+}
+
+#[test]
+fn a_refused_subscription_leaves_no_state_and_a_second_one_is_refused() {
+    let mut client = welcomed();
+    let first = request(
+        &mut client,
+        r#"{"id":2,"subscribe":{"channel":"a","token":"t"}}"#,
+    );
+    assert!(matches!(&first, Request::JoinWithToken { room: it, .. } if it.room == room("a")));
+    let second = r#"{"id":3,"subscribe":{"channel":"a"}}"#;
+    refusal(&inputs(&mut client, second)[0]);
+    heard(
+        &mut client,
+        Event::RoomTokenAccepted {
+            room: room("a"),
+            expires_at: Some(5),
+        },
+    );
+    assert_eq!(
+        heard(&mut client, joined("j2", &[("a", None)]))[0]["subscribe"]["expires"],
+        true
+    );
+    refusal(&inputs(&mut client, second)[0]);
+    let ended = heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+    assert_eq!(ended[0]["push"]["unsubscribe"]["code"], 2501);
+
+    request(&mut client, r#"{"id":4,"subscribe":{"channel":"b"}}"#);
+    assert_eq!(
+        heard(&mut client, failed("j4", ErrorCode::RateLimited, "x"))[0]["error"]["code"],
+        111
+    );
+    for name in ["", "#bob", &"x".repeat(300)] {
+        refusal(
+            &inputs(
+                &mut client,
+                json!({"id": 5, "subscribe": {"channel": name}}).to_string(),
+            )[0],
+        );
+    }
+    assert!(client.rooms.is_empty() && client.joining.is_empty());
+}
+
+#[test]
+fn a_reply_is_one_line_even_if_the_message_has_line_breaks() {
+    let buffers = buffers(&mut welcomed(), message_with("", at(1, 5), "{\"n\":\r\n1}"));
+    assert!(
+        !frame::parts(&buffers[0])
+            .1
+            .iter()
+            .any(|byte| b"\r\n".contains(byte))
+    );
+    assert_eq!(replies(&buffers)[0]["push"]["pub"]["data"], json!({"n": 1}));
+}
+
+#[test]
+fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
+    let mut client = welcomed();
+    let expired = "the token has expired";
+    let refusal = Refusal::new(ErrorCode::NotAllowed, expired);
+    let receipt = |code: ErrorCode| Reply::Receipts {
+        ids: vec!["m6.x.1".into()],
+        receipt: Receipt::from(code),
+    };
+    for (reply, number, temporary) in [
+        (failed("o6", ErrorCode::NotAllowed, expired), 103, false),
+        (
+            Reply::TokenExpired {
+                id: "o6".into(),
+                refusal,
+            },
+            109,
+            false,
+        ),
+        (receipt(ErrorCode::RateLimited), 111, true),
+        (receipt(ErrorCode::Unreachable), 100, true),
+    ] {
+        let reply = &heard(&mut client, reply)[0];
+        assert_eq!(
+            (&reply["id"], &reply["error"]["code"]),
+            (&json!(6), &json!(number))
+        );
+        assert_eq!(reply["error"]["temporary"] == true, temporary);
+    }
+}
+
+#[test]
+fn a_client_with_an_expired_token_is_told_to_reconnect() {
+    let close = Close::new(4501, "the token has expired");
+    let expected = [frame::close(Some(3005), "connection expired")];
+    assert_eq!(buffers(&mut welcomed(), close.clone()), expected);
+    let error = Some(ErrorCode::NotAllowed);
+    let refused = buffers(
+        &mut client(&json!({})),
+        Close {
+            error,
+            ..close.clone()
+        },
+    );
+    assert_eq!(replies(&refused[..1])[0]["error"]["code"], 109);
+    assert_eq!(refused[1..], [close.frame()]);
+}
+
+#[test]
+fn two_pending_subscriptions_need_different_ids() {
+    let commands = r#"{"id":5,"subscribe":{"channel":"a","token":"t"}}
+        {"id":5,"subscribe":{"channel":"b"}}"#;
+    let inputs = inputs(&mut welcomed(), commands);
+    assert!(matches!(
+        inputs[0],
+        Input::Request(Request::JoinWithToken { .. })
+    ));
+    assert_eq!(refusal(&inputs[1]), (Some("o5"), ErrorCode::BadRequest));
+}
+
+#[test]
+fn a_client_subscribes_again_if_the_backend_has_not_confirmed_its_right() {
+    let mut client = welcomed();
+    subscribe(&mut client, "a");
+    let push = &heard(&mut client, room_error("a", ErrorCode::Unreachable))[0]["push"];
+    assert_eq!(push["unsubscribe"]["code"], 2500);
+}
+
+#[test]
+fn after_dropped_events_a_client_subscribes_again_to_the_rooms_whose_members_it_follows() {
+    let mut client = welcomed();
+    subscribe(&mut client, "a");
+    subscribe(&mut client, "b");
+    client.rooms.get_mut(&room("b")).unwrap().follows_members = true;
+    let replies = heard(&mut client, Event::EventsDropped);
+    assert_eq!(replies.len(), 1);
+    assert_eq!(replies[0]["push"]["channel"], "b");
+    assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
+}

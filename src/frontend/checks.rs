@@ -1,0 +1,79 @@
+//! The checks of a request that all endpoints share.
+
+use hyper::header::ORIGIN;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Response};
+
+use super::admitted::Admitted;
+use super::response::{Body, rejected};
+use crate::id::Shown;
+use crate::util::lock::locked;
+use crate::websocket::handshake::{self, Rejection, origin, set_headers};
+
+/// The reason why a node that has not found its cluster serves no client.
+pub(super) const STARTING: &str =
+    "this node has not found its cluster yet: try another, or again in a second";
+const STOPPING: &str = "this node is about to stop: try another";
+/// Longest `Origin` in the log, in characters.
+const ORIGIN_CHARS_MAX: usize = 128;
+
+impl Admitted {
+    /// Refuses a new session while the node starts or stops.
+    pub fn check_serving(&self) -> Result<(), Rejection> {
+        let router = &self.server.router;
+        let why_not = match (router.is_draining(), router.has_joined()) {
+            (true, _) => STOPPING,
+            (_, false) => STARTING,
+            _ => return Ok(()),
+        };
+        Err(Rejection::new(503, why_not))
+    }
+
+    /// Refuses a page of a foreign origin. Returns the origin of an allowed page.
+    pub fn check_origin(&self, headers: &HeaderMap) -> Result<Option<String>, Rejection> {
+        let topology = self.server.router.topology();
+        let urls = topology.view.members.iter().map(|member| &*member.url);
+        let allowed = &self.server.allowed_origins;
+        let checked = origin::allowed(allowed, handshake::host(headers), urls, headers);
+        checked.inspect_err(|reason| {
+            // Browsers do not tell the page's developer why the connection failed, so the log does.
+            if let Some(pages) = locked(&self.server.foreign_pages).allow() {
+                let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
+                let origin = Shown::up_to(ORIGIN_CHARS_MAX, origin.unwrap_or_default());
+                tracing::warn!(%origin, %reason, pages, "a page is refused");
+            }
+        })
+    }
+
+    /// Answers a request that a page of another origin may send, too. `answer` runs only if the origin is allowed.
+    pub async fn with_cors(
+        &self,
+        head: &Parts,
+        answer: impl Future<Output = Response<Body>>,
+    ) -> Response<Body> {
+        let origin = match self.check_origin(&head.headers) {
+            Ok(origin) => origin,
+            Err(foreign) => return rejected(foreign),
+        };
+        let mut response = answer.await;
+        if let Some(origin) = origin {
+            set_headers(
+                &mut response,
+                &[("access-control-allow-origin", &origin), ("vary", "Origin")],
+            );
+        }
+        response
+    }
+
+    /// Counts a refused handshake, and logs it.
+    pub fn count_refusal(&self, rejection: &Rejection) {
+        self.server.router.counters().handshakes_refused.add();
+        tracing::debug!(status = rejection.status, reason = %rejection.message, "refused");
+    }
+
+    /// Like [`Self::count_refusal`], and returns the response.
+    pub fn refuse_handshake(&self, rejection: Rejection) -> Response<Body> {
+        self.count_refusal(&rejection);
+        rejected(rejection)
+    }
+}

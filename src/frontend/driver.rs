@@ -1,0 +1,429 @@
+//! The task of one client's connection: it reads, has the session carry out requests, writes, and keeps the heartbeat.
+//!
+//! An idle connection keeps no buffer. So it costs its task, its socket and its entry in the directory.
+//!
+//! While the session waits for a handler or the backend, the task writes and pings, but reads nothing.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+
+use super::admitted::Admitted;
+use super::heartbeat::{Beat, Heartbeat};
+use super::server::Server;
+use super::transport::Transport;
+use super::writer::Writer;
+use crate::error::{CloseCode, ErrorCode};
+use crate::handler::Connection;
+use crate::id::Shown;
+use crate::limits::work;
+use crate::protocol::{ClientProtocol, Decoded, Input, Outgoing, RawMessage};
+use crate::router::{Session, SessionConfig};
+use crate::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
+use crate::websocket::frame::{Deflate, Deflated, Event, Violation};
+
+/// Time for the end of a session to be written behind bytes that the client does not read.
+const CLOSE_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for inflating a message, if it has many blocks. A normal one of 64 KB takes 0.3 ms.
+const INFLATE_TIMEOUT: Duration = Duration::from_millis(3);
+
+/// An authenticated client that is about to get its session.
+pub(super) struct NewSession {
+    pub config: SessionConfig,
+    pub protocol: Box<dyn ClientProtocol>,
+}
+
+/// Opens a session and serves it until its connection ends. It gets a new task, because a task never shrinks below its
+/// largest state.
+pub(super) fn spawn(
+    client: Arc<Admitted>,
+    NewSession { config, protocol }: NewSession,
+    transport: impl Transport,
+    deflate: Option<Deflate>,
+) {
+    let tasks = client.server.tasks.clone();
+    let session = client.server.router.open(config);
+    tasks.spawn(async move {
+        let server = &*client.server;
+        if let Some(delay) = welcome_delay(&server.sessions, &session) {
+            Box::pin(sleep(delay)).await;
+        }
+        let stage = Stage::Waiting {
+            until: Instant::now() + server.config.limits.handshake_timeout,
+        };
+        let timer = pin!(sleep_until(Instant::now()));
+        let mut driver = ConnectionDriver {
+            client: &client,
+            session: ClientSession::new(&server.sessions, &session),
+            unread: VecDeque::new(),
+            has_client_closed: false,
+            wire: Wire {
+                server,
+                session: &session,
+                transport,
+                protocol,
+                writer: Writer::new(server, &session, deflate),
+                stage,
+                timer,
+            },
+        };
+        driver.run().await;
+    });
+}
+
+/// The state of a connection's task.
+struct ConnectionDriver<'a, T> {
+    client: &'a Admitted,
+    session: ClientSession<'a>,
+    /// What was read and waits, because the session may not cause more work yet.
+    unread: VecDeque<Result<Event, Violation>>,
+    /// The client has sent its Close frame or violated the protocol, so nothing follows.
+    has_client_closed: bool,
+    wire: Wire<'a, T>,
+}
+
+/// The part of a connection that goes on while its session waits.
+struct Wire<'a, T> {
+    server: &'a Server,
+    session: &'a Arc<Session>,
+    transport: T,
+    protocol: Box<dyn ClientProtocol>,
+    writer: Writer<'a>,
+    stage: Stage,
+    timer: Pin<&'a mut Sleep>,
+}
+
+/// How far a connection has come. Each stage has its own deadline.
+enum Stage {
+    /// The node has neither accepted nor refused the session, and nothing is read.
+    Waiting {
+        until: Instant,
+    },
+    Open(Heartbeat),
+    /// The end of the session is queued, and must be written in time.
+    Closing {
+        until: Instant,
+    },
+}
+
+/// What the task has to do next.
+enum Step {
+    /// The session was accepted or refused.
+    Opened,
+    /// Something was read. It may have added to `unread`.
+    Read,
+    Deadline,
+    /// The end of the session is written.
+    Closed,
+}
+
+impl<T: Transport> ConnectionDriver<'_, T> {
+    async fn run(&mut self) {
+        let (server, session) = (self.wire.server, self.wire.session);
+        if self.serve().await.is_ok() {
+            Box::pin((self.wire.transport).end(self.has_client_closed, &server.frames)).await;
+        }
+        tracing::debug!(node = %server.router.me(), remote = %self.client.address(),
+            code = ?session.outbox().close_code(), user = %Shown::new(session.user().as_str()),
+            session = %session.id(), "session ended");
+        self.session.work().owe(self.wire.writer.take_work());
+        Box::pin(self.session.close()).await;
+    }
+
+    /// Serves the session until its end is written. An error means that the connection is of no more use.
+    async fn serve(&mut self) -> io::Result<()> {
+        loop {
+            match poll_fn(|cx| self.poll_step(cx)).await? {
+                Step::Opened => Box::pin(self.open()).await,
+                Step::Read => self.take_unread().await,
+                Step::Deadline => self.on_deadline(Instant::now())?,
+                Step::Closed => return Ok(()),
+            }
+        }
+    }
+
+    fn poll_step(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Step>> {
+        let (wire, limits) = (&mut self.wire, &self.client.server.config.limits);
+        let outbox = wire.session.outbox().poll_state(cx);
+        match wire.stage {
+            Stage::Waiting { .. } if !outbox.is_held => {
+                wire.stage = Stage::Open(Heartbeat::start(Instant::now(), limits));
+                return Poll::Ready(Ok(Step::Opened));
+            }
+            Stage::Open(_) if outbox.is_closing => {
+                let until = Instant::now() + CLOSE_WRITE_TIMEOUT;
+                wire.stage = Stage::Closing { until };
+            }
+            _ => {}
+        }
+        if !wire.writer.postpones(cx, &outbox) && wire.poll_write(cx)?.is_ready() {
+            return Poll::Ready(Ok(Step::Closed));
+        }
+        if self.may_read(outbox.bytes) && self.poll_read(cx)?.is_ready() {
+            return Poll::Ready(Ok(Step::Read));
+        }
+        let deadline = self.deadline();
+        self.wire
+            .poll_timer(cx, deadline)
+            .map(|()| Ok(Step::Deadline))
+    }
+
+    /// Begins a session that was accepted or refused.
+    async fn open(&mut self) {
+        let (server, session) = (self.wire.server, self.wire.session);
+        self.session.open();
+        if let Some(request) = self.wire.protocol.take_first_request()
+            && !session.outbox().is_closing()
+            && let Some(waiting) = self.session.handle(Input::Request(request), 0)
+        {
+            self.wire.wait_for(waiting).await;
+        }
+        // The handler is not told about a session that was refused.
+        if let Some(program) = &server.program
+            && !session.outbox().is_closing()
+        {
+            let (handle, remote) = (server.handle.clone(), self.client.address());
+            let hooks = program.bind(Connection::new(Arc::clone(session), handle, remote));
+            self.wire.wait_for(self.session.attach(hooks).boxed()).await;
+        }
+    }
+
+    /// Returns whether the client may be read. `queued` are the bytes that waited for it before the write.
+    fn may_read(&mut self, queued: usize) -> bool {
+        if self.session.is_paused() {
+            // While nothing is read, silence does not mean that the client is gone.
+            self.wire.alive();
+            return false;
+        }
+        // Checks the outbox again after the write: if it has drained, nothing would wake this task to read.
+        let outbox = self.wire.session.outbox();
+        let is_full = queued > BACKPRESSURE_BYTES && outbox.bytes() > BACKPRESSURE_BYTES;
+        let is_over = self.has_client_closed || self.wire.writer.is_ending();
+        !(is_full || is_over || matches!(self.wire.stage, Stage::Waiting { .. }))
+    }
+
+    /// Reads into `unread`, unless that still has something.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.unread.is_empty() {
+            let received =
+                ready!((self.wire.transport).poll_receive(cx, &self.wire.server.frames))?;
+            self.wire.alive();
+            self.session.work().owe_as_user(work::READ);
+            self.session.work().add(work::FRAME * received.frames);
+            self.unread = received.events.into();
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Handles what was read, as far as the session's limits allow.
+    async fn take_unread(&mut self) {
+        self.session.begin_read();
+        self.session.work().owe(self.wire.writer.take_work());
+        while !self.session.has_to_wait()
+            && let Some(event) = self.unread.pop_front()
+        {
+            if let Some(message) = self.take_event(event) {
+                self.take_message(&message).await;
+            }
+            if self.session.work().is_due() {
+                self.session.settle_work();
+            }
+            self.session.give_way().await;
+        }
+        if self.unread.is_empty() {
+            // Frees the buffer, because an idle session keeps none.
+            self.unread = VecDeque::new();
+        }
+        self.session.end_read();
+        self.session.give_way().await;
+    }
+
+    /// Handles a control frame or a violation, or returns a message.
+    fn take_event(&mut self, event: Result<Event, Violation>) -> Option<RawMessage> {
+        let session = self.wire.session;
+        match event {
+            Ok(Event::Text(text)) => return Some(RawMessage::Text(text)),
+            Ok(Event::Binary(bytes)) => return Some(RawMessage::Binary(bytes)),
+            Ok(Event::Deflated(message)) => {
+                let inflated = self.inflate(&message);
+                return self.take_event(inflated);
+            }
+            Ok(Event::Ping(payload)) => {
+                self.session.work().add(work::PING);
+                session.push(Outgoing::Pong(payload));
+            }
+            Ok(Event::Pong(_)) => {}
+            Ok(Event::Close(reason)) => {
+                self.stop_reading();
+                session.outbox().answer_close(reason.map(|(code, _)| code));
+            }
+            Err(violation) => {
+                self.stop_reading();
+                self.wire.server.router.counters().protocol_errors.add();
+                session.outbox().finish(violation.code, violation.reason);
+            }
+        }
+        None
+    }
+
+    fn stop_reading(&mut self) {
+        self.session.flush();
+        self.unread.clear();
+        self.has_client_closed = true;
+    }
+
+    /// Inflates a message. Few bytes can take much time and become many, so the session is charged for both.
+    fn inflate(&mut self, message: &Deflated) -> Result<Event, Violation> {
+        let start = Instant::now();
+        let is_late = || start.elapsed() > INFLATE_TIMEOUT;
+        let event = message.inflate(self.wire.server.frames.message_bytes_max, is_late);
+        self.session.work().add(work::of_time(start.elapsed()));
+        if let Ok(Event::Text(message) | Event::Binary(message)) = &event {
+            self.session.work().owe(work::of_message(message.len()));
+        }
+        event
+    }
+
+    /// Has the session carry out the first request in a message. The rest of the message returns to `unread`.
+    async fn take_message(&mut self, message: &RawMessage) {
+        if let Some(waiting) =
+            begin_request(&mut self.session, &mut self.wire, message, &mut self.unread)
+        {
+            self.wire.wait_for(waiting).await;
+        }
+    }
+
+    /// Returns when to call [`Self::on_deadline`] next.
+    fn deadline(&self) -> Instant {
+        let of_wire = self.wire.deadline();
+        match (&self.wire.stage, self.session.deadline()) {
+            (Stage::Open(_), Some(of_session)) => of_wire.min(of_session),
+            _ => of_wire,
+        }
+    }
+
+    /// Does what is due. An error means that the end of the session could not be written in time.
+    fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
+        match self.wire.stage {
+            Stage::Waiting { .. } => {
+                self.wire.server.router.counters().handshakes_refused.add();
+                let (code, message) = (ErrorCode::Unreachable, "the user's node cannot be reached");
+                self.wire.session.refuse(code, message, CloseCode::TryLater);
+            }
+            Stage::Open(_) => {
+                self.session.on_deadline(now);
+                self.wire.keep_alive(now);
+            }
+            Stage::Closing { .. } => return Err(io::ErrorKind::TimedOut.into()),
+        }
+        Ok(())
+    }
+}
+
+/// Decodes the first request in a message and gives it to the session; see [`ClientSession::handle`]. This is no part of an
+/// `async fn`, so that a task reserves no memory for a request.
+fn begin_request<'s, T>(
+    session: &'s mut ClientSession<'_>,
+    wire: &mut Wire<'_, T>,
+    message: &'s RawMessage,
+    unread: &mut VecDeque<Result<Event, Violation>>,
+) -> Option<BoxFuture<'s, ()>> {
+    let mut bytes = message.payload().len();
+    if wire.session.outbox().is_closing() {
+        session.work().step(work::of_message(bytes));
+        return None;
+    }
+    let limits = wire.server.sessions.request_limits();
+    let Decoded { input, rest } = wire.protocol.decode(message, &limits);
+    if let Some(rest) = rest {
+        bytes -= rest.payload().len();
+        unread.push_front(Ok(match rest {
+            RawMessage::Text(text) => Event::Text(text),
+            RawMessage::Binary(bytes) => Event::Binary(bytes),
+        }));
+    }
+    session.handle(input, bytes)
+}
+
+impl<T: Transport> Wire<'_, T> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let written = (self.writer).poll_write(cx, &mut *self.protocol, self.transport.output());
+        if self.writer.take_sign_of_life() {
+            self.alive();
+        }
+        written
+    }
+
+    fn alive(&mut self) {
+        if let Stage::Open(heartbeat) = &mut self.stage {
+            heartbeat.alive();
+        }
+    }
+
+    fn deadline(&self) -> Instant {
+        match &self.stage {
+            Stage::Waiting { until } | Stage::Closing { until } => *until,
+            Stage::Open(heartbeat) => {
+                (self.writer.deadline().into_iter()).fold(heartbeat.deadline(), Instant::min)
+            }
+        }
+    }
+
+    fn poll_timer(&mut self, cx: &mut Context<'_>, deadline: Instant) -> Poll<()> {
+        if self.timer.deadline() != deadline {
+            self.timer.as_mut().reset(deadline);
+        }
+        self.timer.as_mut().poll(cx)
+    }
+
+    /// Pings the client if that is due, and closes a session whose client does not answer or does not read.
+    fn keep_alive(&mut self, now: Instant) {
+        let Stage::Open(heartbeat) = &mut self.stage else {
+            return;
+        };
+        self.writer.on_deadline(now);
+        match heartbeat.on_deadline(now, &self.server.config.limits) {
+            None => {}
+            Some(Beat::Ping) => _ = self.session.push(Outgoing::Ping),
+            Some(Beat::Missed) => {
+                self.server.router.counters().heartbeats_missed.add();
+                let reason = "no answer to a ping within the heartbeat timeout";
+                (self.session.outbox()).finish(CloseCode::HeartbeatMissed, reason);
+            }
+        }
+    }
+
+    /// Waits for the session, and writes and pings meanwhile. Nothing is read, so silence does not mean that the client is
+    /// gone.
+    async fn wait_for(&mut self, mut waiting: BoxFuture<'_, ()>) {
+        // A result of a write can be ignored: the next write returns it again.
+        poll_fn(|cx| {
+            if self.server.program.is_some() {
+                // The handler may block this thread.
+                let _ = self.poll_write(cx);
+            }
+            let progress = waiting.poll_unpin(cx);
+            self.alive();
+            // This also serves a client that always sends more, for which `poll_step` never gets to the timer.
+            self.keep_alive(Instant::now());
+            if progress.is_pending() {
+                let _ = self.poll_write(cx);
+                if matches!(self.stage, Stage::Open(_))
+                    && self.poll_timer(cx, self.deadline()).is_ready()
+                {
+                    cx.waker().wake_by_ref();
+                }
+            }
+            progress
+        })
+        .await;
+    }
+}

@@ -1,0 +1,108 @@
+//! The beginning of a connection whose first message, not its handshake, authenticates the client.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::timeout;
+use tokio_util::io::InspectReader;
+
+use super::admitted::Admitted;
+use super::driver::{self, NewSession};
+use super::server::Server;
+use super::socket::{self, Stream, WebSocket};
+use super::unfinished::{EVICTED, REFUSED_FRAMES, Unfinished};
+use crate::error::CloseCode;
+use crate::websocket::frame::{Decoder, Deflate, Event};
+
+/// A protocol's part in the login of one client.
+pub(super) trait Login: Send {
+    /// Authenticates the client by its first message. The session reads that message again, because requests may follow
+    /// in it. An error is the last bytes for the client.
+    fn accept(&self, server: &Server, first: Bytes) -> Result<NewSession, Bytes>;
+
+    /// Returns the last bytes for a client from which there is no first message.
+    fn refuse(&self, failure: NoLogin) -> Bytes;
+}
+
+/// Why there is no first message.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum NoLogin {
+    /// It has not arrived within the handshake timeout.
+    TimedOut,
+    /// The client has sent too much else.
+    Flooded,
+    /// The node closes the connection, with this code and reason.
+    Closed(CloseCode, &'static str),
+}
+
+/// Waits for the first message on a WebSocket, and opens a session. `received` are the bytes that arrived after the
+/// handshake.
+pub(super) async fn serve<S: Stream>(
+    client: Arc<Admitted>,
+    login: Box<dyn Login>,
+    mut stream: S,
+    received: Bytes,
+    deflate: Option<Deflate>,
+) {
+    let mut received = Vec::from(received);
+    let mut decoder = Decoder::of_client(deflate.is_some());
+    let limit = client.server.config.limits.handshake_timeout;
+    let first = first_message(&client, &mut stream, &mut decoder, &mut received);
+    let accepted = match (timeout(limit, first).await).unwrap_or(Some(Err(NoLogin::TimedOut))) {
+        None => return,
+        Some(Ok(first)) => login.accept(&client.server, first),
+        Some(Err(failure)) => Err(login.refuse(failure)),
+    };
+    let last = match accepted {
+        Ok(session) => {
+            let socket = WebSocket::new(stream, received.into(), deflate);
+            return driver::spawn(client, session, socket, deflate);
+        }
+        Err(last) => last,
+    };
+    client.server.router.counters().handshakes_refused.add();
+    // The goodbye may take seconds, and keeps nothing of the first message.
+    drop(received);
+    if decoder.is_idle() {
+        socket::say_goodbye(&mut stream, &last, &mut decoder, &REFUSED_FRAMES).await;
+    } else {
+        drop(decoder);
+        socket::end(&mut stream, &last).await;
+    }
+}
+
+/// Reads to the end of the first message. All bytes are kept in `received`. `None`: the connection has ended before.
+async fn first_message<S: Stream>(
+    client: &Admitted,
+    stream: &mut S,
+    decoder: &mut Decoder,
+    received: &mut Vec<u8>,
+) -> Option<Result<Bytes, NoLogin>> {
+    let limits = &client.server.frames;
+    let mut events = decoder.decode(limits, &mut received.clone());
+    let mut unfinished = Unfinished::new(client);
+    // Pings before the message count, too.
+    while received.len() <= 2 * limits.message_bytes_max {
+        for event in events {
+            let event = match event {
+                // A stranger gets no extra time for a message of very many blocks, which no usual library makes.
+                Ok(Event::Deflated(message)) => message.inflate(limits.message_bytes_max, || true),
+                event => event,
+            };
+            match event {
+                Ok(Event::Text(message) | Event::Binary(message)) => return Some(Ok(message)),
+                Ok(Event::Ping(_) | Event::Pong(_) | Event::Deflated(_)) => {}
+                Ok(Event::Close(_)) => return None,
+                Err(it) => return Some(Err(NoLogin::Closed(it.code, it.reason))),
+            }
+        }
+        // The decoder has a second copy.
+        let held = 2 * received.capacity();
+        let mut kept = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
+        match (unfinished.wait(held, socket::read(&mut kept, decoder, limits))).await {
+            Some(read) => events = read.ok()?,
+            None => return Some(Err(NoLogin::Closed(CloseCode::TryLater, EVICTED))),
+        }
+    }
+    Some(Err(NoLogin::Flooded))
+}

@@ -1,0 +1,230 @@
+//! The endpoint of Ringpost's own clients. It authenticates a client in the handshake, and then opens a session or redirects
+//! the client to its user's owner.
+
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+
+use super::admitted::Admitted;
+use super::checks::STARTING;
+use super::driver::NewSession;
+use super::endpoint::{Answer, Endpoint, Next};
+use super::response::{Answered, JSON, preflight, response};
+use crate::auth::login::Principal;
+use crate::config::{Redirect, address};
+use crate::error::{CloseCode, ErrorCode};
+use crate::id::NodeId;
+use crate::limits::rate::Rate;
+use crate::protocol::json::{self, JsonProtocol};
+use crate::protocol::query::Query;
+use crate::protocol::raw::RawProtocol;
+use crate::protocol::redirect::{self, RedirectMode};
+use crate::protocol::{ClientProtocol, Close, Event, Reason};
+use crate::router::SessionConfig;
+use crate::util::lock::locked;
+use crate::websocket::handshake::{self, Rejection, SUBPROTOCOL_JSON};
+
+const NO_USER: &str = "no user: add ?user=NAME to the URL";
+const NO_TOKEN: &str = "no token: send it as Authorization: Bearer, as a subprotocol ringpost.bearer.TOKEN or in ?token=";
+const NO_TICKET: &str = "the user's node has not been reached yet: connect to any node";
+
+/// The endpoint `/ws`, which speaks [`JsonProtocol`], or [`RawProtocol`] if the node's handler has a protocol of its own.
+pub(super) struct Native;
+
+#[async_trait::async_trait]
+impl Endpoint for Native {
+    fn paths(&self) -> &'static [&'static str] {
+        &["/ws"]
+    }
+
+    fn serves_raw_handlers(&self) -> bool {
+        true
+    }
+
+    async fn answer(&self, client: &Arc<Admitted>, _: &str, head: &Parts, _: Incoming) -> Answer {
+        (client.websocket(head)).unwrap_or_else(|refused| client.refuse_handshake(refused).into())
+    }
+}
+
+/// The node that should serve a client.
+enum Place {
+    Here(SessionConfig),
+    /// The user's owner, with the URL for the client.
+    Elsewhere {
+        node: NodeId,
+        url: String,
+    },
+}
+
+impl Admitted {
+    fn websocket(&self, head: &Parts) -> Result<Answer, Rejection> {
+        let upgrade = handshake::check_upgrade(head, &[SUBPROTOCOL_JSON])?;
+        let query = Query::parse(head.uri.query().unwrap_or_default())?;
+        let mode = redirect::mode(query.redirect, &head.headers);
+        let place = match self.check_origin(&head.headers) {
+            // A foreign page gets a message only if it asks for it.
+            Err(foreign) if query.redirect.is_none() => return Err(foreign),
+            origin => origin.and_then(|_| self.place(head, &query, mode)),
+        };
+        // Browsers hide statuses from pages.
+        let refuses_in_frames = mode == RedirectMode::Frame
+            || mode == RedirectMode::Never && redirect::is_browser(&head.headers);
+        let next = match place {
+            Ok(Place::Here(config)) => {
+                let protocol: Box<dyn ClientProtocol> = if config.is_raw {
+                    Box::new(RawProtocol)
+                } else {
+                    Box::new(JsonProtocol)
+                };
+                Next::Session(NewSession { config, protocol })
+            }
+            Ok(Place::Elsewhere { url, .. }) if mode == RedirectMode::Frame => {
+                let redirect = Event::Redirect {
+                    url,
+                    reason: Reason::NotOwner,
+                    after_ms: None,
+                };
+                let close = Close::new(CloseCode::Redirect.number(), "not the owner");
+                Next::Goodbye(
+                    [json::encode(&redirect.into()), close.frame()]
+                        .concat()
+                        .into(),
+                )
+            }
+            Ok(Place::Elsewhere { node, url }) => {
+                let location = redirect::location(&url, self.server.config.redirect_location);
+                // The client continues at another node and does not need this connection.
+                let headers = [JSON, ("location", &*location), ("connection", "close")];
+                let body = redirect::redirect_body(&node, &url);
+                return Ok(response(307, &headers, body).into());
+            }
+            // Another node may serve the client. A proxy tries the next one by itself if it sees the status.
+            Err(refused) if refused.status == 503 || !refuses_in_frames => return Err(refused),
+            Err(refused) => {
+                self.count_refusal(&refused);
+                let (code, close) = match refused.status {
+                    401 => (ErrorCode::NotAllowed, CloseCode::Unauthorized),
+                    403 => (ErrorCode::NotAllowed, CloseCode::NotAllowed),
+                    _ => (ErrorCode::RateLimited, CloseCode::TryLater),
+                };
+                let close = Close {
+                    error: Some(code),
+                    ..Close::new(close.number(), &refused.message)
+                };
+                Next::Goodbye(json::encode(&close.into()))
+            }
+        };
+        Ok(Answer::upgrade(self, head, &upgrade, next))
+    }
+
+    /// Checks the limits and the user, and returns the node that should serve the client.
+    fn place(&self, head: &Parts, query: &Query, mode: RedirectMode) -> Result<Place, Rejection> {
+        self.count_handshake()?;
+        let may_redirect = !query.hop && mode != RedirectMode::Never;
+        if !may_redirect {
+            // Checked before the ticket is redeemed, so that the client can use the ticket for another attempt.
+            self.check_serving()?;
+        }
+        let principal = self.principal(&head.headers, query)?;
+        let router = &self.server.router;
+        let (topology, redirects) = (router.topology(), router.redirects());
+        let owner = topology.destination(principal.user.as_str());
+        // If the client has used the owner's URL, a load balancer has sent it here. A redirect to the same URL could
+        // reach any node. `may_lead_to` covers this when all members share a URL, but not while the URL changes.
+        let urls = owner.zip(handshake::host(&head.headers));
+        let may_move = mode != RedirectMode::Never
+            && !urls.is_some_and(|(owner, host)| address::is_reached_by(&owner.url, host));
+        let raw_query = head.uri.query().unwrap_or_default();
+        if may_redirect
+            && may_move
+            && let Some(owner) = owner
+            && redirects.may_lead_to(&topology.view, &owner.id)
+            && topology.is_reachable(&owner.id)
+            && let Some(url) =
+                redirects.onward_url(&topology, &principal, owner, &Query::onward(raw_query), 0)
+        {
+            router.counters().redirects.add();
+            let node = owner.id.clone();
+            return Ok(Place::Elsewhere { node, url });
+        }
+        self.check_serving()?;
+        Ok(Place::Here(SessionConfig {
+            principal,
+            onward: Query::onward_later(raw_query).into_boxed_str(),
+            resume: query.resume,
+            is_raw: self.server.is_raw(),
+            may_move,
+        }))
+    }
+
+    /// Authenticates the client. A ticket can be redeemed only once.
+    fn principal(&self, headers: &HeaderMap, query: &Query) -> Result<Principal, Rejection> {
+        let router = &self.server.router;
+        let prove = || -> Result<Principal, String> {
+            let Some(tokens) = &self.server.tokens else {
+                return Ok(Principal::believed(query.user.clone().ok_or(NO_USER)?));
+            };
+            if let Some(ticket) = &query.ticket {
+                let redeemed = router
+                    .redirects()
+                    .redeem_ticket(&router.topology(), ticket.reveal());
+                return redeemed.map_err(|error| error.to_string());
+            }
+            let token = handshake::token(headers, query.token.as_ref())?.ok_or(NO_TOKEN)?;
+            let (wanted, now) = (&self.server.config.users, router.unix_ms());
+            let verified = tokens.load().verify(token, wanted, now);
+            verified.map_err(|error| error.to_string())
+        };
+        let proved = match prove() {
+            Err(reason) => Err(Rejection::new(401, reason)),
+            Ok(it) if query.user.as_ref().is_some_and(|user| *user != it.user) => {
+                Err(Rejection::new(403, "`user` is not the user of the token"))
+            }
+            Ok(principal) => Ok(principal),
+        };
+        proved.inspect_err(|_| router.counters().unauthorized.add())
+    }
+
+    /// Tells a client which node owns its user, and how to get there.
+    pub fn locate(&self, head: &Parts) -> Answered {
+        self.count_handshake()?;
+        match head.method.as_str() {
+            "OPTIONS" => return Ok(preflight("GET", "Authorization")),
+            "GET" | "HEAD" => {}
+            _ => return Err(Rejection::new(405, "only GET is allowed here")),
+        }
+        let (router, config) = (&self.server.router, &self.server.config);
+        let rate = Rate::new(config.limits.locate_rate, config.limits.locate_rate);
+        let now = self.server.started.elapsed();
+        if !rate.take(&mut locked(&self.server.locates), now) {
+            router.counters().locates_over_rate.add();
+            return Err(Rejection::new(429, "too many lookups"));
+        }
+        let raw_query = head.uri.query().unwrap_or_default();
+        let mut query = Query::parse(raw_query)?;
+        // Only a session may redeem it.
+        query.ticket = None;
+        let principal = self.principal(&head.headers, &query)?;
+        let user = &principal.user;
+        let (topology, redirects) = (router.topology(), router.redirects());
+        let view = &topology.view;
+        let owner = topology.destination(user.as_str()).or_else(|| view.me());
+        let Some(owner) = owner.filter(|_| router.has_joined()) else {
+            return Err(Rejection::new(503, STARTING));
+        };
+        // Without a ticket the client stays at the node that it connects to.
+        let has_url = principal.fits_into_ticket()
+            && (config.redirect == Redirect::Auto || config.advertise_url.is_some());
+        let entrance = redirects.entrance_to(owner, view).filter(|_| has_url);
+        let url = entrance.map(|member| {
+            let url =
+                redirects.onward_url(&topology, &principal, member, &Query::onward(raw_query), 0);
+            url.ok_or_else(|| Rejection::new(503, NO_TICKET))
+        });
+        let digest = view.ring.digest.to_string();
+        let body = redirect::locate_body(user, &owner.id, url.transpose()?.as_deref(), &digest);
+        Ok(response(200, &[JSON], body))
+    }
+}

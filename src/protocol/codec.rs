@@ -1,0 +1,90 @@
+//! The seam between the bytes of a client and the node: [`ClientProtocol`].
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::message::RawMessage;
+use super::outgoing::Outgoing;
+use super::request::{InvalidRequest, Request, RequestLimits};
+use crate::error::CloseCode;
+use crate::store::Position;
+
+/// The protocol of one connection. It decodes the client's messages into typed requests, and encodes what the node has
+/// for the client. It does no I/O.
+///
+/// A protocol decides nothing about rights, rates or expiry: the session applies these to all requests alike. It may keep
+/// what it needs to word its answers. A protocol without such state costs an idle connection no memory.
+pub trait ClientProtocol: Send {
+    /// Decodes the first request in a message.
+    fn decode<'m>(&mut self, message: &'m RawMessage, limits: &RequestLimits) -> Decoded<'m>;
+
+    /// Appends the bytes for the client to `out`: whole frames on a WebSocket, and nothing if the protocol has no form for
+    /// `outgoing`. `now_ms` is the time since the Unix epoch. Use [`Shared::encoded`](super::Shared::encoded) for what
+    /// many clients get.
+    ///
+    /// # Errors
+    /// [`Abort`] if the protocol cannot go on. What is in `out` is still written.
+    fn encode(
+        &mut self,
+        outgoing: &Outgoing,
+        now_ms: u64,
+        out: &mut VecDeque<Bytes>,
+    ) -> Result<(), Abort>;
+
+    /// Takes the request that the client has implied by connecting. It is carried out before any other.
+    fn take_first_request(&mut self) -> Option<Request<'static>> {
+        None
+    }
+
+    /// Returns whether the protocol holds back encoded bytes. They count against the bounds of the outbox meanwhile.
+    fn holds_back(&self) -> bool {
+        false
+    }
+}
+
+/// The result of [`ClientProtocol::decode`].
+#[derive(Debug)]
+pub struct Decoded<'m> {
+    /// What the client wants.
+    pub input: Input<'m>,
+    /// The rest of a message with several requests. It is decoded next, and must be shorter than the message.
+    pub rest: Option<RawMessage>,
+}
+
+impl<'m> From<Input<'m>> for Decoded<'m> {
+    fn from(input: Input<'m>) -> Self {
+        Self { input, rest: None }
+    }
+}
+
+/// What a client has sent.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Input<'m> {
+    /// A valid request.
+    Request(Request<'m>),
+    /// Something that is answered with an error.
+    Invalid(InvalidRequest),
+    /// A sign of life that needs no answer, such as the answer to a ping.
+    Alive {
+        /// The position in the inbox up to which this shows that the client has all messages.
+        ack: Option<Position>,
+    },
+    /// A message for the program's handler, which has a protocol of its own.
+    Raw(RawMessage),
+}
+
+impl<'m> From<Result<Request<'m>, InvalidRequest>> for Input<'m> {
+    fn from(parsed: Result<Request<'m>, InvalidRequest>) -> Self {
+        parsed.map_or_else(Self::Invalid, Self::Request)
+    }
+}
+
+/// A protocol's demand to close the session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Abort {
+    /// The code for the client.
+    pub code: CloseCode,
+    /// The reason, for people.
+    pub reason: &'static str,
+}

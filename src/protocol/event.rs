@@ -1,0 +1,114 @@
+//! What a node tells clients without being asked, other than messages, in no particular encoding.
+
+use serde::Serialize;
+
+use super::reply::RequestId;
+use super::room::Start;
+use crate::error::Refusal;
+use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
+
+/// About the size of an event in JSON without its names and texts, in bytes.
+const EVENT_BYTES: usize = 64;
+/// About the further size of a [`Welcome`] in JSON, in bytes.
+const WELCOME_BYTES: usize = 128;
+
+/// The explanation of [`Event::EventsDropped`], for people.
+pub const EVENTS_DROPPED: &str =
+    "events were dropped, because the client reads too slowly: ask for `presence` again";
+
+/// Why a client should connect to another node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// Another node has become the owner of the user.
+    Moved,
+    /// This node is about to stop.
+    Drain,
+    /// The client connected to a node that does not own the user.
+    NotOwner,
+}
+
+/// The first event of a session.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Welcome {
+    pub user: UserId,
+    pub session: SessionId,
+    pub node: NodeId,
+    /// Where the replay of the inbox starts.
+    pub start: Option<Start>,
+    /// The mean time between two pings of the node.
+    pub heartbeat_ms: u64,
+    /// Maximum size of a message from the client, in bytes.
+    pub message_bytes_max: usize,
+    /// When the session's token expires, in milliseconds since the Unix epoch, if ever.
+    pub expires_at: Option<u64>,
+}
+
+/// A change that clients are told of. docs/protocol.md describes the fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Event {
+    /// The session is accepted.
+    Welcome(Box<Welcome>),
+    /// A user has joined or left a room that the session is in.
+    Member {
+        room: RoomName,
+        user: UserId,
+        joined: bool,
+    },
+    /// A user whose presence the session follows has come or gone.
+    UserChanged { user: UserId, online: bool },
+    /// The users have changed in a room whose presence the session follows.
+    RoomChanged {
+        room: RoomName,
+        count: u64,
+        /// The user who has joined (`true`) or left, if known.
+        who: Option<(UserId, bool)>,
+    },
+    /// `user` has acknowledged the message `id`, whose sender wanted to know.
+    Delivered { id: RequestId, user: UserId },
+    /// The session's token expires after this time.
+    TokenExpiring { in_ms: u64 },
+    /// The session has taken a token for a room. It expires at this time in milliseconds since the Unix epoch, if ever.
+    RoomTokenAccepted {
+        room: RoomName,
+        expires_at: Option<u64>,
+    },
+    /// The client should connect to `url`.
+    Redirect {
+        url: String,
+        reason: Reason,
+        /// Time to stay on this connection.
+        after_ms: Option<u64>,
+    },
+    /// A request without an id has failed.
+    Error(Refusal),
+    /// The session has lost a room, or with [`Unknown`](crate::error::ErrorCode::Unknown) may have missed its messages.
+    RoomError { room: RoomName, refusal: Refusal },
+    /// The session has lost a presence subscription.
+    PresenceError { key: StreamKey, refusal: Refusal },
+    /// Events were dropped, because the client reads too slowly.
+    EventsDropped,
+}
+
+impl Event {
+    /// Returns about the size of the event in JSON, in bytes.
+    pub fn size(&self) -> usize {
+        let texts = match self {
+            Self::Welcome(welcome) => WELCOME_BYTES + welcome.user.as_str().len(),
+            Self::Member { room, user, .. } => room.as_str().len() + user.as_str().len(),
+            Self::UserChanged { user, .. } => user.as_str().len(),
+            Self::RoomChanged { room, who, .. } => {
+                room.as_str().len() + who.as_ref().map_or(0, |(user, _)| user.as_str().len())
+            }
+            Self::Delivered { id, user } => id.len() + user.as_str().len(),
+            Self::TokenExpiring { .. } => 0,
+            Self::RoomTokenAccepted { room, .. } => room.as_str().len(),
+            Self::Redirect { url, .. } => url.len(),
+            Self::Error(refusal) => refusal.message.len(),
+            Self::RoomError { room, refusal } => room.as_str().len() + refusal.message.len(),
+            Self::PresenceError { key, refusal } => key.as_str().len() + refusal.message.len(),
+            Self::EventsDropped => EVENTS_DROPPED.len(),
+        };
+        EVENT_BYTES + texts
+    }
+}

@@ -1,0 +1,180 @@
+//! Turns what a node has for a client into JSON objects, each in a WebSocket frame.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::objects::{
+    self, About, CheckedJson, Fault, History, MessageObject, Object, ReceiptObject, Roster, Status,
+};
+use crate::error::ErrorCode;
+use crate::protocol::event::{EVENTS_DROPPED, Event};
+use crate::protocol::message::Message;
+use crate::protocol::outgoing::Outgoing;
+use crate::protocol::reply::Reply;
+use crate::util::json::AsText;
+use crate::websocket::frame;
+
+/// The name of this format in a [`Shared`](crate::protocol::Shared) value.
+const FORMAT: &str = "json";
+
+/// Returns the frames for a client, one after the other. There are none for what only other protocols tell.
+pub fn encode(outgoing: &Outgoing) -> Bytes {
+    match outgoing {
+        Outgoing::Stored(stored) => stored.encoded(FORMAT, |it| messages(it.messages(), it.size())),
+        Outgoing::Transient(transient) => {
+            transient.encoded(FORMAT, |it| messages(it.messages(), it.size()))
+        }
+        Outgoing::Reply(it) => reply(it),
+        Outgoing::Event(it) => it.encoded(FORMAT, event),
+        Outgoing::Raw(_) => Bytes::new(),
+        Outgoing::Ping => frame::ping(b""),
+        Outgoing::Pong(payload) => frame::pong(payload),
+        Outgoing::Close(close) => {
+            let error = close
+                .error
+                .map(|code| error(Fault::new(code, &close.reason), None));
+            [frames(error, 0), close.frame()].concat().into()
+        }
+    }
+}
+
+/// Returns a text frame for each object. `size` is about their size together, in bytes.
+fn frames(objects: impl IntoIterator<Item = impl Serialize>, size: usize) -> Bytes {
+    // With some spare space, so that the buffer seldom has to grow.
+    let mut frames = Vec::with_capacity(size + size / 8);
+    for object in objects {
+        frame::append_text(&mut frames, |json| objects::write(json, &object));
+    }
+    frames.into()
+}
+
+fn messages<'a>(messages: impl Iterator<Item = Message<'a>>, size: usize) -> Bytes {
+    frames(messages.map(MessageObject::from), size)
+}
+
+fn reply(reply: &Reply) -> Bytes {
+    let size = reply.size();
+    let receipt = |id, status| {
+        frames(
+            [ReceiptObject {
+                id: Some(id),
+                status,
+            }],
+            size,
+        )
+    };
+    let object = |object: Object<'_>| frames([object], size);
+    match reply {
+        Reply::Receipts { ids, receipt } => {
+            let receipts = ids.iter().map(|id| ReceiptObject {
+                id: Some(id),
+                status: receipt.into(),
+            });
+            frames(receipts, size)
+        }
+        Reply::Failed { id, refusal } | Reply::TokenExpired { id, refusal } => {
+            let error = refusal.into();
+            receipt(id.as_str(), Status::Failed { error })
+        }
+        Reply::CallFailed { id, refusal } => {
+            let mut error = Fault::from(refusal);
+            error.retry &= refusal.code != ErrorCode::Unknown;
+            receipt(id, Status::Failed { error })
+        }
+        Reply::Joined { id, start } => receipt(id, Status::Joined((*start).into())),
+        Reply::JoinedAll { id, rooms } => {
+            let rooms = rooms.iter().map(Into::into).collect();
+            receipt(id, Status::JoinedAll { rooms })
+        }
+        Reply::Left { id } => receipt(id, Status::Left),
+        Reply::Renewed { id, .. } => receipt(id, Status::Renewed),
+        Reply::Presence { id, online: all } => {
+            let mut online = BTreeMap::new();
+            for (user, is_online) in all {
+                online.entry(user.as_str()).or_insert(*is_online);
+            }
+            object(Object::Presence { id, online })
+        }
+        Reply::RoomPresence { id, room, page } => {
+            let page = Roster::new(room, page);
+            object(Object::RoomPresence { id, page })
+        }
+        Reply::History { id, stream, page } => {
+            let page = History::new(stream, page);
+            object(Object::History { id, page })
+        }
+        Reply::Result { id, body } => {
+            let body = CheckedJson(body);
+            object(Object::Result { id, body })
+        }
+        Reply::Pong { id } => object(Object::Pong { id: id.as_deref() }),
+    }
+}
+
+fn event(event: &Event) -> Bytes {
+    let object = |object: Object<'_>| frames([object], event.size());
+    match event {
+        Event::Welcome(welcome) => object(Object::Welcome {
+            user: welcome.user.as_str(),
+            session: AsText(welcome.session),
+            node: welcome.node.as_str(),
+            start: welcome.start.map(Into::into),
+            heartbeat_ms: welcome.heartbeat_ms,
+            max_message_bytes: welcome.message_bytes_max,
+        }),
+        Event::Member { room, user, joined } => {
+            let (room, user) = (room.as_str(), user.as_str());
+            object(if *joined {
+                Object::Joined { room, user }
+            } else {
+                Object::Left { room, user }
+            })
+        }
+        Event::UserChanged { user, online } => object(Object::UserChanged {
+            user: user.as_str(),
+            online: *online,
+        }),
+        Event::RoomChanged { room, count, who } => {
+            let name = |wanted| {
+                let who = who.as_ref().filter(|(_, joined)| *joined == wanted);
+                who.map(|(user, _)| user.as_str())
+            };
+            object(Object::RoomChanged {
+                room: room.as_str(),
+                count: *count,
+                joined: name(true).as_slice(),
+                left: name(false).as_slice(),
+            })
+        }
+        Event::Delivered { id, user } => object(Object::Delivered {
+            id,
+            user: user.as_str(),
+        }),
+        &Event::TokenExpiring { in_ms } => object(Object::TokenExpiring { in_ms }),
+        // This protocol has no tokens for single rooms.
+        Event::RoomTokenAccepted { .. } => Bytes::new(),
+        Event::Redirect {
+            url,
+            reason,
+            after_ms,
+        } => object(Object::Redirect {
+            url,
+            reason: *reason,
+            after_ms: *after_ms,
+        }),
+        Event::Error(refusal) => object(error(refusal.into(), None)),
+        Event::RoomError { room, refusal } => {
+            object(error(refusal.into(), Some(About::Room(room.as_str()))))
+        }
+        Event::PresenceError { key, refusal } => {
+            object(error(refusal.into(), Some(About::Presence(key.into()))))
+        }
+        Event::EventsDropped => object(error(Fault::new(ErrorCode::Unknown, EVENTS_DROPPED), None)),
+    }
+}
+
+fn error<'a>(error: Fault<'a>, about: Option<About<'a>>) -> Object<'a> {
+    Object::Error { error, about }
+}

@@ -1,0 +1,358 @@
+//! The JSON objects that a node writes. serde derives their encoding, with the fields in the order of their declaration.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use serde::{Serialize, Serializer};
+
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::protocol::event::Reason;
+use crate::protocol::message::Message;
+use crate::protocol::page::Messages;
+use crate::protocol::reply::{JoinedRoom, Receipt};
+use crate::protocol::room::{RosterPage, Start};
+use crate::store::{Ballot, Position};
+use crate::util::json::AsText;
+
+/// Appends an object in compact JSON.
+pub fn write(out: &mut Vec<u8>, object: &impl Serialize) {
+    let mut serializer = serde_json::Serializer::with_formatter(out, BytesVerbatim);
+    (object.serialize(&mut serializer)).expect("writing to a Vec cannot fail");
+}
+
+/// Compact JSON in which bytes are written as they are. `RawValue` would parse each body again.
+struct BytesVerbatim;
+
+impl serde_json::ser::Formatter for BytesVerbatim {
+    fn write_byte_array<W: ?Sized + io::Write>(
+        &mut self,
+        out: &mut W,
+        json: &[u8],
+    ) -> io::Result<()> {
+        out.write_all(json)
+    }
+}
+
+/// A checked JSON value, which [`write()`] passes on byte for byte. It must not be given to another serializer.
+pub struct CheckedJson<'a>(pub &'a str);
+
+impl Serialize for CheckedJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0.as_bytes())
+    }
+}
+
+/// An object for a client, other than a message or a receipt.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "snake_case")]
+pub enum Object<'a> {
+    Welcome {
+        user: &'a str,
+        session: AsText<SessionId>,
+        node: &'a str,
+        #[serde(flatten)]
+        start: Option<StartFields>,
+        heartbeat_ms: u64,
+        max_message_bytes: usize,
+    },
+    Joined {
+        room: &'a str,
+        user: &'a str,
+    },
+    Left {
+        room: &'a str,
+        user: &'a str,
+    },
+    Presence {
+        id: &'a str,
+        online: BTreeMap<&'a str, bool>,
+    },
+    #[serde(rename = "presence")]
+    RoomPresence {
+        id: &'a str,
+        #[serde(flatten)]
+        page: Roster<'a>,
+    },
+    #[serde(rename = "presence_change")]
+    UserChanged {
+        user: &'a str,
+        online: bool,
+    },
+    #[serde(rename = "presence_change")]
+    RoomChanged {
+        room: &'a str,
+        count: u64,
+        joined: &'a [&'a str],
+        left: &'a [&'a str],
+    },
+    History {
+        id: &'a str,
+        #[serde(flatten)]
+        page: History<'a>,
+    },
+    Result {
+        id: &'a str,
+        body: CheckedJson<'a>,
+    },
+    Delivered {
+        id: &'a str,
+        user: &'a str,
+    },
+    TokenExpiring {
+        in_ms: u64,
+    },
+    Redirect {
+        url: &'a str,
+        reason: Reason,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        after_ms: Option<u64>,
+    },
+    Error {
+        #[serde(flatten)]
+        error: Fault<'a>,
+        #[serde(flatten)]
+        about: Option<About<'a>>,
+    },
+    Pong {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        id: Option<&'a str>,
+    },
+}
+
+/// The subject of an `error`.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum About<'a> {
+    /// A room that the session has joined.
+    Room(&'a str),
+    Presence(Address<'a>),
+}
+
+/// `{"user":…}`, `{"room":…}` or `"everyone"`.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Address<'a> {
+    User(&'a str),
+    Room(&'a str),
+    Everyone,
+}
+
+impl<'a> From<&'a StreamKey> for Address<'a> {
+    fn from(key: &'a StreamKey) -> Self {
+        match key {
+            StreamKey::Inbox(user) => Self::User(user.as_str()),
+            StreamKey::Room(room) => Self::Room(room.as_str()),
+        }
+    }
+}
+
+/// A `message`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "message")]
+pub struct MessageObject<'a> {
+    #[serde(serialize_with = "stream_name")]
+    stream: Option<&'a StreamKey>,
+    #[serde(flatten)]
+    position: Option<Place>,
+    id: &'a str,
+    from: &'a str,
+    to: Address<'a>,
+    body: CheckedJson<'a>,
+    ts: u64,
+}
+
+impl<'a> From<Message<'a>> for MessageObject<'a> {
+    fn from(message: Message<'a>) -> Self {
+        Self {
+            stream: message.to,
+            position: message.position.map(Place::from),
+            id: message.id,
+            from: message.from,
+            to: message.to.map_or(Address::Everyone, Address::from),
+            body: CheckedJson(message.body),
+            ts: message.ts_ms,
+        }
+    }
+}
+
+#[expect(
+    clippy::ref_option,
+    clippy::trivially_copy_pass_by_ref,
+    reason = "serde passes a reference to the field"
+)]
+fn stream_name<S: Serializer>(to: &Option<&StreamKey>, serializer: S) -> Result<S::Ok, S::Error> {
+    match to {
+        Some(StreamKey::Inbox(_)) => serializer.serialize_str("inbox"),
+        Some(StreamKey::Room(room)) => serializer.collect_str(&format_args!("room:{room}")),
+        None => serializer.serialize_str("everyone"),
+    }
+}
+
+/// A `receipt`. Only a backend's message without a usable id gets one without an id.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "receipt")]
+pub struct ReceiptObject<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<&'a str>,
+    #[serde(flatten)]
+    pub status: Status<'a>,
+}
+
+/// The `status` of a receipt, with the fields that belong to it.
+#[derive(Serialize)]
+#[serde(tag = "status", rename_all = "snake_case")]
+pub enum Status<'a> {
+    Sent,
+    Accepted {
+        copies: u8,
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        duplicate: bool,
+    },
+    #[serde(rename = "accepted")]
+    Renewed,
+    Joined(StartFields),
+    #[serde(rename = "joined")]
+    JoinedAll {
+        rooms: Vec<RoomEntry<'a>>,
+    },
+    Left,
+    Failed {
+        error: Fault<'a>,
+    },
+}
+
+impl<'a> From<&'a Receipt> for Status<'a> {
+    fn from(receipt: &'a Receipt) -> Self {
+        match *receipt {
+            Receipt::Sent => Self::Sent,
+            Receipt::Accepted { copies, duplicate } => Self::Accepted { copies, duplicate },
+            Receipt::Failed { code, ref message } => Self::Failed {
+                error: Fault::new(code, message),
+            },
+        }
+    }
+}
+
+/// One of the `rooms` in the receipt of a `join`.
+#[derive(Serialize)]
+pub struct RoomEntry<'a> {
+    room: &'a str,
+    #[serde(flatten)]
+    start: Option<StartFields>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<Fault<'a>>,
+}
+
+impl<'a> From<&'a JoinedRoom> for RoomEntry<'a> {
+    fn from(JoinedRoom { room, outcome }: &'a JoinedRoom) -> Self {
+        Self {
+            room: room.as_str(),
+            start: outcome.as_ref().ok().copied().map(StartFields::from),
+            error: outcome.as_ref().err().map(Fault::from),
+        }
+    }
+}
+
+/// The fields of an error.
+#[derive(Serialize)]
+pub struct Fault<'a> {
+    code: &'static str,
+    message: &'a str,
+    /// The same request may succeed later.
+    pub retry: bool,
+}
+
+impl<'a> Fault<'a> {
+    /// Creates an error whose code decides whether to retry.
+    pub fn new(code: ErrorCode, message: &'a str) -> Self {
+        Self {
+            code: code.as_str(),
+            message,
+            retry: code.retry(),
+        }
+    }
+}
+
+impl<'a> From<&'a Refusal> for Fault<'a> {
+    fn from(refusal: &'a Refusal) -> Self {
+        Self::new(refusal.code, &refusal.message)
+    }
+}
+
+/// The fields of a position.
+#[derive(Serialize)]
+pub struct Place {
+    epoch: AsText<Ballot>,
+    offset: u64,
+}
+
+impl From<Position> for Place {
+    fn from(Position { epoch, offset }: Position) -> Self {
+        Self {
+            epoch: AsText(epoch),
+            offset,
+        }
+    }
+}
+
+/// The fields that say where a client continues in a stream.
+#[derive(Serialize)]
+pub struct StartFields {
+    #[serde(flatten)]
+    position: Place,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    recovered: Option<bool>,
+}
+
+impl From<Start> for StartFields {
+    fn from((position, recovered): Start) -> Self {
+        let position = position.into();
+        Self {
+            position,
+            recovered,
+        }
+    }
+}
+
+/// The fields of a page of the users in a room.
+#[derive(Serialize)]
+pub struct Roster<'a> {
+    room: &'a str,
+    count: u64,
+    users: Vec<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<&'a str>,
+}
+
+impl<'a> Roster<'a> {
+    /// Describes a page of this room.
+    pub fn new(room: &'a RoomName, page: &'a RosterPage) -> Self {
+        Self {
+            room: room.as_str(),
+            count: page.count,
+            users: page.users.iter().map(UserId::as_str).collect(),
+            next: page.users.last().filter(|_| page.more).map(UserId::as_str),
+        }
+    }
+}
+
+/// The fields of a page of stored messages.
+#[derive(Serialize)]
+pub struct History<'a> {
+    #[serde(flatten)]
+    start: StartFields,
+    messages: Vec<MessageObject<'a>>,
+    more: bool,
+}
+
+impl<'a> History<'a> {
+    /// Describes a page of this stream.
+    pub fn new(stream: &'a StreamKey, page: &'a Messages) -> Self {
+        Self {
+            start: (page.position, page.recovered).into(),
+            messages: (page.messages.iter().map(|it| it.view(stream).into())).collect(),
+            more: page.more,
+        }
+    }
+}

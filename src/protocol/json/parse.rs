@@ -1,0 +1,281 @@
+//! Parses the requests of clients, and the messages of backends, which have the same form.
+
+use std::borrow::Cow;
+use std::collections::HashSet;
+
+use serde_json::value::RawValue;
+
+use super::fields::{Fields, Text, text_of};
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{StreamKey, UserId};
+use crate::protocol::body::within_limits;
+use crate::protocol::message::Recipient;
+use crate::protocol::page::{PAGE_MESSAGES_MAX, Page};
+use crate::protocol::request::{
+    Call, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request, RequestLimits,
+    SendRequest, bad, check_promise, checked_position, checked_room, checked_user, is_request_id,
+};
+use crate::store::Resume;
+use crate::util::hidden::Hidden;
+
+/// Parses a text message of a client. Unknown fields are ignored.
+pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, InvalidRequest> {
+    let fields = fields_of(text)?;
+    let kind = (fields.get("type")).map_err(|refusal| refuse(&fields, refusal))?;
+    let kind = kind.and_then(text_of);
+    let kind = kind.ok_or_else(|| InvalidRequest::malformed("`type` is missing or no string"))?;
+    request(&kind, &fields, limits).map_err(|refusal| refuse(&fields, refusal))
+}
+
+/// The fields of a backend's message. `echo` concerns the sending session, and a backend has none.
+const BACKEND_FIELDS: [&str; 8] = ["from", "to", "id", "body", "qos", "notify", "echo", "type"];
+
+/// A parsed message of a backend.
+pub(crate) struct BackendMessage<'a> {
+    /// The JSON list in `"to":{"users":[…]}`, also if the message is invalid.
+    pub users: Option<&'a str>,
+    /// The sender and the message. With `users`, the recipient is a placeholder that the caller must replace.
+    pub message: Result<(UserId, SendRequest<'a>), InvalidRequest>,
+}
+
+/// Parses a message of a backend: a `send` that needs no `type`, with the sender in `from`. Unknown fields are refused.
+pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
+    let mut users = None;
+    let message = fields_of(text).and_then(|fields| {
+        let to = fields.required("to").ok();
+        let to = to.and_then(|to| Fields::of(to).ok()).unwrap_or_default();
+        users = to.required("users").ok().filter(|it| it.starts_with('['));
+        let read = || {
+            id(&fields)?;
+            fields.allow_only(&BACKEND_FIELDS)?;
+            to.allow_only(&["user", "users", "room"])?;
+            if fields.get("type")?.is_some() && fields.string("type")? != "send" {
+                return Err(bad("`type` must be \"send\", or absent"));
+            }
+            let from = checked_user(&fields.string("from")?)?;
+            let send = match (to.get("users")?, users) {
+                (None, _) => send(&fields)?,
+                (_, Some(_)) if to.count() == 1 => send_to(&fields, Recipient::from(&from))?,
+                _ => return Err(bad("`users` must be a list, and the only field of `to`")),
+            };
+            Ok((from, send))
+        };
+        read().map_err(|refusal| refuse(&fields, refusal))
+    });
+    BackendMessage { users, message }
+}
+
+fn fields_of(text: &str) -> Result<Fields<'_>, InvalidRequest> {
+    Fields::of(text).map_err(|error| match error.classify() {
+        serde_json::error::Category::Data => {
+            InvalidRequest::malformed("the message is not a JSON object")
+        }
+        _ => InvalidRequest::malformed("the message is not JSON"),
+    })
+}
+
+fn refuse(fields: &Fields<'_>, refusal: Refusal) -> InvalidRequest {
+    InvalidRequest::new(id(fields).ok().map(Cow::into_owned), refusal)
+}
+
+fn request<'a>(
+    kind: &str,
+    fields: &Fields<'a>,
+    limits: &RequestLimits,
+) -> Result<Request<'a>, Refusal> {
+    Ok(match kind {
+        "send" => Request::Send(send(fields)?),
+        "join" => Request::Join(join(fields, limits.rooms_max)?),
+        "leave" => Request::Leave {
+            id: id(fields)?,
+            room: checked_room(&fields.string("room")?)?,
+        },
+        "presence" => presence(fields, limits.presence_users_max)?,
+        "ping" => Request::Ping {
+            id: (fields.get("id")?).map(|_| id(fields)).transpose()?,
+        },
+        "ack" => ack(fields)?,
+        "history" => history(fields)?,
+        "call" => call(fields)?,
+        "auth" => Request::Auth {
+            id: id(fields)?,
+            token: Hidden::new(fields.string("token")?),
+        },
+        _ => {
+            let kinds = "send, ack, join, leave, presence, history, call, auth or ping";
+            return Err(bad(format!("unknown `type`: it must be {kinds}")));
+        }
+    })
+}
+
+/// The id of the request, if it can name an answer.
+fn id<'a>(fields: &Fields<'a>) -> Result<Cow<'a, str>, Refusal> {
+    let rule = || format!("`id` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes");
+    let id = fields.string("id").ok().filter(|id| is_request_id(id));
+    id.ok_or_else(|| bad(rule()))
+}
+
+fn send<'a>(fields: &Fields<'a>) -> Result<SendRequest<'a>, Refusal> {
+    send_to(fields, recipient(fields.required("to")?)?)
+}
+
+/// Reads all fields of a `send` except `to`.
+fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Refusal> {
+    let body = within_limits(fields.required("body")?)?.into();
+    let qos = match fields.get("qos")? {
+        None => Qos::default_for(&to),
+        Some("0") => Qos::AtMostOnce,
+        Some("1") => Qos::AtLeastOnce,
+        Some(_) => return Err(bad("`qos` must be 0 or 1")),
+    };
+    let notify = fields.flag("notify")?.unwrap_or(false);
+    let echo = fields.flag("echo")?.unwrap_or(true);
+    check_promise(&to, qos, notify).map_err(bad)?;
+    let id = match (qos, fields.get("id")?) {
+        (Qos::AtMostOnce, None) => Cow::Borrowed(""),
+        _ => id(fields)?,
+    };
+    Ok(SendRequest {
+        id,
+        to,
+        body,
+        qos,
+        notify,
+        echo,
+    })
+}
+
+fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+    let method = fields.string("method")?;
+    let body = within_limits(fields.get("body")?.unwrap_or("null"))?;
+    Call::new(id(fields)?, method, body.into()).map(Request::Call)
+}
+
+fn recipient(raw: &str) -> Result<Recipient, Refusal> {
+    let wrong = || bad("`to` must be {\"user\":…}, {\"room\":…} or \"everyone\"");
+    if raw == "\"everyone\"" {
+        return Ok(Recipient::Everyone);
+    }
+    let to = Fields::of(raw).map_err(|_| wrong())?;
+    match (to.get("user")?, to.get("room")?) {
+        (Some(_), None) => checked_user(&to.string("user")?).map(StreamKey::Inbox),
+        (None, Some(_)) => checked_room(&to.string("room")?).map(StreamKey::Room),
+        _ => Err(wrong()),
+    }
+    .map(Recipient::Stream)
+}
+
+fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Refusal> {
+    let id = id(fields)?;
+    let list = fields.get("rooms")?;
+    let single = list.is_none();
+    let Some(list) = list else {
+        let rooms = vec![room_to_join(fields)?];
+        return Ok(Join { id, rooms, single });
+    };
+    if fields.get("room")?.or(fields.get("since")?).is_some() {
+        let reason = "`rooms` excludes `room` and `since`: each entry has its own `since`";
+        return Err(bad(reason));
+    }
+    let list = serde_json::from_str::<Vec<&RawValue>>(list);
+    let list = list.map_err(|_| bad("`rooms` must be a list"))?;
+    if list.len() > rooms_max {
+        return Err(too_many("rooms", rooms_max));
+    }
+    let wrong = |_| bad("each of `rooms` must be {\"room\":…}, optionally with `since`");
+    let join = |raw: &RawValue| room_to_join(&Fields::of(raw.get()).map_err(wrong)?);
+    let rooms = list.into_iter().map(join).collect::<Result<Vec<_>, _>>()?;
+    let names: HashSet<_> = rooms.iter().map(|join| &join.room).collect();
+    if rooms.is_empty() || names.len() < rooms.len() {
+        let reason = "`rooms` must name at least one room, and each only once";
+        return Err(bad(reason));
+    }
+    Ok(Join { id, rooms, single })
+}
+
+fn room_to_join(fields: &Fields<'_>) -> Result<JoinRoom, Refusal> {
+    let wrong = |_| bad("`since` must be {\"epoch\":…,\"offset\":…}");
+    let since = |raw| position(&Fields::of(raw).map_err(wrong)?);
+    let since = fields.get("since")?.map(since).transpose()?;
+    Ok(JoinRoom::new(checked_room(&fields.string("room")?)?, since))
+}
+
+fn too_many(what: &str, most: usize) -> Refusal {
+    let message = format!("at most {most} {what} in one request");
+    Refusal::new(ErrorCode::TooLarge, message)
+}
+
+fn ack<'a>(fields: &Fields<'_>) -> Result<Request<'a>, Refusal> {
+    if fields.get("stream")?.and_then(text_of).as_deref() != Some("inbox") {
+        let rule = "`stream` must be \"inbox\": messages of rooms need no ack";
+        return Err(bad(rule));
+    }
+    let position = position(fields)?.position();
+    Ok(Request::Ack { position })
+}
+
+fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+    let stream = fields.string("stream")?;
+    let room = match stream.strip_prefix("room:") {
+        Some(name) => Some(checked_room(name)?),
+        None if stream == "inbox" => None,
+        None => return Err(bad("`stream` must be \"inbox\" or \"room:NAME\"")),
+    };
+    let (before, since) = (fields.get("before")?, fields.get("since")?);
+    if before.and(since).is_some() {
+        return Err(bad("`before` excludes `since`"));
+    }
+    let wrong = |_| bad("a position must be {\"epoch\":…,\"offset\":…}");
+    let at = before.or(since);
+    let at = at.map(|raw| position(&Fields::of(raw).map_err(wrong)?));
+    let mut page = Page {
+        at: at.transpose()?.and_then(Resume::position),
+        is_latest: since.is_none(),
+        ..Page::default()
+    };
+    if let Some(limit) = fields.get("limit")? {
+        let limit = limit.parse().ok().filter(|it| *it <= PAGE_MESSAGES_MAX);
+        let rule = || bad(format!("`limit` must be 0 to {PAGE_MESSAGES_MAX}"));
+        page.limit = limit.ok_or_else(rule)?;
+    }
+    let id = id(fields)?;
+    Ok(Request::History { id, room, page })
+}
+
+fn position(fields: &Fields<'_>) -> Result<Resume, Refusal> {
+    let epoch = fields.get("epoch")?.and_then(text_of);
+    let offset = fields.get("offset")?.and_then(|raw| raw.parse().ok());
+    // A field of another type is refused like a wrong value.
+    checked_position(&epoch.unwrap_or_default(), offset.unwrap_or(u64::MAX))
+}
+
+fn presence<'a>(fields: &Fields<'a>, users_max: usize) -> Result<Request<'a>, Refusal> {
+    let id = id(fields)?;
+    let subscribe = fields.flag("subscribe")?;
+    match (fields.get("users")?, fields.get("room")?) {
+        (None, Some(_)) => {
+            let after = fields.get("after")?;
+            let after = after.map(|_| checked_user(&fields.string("after")?));
+            Ok(Request::RoomPresence {
+                id,
+                room: checked_room(&fields.string("room")?)?,
+                after: after.transpose()?,
+                subscribe,
+            })
+        }
+        (Some(users), None) => {
+            let names = serde_json::from_str::<Vec<Text<'_>>>(users);
+            let names = names.map_err(|_| bad("`users` must be a list of strings"))?;
+            if names.len() > users_max {
+                return Err(too_many("users", users_max));
+            }
+            let users = names.iter().map(|name| checked_user(&name.0));
+            Ok(Request::Presence {
+                id,
+                users: users.collect::<Result<_, _>>()?,
+                subscribe,
+            })
+        }
+        _ => Err(bad("either `users` or `room` is needed")),
+    }
+}

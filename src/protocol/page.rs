@@ -1,0 +1,76 @@
+//! Pages of the stored messages of a stream.
+
+use super::message::StoredMessage;
+use super::room::PAGE_BYTES;
+use crate::store::{Position, StreamHistory};
+
+/// Maximum number of messages in a page.
+pub const PAGE_MESSAGES_MAX: u32 = 1000;
+
+/// Selects a page of the stored messages of an inbox or a room. It also ends after about 64 KB.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Page {
+    /// The position that the page follows or precedes. `None` if there is none, or no node of this cluster gave it out.
+    pub at: Option<Position>,
+    /// The page has the last messages before the position, not the first ones after it.
+    pub is_latest: bool,
+    /// Maximum number of messages, at most [`PAGE_MESSAGES_MAX`].
+    pub limit: u32,
+}
+
+impl Default for Page {
+    fn default() -> Self {
+        Self {
+            at: None,
+            is_latest: true,
+            limit: 50,
+        }
+    }
+}
+
+impl Page {
+    /// Takes the page from the owner's answer, which may have more messages.
+    pub fn of(self, history: &StreamHistory) -> Messages {
+        let Position { epoch, mut offset } = history.upto;
+        let all = &history.messages;
+        let limit = all.len().min(self.limit as usize);
+        let (messages, more) = if self.is_latest {
+            (
+                &all[all.len() - limit..],
+                limit < all.len() || history.position.offset > 0,
+            )
+        } else {
+            let bytes: usize = all.iter().map(|(_, message)| message.size()).sum();
+            if limit < all.len() {
+                offset = all[..limit]
+                    .last()
+                    .map_or(history.position.offset, |it| it.0);
+            }
+            (&all[..limit], limit < all.len() || bytes >= PAGE_BYTES)
+        };
+        let messages = messages.iter().cloned();
+        let messages = messages.map(|(offset, message)| StoredMessage {
+            position: Position { epoch, offset },
+            message,
+        });
+        Messages {
+            messages: messages.collect(),
+            position: Position { epoch, offset },
+            recovered: (!self.is_latest).then_some(history.recovered),
+            more,
+        }
+    }
+}
+
+/// A page of the stored messages of an inbox or a room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Messages {
+    /// The messages, the oldest first.
+    pub messages: Vec<StoredMessage>,
+    /// The position to read on from, towards later messages.
+    pub position: Position,
+    /// True if no message between the requested position and the page is missing. `None` for the latest messages.
+    pub recovered: Option<bool>,
+    /// There are older messages; for a page after a position, later ones.
+    pub more: bool,
+}

@@ -1,0 +1,169 @@
+//! The answers to a client's requests, in no particular encoding.
+
+use std::borrow::Cow;
+
+use smol_str::SmolStr;
+
+use super::page::Messages;
+use super::room::{RosterPage, Start};
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, StreamKey, UserId};
+
+/// About the size of a reply in JSON without its variable parts, in bytes.
+const REPLY_BYTES: usize = 56;
+/// About the size of an error or a position in JSON without its text, in bytes.
+const DETAIL_BYTES: usize = 56;
+/// About the size of the punctuation around a name in a list, in bytes.
+const ENTRY_BYTES: usize = 8;
+
+/// The id that a protocol has given to a request. It needs no allocation up to 23 bytes.
+pub type RequestId = SmolStr;
+
+/// What has become of a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Receipt {
+    /// The message went to at least one session and was not stored (qos 0).
+    Sent,
+    /// The owner and its replicas have stored the message.
+    Accepted {
+        /// The number of nodes that have it.
+        copies: u8,
+        /// The message repeats one that was accepted before.
+        duplicate: bool,
+    },
+    /// The message was refused, or its outcome is unknown.
+    Failed {
+        /// The reason, which also tells whether to retry.
+        code: ErrorCode,
+        /// Description for people.
+        message: Cow<'static, str>,
+    },
+}
+
+impl From<ErrorCode> for Receipt {
+    fn from(code: ErrorCode) -> Self {
+        let message = code.message().into();
+        Self::Failed { code, message }
+    }
+}
+
+/// The outcome of a `join` for one room of a list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinedRoom {
+    pub room: RoomName,
+    pub outcome: Result<Start, Refusal>,
+}
+
+/// The answer to the request `id`. docs/protocol.md describes the fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Reply {
+    /// The same outcome for one or more messages.
+    Receipts {
+        ids: Vec<RequestId>,
+        receipt: Receipt,
+    },
+    /// Any request has failed.
+    Failed { id: RequestId, refusal: Refusal },
+    /// A call has failed. It must not be repeated after [`ErrorCode::Unknown`], because nothing recognises a repeat.
+    CallFailed { id: RequestId, refusal: Refusal },
+    /// The token in a request has expired. The client may get another one and try again.
+    TokenExpired { id: RequestId, refusal: Refusal },
+    /// The session is in the one room that it has named.
+    Joined { id: RequestId, start: Start },
+    /// The outcomes for a list of rooms, in the order of the request.
+    JoinedAll {
+        id: RequestId,
+        rooms: Vec<JoinedRoom>,
+    },
+    /// The session is not in the room.
+    Left { id: RequestId },
+    /// The users, and whether each is online. If a user is repeated, the first entry counts.
+    Presence {
+        id: RequestId,
+        online: Vec<(UserId, bool)>,
+    },
+    /// Some of the users in a room.
+    RoomPresence {
+        id: RequestId,
+        room: RoomName,
+        page: RosterPage,
+    },
+    /// Some of the stored messages of a stream.
+    History {
+        id: RequestId,
+        stream: StreamKey,
+        page: Messages,
+    },
+    /// The result of a call, a JSON value.
+    Result { id: RequestId, body: Box<str> },
+    /// A fresh token is valid. It expires at this time in milliseconds since the Unix epoch, if ever.
+    Renewed {
+        id: RequestId,
+        expires_at: Option<u64>,
+    },
+    /// The answer to a `ping`.
+    Pong { id: Option<RequestId> },
+}
+
+impl Reply {
+    /// Returns the ids of the requests that this answers.
+    pub fn ids(&self) -> &[RequestId] {
+        match self {
+            Self::Receipts { ids, .. } => ids,
+            Self::Pong { id } => id.as_slice(),
+            Self::Failed { id, .. }
+            | Self::CallFailed { id, .. }
+            | Self::TokenExpired { id, .. }
+            | Self::Joined { id, .. }
+            | Self::JoinedAll { id, .. }
+            | Self::Left { id }
+            | Self::Presence { id, .. }
+            | Self::RoomPresence { id, .. }
+            | Self::History { id, .. }
+            | Self::Result { id, .. }
+            | Self::Renewed { id, .. } => std::slice::from_ref(id),
+        }
+    }
+
+    /// Returns about the size of the reply in JSON, in bytes.
+    pub fn size(&self) -> usize {
+        let name = |user: &UserId| ENTRY_BYTES + user.as_str().len();
+        let content = match self {
+            Self::Receipts {
+                receipt: Receipt::Failed { message, .. },
+                ..
+            } => DETAIL_BYTES + message.len(),
+            Self::Receipts { .. }
+            | Self::Left { .. }
+            | Self::Renewed { .. }
+            | Self::Pong { .. } => 0,
+            Self::Failed { refusal, .. }
+            | Self::CallFailed { refusal, .. }
+            | Self::TokenExpired { refusal, .. } => DETAIL_BYTES + refusal.message.len(),
+            Self::Joined { .. } => DETAIL_BYTES,
+            Self::JoinedAll { rooms, .. } => rooms.iter().map(JoinedRoom::size).sum(),
+            Self::Presence { online, .. } => online.iter().map(|(user, _)| name(user)).sum(),
+            Self::RoomPresence { room, page, .. } => {
+                room.as_str().len() + page.users.iter().map(name).sum::<usize>()
+            }
+            Self::History { stream, page, .. } => {
+                DETAIL_BYTES
+                    + page
+                        .messages
+                        .iter()
+                        .map(|it| it.size(stream))
+                        .sum::<usize>()
+            }
+            Self::Result { body, .. } => body.len(),
+        };
+        let ids = self.ids();
+        ids.len().max(1) * (REPLY_BYTES + content) + ids.iter().map(RequestId::len).sum::<usize>()
+    }
+}
+
+impl JoinedRoom {
+    fn size(&self) -> usize {
+        let error = self.outcome.as_ref().err().map_or(0, |it| it.message.len());
+        ENTRY_BYTES + DETAIL_BYTES + self.room.as_str().len() + error
+    }
+}

@@ -1,0 +1,291 @@
+//! The requests of clients, in no particular encoding, and the checks of their fields that all protocols share.
+
+use std::borrow::Cow;
+
+use super::message::Recipient;
+use super::page::Page;
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::store::{OFFSET_END, Position, Resume, is_epoch};
+use crate::util::hidden::Hidden;
+
+/// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
+pub const REQUEST_ID_BYTES_MAX: usize = 64;
+/// Maximum length of the name of a method, in bytes.
+const METHOD_BYTES_MAX: usize = 64;
+
+/// A valid request. docs/protocol.md describes the fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Request<'a> {
+    /// Sends a message.
+    Send(SendRequest<'a>),
+    /// Joins rooms, by the session's rights.
+    Join(Join<'a>),
+    /// Joins rooms that the claims `channels` or `subs` of the session's token name.
+    JoinClaimed(Join<'a>),
+    /// Joins a room, by the right of a token for that room. The answer is that for a list.
+    JoinWithToken {
+        id: Cow<'a, str>,
+        room: JoinRoom,
+        token: Hidden,
+    },
+    /// Replaces the token for a room that the session is in.
+    RenewRoomToken {
+        id: Cow<'a, str>,
+        room: RoomName,
+        token: Hidden,
+    },
+    /// Leaves a room.
+    Leave { id: Cow<'a, str>, room: RoomName },
+    /// Acknowledges the inbox up to a position. Has no answer.
+    Ack {
+        /// `None` if no node of this cluster gave out the epoch. Then nothing is acknowledged.
+        position: Option<Position>,
+    },
+    /// Asks which of some users are online.
+    Presence {
+        id: Cow<'a, str>,
+        /// At most [`RequestLimits::presence_users_max`], in the order of the answer.
+        users: Vec<UserId>,
+        subscribe: Option<bool>,
+    },
+    /// Asks for a page of the users in a room.
+    RoomPresence {
+        id: Cow<'a, str>,
+        room: RoomName,
+        /// The last user of the page before.
+        after: Option<UserId>,
+        /// Starts or ends the subscription to changes; `None` leaves it as it is.
+        subscribe: Option<bool>,
+    },
+    /// Asks for a page of stored messages.
+    History {
+        id: Cow<'a, str>,
+        /// `None` for the inbox of the session's user.
+        room: Option<RoomName>,
+        page: Page,
+    },
+    /// Calls a method.
+    Call(Call<'a>),
+    /// Replaces the session's token.
+    Auth { id: Cow<'a, str>, token: Hidden },
+    /// Asks for a pong with the same id.
+    Ping { id: Option<Cow<'a, str>> },
+}
+
+impl Request<'_> {
+    /// Returns the id that the answer will have.
+    pub fn id(&self) -> Option<&str> {
+        match self {
+            Self::Send(SendRequest { id, .. })
+            | Self::Join(Join { id, .. })
+            | Self::JoinClaimed(Join { id, .. })
+            | Self::JoinWithToken { id, .. }
+            | Self::RenewRoomToken { id, .. }
+            | Self::Leave { id, .. }
+            | Self::Presence { id, .. }
+            | Self::RoomPresence { id, .. }
+            | Self::History { id, .. }
+            | Self::Call(Call { id, .. })
+            | Self::Auth { id, .. } => Some(id),
+            Self::Ping { id } => id.as_deref(),
+            Self::Ack { .. } => None,
+        }
+    }
+
+    /// Returns the JSON value that the request carries.
+    pub fn body(&self) -> Option<&str> {
+        match self {
+            Self::Send(SendRequest { body, .. }) | Self::Call(Call { body, .. }) => Some(body),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the message rate does not count the request.
+    pub fn is_free(&self) -> bool {
+        matches!(self, Self::Ack { .. } | Self::Ping { .. })
+    }
+}
+
+/// The promise for a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Qos {
+    /// `"qos":0`: only the present sessions get the message.
+    AtMostOnce,
+    /// `"qos":1`: the message is stored until the recipient has it, and repeats of the sender are recognised.
+    AtLeastOnce,
+}
+
+impl Qos {
+    /// Returns the promise for a message whose sender has named none.
+    pub fn default_for(to: &Recipient) -> Self {
+        match to {
+            Recipient::Stream(_) => Self::AtLeastOnce,
+            Recipient::Everyone => Self::AtMostOnce,
+        }
+    }
+}
+
+/// A request to send a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SendRequest<'a> {
+    /// The sender's id for the message, 1 to 64 bytes. Empty if the sender wants no receipt, only with [`Qos::AtMostOnce`].
+    pub id: Cow<'a, str>,
+    pub to: Recipient,
+    /// A JSON value, byte for byte as it was sent, at most [`BODY_DEPTH_MAX`](super::BODY_DEPTH_MAX) deep.
+    pub body: Cow<'a, str>,
+    pub qos: Qos,
+    /// Tell the sender when the recipient, a user, acknowledges the message; never with [`Qos::AtMostOnce`].
+    pub notify: bool,
+    /// Deliver the message to the sender, too, if the sender is in the room.
+    pub echo: bool,
+}
+
+/// A request to join rooms.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Join<'a> {
+    pub id: Cow<'a, str>,
+    /// Distinct rooms, at least one and at most [`RequestLimits::rooms_max`].
+    pub rooms: Vec<JoinRoom>,
+    /// The request has `room` instead of `rooms`, which changes the form of the answer.
+    pub single: bool,
+}
+
+impl<'a> Join<'a> {
+    /// Creates a request whose answer names each room.
+    pub fn list(id: Cow<'a, str>, rooms: Vec<JoinRoom>) -> Self {
+        let single = false;
+        Self { id, rooms, single }
+    }
+}
+
+/// One room of a [`Join`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinRoom {
+    pub room: RoomName,
+    /// Replay everything after this position; `None` replays nothing.
+    pub since: Option<Resume>,
+    /// Why the client may not join the room. The access check sets it.
+    pub refused: Option<Refusal>,
+}
+
+impl JoinRoom {
+    /// Creates an entry that is not refused.
+    pub fn new(room: RoomName, since: Option<Resume>) -> Self {
+        Self {
+            room,
+            since,
+            refused: None,
+        }
+    }
+}
+
+/// A request to call a method of the handler or the backend.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Call<'a> {
+    pub id: Cow<'a, str>,
+    /// The method's name, at most 64 bytes. May be empty.
+    pub method: Cow<'a, str>,
+    /// The argument: a JSON value, at most [`BODY_DEPTH_MAX`](super::BODY_DEPTH_MAX) deep.
+    pub body: Cow<'a, str>,
+}
+
+impl<'a> Call<'a> {
+    /// Checks the name of the method. `body` is checked already.
+    pub(crate) fn new(
+        id: Cow<'a, str>,
+        method: Cow<'a, str>,
+        body: Cow<'a, str>,
+    ) -> Result<Self, Refusal> {
+        if method.len() > METHOD_BYTES_MAX {
+            return Err(bad(format!(
+                "`method` must have at most {METHOD_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(Self { id, method, body })
+    }
+}
+
+/// Something that a client has sent and that is no valid request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InvalidRequest {
+    /// The id for the answer, if there is a usable one.
+    pub id: Option<String>,
+    /// The answer.
+    pub refusal: Refusal,
+    /// It does not even look like a request. The client may speak another protocol.
+    pub is_malformed: bool,
+}
+
+impl InvalidRequest {
+    /// Describes a request with a wrong field.
+    pub fn new(id: Option<String>, refusal: Refusal) -> Self {
+        Self {
+            id,
+            refusal,
+            is_malformed: false,
+        }
+    }
+
+    /// Describes a message that does not look like a request.
+    pub fn malformed(message: &'static str) -> Self {
+        Self {
+            id: None,
+            refusal: bad(message),
+            is_malformed: true,
+        }
+    }
+}
+
+/// The bounds of the lists in a request.
+#[derive(Debug, Clone, Copy)]
+pub struct RequestLimits {
+    /// Maximum number of users in a `presence`.
+    pub presence_users_max: usize,
+    /// Maximum number of rooms in a `join`.
+    pub rooms_max: usize,
+}
+
+/// Returns whether a text can be the id of a request, which is also that of a message.
+pub fn is_request_id(id: &str) -> bool {
+    (1..=REQUEST_ID_BYTES_MAX).contains(&id.len())
+}
+
+/// Checks that the options of a message go together. An error says why they do not.
+pub(crate) fn check_promise(to: &Recipient, qos: Qos, notify: bool) -> Result<(), &'static str> {
+    let user = matches!(to, Recipient::Stream(StreamKey::Inbox(_)));
+    match (to, qos) {
+        (Recipient::Everyone, Qos::AtLeastOnce) => Err("a message to everyone needs qos 0"),
+        (_, Qos::AtMostOnce) if notify => Err("`notify` needs qos 1"),
+        _ if notify && !user => Err("`notify` needs a user as the recipient"),
+        _ => Ok(()),
+    }
+}
+
+/// Checks the name of a user in a request.
+pub(crate) fn checked_user(name: &str) -> Result<UserId, Refusal> {
+    UserId::new(name).map_err(|why| bad(format!("not a user id: {why}")))
+}
+
+/// Checks the name of a room in a request.
+pub(crate) fn checked_room(name: &str) -> Result<RoomName, Refusal> {
+    RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
+}
+
+/// Checks a position in a request.
+pub(crate) fn checked_position(epoch: &str, offset: u64) -> Result<Resume, Refusal> {
+    if !is_epoch(epoch) {
+        return Err(bad(
+            "`epoch` must be a string of 1 to 64 of A-Z a-z 0-9 _ -",
+        ));
+    }
+    if offset >= OFFSET_END {
+        return Err(bad("`offset` must be a whole number below 2^53"));
+    }
+    Ok(Resume::given(epoch, offset))
+}
+
+/// Returns the refusal of a request that is not well formed.
+pub(super) fn bad(message: impl Into<Cow<'static, str>>) -> Refusal {
+    Refusal::new(ErrorCode::BadRequest, message)
+}

@@ -1,0 +1,156 @@
+//! Whether a client may do what it asks: by its token and the node's rules, and by the backend where these say so.
+//!
+//! Nothing is read from a client while the backend is asked, so a slow answer delays only the requests of that session.
+//! Rights end on time meanwhile, because that needs no task of a session.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::Instant;
+
+use super::context::{Backend, QUESTIONS_OF_USER_MAX};
+use super::state::ClientSession;
+use crate::auth::access::{Access, Action, Basis, Change, Lease, Question, Subject, Verdict};
+use crate::error::{CloseCode, ErrorCode, Refusal};
+use crate::limits::work;
+
+/// Why an action is not allowed yet.
+#[derive(Debug)]
+pub(super) enum Denial {
+    /// The token or the rules refuse it.
+    Refused(Refusal),
+    /// The backend has to decide.
+    Ask(Question),
+}
+
+/// The outcome for one action. An action that the backend has allowed has a lease.
+pub(super) type Permission = Result<Option<Lease>, Refusal>;
+
+impl ClientSession<'_> {
+    /// Checks an action against the token and the rules. Returns `None` if they allow it.
+    pub(super) fn check(&mut self, basis: Basis, action: Action<'_>) -> Option<Denial> {
+        let (access, claims) = (self.router().config.access.load(), self.session.claims());
+        let subject = Subject::new(self.session.user(), claims.as_deref());
+        (self.usage.work).add(work::of_check(access.patterns(&subject)));
+        let decision = access.decide_on(basis, &subject, action);
+        match decision.verdict {
+            Verdict::Allowed => None,
+            Verdict::Refused => {
+                let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
+                Some(Denial::Refused(refusal))
+            }
+            Verdict::AskBackend => Some(Denial::Ask(Question::new(&subject, &action))),
+        }
+    }
+
+    /// Returns the final outcome for an action that [`Self::check`] has denied, or `None` if the session loses its rights
+    /// meanwhile.
+    pub(super) async fn appeal(&mut self, denial: Denial) -> Option<Permission> {
+        let (router, backend) = (self.router(), self.context.backend.as_deref());
+        let permission = (self.wait_for_backend(decide(Some(denial), backend))).await?;
+        (router.counters().not_allowed).add_many(permission.is_err().into());
+        Some(permission)
+    }
+
+    /// Returns the outcome for each action of a request, or `None` if the session loses its rights meanwhile.
+    pub(super) async fn authorize(
+        &mut self,
+        basis: Basis,
+        actions: &[Action<'_>],
+    ) -> Option<Vec<Permission>> {
+        let (router, backend) = (self.router(), self.context.backend.as_deref());
+        let deadline = Instant::now() + backend.map_or(Duration::ZERO, Backend::patience);
+        let (mut all, mut is_unanswered) = (Vec::with_capacity(actions.len()), false);
+        for some in actions.chunks(QUESTIONS_OF_USER_MAX) {
+            self.give_way().await;
+            let denials: Vec<_> = some.iter().map(|it| self.check(basis, *it)).collect();
+            if denials.iter().all(Option::is_none) {
+                all.resize(all.len() + some.len(), Ok(None));
+                continue;
+            }
+            // The client is not read meanwhile. So the backend is not asked about the rest of a long list after it
+            // failed to answer, or after the deadline.
+            let backend = backend.filter(|_| {
+                !is_unanswered && Instant::now() < deadline && !self.session.outbox().is_closing()
+            });
+            let decided = denials.into_iter().map(|it| decide(it, backend));
+            let decided = self.wait_for_backend(join_all(decided)).await?;
+            let mut refusals = decided.iter().filter_map(|it| it.as_ref().err());
+            is_unanswered |= refusals.any(|it| it.code == ErrorCode::Unreachable);
+            all.extend(decided);
+        }
+        if all.iter().any(Result::is_err) {
+            router.counters().not_allowed.add();
+        }
+        Some(all)
+    }
+
+    /// Returns the leases for the actions of a request that needs all of them. Otherwise answers the request `id` with the
+    /// first refusal, and returns `None`.
+    pub(super) async fn authorize_all(
+        &mut self,
+        id: &str,
+        actions: &[Action<'_>],
+    ) -> Option<Vec<Option<Lease>>> {
+        let permissions = self.authorize(Basis::Request, actions).await?;
+        let leases: Result<_, _> = permissions.into_iter().collect();
+        leases
+            .map_err(|refusal| self.session.fail(id, refusal))
+            .ok()
+    }
+
+    /// Waits for the backend. Returns `None` as soon as the token has expired or a backend has closed the session.
+    pub(super) async fn wait_for_backend<T>(
+        &mut self,
+        answer: impl Future<Output = T>,
+    ) -> Option<T> {
+        let (outbox, mut answer) = (self.session.outbox(), pin!(answer));
+        let ends = [CloseCode::Unauthorized, CloseCode::Disconnected].map(CloseCode::number);
+        let answer = poll_fn(|cx| {
+            let is_closing = outbox.poll_state(cx).is_closing;
+            if is_closing && outbox.close_code().is_some_and(|code| ends.contains(&code)) {
+                return Poll::Ready(None);
+            }
+            answer.as_mut().poll(cx).map(Some)
+        });
+        let answer = answer.await;
+        self.after_wait();
+        answer
+    }
+
+    /// Checks the session's rooms and subscriptions again, and withdraws those that are no longer allowed.
+    pub(super) async fn recheck(&mut self, change: Change) {
+        for leased in self.session.leased() {
+            let cost = self.router().review(self.session, &leased, change);
+            self.usage.work.add(cost.max(work::FRAME));
+            self.give_way().await;
+        }
+    }
+
+    /// Returns the node's present rules, for [`Self::recheck_if_changed`].
+    pub(super) fn rules(&self) -> Arc<Access> {
+        self.router().config.access.load_full()
+    }
+
+    /// Checks the session again if the node no longer has the `rules` of a request. The node's check of all sessions
+    /// may have come before the request was carried out.
+    pub(super) async fn recheck_if_changed(&mut self, rules: &Arc<Access>) {
+        if !Arc::ptr_eq(rules, &self.rules()) {
+            self.recheck(Change::Rules).await;
+        }
+    }
+}
+
+/// Returns the outcome of a check. Without a `backend`, a question for it counts as unanswered.
+async fn decide(denial: Option<Denial>, backend: Option<&dyn Backend>) -> Permission {
+    match (denial, backend) {
+        (None, _) => Ok(None),
+        (Some(Denial::Refused(refusal)), _) => Err(refusal),
+        (Some(Denial::Ask(question)), Some(backend)) => backend.ask(&question).await.map(Some),
+        (Some(Denial::Ask(question)), None) => Err(question.unanswered()),
+    }
+}

@@ -1,0 +1,78 @@
+//! What all sessions of a node share, and what they need from the layers above them.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::auth::access::{Lease, Question};
+use crate::auth::login::Keyring;
+use crate::config::Config;
+use crate::error::Refusal;
+use crate::limits::rate::Rate;
+use crate::limits::work;
+use crate::protocol::RequestLimits;
+use crate::router::Router;
+
+/// Maximum number of questions about one user that the backend has at a time, so that no user can block the others.
+pub(crate) const QUESTIONS_OF_USER_MAX: usize = 16;
+
+/// The operator's backend at `--access-url`.
+#[async_trait::async_trait]
+pub(crate) trait Backend: Send + Sync {
+    /// Returns the maximum time from a question to its answer.
+    fn patience(&self) -> Duration;
+
+    /// Returns the lease for an action that the backend allows. Fails if it refuses, or gives no valid answer in time.
+    async fn ask(&self, question: &Question) -> Result<Lease, Refusal>;
+
+    /// Passes on a client's call. Returns the result, a checked JSON value.
+    async fn call(&self, question: &Question) -> Result<Box<str>, Refusal>;
+}
+
+/// The keys that verify tokens. They may change while the node runs.
+pub(crate) trait KeySource: Send + Sync {
+    /// Returns the present keys.
+    fn keys(&self) -> Arc<Keyring>;
+}
+
+/// What all sessions of a node share.
+pub(crate) struct SessionContext {
+    pub(super) router: Arc<Router>,
+    pub(super) config: Arc<Config>,
+    /// `None` if the node accepts any user name without a token.
+    pub(super) keys: Option<Arc<dyn KeySource>>,
+    pub(super) backend: Option<Arc<dyn Backend>>,
+    pub(super) message_rate: Rate,
+    /// The work that each session may cause; see [`work`].
+    pub(super) work_rate: Rate,
+    /// The start of the clock that the rates use.
+    pub(super) started: Instant,
+}
+
+impl SessionContext {
+    /// Creates the context, with the rates of `config`.
+    pub fn new(
+        router: Arc<Router>,
+        config: Arc<Config>,
+        keys: Option<Arc<dyn KeySource>>,
+        backend: Option<Arc<dyn Backend>>,
+    ) -> Self {
+        let limits = &config.limits;
+        Self {
+            message_rate: Rate::new(limits.message_rate, limits.message_burst),
+            work_rate: work::rate(limits.message_rate, config.room.per_session_max),
+            started: Instant::now(),
+            router,
+            config,
+            keys,
+            backend,
+        }
+    }
+
+    /// Returns the bounds of the lists in a request.
+    pub fn request_limits(&self) -> RequestLimits {
+        RequestLimits {
+            presence_users_max: self.config.limits.presence_users_max,
+            rooms_max: self.config.room.per_session_max,
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Carries out a client's requests. Each kind of request has one function here, which checks its rights first.
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+
+use super::authorization::Denial;
+use super::hooks::Decision;
+use super::state::ClientSession;
+use crate::auth::access::{Action, Basis, Lease, Leased, Question, Subject};
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::limits::work;
+use crate::protocol::{
+    Call, Input, Join, Page, RawMessage, Receipt, Recipient, Reply, Request, SendRequest,
+};
+use crate::store::Position;
+
+/// The rest of a request that may have to wait, for the backend, the handler or its next turn. It is boxed, so that an
+/// idle session reserves no memory for it.
+type Waiting<'s> = BoxFuture<'s, ()>;
+
+impl ClientSession<'_> {
+    /// Begins to handle what was read from the client.
+    pub fn begin_read(&mut self) {
+        self.read_clock();
+    }
+
+    /// Passes on the messages and the acknowledgement of this read, and charges its work.
+    pub fn end_read(&mut self) {
+        self.flush();
+        if let Some(position) = self.ack.take() {
+            self.router().ack(self.session, position);
+        }
+        self.settle_work();
+    }
+
+    /// Handles one input, which took `bytes` bytes. If that may take time, returns a future that does it. The caller must
+    /// finish the future before the next input, and should write to the client meanwhile.
+    #[must_use]
+    pub fn handle<'s>(&'s mut self, input: Input<'s>, bytes: usize) -> Option<Waiting<'s>> {
+        match input {
+            Input::Request(request) if self.admit(&request, bytes) => {
+                return self.carry_out(request);
+            }
+            Input::Raw(message) if self.admit_raw(bytes) => {
+                return Some(self.pass_raw(message).boxed());
+            }
+            // These are over the rate.
+            Input::Request(_) | Input::Raw(_) => {}
+            Input::Invalid(invalid) => self.reject(invalid, bytes),
+            Input::Alive { ack } => {
+                self.usage.work.add(work::PING + work::of_fields(bytes));
+                self.acknowledge(ack);
+            }
+        }
+        None
+    }
+
+    fn carry_out<'s>(&'s mut self, request: Request<'s>) -> Option<Waiting<'s>> {
+        if !matches!(request, Request::Send(_)) {
+            // Requests are carried out in order.
+            self.flush();
+        }
+        let waiting = match request {
+            Request::Send(send) => return self.send(send),
+            Request::Ack { position } => {
+                self.acknowledge(position);
+                return None;
+            }
+            Request::Ping { id } => {
+                let id = id.map(Into::into);
+                self.session.send_reply(Reply::Pong { id });
+                return None;
+            }
+            Request::Leave { id, room } => {
+                self.router().leave_room(self.session, &id, &room);
+                return None;
+            }
+            Request::RenewRoomToken { id, room, token } => {
+                self.renew_room_token(&id, room, &token);
+                return None;
+            }
+            Request::Join(join) => self.join(join, None).boxed(),
+            Request::JoinClaimed(join) => {
+                let lease = Lease::new(Basis::ChannelClaim, None);
+                self.join(join, Some(lease)).boxed()
+            }
+            Request::JoinWithToken { id, room, token } => {
+                let lease = self.accept_room_token(&id, &room.room, &token)?.lease;
+                self.join(Join::list(id, vec![room]), Some(lease)).boxed()
+            }
+            Request::Presence {
+                id,
+                users,
+                subscribe,
+            } => async move { self.presence(&id, users, subscribe).await }.boxed(),
+            Request::RoomPresence {
+                id,
+                room,
+                after,
+                subscribe,
+            } => async move { self.room_presence(&id, room, after, subscribe).await }.boxed(),
+            Request::History { id, room, page } => {
+                async move { self.history(&id, room, page).await }.boxed()
+            }
+            Request::Call(call) => self.answer_call(call).boxed(),
+            Request::Auth { id, token } => {
+                async move { self.renew_token(&id, &token).await }.boxed()
+            }
+        };
+        Some(waiting)
+    }
+
+    /// Sends a message with the others of this read, unless the backend or the handler has to see it first.
+    fn send<'s>(&'s mut self, send: SendRequest<'s>) -> Option<Waiting<'s>> {
+        let action = match &send.to {
+            Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
+            Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
+                room,
+                is_member: self.session.is_in(room),
+            },
+            Recipient::Everyone => Action::SendToEveryone,
+        };
+        let denial = self.check(Basis::Request, action);
+        if denial.is_none() && self.hooks.is_none() {
+            (self.router()).enqueue(self.session, &send, &mut self.batches);
+            return None;
+        }
+        self.flush();
+        Some(self.send_if_approved(send, denial).boxed())
+    }
+
+    async fn send_if_approved(&mut self, send: SendRequest<'_>, denial: Option<Denial>) {
+        let (router, session) = (self.router(), self.session);
+        match self.decide(&send, denial).await {
+            None => {}
+            Some(Decision::Pass) => router.enqueue(session, &send, &mut self.batches),
+            Some(Decision::Rewrite { body, .. }) if self.is_too_large(&body) => {
+                session.fail(&send.id, ErrorCode::TooLarge);
+            }
+            Some(Decision::Rewrite { to, body }) => {
+                let body = String::from(body).into();
+                router.send_rewritten(session, SendRequest { to, body, ..send });
+            }
+            Some(Decision::Refuse(refusal)) => session.fail(&send.id, refusal),
+            Some(Decision::Taken) => session.send_receipt(&send.id, Receipt::Sent),
+        }
+    }
+
+    /// Asks the backend and then the handler about a message. Returns `None` if the session has been closed meanwhile.
+    async fn decide(&mut self, send: &SendRequest<'_>, denial: Option<Denial>) -> Option<Decision> {
+        if let Some(denial) = denial
+            && let Err(refusal) = self.appeal(denial).await?
+        {
+            return Some(Decision::Refuse(refusal));
+        }
+        match self.hooks.clone() {
+            Some(hooks) => self.call(hooks.on_send(send)).await,
+            None => Some(Decision::Pass),
+        }
+    }
+
+    /// Remembers an acknowledgement until the end of this read.
+    fn acknowledge(&mut self, position: Option<Position>) {
+        let Some(at) = position else { return };
+        match self.ack.replace(at) {
+            // Acks may arrive out of order; the highest position counts.
+            Some(before) if before.epoch == at.epoch => self.ack = Some(before.max(at)),
+            Some(before) => self.router().ack(self.session, before),
+            None => {}
+        }
+    }
+
+    /// Joins the rooms that are allowed. If a token names the rooms, they get the lease `granted` unless the backend gives
+    /// one, and the handler is not asked.
+    async fn join(&mut self, mut join: Join<'_>, granted: Option<Lease>) {
+        let (router, session, rules) = (self.router(), self.session, self.rules());
+        let basis = granted.map_or(Basis::Request, |lease| lease.basis);
+        let actions: Vec<_> = join.rooms.iter().map(|it| Action::Join(&it.room)).collect();
+        let Some(permissions) = self.authorize(basis, &actions).await else {
+            return;
+        };
+        let hooks = self.hooks.clone().filter(|_| granted.is_none());
+        let mut leases = Vec::new();
+        for (entry, mut permission) in join.rooms.iter_mut().zip(permissions) {
+            if let (Some(hooks), Ok(_)) = (&hooks, &permission) {
+                let Some(answer) = self.call(hooks.on_join(&entry.room)).await else {
+                    return;
+                };
+                permission = answer.and(permission);
+                self.usage.work.step(work::ROOM);
+                self.give_way().await;
+            }
+            match permission.map(|given| given.map(|it| it.on(basis)).or(granted)) {
+                Ok(Some(lease)) => leases.push((Leased::Room(entry.room.clone()), lease)),
+                Ok(None) => {}
+                Err(refusal) => entry.refused = Some(refusal),
+            }
+        }
+        let Some(mut joining) = router.begin_join(session, join) else {
+            return;
+        };
+        for (room, lease) in leases {
+            router.set_lease(session, &room, lease);
+        }
+        self.recheck_if_changed(&rules).await;
+        while router.join_next(&mut joining) {
+            self.usage.work.step(work::ROOM);
+            self.give_way().await;
+        }
+    }
+
+    async fn presence(&mut self, id: &str, users: Vec<UserId>, subscribe: Option<bool>) {
+        let rules = self.rules();
+        let actions: Vec<_> = users.iter().map(Action::UserPresence).collect();
+        let Some(leases) = self.authorize_all(id, &actions).await else {
+            return;
+        };
+        let keys = users.iter().map(StreamKey::from).collect();
+        if self.watch(id, keys, leases, subscribe) {
+            self.router().presence(self.session, id, users);
+        }
+        self.recheck_if_changed(&rules).await;
+    }
+
+    async fn room_presence(
+        &mut self,
+        id: &str,
+        room: RoomName,
+        after: Option<UserId>,
+        subscribe: Option<bool>,
+    ) {
+        let rules = self.rules();
+        let Some(leases) = self.authorize_all(id, &[Action::RoomPresence(&room)]).await else {
+            return;
+        };
+        if self.watch(id, vec![StreamKey::Room(room.clone())], leases, subscribe) {
+            self.router().room_presence(self.session, id, room, after);
+        }
+        self.recheck_if_changed(&rules).await;
+    }
+
+    /// Subscribes to changes of presence, or unsubscribes, if the request says so. Each key that the session follows gets
+    /// its lease. Returns false if the request was refused.
+    fn watch(
+        &self,
+        id: &str,
+        keys: Vec<StreamKey>,
+        leases: Vec<Option<Lease>>,
+        subscribe: Option<bool>,
+    ) -> bool {
+        let (router, session) = (self.router(), self.session);
+        let watched = subscribe.map_or(Ok(()), |wanted| router.watch(session, &keys, wanted));
+        for (key, lease) in keys.into_iter().zip(leases) {
+            if let Some(lease) = lease {
+                router.set_lease(session, &Leased::Presence(key), lease);
+            }
+        }
+        watched.map_err(|refusal| session.fail(id, refusal)).is_ok()
+    }
+
+    /// Whoever may join a room may read its history. The user's own inbox needs no right.
+    async fn history(&mut self, id: &str, room: Option<RoomName>, page: Page) {
+        let action = room.as_ref().map(Action::Join);
+        if self.authorize_all(id, action.as_slice()).await.is_some() {
+            self.router().history(self.session, id, room, page);
+        }
+    }
+
+    async fn answer_call(&mut self, call: Call<'_>) {
+        let Some(result) = self.result_of(&call).await else {
+            return;
+        };
+        let id = call.id.into();
+        self.session.send_reply(match result {
+            Ok(body) if self.is_too_large(&body) => {
+                let message = "the result is larger than a message may be";
+                let refusal = Refusal::new(ErrorCode::TooLarge, message);
+                Reply::CallFailed { id, refusal }
+            }
+            Ok(body) => Reply::Result { id, body },
+            Err(refusal) => Reply::CallFailed { id, refusal },
+        });
+    }
+
+    /// Returns the handler's result for a call, or else the backend's. `None` if the session has been closed meanwhile.
+    async fn result_of(&mut self, call: &Call<'_>) -> Option<Result<Box<str>, Refusal>> {
+        if let Some(hooks) = self.hooks.clone()
+            && let Some(result) = self.call(hooks.on_call(&call.method, &call.body)).await?
+        {
+            return Some(result);
+        }
+        let Some(backend) = &self.context.backend else {
+            let message = "this server has no methods";
+            return Some(Err(Refusal::new(ErrorCode::Unsupported, message)));
+        };
+        let question = {
+            let claims = self.session.claims();
+            let subject = Subject::new(self.session.user(), claims.as_deref());
+            Question::call(&subject, &call.method, &call.body)
+        };
+        (self.wait_for_backend(backend.call(&question))).await
+    }
+
+    async fn pass_raw(&mut self, message: RawMessage) {
+        if let Some(hooks) = self.hooks.clone() {
+            self.call(hooks.on_raw(message)).await;
+        }
+    }
+
+    fn is_too_large(&self, body: &str) -> bool {
+        body.len() > self.context.config.limits.message_bytes_max
+    }
+}

@@ -1,0 +1,160 @@
+//! The state of a client's session, from its start to its end.
+
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::context::SessionContext;
+use super::hooks::Hooks;
+use crate::config::millis;
+use crate::error::CloseCode;
+use crate::id::Shown;
+use crate::limits::rate::Used;
+use crate::limits::work::Work;
+use crate::protocol::Event;
+use crate::router::{Batches, Router, Session, TOKEN_CHECK_MAX};
+use crate::store::Position;
+
+/// The part of a session that only its own task uses. Dropping it closes the session at the router.
+///
+/// The task calls [`Self::begin_read`], then [`Self::handle`] for each request that it has read, then [`Self::end_read`].
+pub(crate) struct ClientSession<'a> {
+    pub(super) context: &'a SessionContext,
+    /// The part that the router and other tasks share.
+    pub(super) session: &'a Arc<Session>,
+    /// `None` without a handler, and before the session is open.
+    pub(super) hooks: Option<Arc<dyn Hooks>>,
+    /// Messages that were read and are not sent yet.
+    pub(super) batches: Batches,
+    /// The latest acknowledgement of this read. Acks are cumulative, so only the last one is passed on.
+    pub(super) ack: Option<Position>,
+    /// When to see whether the client needs a warning about its token; `None` if it does not.
+    pub(super) warn_at: Option<Instant>,
+    pub(super) usage: Usage,
+}
+
+/// What a session has used of its limits.
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    /// The time of the rates. It is not read from the clock for each message.
+    pub now: Duration,
+    pub work: Work,
+    pub messages: Used,
+    /// Messages over the rate minus accepted ones, at least 0.
+    pub refused: u32,
+    /// Malformed messages in a row.
+    pub malformed: u8,
+    /// Reading is paused, because too many sends lack receipts, or too many requests for pages answers.
+    pub lacks_answers: bool,
+    /// Nothing is read before this time, because the session has caused more work than it may.
+    pub read_at: Option<Instant>,
+}
+
+impl<'a> ClientSession<'a> {
+    /// Begins to serve a session that the router has opened.
+    pub fn new(context: &'a SessionContext, session: &'a Arc<Session>) -> Self {
+        Self {
+            context,
+            session,
+            hooks: None,
+            batches: Batches::default(),
+            ack: None,
+            warn_at: None,
+            usage: Usage::default(),
+        }
+    }
+
+    pub(super) fn router(&self) -> &'a Router {
+        &self.context.router
+    }
+
+    /// Begins to watch the token, after the node has accepted or refused the session.
+    pub fn open(&mut self) {
+        self.read_clock();
+        self.warn_at = Some(Instant::now());
+    }
+
+    /// Tells the program's handler of the session, and lets it take part from now on.
+    pub async fn attach(&mut self, hooks: Arc<dyn Hooks>) {
+        self.hooks = Some(Arc::clone(&hooks));
+        self.call(hooks.on_open()).await;
+    }
+
+    /// Closes the session for all others, and then tells the handler, which may take long.
+    pub async fn close(&mut self) {
+        let (router, outbox) = (self.router(), self.session.outbox());
+        router.charge_user(self.session, self.usage.work.take_owed_by_user());
+        let code = outbox.close_code();
+        if code == Some(CloseCode::TooSlow.number()) {
+            router.counters().slow_readers.add();
+        }
+        outbox.answer_close(None);
+        router.close(self.session);
+        if let Some(hooks) = self.hooks.take() {
+            if let Some(code) = code {
+                self.call(hooks.on_close_code(code)).await;
+            }
+            self.call(hooks.on_close()).await;
+        }
+    }
+
+    /// Sends the messages that wait in batches. Needed before anything that must not overtake them.
+    pub fn flush(&mut self) {
+        self.router().flush(self.session, &mut self.batches);
+    }
+
+    /// Returns when the session wants [`Self::on_deadline`] to be called, or may be read again.
+    pub fn deadline(&self) -> Option<Instant> {
+        self.warn_at.into_iter().chain(self.usage.read_at).min()
+    }
+
+    /// Warns the client once before its token expires.
+    pub fn on_deadline(&mut self, now: Instant) {
+        let is_due = self.warn_at.take_if(|at| now >= *at).is_some();
+        let Some(expires_at) = is_due.then(|| self.session.expires_at()).flatten() else {
+            return;
+        };
+        let left = expires_at.saturating_sub(self.router().unix_ms());
+        let warning = millis(self.context.config.users.expiry_warning);
+        if left > warning {
+            self.warn_at = Some(now + Duration::from_millis(left - warning).min(TOKEN_CHECK_MAX));
+        } else if left > 0 {
+            self.session
+                .send_event(Event::TokenExpiring { in_ms: left });
+        }
+    }
+
+    pub(super) fn read_clock(&mut self) {
+        self.usage.now = self.context.started.elapsed();
+    }
+
+    /// Catches up with the time that a handler or the backend has taken.
+    pub(super) fn after_wait(&mut self) {
+        self.read_clock();
+        self.on_deadline(Instant::now());
+    }
+
+    /// Waits for a call of the handler. Returns `None` if the call has panicked, which closes the session.
+    pub(super) async fn call<T>(&mut self, call: BoxFuture<'_, T>) -> Option<T> {
+        let answer = AssertUnwindSafe(call).catch_unwind().await;
+        self.after_wait();
+        if answer.is_err() {
+            let user = Shown::new(self.session.user().as_str());
+            tracing::error!(node = %self.router().me(), %user, "a handler panicked; its session is closed");
+            self.router().counters().handler_panics.add();
+            let reason = "the program that serves this session failed";
+            self.session.outbox().finish(CloseCode::Internal, reason);
+        }
+        answer.ok()
+    }
+}
+
+impl Drop for ClientSession<'_> {
+    fn drop(&mut self) {
+        self.router().close(self.session);
+    }
+}

@@ -1,0 +1,181 @@
+//! The limits of a session. Requests over the message rate are refused. A session that causes too much work, lacks too
+//! many answers or does not read is not read meanwhile; see [`work`].
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::context::SessionContext;
+use super::state::ClientSession;
+use crate::error::{CloseCode, ErrorCode, Refusal};
+use crate::limits::work::{self, Work};
+use crate::protocol::{Event, InvalidRequest, Request};
+use crate::router::Session;
+
+/// While more bytes of replies and stored messages wait to be written to a client, nothing is read from it.
+pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;
+/// A session with this many bytes of sends without a receipt, or 16 requests for pages without an answer, is not read. An
+/// estimate: more than a client needs for full throughput.
+const PENDING_BYTES_MAX: usize = 1024 * 1024;
+/// A session is closed after this many malformed messages in a row.
+const MALFORMED_MAX: u8 = 10;
+
+/// Charges a new session to its user. Returns how long the session must wait for its `welcome`, if the user has caused too
+/// much work. Otherwise each reconnect would bring a replay of the inbox and a request for free.
+pub(crate) fn welcome_delay(context: &SessionContext, session: &Session) -> Option<Duration> {
+    let router = &context.router;
+    let pause = router.charge_user(session, work::SESSION);
+    if pause < work::PAUSE_MIN {
+        return None;
+    }
+    router.counters().reads_put_off.add();
+    let token_left = (session.expires_at()).map(|at| at.saturating_sub(router.unix_ms()));
+    Some(pause.min(token_left.map_or(pause, Duration::from_millis)))
+}
+
+impl ClientSession<'_> {
+    /// Returns the session's account of work, so that the connection can add its own.
+    pub fn work(&mut self) -> &mut Work {
+        &mut self.usage.work
+    }
+
+    /// Returns whether reading is paused, for the limit of work or for answers. An answer wakes the session's task through
+    /// the outbox; [`Self::deadline`] has the end of the other pause.
+    pub fn is_paused(&mut self) -> bool {
+        let lacks_answers = self.lacks_answers();
+        if lacks_answers && !self.usage.lacks_answers {
+            self.router().counters().sends_paused.add();
+        }
+        self.usage.lacks_answers = lacks_answers;
+        self.usage.read_at.take_if(|at| Instant::now() >= *at);
+        lacks_answers || self.usage.read_at.is_some()
+    }
+
+    /// Returns whether the next request has to wait: for the limit of work, for answers, or until the client has read. One
+    /// read may have a thousand requests for pages.
+    pub fn has_to_wait(&self) -> bool {
+        self.usage.read_at.is_some()
+            || self.lacks_answers()
+            || self.session.outbox().bytes() > BACKPRESSURE_BYTES
+    }
+
+    /// Returns whether the session has as many sends and requests for pages without an answer as it may have.
+    fn lacks_answers(&self) -> bool {
+        let (pending, bytes) = self.session.pending();
+        pending >= self.context.config.limits.pending_sends_max || bytes >= PENDING_BYTES_MAX
+    }
+
+    /// Yields to other tasks if this session has used up its turn. Tokio runs all ready tasks and polls all sockets
+    /// before it returns to a task that yields.
+    pub async fn give_way(&mut self) {
+        if self.usage.work.ends_turn() {
+            self.flush();
+            tokio::task::yield_now().await;
+        }
+    }
+
+    /// Charges the work so far, and pauses reading if the session or its user has caused more than it may.
+    pub fn settle_work(&mut self) {
+        let (router, usage) = (self.router(), &mut self.usage);
+        let of_user = router.charge_user(self.session, usage.work.take_owed_by_user());
+        let of_user = Some(of_user).filter(|pause| *pause >= work::PAUSE_MIN);
+        let of_session = usage.work.pause(&self.context.work_rate, usage.now);
+        if let Some(pause) = of_session.max(of_user) {
+            (router.counters().reads_put_off).add_many(u64::from(usage.read_at.is_none()));
+            usage.read_at = Some(Instant::now() + pause);
+        }
+    }
+
+    /// Counts a request that took `bytes` bytes. Returns false if it exceeds the rate; then the client has its answer.
+    pub(super) fn admit(&mut self, request: &Request<'_>, bytes: usize) -> bool {
+        let body_bytes = request.body().map_or(0, str::len);
+        self.usage.malformed = 0;
+        self.usage.work.step(work::of_message(bytes));
+        (self.usage.work).add(work::of_fields(bytes.saturating_sub(body_bytes)));
+        if !request.is_free() {
+            self.usage.work.owe_as_user(work::of_message(body_bytes));
+            if !self.take_from_rate() {
+                self.refuse(request.id(), over_rate());
+                return false;
+            }
+        }
+        self.usage.work.owe(work::of_request(request));
+        true
+    }
+
+    /// Counts an invalid request that took `bytes` bytes, and answers it.
+    pub(super) fn reject(&mut self, invalid: InvalidRequest, bytes: usize) {
+        self.usage.work.step(work::of_message(bytes));
+        self.usage.work.add(work::of_fields(bytes));
+        self.usage.work.owe_as_user(work::MESSAGE);
+        let refusal = if self.take_from_rate() {
+            invalid.refusal
+        } else {
+            over_rate()
+        };
+        if refusal.code == ErrorCode::TooLarge {
+            self.router().counters().requests_too_large.add();
+        }
+        self.refuse(invalid.id.as_deref(), refusal);
+        self.usage.malformed = if invalid.is_malformed {
+            self.usage.malformed + 1
+        } else {
+            0
+        };
+        if self.usage.malformed >= MALFORMED_MAX {
+            self.flush();
+            let reason = "ten invalid messages in a row";
+            (self.session.outbox()).finish(CloseCode::NotTheProtocol, reason);
+        }
+    }
+
+    /// Counts a message of `bytes` bytes in the program's own protocol. That protocol has no answer for a refused message,
+    /// so a client over the rate is closed at once. Returns false then.
+    pub(super) fn admit_raw(&mut self, bytes: usize) -> bool {
+        self.usage.work.step(work::of_message(bytes));
+        self.usage.work.owe_as_user(work::of_message(bytes));
+        let passes = self.take_from_rate();
+        if !passes {
+            self.close_over_rate();
+        }
+        passes
+    }
+
+    /// Counts a message. Returns false if it exceeds the rate. A client that keeps sending more than twice its rate is
+    /// closed, once it is two bursts over.
+    fn take_from_rate(&mut self) -> bool {
+        let (context, usage) = (self.context, &mut self.usage);
+        if context.message_rate.take(&mut usage.messages, usage.now) {
+            usage.refused = usage.refused.saturating_sub(1);
+            return true;
+        }
+        context.router.counters().rate_limited.add();
+        usage.refused = usage.refused.saturating_add(1);
+        if usage.refused >= context.config.limits.message_burst.saturating_mul(2) {
+            self.close_over_rate();
+        }
+        false
+    }
+
+    fn close_over_rate(&mut self) {
+        self.flush();
+        let reason = "the client keeps sending too many messages";
+        if self.session.outbox().finish(CloseCode::RateLimited, reason) {
+            self.router().counters().sessions_over_rate.add();
+        }
+    }
+
+    fn refuse(&self, id: Option<&str>, refusal: Refusal) {
+        match id {
+            Some(id) => self.session.fail(id, refusal),
+            None => self.session.send_event(Event::Error(refusal)),
+        }
+    }
+}
+
+fn over_rate() -> Refusal {
+    Refusal::new(
+        ErrorCode::RateLimited,
+        "too many messages: try again in a second",
+    )
+}

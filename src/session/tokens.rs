@@ -1,0 +1,102 @@
+//! Tokens that a client shows during its session: a fresh one for the session, or one for a single room.
+
+use super::state::ClientSession;
+use crate::auth::access::{Basis, Change, Lease, Leased};
+use crate::auth::login::TokenError;
+use crate::error::{ErrorCode, Refusal};
+use crate::id::RoomName;
+use crate::protocol::{Event, Reply};
+use crate::util::hidden::Hidden;
+
+/// The terms of a valid token for a room.
+pub(super) struct RoomToken {
+    pub lease: Lease,
+    /// When it expires, in milliseconds since the Unix epoch, if ever.
+    expires_at: Option<u64>,
+}
+
+impl ClientSession<'_> {
+    /// Replaces the session's token, and applies its claims to what the session has. If the new token is invalid, the
+    /// session keeps the old one.
+    pub(super) async fn renew_token(&mut self, id: &str, token: &Hidden) {
+        let (router, session) = (self.router(), self.session);
+        if let Err(refused) = self.replace_token(id, token) {
+            router.counters().unauthorized.add();
+            return session.send_reply(*refused);
+        }
+        self.warn_at = Some(tokio::time::Instant::now());
+        router.check_token(session);
+        session.send_reply(Reply::Renewed {
+            id: id.into(),
+            expires_at: session.expires_at(),
+        });
+        if session.take_recheck() {
+            self.recheck(Change::Token).await;
+        }
+    }
+
+    /// An error is the answer to the request `id`.
+    fn replace_token(&self, id: &str, token: &Hidden) -> Result<(), Box<Reply>> {
+        let failed = |code, message: &'static str| Reply::Failed {
+            id: id.into(),
+            refusal: Refusal::new(code, message),
+        };
+        let Some(source) = &self.context.keys else {
+            let message = "this node takes no tokens: it runs with --insecure-users";
+            return Err(failed(ErrorCode::Unsupported, message).into());
+        };
+        let (wanted, now) = (&self.context.config.users, self.router().unix_ms());
+        let verified = source.keys().verify(token.reveal(), wanted, now);
+        let principal = verified.map_err(|error| refusal_of(id, &error))?;
+        let of_another = || failed(ErrorCode::NotAllowed, "the token is another user's").into();
+        self.session.renew(principal).ok_or_else(of_another)
+    }
+
+    /// Replaces the token on which the session is in a room.
+    pub(super) fn renew_room_token(&self, id: &str, room: RoomName, token: &Hidden) {
+        if let Some(RoomToken { lease, expires_at }) = self.accept_room_token(id, &room, token) {
+            (self.router()).set_lease(self.session, &Leased::Room(room), lease);
+            let id = id.into();
+            self.session.send_reply(Reply::Renewed { id, expires_at });
+        }
+    }
+
+    /// Checks a token that names the user and the room. If it is invalid, answers the request `id` and returns `None`.
+    pub(super) fn accept_room_token(
+        &self,
+        id: &str,
+        room: &RoomName,
+        token: &Hidden,
+    ) -> Option<RoomToken> {
+        let (router, session) = (self.router(), self.session);
+        let verified = self.context.keys.as_ref().map_or(Ok(None), |source| {
+            let (wanted, subscription) =
+                (&self.context.config.users, (session.user(), room.as_str()));
+            (source.keys()).verify_subscription(
+                token.reveal(),
+                subscription,
+                wanted,
+                router.unix_ms(),
+            )
+        });
+        let refuse = |error| session.send_reply(refusal_of(id, &error));
+        let expires_at = verified.map_err(refuse).ok()?;
+        let room = room.clone();
+        session.send_event(Event::RoomTokenAccepted { room, expires_at });
+        let ends_at = expires_at.and_then(|at| router.instant_of(at));
+        let lease = Lease::new(Basis::SubscriptionToken, ends_at);
+        Some(RoomToken { lease, expires_at })
+    }
+}
+
+/// Returns the answer to a request with an invalid token.
+fn refusal_of(id: &str, error: &TokenError) -> Reply {
+    let (id, refusal) = (
+        id.into(),
+        Refusal::new(ErrorCode::NotAllowed, error.to_string()),
+    );
+    match error {
+        TokenError::Expired => Reply::TokenExpired { id, refusal },
+        _ => Reply::Failed { id, refusal },
+    }
+}
