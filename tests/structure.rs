@@ -182,7 +182,7 @@ fn paths(code: &str) -> Vec<Vec<&str>> {
             ":" => continue,
             "{" if name.is_empty() && !path.is_empty() => groups.push(path.clone()),
             _ if end == "*" && !path.is_empty() || !name.is_empty() && path.len() > 1 => {
-                paths.push(path.clone())
+                paths.push(path.clone());
             }
             _ => {}
         }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
+use super::outcome::Failure;
 use ringpost::auth::access::{Access, Action, Rules, Subject, Verdict};
 use ringpost::auth::login::KeptClaims;
 use ringpost::id::UserId;
@@ -14,25 +15,25 @@ use super::output::print;
 
 /// Prints the decision. Exits with 0 if the action is allowed, else with 1.
 pub fn run(args: &AccessArgs) -> Outcome {
-    let (is_allowed, reason) = decide(args).map_err(refused)?;
+    let (is_allowed, reason) = decide(args)?;
     print(&reason);
     Ok(ExitCode::from(u8::from(!is_allowed)))
 }
 
-fn decide(args: &AccessArgs) -> Result<(bool, String), String> {
+fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
     let mut access = Access::default();
     if let Some(file) = &args.rules {
         access.rules = rules(file)?;
     }
     let claims = parse_object(args.claims.as_bytes())
-        .map_err(|error| format!("--claims must be a JSON object: {error}"))?;
+        .map_err(|error| refused(format!("--claims must be a JSON object: {error}")))?;
     let user = claims.get("sub").and_then(|user| user.as_str());
-    let user = UserId::new(user.ok_or("--claims needs the user as \"sub\"")?);
-    let user = user.map_err(|error| format!("\"sub\" is no user id: {error}"))?;
+    let user = UserId::new(user.ok_or_else(|| refused("--claims needs the user as \"sub\""))?);
+    let user = user.map_err(|error| refused(format!("\"sub\" is no user id: {error}")))?;
     let kept = KeptClaims::new(&claims);
     let decide = |action| access.decide(&Subject::new(&user, Some(&kept)), action);
     let decision = match (args.action, &args.room, &args.to) {
-        (AccessAction::Join, None, _) => return Err("only rooms can be joined".to_owned()),
+        (AccessAction::Join, None, _) => return Err(refused("only rooms can be joined")),
         (AccessAction::Join, Some(room), _) => decide(Action::Join(room)),
         (AccessAction::Presence, Some(room), _) => decide(Action::RoomPresence(room)),
         (AccessAction::Presence, None, Some(to)) => decide(Action::UserPresence(to)),
@@ -53,15 +54,15 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), String> {
                 _ => other,
             }
         }
-        (_, None, None) => return Err("a room or --to is required".to_owned()),
+        (_, None, None) => return Err(refused("a room or --to is required")),
     };
     Ok((decision.verdict == Verdict::Allowed, decision.to_string()))
 }
 
-/// Reads a file of access rules. The error is one sentence.
-pub fn rules(path: &Path) -> Result<Rules, String> {
+/// Reads a file of access rules.
+pub fn rules(path: &Path) -> Result<Rules, Failure> {
     let text = std::fs::read_to_string(path);
     let text = text.map_err(|error| format!("it cannot be read ({error})"));
     let rules = text.and_then(|text| Rules::parse(&text).map_err(|error| error.to_string()));
-    rules.map_err(|reason| format!("--rules = {}: {reason}", path.display()))
+    rules.map_err(|reason| refused(format!("--rules = {}: {reason}", path.display())))
 }

@@ -1,12 +1,14 @@
 //! The flags that name a node, which several commands share, and the advice when that node cannot be asked.
 
+use super::outcome::{Failure, refused};
 use clap::Args;
 use ringpost::client::{Error, RootCertificates, Target, Token};
 
 /// Reads the file of `--ca`.
-pub fn root_certificates(path: &str) -> Result<RootCertificates, String> {
-    let pem = std::fs::read(path).map_err(|error| format!("it cannot be read ({error})"))?;
-    RootCertificates::from_pem(&pem).map_err(|error| error.to_string())
+pub fn root_certificates(path: &str) -> Result<RootCertificates, Failure> {
+    let pem =
+        std::fs::read(path).map_err(|error| refused(format!("it cannot be read ({error})")))?;
+    RootCertificates::from_pem(&pem).map_err(refused)
 }
 
 /// The address of a node for operators, and how to trust it.

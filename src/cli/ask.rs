@@ -4,9 +4,11 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use super::outcome::Failure;
 use hyper::header::HeaderValue;
-use ringpost::client::{Client, Options, Recipient, SendError, SendOptions};
-use ringpost::client::{Target, Token, encoded, http};
+use ringpost::client::{
+    Client, Options, Recipient, SendError, SendOptions, Target, Token, encoded, http,
+};
 use ringpost::util::json::parse_value;
 use serde_json::Value;
 use serde_json::value::{RawValue, to_raw_value};
@@ -17,13 +19,13 @@ use super::args::{HealthArgs, LocateArgs, SendArgs, StatusArgs};
 use super::outcome::{Outcome, refused};
 use super::output::{complain, print, printable, table};
 
-/// Sends a GET request and returns the body of the answer. An error is one sentence.
+/// Sends a GET request and returns the body of the answer.
 async fn ask(
     node: &Target,
     path: &str,
     authorization: Option<HeaderValue>,
     limit: Duration,
-) -> Result<String, String> {
+) -> Result<String, Failure> {
     let has_credential = authorization.is_some();
     let answer = timeout(limit, http::get(node, path, authorization)).await;
     let answer = answer.map_err(|_| format!("no answer of {node} within {limit:?}"))?;
@@ -50,8 +52,8 @@ pub async fn locate(args: LocateArgs) -> Outcome {
                 "url" if located[field].is_null() => node.to_string(),
                 _ => text(&located[field]),
             })),
-            Err(sentence) => {
-                complain(&format!("{user}: {sentence}"));
+            Err(failure) => {
+                complain(&format!("{user}: {failure}"));
                 code = ExitCode::FAILURE;
             }
         }
@@ -83,17 +85,17 @@ pub async fn health(args: HealthArgs) -> Outcome {
 }
 
 /// Reads the first key of the file for the `Authorization` header.
-fn authorization(path: &Path) -> Result<HeaderValue, String> {
+fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
     let (text, path) = (std::fs::read_to_string(path), path.display());
     let text = text.map_err(|error| format!("--api-key-file = {path}: {error}"))?;
     let key = text.trim().lines().next().unwrap_or_default().trim_end();
     let key = Token::from(key).authorization();
-    key.map_err(|error| format!("--api-key-file = {path}: {error}"))
+    key.map_err(|error| format!("--api-key-file = {path}: {error}").into())
 }
 
-fn parsed(node: &Target, answer: &str) -> Result<Value, String> {
+fn parsed(node: &Target, answer: &str) -> Result<Value, Failure> {
     parse_value(answer.as_bytes())
-        .map_err(|error| format!("the answer of {node} is not understood: {error}"))
+        .map_err(|error| format!("the answer of {node} is not understood: {error}").into())
 }
 
 /// The text of a field, without quotes.
@@ -143,7 +145,7 @@ fn shown(cluster: &Value) -> String {
 pub async fn send(args: SendArgs) -> Outcome {
     if args.everyone && args.qos == Some(1) {
         let reason = "--everyone goes with --qos 0 only: what goes to everyone is not kept";
-        return Err(refused(reason.to_owned()));
+        return Err(refused(reason));
     }
     let body = if args.json_body {
         serde_json::from_str(&args.text)

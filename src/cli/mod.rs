@@ -21,7 +21,7 @@ use std::process::ExitCode;
 use clap::CommandFactory as _;
 
 use args::Cli;
-use outcome::{Failure, Outcome, refused};
+use outcome::{Failure, Outcome};
 use output::{complain, flush_log};
 use settings::Settings;
 
@@ -38,10 +38,10 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> Outcome {
-    let (command, settings) = Settings::read(std::env::args_os()).map_err(refused)?;
+    let (command, settings) = Settings::read(std::env::args_os())?;
     match command {
         Cli::Serve(args) => on_runtime(serve::run(*args, &settings)),
-        Cli::Demo(args) => on_runtime(async { Ok(self::demo::run(args).await?) }),
+        Cli::Demo(args) => on_runtime(demo::run(args)),
         Cli::Locate(args) => on_runtime(ask::locate(args)),
         Cli::Status(args) => on_runtime(ask::status(args)),
         Cli::Health(args) => on_runtime(ask::health(args)),

@@ -1,11 +1,14 @@
 //! How a command ends.
 
+use std::fmt::Display;
 use std::process::ExitCode;
 
 /// The exit code of a command that has said what it had to say, or its failure.
 pub type Outcome = Result<ExitCode, Failure>;
 
 /// The exit code of a command that failed, and the reason in one sentence.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{sentence}")]
 pub struct Failure {
     pub code: u8,
     pub sentence: String,
@@ -18,6 +21,7 @@ impl From<String> for Failure {
 }
 
 /// The failure of a command that tried nothing.
-pub fn refused(sentence: String) -> Failure {
+pub fn refused(reason: impl Display) -> Failure {
+    let sentence = reason.to_string();
     Failure { code: 2, sentence }
 }

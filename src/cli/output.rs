@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::Duration;
 
+use super::outcome::Failure;
 use clap::ValueEnum;
 use ringpost::runtime::log_queue::LogQueue;
 use ringpost::util::span;
@@ -87,18 +88,20 @@ pub enum LogFormat {
 }
 
 /// Returns the levels of `RUST_LOG`, such as `info,ringpost=debug`; without it `level` counts.
-pub fn log_filter(level: LevelFilter) -> Result<Targets, String> {
+pub fn log_filter(level: LevelFilter) -> Result<Targets, Failure> {
     let levels = std::env::var("RUST_LOG").unwrap_or_default();
     let levels = levels.replace(char::is_whitespace, "");
     let levels: Vec<_> = levels.split(',').filter(|part| !part.is_empty()).collect();
     match &*levels.join(",") {
         "" => Ok(Targets::new().with_default(level)),
-        levels => (levels.parse()).map_err(|error| format!("RUST_LOG is not a filter: {error}")),
+        levels => {
+            (levels.parse()).map_err(|error| format!("RUST_LOG is not a filter: {error}").into())
+        }
     }
 }
 
 /// Starts the log on standard error, with the levels of [`log_filter`]. Call [`flush_log`] before the process ends.
-pub fn start_log(level: LevelFilter, format: LogFormat) -> Result<(), String> {
+pub fn start_log(level: LevelFilter, format: LogFormat) -> Result<(), Failure> {
     // No filter hides a panic, or the spans around the lines that it shows.
     let always = [PANIC_TARGET, span::TARGET].map(|target| (target, LevelFilter::ERROR));
     let filter = log_filter(level)?.with_targets(always);

@@ -7,6 +7,7 @@ use std::error::Error as _;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use super::outcome::{Failure, refused};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory as _, FromArgMatches as _};
 use ringpost::config::parts;
@@ -25,8 +26,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Reads a command line, and for `serve` its file. An error is one sentence.
-    pub fn read(words: impl IntoIterator<Item = OsString>) -> Result<(Cli, Self), String> {
+    /// Reads a command line, and for `serve` its file.
+    pub fn read(words: impl IntoIterator<Item = OsString>) -> Result<(Cli, Self), Failure> {
         let mut settings = Self::default();
         settings.words.extend(words);
         let mut matches = settings.matches()?;
@@ -40,21 +41,21 @@ impl Settings {
             settings.serve = serve.clone();
             if !serve.contains_id("id") {
                 let wanted = "it is required; give the node a name of its own, such as n1";
-                return Err(settings.refusal("id", "", wanted));
+                return Err(refused(settings.refusal("id", "", wanted)));
             }
         }
-        let command = Cli::from_arg_matches(&matches).map_err(|error| error.to_string())?;
+        let command = Cli::from_arg_matches(&matches).map_err(refused)?;
         Ok((command, settings))
     }
 
     /// Lets clap read the command line. Help, version and usage end the process.
-    fn matches(&self) -> Result<ArgMatches, String> {
+    fn matches(&self) -> Result<ArgMatches, Failure> {
         let error = match Cli::command().try_get_matches_from(&self.words) {
             Ok(matches) => return Ok(matches),
             Err(error) => error,
         };
         if let Some((flag, value, reason)) = refused_value(&error) {
-            return Err(self.refusal(&flag, &value, &reason));
+            return Err(refused(self.refusal(&flag, &value, &reason)));
         }
         // A closed terminal is no reason to fail differently.
         let _ = error.print();
@@ -67,8 +68,9 @@ impl Settings {
     }
 
     /// Adds the settings of the file that have neither a flag nor a variable.
-    fn add_file(&mut self) -> Result<(), String> {
-        let refuse = |reason: String| self.refusal("config", &self.file.to_string_lossy(), &reason);
+    fn add_file(&mut self) -> Result<(), Failure> {
+        let refuse =
+            |reason: String| refused(self.refusal("config", &self.file.to_string_lossy(), &reason));
         let toml = std::fs::read_to_string(&self.file)
             .map_err(|error| refuse(format!("it cannot be read ({error}); give a TOML file")))?;
         let table: toml::Table = toml::from_str(&toml).map_err(|error| {
@@ -83,14 +85,16 @@ impl Settings {
                 let meant = nearest(key, &known).map(|meant| format!("; did you mean {meant}?"));
                 let advice = "there is no such key, see `ringpost serve --help`";
                 let (file, meant) = (self.file.display(), meant.unwrap_or_default());
-                return Err(format!("{key} = {value} ({file}): {advice}{meant}"));
+                return Err(refused(format!(
+                    "{key} = {value} ({file}): {advice}{meant}"
+                )));
             }
             if self.source(key).is_none() {
                 self.from_file.push(key.clone());
                 let flag = key.replace('_', "-");
                 let Some(text) = text(value) else {
                     const WANTED: &str = "it must be a string, a number, a boolean, or for a list an array of strings";
-                    return Err(self.refusal(&flag, &value.to_string(), WANTED));
+                    return Err(refused(self.refusal(&flag, &value.to_string(), WANTED)));
                 };
                 self.words.push(format!("--{flag}={text}").into());
             }

@@ -3,6 +3,7 @@
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::time::Duration;
 
+use crate::cli::outcome::{Failure, refused};
 use clap::{Args, ValueEnum};
 use ringpost::client::{RootCertificates, Target};
 use ringpost::config::parse_duration;
@@ -177,22 +178,28 @@ impl BenchArgs {
         format!("{}-{}-{kind}{number}", self.user_prefix, self.seed)
     }
 
-    /// Checks combinations of flags. The error is one sentence.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks combinations of flags.
+    pub fn check(&self) -> Result<(), Failure> {
         if self.everyone && self.qos > 0 {
-            return Err("--everyone needs --qos 0: messages to everyone are not kept".to_owned());
+            return Err(refused(
+                "--everyone needs --qos 0: messages to everyone are not kept",
+            ));
         }
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         if !(1..=64).contains(&self.user_prefix.len()) || !self.user_prefix.bytes().all(is_plain) {
-            return Err("--user-prefix must be 1 to 64 of A-Z a-z 0-9 . _ -".to_owned());
+            return Err(refused(
+                "--user-prefix must be 1 to 64 of A-Z a-z 0-9 . _ -",
+            ));
         }
         if self.duration.is_zero() || self.connect_timeout.is_zero() {
-            return Err("--duration and --connect-timeout must be longer than 0".to_owned());
+            return Err(refused(
+                "--duration and --connect-timeout must be longer than 0",
+            ));
         }
         match self.node.iter().find(|node| !node.is_loopback()) {
-            Some(node) if !self.yes => Err(format!(
+            Some(node) if !self.yes => Err(refused(format!(
                 "{node} is not on this machine, and a load test can put it out of service; --yes allows it"
-            )),
+            ))),
             _ => Ok(()),
         }
     }
@@ -219,7 +226,7 @@ mod tests {
     fn nodes_on_other_machines_need_a_flag() {
         assert_eq!(parsed("--node 127.0.0.1:1,[::1]:2").check(), Ok(()));
         let error = parsed("--node 127.0.0.1:1,10.0.0.1:2").check();
-        assert!(error.unwrap_err().contains("10.0.0.1:2"));
+        assert!(error.unwrap_err().sentence.contains("10.0.0.1:2"));
         assert_eq!(parsed("--node 10.0.0.1:2 --yes").check(), Ok(()));
     }
 

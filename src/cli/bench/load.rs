@@ -1,11 +1,13 @@
 //! The modes `closed` and `open`: senders, receivers, and the comparison at the end.
 
+use std::fmt::Display;
 use std::future::pending;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::cli::outcome::Failure;
 use futures_util::future::{join_all, try_join_all};
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _, TryStreamExt as _};
 use ringpost::client::{Client, Event, PendingReceipt, Recipient, SendError, SendOptions};
@@ -128,7 +130,7 @@ pub async fn run(args: BenchArgs, progress: &mut Progress) -> Outcome {
 }
 
 /// Opens the sessions of all users, the receivers first, and waits until they are in their rooms.
-async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Client>, String> {
+async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Client>, Failure> {
     let receivers = (0..args.receivers.get()).map(|number| args.name("r", number));
     let senders = (0..args.senders.get()).map(|number| args.name("s", number));
     let open = |(number, user): (usize, String)| async move {
@@ -138,8 +140,10 @@ async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Clie
             && let Recipient::Room(room) = &recipients[number % recipients.len()]
         {
             let joined = timeout(args.connect_timeout, join(&client, room)).await;
-            let joined = joined.unwrap_or_else(|late| Err(late.to_string()));
-            joined.map_err(|error| format!("{user} cannot join {room}: {error}"))?;
+            let failed = |error: &dyn Display| format!("{user} cannot join {room}: {error}");
+            joined
+                .map_err(|late| failed(&late))?
+                .map_err(|error| failed(&error))?;
         }
         Ok(client)
     };
@@ -149,13 +153,13 @@ async fn open_all(args: &BenchArgs, recipients: &[Recipient]) -> Result<Vec<Clie
 }
 
 /// Joins a room, again and again if a node asks for that.
-async fn join(client: &Client, room: &str) -> Result<(), String> {
+async fn join(client: &Client, room: &str) -> Result<(), SendError> {
     loop {
         match client.join(room).await {
             Err(SendError::Failed(failure)) if failure.retry => {
                 sleep(Duration::from_millis(100)).await;
             }
-            joined => return joined.map(drop).map_err(|error| error.to_string()),
+            joined => return joined.map(drop),
         }
     }
 }

@@ -15,12 +15,12 @@ use args::Mode;
 use progress::Progress;
 
 use super::open_files::raise_open_files;
-use super::outcome::{Outcome, refused};
+use super::outcome::Outcome;
 use super::output::complain;
 
 /// Checks the flags, runs the load test, and prints its report.
 pub async fn run(args: BenchArgs) -> Outcome {
-    args.check().map_err(refused)?;
+    args.check()?;
     if let Some(sentence) = raise_open_files(args.connections_max()) {
         complain(&sentence);
     }

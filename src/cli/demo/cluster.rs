@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use ringpost::id::NodeId;
 use ringpost::websocket::handshake::origin::Origin;
-use ringpost::{Config, Node};
+use ringpost::{Config, Node, StartError};
 use serde::Serialize;
 use tokio::sync::watch;
 
@@ -40,14 +40,34 @@ pub struct Machine {
     state: watch::Sender<State>,
 }
 
+/// Why nodes cannot be started or stopped. The message is a sentence for the page or the terminal.
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterError {
+    #[error("there are not enough free ports")]
+    NoPorts,
+    /// The first node has started on no range of ports. Has the last failure.
+    #[error("the nodes cannot be started: {0}")]
+    NoCluster(Box<Self>),
+    #[error("there are {NODES_MAX} nodes already, and more are not shown here")]
+    Full,
+    #[error("{node} cannot start: {error}")]
+    Start {
+        node: String,
+        error: Box<StartError>,
+    },
+    /// The node is in a state in which it cannot do that.
+    #[error("{node} is {}", format!("{state:?}").to_lowercase())]
+    WrongState { node: String, state: State },
+}
+
 /// All nodes, including those that can still be added. Their ports are chosen at the start, so that the page's
 /// Content-Security-Policy can name exactly the addresses that the page connects to.
 pub struct Cluster(pub Vec<Machine>);
 
 impl Cluster {
     /// Starts the nodes. Tries other ports if another program has just taken one.
-    pub async fn start(nodes: u8, origins: &[Origin]) -> Result<Self, String> {
-        let mut why = "there are not enough free ports".to_owned();
+    pub async fn start(nodes: u8, origins: &[Origin]) -> Result<Self, ClusterError> {
+        let mut why = ClusterError::NoPorts;
         for base in bases().filter(|base| are_free(*base)) {
             let machines = (1..=NODES_MAX).map(|number| Machine::new(base, number, origins));
             let cluster = Self(machines.collect());
@@ -60,7 +80,7 @@ impl Cluster {
             }
             return Ok(cluster);
         }
-        Err(format!("the nodes cannot be started: {why}"))
+        Err(ClusterError::NoCluster(Box::new(why)))
     }
 
     /// The nodes in the cluster, running or not.
@@ -68,21 +88,23 @@ impl Cluster {
         (self.0.iter()).filter(|machine| machine.state() != State::Absent)
     }
 
-    /// Starts the first node that was not added yet. The error is a sentence for the page.
-    pub async fn add(&self) -> Result<(), String> {
+    /// Starts the first node that was not added yet.
+    pub async fn add(&self) -> Result<(), ClusterError> {
         let machine = self.0.iter().find(|it| it.state() == State::Absent);
-        let full = || format!("there are {NODES_MAX} nodes already, and more are not shown here");
-        self.start_node(machine.ok_or_else(full)?).await
+        self.start_node(machine.ok_or(ClusterError::Full)?).await
     }
 
     /// Starts a node. Its seeds are all nodes in the cluster, since any of them may be down.
-    pub async fn start_node(&self, machine: &Machine) -> Result<(), String> {
+    pub async fn start_node(&self, machine: &Machine) -> Result<(), ClusterError> {
         let mut config = machine.config.clone();
         let seeds = self.machines().chain([machine]);
         config.seeds = seeds.map(|it| it.config.peer_listen.to_string()).collect();
         // If the node runs already, its ports are taken.
         let node = Node::start(config).await;
-        let node = node.map_err(|why| format!("{} cannot start: {why}", machine.id()))?;
+        let node = node.map_err(|error| ClusterError::Start {
+            node: machine.id().to_owned(),
+            error: Box::new(error),
+        })?;
         machine.state.send_replace(State::Running);
         tokio::spawn(run(node, machine.state.clone()));
         Ok(())
@@ -121,19 +143,19 @@ impl Machine {
     }
 
     /// Starts to drain the node, and returns before that is done.
-    pub fn stop(&self) -> Result<(), String> {
+    pub fn stop(&self) -> Result<(), ClusterError> {
         self.turn(&[State::Running], State::Stopping)
     }
 
     /// Ends the node at once. When this returns, its sockets are closed.
-    pub async fn kill(&self) -> Result<(), String> {
+    pub async fn kill(&self) -> Result<(), ClusterError> {
         self.turn(&[State::Running, State::Stopping], State::Killed)?;
         let mut state = self.state.subscribe();
         drop(state.wait_for(|state| *state == State::Stopped).await);
         Ok(())
     }
 
-    fn turn(&self, from: &[State], to: State) -> Result<(), String> {
+    fn turn(&self, from: &[State], to: State) -> Result<(), ClusterError> {
         let has_turned = self.state.send_if_modified(|state| {
             let may = from.contains(state);
             if may {
@@ -141,7 +163,10 @@ impl Machine {
             }
             may
         });
-        let refusal = || format!("{} is {:?}", self.id(), self.state()).to_lowercase();
+        let refusal = || ClusterError::WrongState {
+            node: self.id().to_owned(),
+            state: self.state(),
+        };
         has_turned.then_some(()).ok_or_else(refusal)
     }
 }

@@ -13,13 +13,14 @@ use tokio::net::TcpListener;
 use tracing_subscriber::filter::LevelFilter;
 
 use crate::cli::args::DemoArgs;
+use crate::cli::outcome::Outcome;
 use crate::cli::output::{LogFormat, print_in_background, start_log};
 use crate::cli::signals::signals;
 use cluster::Cluster;
 use page::Page;
 
 /// Starts the nodes and serves the page, until a signal comes.
-pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
+pub async fn run(args: DemoArgs) -> Outcome {
     start_log(LevelFilter::WARN, LogFormat::Text)?;
     let mut signals = signals();
     let at = args.listen;
@@ -28,7 +29,7 @@ pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
         return Err(format!(
             "listen = {at}: the demonstration is for this machine only; it must be a loopback address, \
              127.0.0.1:8080, say"
-        ));
+        ).into());
     }
     let failed = |error| {
         format!(
@@ -38,7 +39,9 @@ pub async fn run(args: DemoArgs) -> Result<ExitCode, String> {
     let listener = TcpListener::bind(at).await.map_err(failed)?;
     let at = listener.local_addr().map_err(failed)?;
     let origins = page::origins(at);
-    let cluster = Cluster::start(args.nodes, &origins).await?;
+    let cluster = Cluster::start(args.nodes, &origins)
+        .await
+        .map_err(|error| error.to_string())?;
     let nodes = cluster.machines().map(|machine| {
         let (id, url) = (machine.id(), machine.url());
         let (peer, admin) = (machine.config.peer_listen, machine.config.admin_listen);

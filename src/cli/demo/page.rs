@@ -125,7 +125,7 @@ impl Page {
             }
             _ => return file_at(path).unwrap_or_else(|| text(404, "not found")),
         };
-        done.map_or_else(|why| text(409, &why), |()| text(200, "done"))
+        done.map_or_else(|why| text(409, &why.to_string()), |()| text(200, "done"))
     }
 
     /// All nodes, the cluster as a running node sees it, and the URLs of all nodes, including those that can still be added.

@@ -11,7 +11,7 @@ use super::*;
 const FILE: &str = "ringpost-settings-";
 
 /// Reads flags and a file like `ringpost serve`.
-fn checked(line: &str, toml: &str) -> Result<(Config, Settings), String> {
+fn checked(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let count = COUNT.fetch_add(1, Ordering::Relaxed);
     let name = format!("{FILE}{}-{count}.toml", std::process::id());
@@ -82,7 +82,9 @@ fn settings_of_inboxes_come_from_flags_and_the_file() {
 
 #[test]
 fn a_flag_can_turn_off_a_switch_of_the_file() {
-    let error = checked("--id n1 --insecure-users=false", "insecure_users = true").unwrap_err();
+    let error = checked("--id n1 --insecure-users=false", "insecure_users = true")
+        .unwrap_err()
+        .sentence;
     assert!(error.starts_with("--insecure-users = false:"), "{error}");
 }
 
@@ -177,7 +179,7 @@ fn an_error_is_one_line_with_the_key_the_value_and_a_hint() {
             "--webhook-events = connected,gone|inbox_full",
         ),
     ] {
-        let error = checked(line, toml).unwrap_err();
+        let error = checked(line, toml).unwrap_err().sentence;
         for word in words.split('|') {
             assert!(
                 error.contains(word),
@@ -302,7 +304,7 @@ proptest! {
         ]);
         let table: toml::Table = usable.into_iter().chain(table).collect();
         if let Err(sentence) = checked("", &table.to_string()) {
-            let named = |key: &String| sentence.starts_with(&format!("--{}", key.replace('_', "-")));
+            let named = |key: &String| sentence.sentence.starts_with(&format!("--{}", key.replace('_', "-")));
             prop_assert!(keys.iter().any(named), "{}", sentence);
         }
     }
