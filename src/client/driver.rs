@@ -10,6 +10,8 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, co
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{self, timeout_at};
 use tokio_util::io::InspectReader;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::address::Target;
 use super::error::Error;
@@ -19,7 +21,6 @@ use super::messages::{ServerMessage, parse};
 use super::options::{Options, Token};
 use super::websocket::{self, Reader, Received};
 use crate::error::CloseCode;
-use crate::runtime::tasks::Tasks;
 use crate::util::lock::locked_ignoring_poison;
 
 /// Close codes of RFC 6455, 7.4.1. The second one stands for a Close without a code, and is never sent.
@@ -41,8 +42,10 @@ pub(super) struct Shared {
     /// Sent only to the nodes that the program named.
     authorization: Option<HeaderValue>,
     message_bytes_max: usize,
-    /// Stopped when the program has dropped the client.
-    pub tasks: Tasks,
+    /// All tasks, to wait for them.
+    pub tasks: TaskTracker,
+    /// Ends all tasks. It is cancelled when the program has dropped the client.
+    pub stop: CancellationToken,
 }
 
 /// Reads Tokio's clock, which tests can pause.
@@ -61,11 +64,20 @@ impl Shared {
             permits: Arc::new(Semaphore::new(permits)),
             authorization: authorization.transpose()?,
             message_bytes_max: options.message_bytes_max,
-            tasks: Tasks::default(),
+            tasks: TaskTracker::new(),
+            stop: CancellationToken::new(),
             machine: Mutex::new(Machine::new(now(), nodes, options, rand::random())),
         });
-        shared.tasks.spawn(Arc::clone(&shared).keep_time());
+        shared.spawn(Arc::clone(&shared).keep_time());
         Ok(shared)
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        // Each poll of a token takes its lock, so each task gets a token of its own.
+        let stop = self.stop.child_token();
+        // Boxed, because the future around a large one would hold and copy it several times.
+        self.tasks
+            .spawn(stop.run_until_cancelled_owned(Box::pin(task)));
     }
 
     /// Changes the machine, and wakes all who may have waited for that.
@@ -74,7 +86,7 @@ impl Shared {
         let (news, deadline) = (machine.news(), machine.next_deadline());
         let changed = change(machine);
         if let Some(attempt) = machine.attempt.take() {
-            self.tasks.spawn(Arc::clone(self).connect(attempt));
+            self.spawn(Arc::clone(self).connect(attempt));
         }
         if machine.news() != news {
             self.news.notify_waiters();

@@ -50,7 +50,7 @@ impl Client {
         }
         let shared = Shared::start(nodes, options)?;
         let client = Self {
-            _alive: Arc::new(shared.tasks.stop.clone().drop_guard()),
+            _alive: Arc::new(shared.stop.clone().drop_guard()),
             shared,
         };
         let welcomed = client.shared.until(|machine| match &machine.end {
@@ -307,8 +307,8 @@ impl Client {
     /// meanwhile are left to the next connection; events that waited before can still be taken.
     pub async fn close(&self) {
         self.shared.with(|machine| machine.close(now()));
-        self.shared.tasks.all.close();
-        self.shared.tasks.all.wait().await;
+        self.shared.tasks.close();
+        self.shared.tasks.wait().await;
     }
 }
 

@@ -19,7 +19,7 @@ use super::error::Error;
 use super::messages::Redirect;
 use crate::net::tls::{Advice, Socket, dial};
 use crate::util::json::parse_value;
-use crate::websocket::handshake::{SUBPROTOCOL_JSON, upgrade_headers};
+use crate::websocket::upgrade::{SUBPROTOCOL_JSON, upgrade_headers};
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;

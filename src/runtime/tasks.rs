@@ -10,13 +10,13 @@ use tokio_util::task::TaskTracker;
 
 use super::supervisor::Supervisor;
 
-/// The tasks of a node or of a client.
+/// The tasks of a node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Tasks {
     /// All tasks, to wait for them.
     pub all: TaskTracker,
     pub stop: CancellationToken,
-    /// Learns of panics; `None` for a client.
+    /// Learns of panics; `None` if nobody has to.
     supervisor: Option<Arc<Supervisor>>,
 }
 

@@ -9,15 +9,14 @@ use hyper::header::{
     TRANSFER_ENCODING, UPGRADE,
 };
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, Method, Request, Response, Version};
+use hyper::{HeaderMap, Method, Response, Version};
 
 use super::frame::Deflate;
+use super::upgrade::upgrade_headers;
 use crate::util::hidden::Hidden;
 
+pub use super::upgrade::SUBPROTOCOL_JSON;
 pub use origin::AllowedOrigin;
-
-/// The subprotocol of JSON text messages, and the default.
-pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";
 
 const DEFLATE: &str = "permessage-deflate";
 
@@ -172,20 +171,6 @@ fn window_bits(value: &str) -> Option<u8> {
     let bits = value.parse().ok()?;
     let is_valid = (8..=Deflate::WINDOW_BITS_MAX).contains(&bits) && !value.starts_with(['0', '+']);
     is_valid.then_some(bits)
-}
-
-/// Returns the header fields with which fastwebsockets accepts a handshake that has this key (RFC 6455, 4.2.2).
-///
-/// The library's future for the upgraded socket is not used: it has a read buffer of 8 KiB, also while it is idle.
-pub(crate) fn upgrade_headers(key: &str) -> HeaderMap {
-    let request = Request::builder()
-        .header(SEC_WEBSOCKET_VERSION, "13")
-        .header(SEC_WEBSOCKET_KEY, key)
-        .body(())
-        .expect("a key is base64");
-    let upgraded = fastwebsockets::upgrade::upgrade(request);
-    let (response, _socket) = upgraded.expect("the request has a key and the version");
-    response.into_parts().0.headers
 }
 
 /// Returns whether a text is the base64 of 16 bytes. Some clients use random letters, so unused bits have any value.
