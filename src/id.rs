@@ -1,7 +1,7 @@
 //! Names: nodes, users, rooms, sessions and generations, each a type of its own.
 //!
 //! Names are cheap to clone and are compared byte by byte. Names of users and rooms need no allocation up to 23 bytes.
-//! Logs use [`Shown`], so that a name cannot forge log lines.
+//! Logs use `Shown`, so that a name cannot forge log lines.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -107,6 +107,7 @@ impl From<&UserId> for StreamKey {
 
 /// Untrusted text for a log: quoted, escaped and cut. It has at most ten bytes for each character, and two dozen more.
 #[derive(Debug, Clone, Copy)]
+#[doc(hidden)]
 pub struct Shown<'a> {
     text: &'a str,
     chars_max: usize,

@@ -32,6 +32,7 @@ mod address;
 mod driver;
 mod error;
 mod handle;
+#[doc(hidden)]
 pub mod http;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 mod machine;
@@ -40,9 +41,11 @@ mod options;
 mod requests;
 mod websocket;
 
-pub use crate::net::tls::{InvalidCertificates, RootCertificates, Socket};
+pub use crate::net::tls::{InvalidCertificates, RootCertificates};
 pub use crate::protocol::Qos;
-pub use address::{InvalidTarget, Target, encoded};
+#[doc(hidden)]
+pub use address::encoded;
+pub use address::{InvalidTarget, Target};
 pub use error::{Error, Failure, SendError};
 pub use handle::{Client, PendingReceipt};
 pub use messages::{

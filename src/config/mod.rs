@@ -21,8 +21,10 @@ mod check;
 mod values;
 mod warnings;
 
+pub use self::values::WebhookEvent;
 pub(crate) use self::values::{FileError, millis, read_file};
-pub use self::values::{ValueError, WebhookEvent, parse_duration, parts};
+#[doc(hidden)]
+pub use self::values::{ValueError, parse_duration, parts};
 
 const MOVES: &str = "Redirects and restarts";
 
