@@ -129,6 +129,7 @@ pub struct Registration {
     pub leaving_ms: u64,
 }
 
+/// Committed messages on their way from the owner to a registered reader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivery {
     pub key: StreamKey,
@@ -165,6 +166,7 @@ pub enum Question {
 }
 
 impl Question {
+    /// Returns the question for a client's page of history.
     pub fn page(key: StreamKey, page: Page) -> Self {
         let latest = if page.is_latest { page.limit.max(1) } else { 0 };
         let at = page.at;
@@ -183,6 +185,7 @@ pub enum Standing {
     Left,
 }
 
+/// What one node asks of another over a link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     Envelope(Envelope),
@@ -252,6 +255,7 @@ impl Request {
         }
     }
 
+    /// Estimates the bytes that the request takes in a queue and in a batch.
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
         const NAME: usize = 32;
@@ -271,6 +275,7 @@ impl Request {
     }
 }
 
+/// What a reply carries besides its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Answer {
     #[default]
@@ -300,6 +305,7 @@ pub enum Answer {
     Roster(RosterPage),
 }
 
+/// The reply to a request that has a number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     /// The request's number within its stream.

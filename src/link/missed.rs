@@ -37,6 +37,7 @@ impl Missed {
         }
     }
 
+    /// Notes that a member counts as down. It may have missed the requests of the last [`UNNOTICED`], too.
     pub fn lose(&mut self, now: Duration, member: PeerId) {
         let since = now.saturating_sub(UNNOTICED);
         // An earlier process of the same node does not come back.
@@ -44,6 +45,7 @@ impl Missed {
         self.lost.entry(member).or_insert(since);
     }
 
+    /// Returns the requests that a member has missed, the oldest first. None if it was not lost.
     pub fn by(&self, member: &PeerId) -> Vec<Request> {
         let since = self.lost.get(member);
         let requests = self.requests.iter();
@@ -51,6 +53,7 @@ impl Missed {
         missed.map(|(_, request)| request.clone()).collect()
     }
 
+    /// Forgets that a member was lost, because it has got its requests.
     pub fn caught_up(&mut self, member: &PeerId) {
         self.lost.remove(member);
     }

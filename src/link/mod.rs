@@ -91,6 +91,8 @@ pub struct Link<T> {
 }
 
 impl<T> Link<T> {
+    /// Creates a link without a connection. At most `window` messages are unanswered at a time, and each line holds
+    /// `queue_bytes_max` bytes.
     pub fn new(window: usize, queue_bytes_max: usize) -> Self {
         let line = || Line {
             waiting: VecDeque::new(),
@@ -109,6 +111,7 @@ impl<T> Link<T> {
         }
     }
 
+    /// Returns true between [`Self::connected`] and [`Self::disconnected`].
     pub fn is_connected(&self) -> bool {
         self.connected
     }
@@ -118,10 +121,12 @@ impl<T> Link<T> {
         self.connected && self.others.bytes < self.queue_bytes_max / 2
     }
 
+    /// Returns the number of requests that are not sent yet.
     pub fn waiting(&self) -> usize {
         self.messages.waiting.len() + self.others.waiting.len()
     }
 
+    /// Returns whether a message waits only because too many others are unanswered.
     pub fn waits_for_window(&self) -> bool {
         let is_full = self.connected && self.unanswered >= self.window;
         is_full && !self.messages.waiting.is_empty()

@@ -59,6 +59,7 @@ struct SendQueue<S> {
     refused_since: Option<Duration>,
 }
 
+/// A message without a final outcome.
 #[derive(Debug)]
 pub struct Item<S> {
     pub sender: S,
@@ -280,6 +281,7 @@ impl<S> SendQueues<S> {
         expired
     }
 
+    /// Returns the number of messages in all queues.
     pub fn len(&self) -> usize {
         self.by_key
             .values()

@@ -1,4 +1,4 @@
-//! SendQueues, and the outcomes of their messages.
+//! Send queues, and the outcomes of their messages.
 
 use std::time::Instant;
 

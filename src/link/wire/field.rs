@@ -15,6 +15,7 @@ pub(super) fn required<T: Wire>(field: Option<T::Proto>) -> Result<T, WireError>
     T::from_proto(field.ok_or(WireError::Missing(type_name::<T::Proto>()))?)
 }
 
+/// Reads a field that may be absent.
 pub(super) fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError> {
     field.map(T::from_proto).transpose()
 }
