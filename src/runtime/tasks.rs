@@ -11,13 +11,13 @@ use tokio_util::task::TaskTracker;
 use super::supervisor::Supervisor;
 
 /// The tasks of a node.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub(crate) struct Tasks {
     /// All tasks, to wait for them.
     pub all: TaskTracker,
     pub stop: CancellationToken,
-    /// Learns of panics; `None` if nobody has to.
-    supervisor: Option<Arc<Supervisor>>,
+    /// Learns of panics.
+    supervisor: Arc<Supervisor>,
 }
 
 impl Tasks {
@@ -26,7 +26,7 @@ impl Tasks {
         Self {
             all: TaskTracker::new(),
             stop: supervisor.halt.child_token(),
-            supervisor: Some(Arc::clone(supervisor)),
+            supervisor: Arc::clone(supervisor),
         }
     }
 
@@ -36,10 +36,10 @@ impl Tasks {
         let stop = self.stop.child_token();
         // Boxed, because the futures around a large one would keep and copy it several times.
         let task = stop.run_until_cancelled_owned(Box::pin(task));
-        let supervisor = self.supervisor.clone();
+        let supervisor = Arc::clone(&self.supervisor);
         self.all
-            .spawn(AssertUnwindSafe(task).catch_unwind().map(|ended| {
-                if let (Err(panic), Some(supervisor)) = (ended, supervisor) {
+            .spawn(AssertUnwindSafe(task).catch_unwind().map(move |ended| {
+                if let Err(panic) = ended {
                     supervisor.connection_panicked(&panic);
                 }
             }));
@@ -61,7 +61,7 @@ impl Tasks {
         name: &'static str,
         task: F,
     ) {
-        let supervisor = self.supervisor.clone();
+        let supervisor = Arc::clone(&self.supervisor);
         let task = Box::pin(task);
         let task = async move {
             tokio::select! {
@@ -73,7 +73,7 @@ impl Tasks {
         };
         self.all
             .spawn(AssertUnwindSafe(task).catch_unwind().map(move |ended| {
-                if let (Err(panic), Some(supervisor)) = (ended, supervisor) {
+                if let Err(panic) = ended {
                     supervisor.fail(name, &panic);
                 }
             }));
