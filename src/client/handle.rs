@@ -15,9 +15,8 @@ use super::error::{Error, Failure, SendError};
 use super::machine::{Caller, Kind, Machine, Outcome};
 use super::messages::{Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
-use super::options::{Options, SendOptions};
-use super::requests::Request;
-use crate::protocol::{Qos, is_request_id};
+use super::options::{Options, Qos, SendOptions};
+use super::requests::{ID_BYTES, Request};
 
 /// A client of a cluster: a connection for one user, which moves between nodes as needed.
 ///
@@ -94,7 +93,7 @@ impl Client {
         let body = serde_json::value::to_raw_value(body)
             .map_err(|error| SendError::Body(error.to_string()))?;
         let id = options.id.unwrap_or_else(random_id);
-        if !is_request_id(&id) {
+        if !ID_BYTES.contains(&id.len()) {
             return Err(SendError::InvalidId);
         }
         let kept = options.qos == Qos::AtLeastOnce && *to != Recipient::Everyone;

@@ -42,7 +42,6 @@ mod requests;
 mod websocket;
 
 pub use crate::net::tls::{InvalidCertificates, RootCertificates};
-pub use crate::protocol::Qos;
 #[doc(hidden)]
 pub use address::encoded;
 pub use address::{InvalidTarget, Target};
@@ -51,4 +50,4 @@ pub use handle::{Client, PendingReceipt};
 pub use messages::{
     Event, History, Joined, Message, Position, Receipt, Recipient, RoomPage, Stats,
 };
-pub use options::{Options, SendOptions, Token};
+pub use options::{Options, Qos, SendOptions, Token};

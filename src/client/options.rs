@@ -7,7 +7,6 @@ use hyper::header::HeaderValue;
 use super::error::Error;
 use super::messages::Position;
 use crate::net::tls::RootCertificates;
-use crate::protocol::Qos;
 use crate::util::hidden::Hidden;
 
 /// Identity, addresses and limits of a client. Begin with [`Options::for_user`] or the default, and change the fields.
@@ -115,6 +114,15 @@ impl<T: Into<String>> From<T> for Token {
     fn from(token: T) -> Self {
         Self(Hidden::new(token))
     }
+}
+
+/// The promise for a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Qos {
+    /// `"qos":0`: only the present sessions get the message.
+    AtMostOnce,
+    /// `"qos":1`: the message is stored until the recipient has it, and repeats of the sender are recognised.
+    AtLeastOnce,
 }
 
 /// Options of a message.

@@ -1,9 +1,14 @@
 //! The requests that a client writes to its node, as `docs/protocol.md` describes them.
 
+use std::ops::RangeInclusive;
+
 use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::messages::{Position, Recipient};
+
+/// The lengths of an id that nodes accept.
+pub(super) const ID_BYTES: RangeInclusive<usize> = 1..=64;
 
 /// A request. The node's reply, if there is one, has the same `id`.
 #[derive(Debug, Serialize)]
