@@ -1,4 +1,6 @@
-//! Compiles `proto/` with protox, which needs no installed `protoc`.
+//! Compiles `proto/` with protox, which needs no installed `protoc`. Only a node uses the generated code.
+
+#![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports))]
 
 use std::error::Error;
 use std::path::PathBuf;
@@ -17,6 +19,12 @@ const JSON_TYPE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde
 const JSON_FIELD: &str = r#"#[serde(skip_serializing_if = "super::json::is_default")]"#;
 const JSON_BYTES: &str = r#"#[serde(with = "super::json")]"#;
 
+#[cfg(not(feature = "server"))]
+fn main() {
+    println!("cargo:rerun-if-changed=build.rs");
+}
+
+#[cfg(feature = "server")]
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile([PEER, JOURNAL, "centrifuge.proto", API], ["proto"])?;

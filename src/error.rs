@@ -3,12 +3,13 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use clap::ValueEnum;
-
 use crate::id::{Generation, NodeId};
 
-/// Why a client's request failed. `error.code` has the name in `snake_case`. `ErrorCode::value_variants()` lists all.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, ValueEnum)]
+/// Why a client's request failed. `error.code` has the name in `snake_case`.
+///
+/// With the feature `server`, `ErrorCode::value_variants()` lists all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "server", derive(clap::ValueEnum))]
 pub enum ErrorCode {
     /// Invalid JSON, or a missing or wrong field.
     BadRequest,
@@ -141,8 +142,11 @@ pub enum Outcome {
 }
 
 /// The WebSocket close codes that a node sends. Of 4000 to 4999, clients reconnect (with jitter) after codes below
-/// 4500, and do not after the others. `CloseCode::value_variants()` lists all.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, ValueEnum)]
+/// 4500, and do not after the others.
+///
+/// With the feature `server`, `CloseCode::value_variants()` lists all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "server", derive(clap::ValueEnum))]
 #[repr(u16)]
 pub enum CloseCode {
     /// Normal end.

@@ -14,63 +14,98 @@
 //! # }
 //! ```
 //!
+//! # Features
+//!
+//! - `client`: the module `client`, with which a program connects to a cluster as a user.
+//! - `server`: `Node` and all else that runs a node in a program.
+//! - `cli`, the default: both of them, and the command `ringpost`.
+//!
 //! The modules that the documentation hides are public only for this package's command, tests and benches.
+
+// The client uses only a part of the few modules that it shares with the node.
+#![cfg_attr(not(feature = "server"), allow(dead_code))]
 
 // These modules own sockets, clocks, locks and tasks.
 
+#[cfg(feature = "server")]
 mod admin;
+#[cfg(feature = "server")]
 pub mod api;
+#[cfg(feature = "server")]
 mod backend;
+#[cfg(feature = "client")]
 pub mod client;
+#[cfg(feature = "server")]
 mod credentials;
+#[cfg(feature = "server")]
 mod frontend;
+#[cfg(feature = "server")]
 pub mod handler;
 mod net;
+#[cfg(feature = "server")]
 mod node;
+#[cfg(feature = "server")]
 mod peer;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod router;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 pub mod runtime;
+#[cfg(feature = "server")]
 mod service;
+#[cfg(feature = "server")]
 mod session;
+#[cfg(feature = "server")]
 mod storage;
 
 // These modules are pure: time and random seeds are arguments, and effects are return values. See clippy.toml.
 
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod auth;
+#[cfg(feature = "server")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod config;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod error;
+#[cfg(feature = "server")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 mod events;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod id;
+#[cfg(feature = "server")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 mod limits;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod link;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod membership;
+#[cfg(feature = "server")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 mod metrics;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod partition;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod protocol;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod ring;
+#[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod store;
+#[cfg(feature = "server")]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 mod subscriptions;
 #[doc(hidden)]
@@ -80,16 +115,20 @@ pub mod util;
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod websocket;
 
+#[cfg(feature = "server")]
 pub use async_trait::async_trait;
+#[cfg(feature = "server")]
 pub use config::Config;
 pub use error::RunError;
+#[cfg(feature = "server")]
 pub use handler::{
     Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal, Session,
     Verdict,
 };
+#[cfg(feature = "server")]
 pub use node::{Node, Ready, StartError};
 
 /// Compiles the Rust code in the document.
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "client", feature = "server"))]
 #[doc = include_str!("../docs/library.md")]
 struct LibraryDocument;

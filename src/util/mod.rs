@@ -4,7 +4,11 @@ pub(crate) mod backoff;
 pub mod hidden;
 pub mod json;
 pub(crate) mod lock;
+#[cfg(feature = "server")]
 pub(crate) mod map;
+#[cfg(feature = "server")]
 pub(crate) mod networks;
+#[cfg(feature = "server")]
 pub mod span;
+#[cfg(feature = "server")]
 pub(crate) mod trace;
