@@ -51,7 +51,7 @@ const WITHOUT_CIRCLES: &[&str] = &[
 ];
 
 /// Violations that are still to be removed. One that no longer occurs must leave this list.
-const EXCEPTIONS: &[&str] = &["router has a circle"];
+const EXCEPTIONS: &[&str] = &[];
 
 /// The path of a module below the crate's root.
 type Module = Vec<String>;

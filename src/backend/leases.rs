@@ -9,14 +9,14 @@ use tokio::time::MissedTickBehavior;
 
 use super::access::AccessBackend;
 use crate::auth::access::{Lease, Leased};
-use crate::router::{Router, Session, TICK};
+use crate::router::{Session, TICK};
 use crate::runtime::tasks::Tasks;
-use crate::session::QUESTIONS_OF_USER_MAX;
+use crate::session::{QUESTIONS_OF_USER_MAX, Rights};
 
 /// Checks the sessions that are due, until the node stops. It never waits for the backend: renewals have their own
 /// tasks. A lease has one question at a time, but the question about a lease that has ended still waits for its turn.
 pub(crate) async fn enforce(
-    router: Arc<Router>,
+    rights: Arc<Rights>,
     backend: Option<Arc<AccessBackend>>,
     tasks: Tasks,
 ) {
@@ -25,11 +25,11 @@ pub(crate) async fn enforce(
     loop {
         ticks.tick().await;
         let now = Instant::now();
-        while let Some(session) = router.next_due(now) {
-            let to_ask = router.check_rights(&session);
+        while let Some(session) = rights.next_due(now) {
+            let to_ask = rights.check_rights(&session);
             if let Some(backend) = backend.as_ref().filter(|_| !to_ask.is_empty()) {
-                let (router, backend) = (Arc::clone(&router), Arc::clone(backend));
-                tasks.spawn(async move { renew(&router, &backend, &session, to_ask).await });
+                let (rights, backend) = (Arc::clone(&rights), Arc::clone(backend));
+                tasks.spawn(async move { renew(&rights, &backend, &session, to_ask).await });
             }
             tokio::task::coop::consume_budget().await;
         }
@@ -38,24 +38,24 @@ pub(crate) async fn enforce(
 
 /// Asks about the leases of one session. Those that wait for clients' turns do not hold up the others.
 async fn renew(
-    router: &Router,
+    rights: &Rights,
     backend: &AccessBackend,
     session: &Arc<Session>,
     to_ask: Vec<(Leased, Lease)>,
 ) {
     let (confirmed, in_doubt) = to_ask.into_iter().partition(|(_, it)| it.is_confirmed);
-    let confirmed = renew_all(router, backend, session, confirmed);
-    join(confirmed, renew_all(router, backend, session, in_doubt)).await;
+    let confirmed = renew_all(rights, backend, session, confirmed);
+    join(confirmed, renew_all(rights, backend, session, in_doubt)).await;
 }
 
 async fn renew_all(
-    router: &Router,
+    rights: &Rights,
     backend: &AccessBackend,
     session: &Arc<Session>,
     leases: Vec<(Leased, Lease)>,
 ) {
     let renew = |(leased, lease)| async move {
-        renew_one(router, backend, session, &leased, &lease).await;
+        renew_one(rights, backend, session, &leased, &lease).await;
     };
     let leases = stream::iter(leases);
     leases
@@ -64,7 +64,7 @@ async fn renew_all(
 }
 
 async fn renew_one(
-    router: &Router,
+    rights: &Rights,
     backend: &AccessBackend,
     session: &Arc<Session>,
     leased: &Leased,
@@ -74,7 +74,7 @@ async fn renew_one(
     tokio::task::coop::consume_budget().await;
     let mut turn = None;
     // The question is built again after the wait: the claims may change meanwhile, and a copy of them takes memory.
-    while let Some(renewal) = router.begin_renewal(session, leased) {
+    while let Some(renewal) = rights.begin_renewal(session, leased) {
         let answer = match (backend.fresh(&renewal.question), turn) {
             (Some(cached), _) => cached,
             (None, Some(turn)) => backend.renew(&renewal.question, turn).await,
@@ -84,6 +84,6 @@ async fn renew_one(
                 continue;
             }
         };
-        return router.end_renewal(session, leased, &renewal, answer);
+        return rights.end_renewal(session, leased, &renewal, answer);
     }
 }

@@ -50,7 +50,7 @@ pub(super) fn spawn(
     deflate: Option<Deflate>,
 ) {
     let tasks = client.server.tasks.clone();
-    let session = client.server.router.open(config);
+    let session = client.server.sessions.rights.open_session(config);
     tasks.spawn(async move {
         let server = &*client.server;
         if let Some(delay) = welcome_delay(&server.sessions, &session) {

@@ -18,6 +18,7 @@ use crate::protocol::{
 };
 use crate::router::Router;
 use crate::service::BackendService;
+use crate::session::Rights;
 
 /// Sends messages and asks for users and rooms. Cheap to clone. After the end of its node, every call fails with
 /// `unreachable` or `unknown`.
@@ -25,6 +26,7 @@ use crate::service::BackendService;
 pub struct Handle {
     pub(crate) router: Arc<Router>,
     pub(crate) service: Arc<BackendService>,
+    pub(crate) rights: Arc<Rights>,
     pub(crate) stop: CancellationToken,
 }
 

@@ -22,10 +22,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-pub use self::addresses::Ready;
 use self::addresses::bind;
 use self::drain::Drain;
-pub use self::error::StartError;
 use self::threads::Threads;
 use crate::admin::Admin;
 use crate::auth::login::TicketKey;
@@ -49,10 +47,13 @@ use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
 use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, SessionContext};
+use crate::session::{CommandRelay, Rights, SessionContext};
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::{frontend, storage};
+
+pub use self::addresses::Ready;
+pub use self::error::StartError;
 
 /// After this time without an answer from a seed, a node forms a cluster of its own.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
@@ -198,6 +199,7 @@ impl Node {
             _end: tasks.stop.clone().drop_guard(),
             ready,
             handle: Handle {
+                rights: Arc::new(Rights::new(Arc::clone(&router))),
                 service: Arc::new(BackendService::new(Arc::clone(&router))),
                 router,
                 stop: tasks.stop.clone(),
@@ -244,7 +246,13 @@ impl Node {
                 fragments_max: limits.fragments_max,
             },
             tokens: trust.tokens,
-            sessions: SessionContext::new(Arc::clone(router), Arc::clone(&config), keys, backend),
+            sessions: SessionContext::new(
+                Arc::clone(router),
+                Arc::clone(&node.handle.rights),
+                Arc::clone(&config),
+                keys,
+                backend,
+            ),
             relay,
             allowed_origins: prepared.allowed_origins,
             compressor: Compressor::default(),
@@ -281,13 +289,14 @@ impl Node {
         if let Err(error) = credentials::check_certificates(&router.config.node) {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
         }
-        let (sessions, gauges) = (Arc::clone(router), Arc::clone(&self.gauges));
+        let (counters, gauges) = (Arc::clone(router.counters()), Arc::clone(&self.gauges));
+        let rights = Arc::clone(&self.handle.rights);
         let reloads = self.reloads.subscribe();
         tasks.spawn_essential("files", async move {
-            let on_new_rules = || sessions.rules_changed();
-            (files.follow(sessions.counters(), &gauges, reloads, on_new_rules)).await;
+            let on_new_rules = || rights.rules_changed();
+            (files.follow(&counters, &gauges, reloads, on_new_rules)).await;
         });
-        let enforcing = leases::enforce(Arc::clone(router), backend, tasks.clone());
+        let enforcing = leases::enforce(Arc::clone(&self.handle.rights), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
         if let Some(webhooks) = &self.webhooks {
             for queue in 0..QUEUES {

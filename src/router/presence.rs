@@ -85,7 +85,7 @@ impl Router {
     }
 
     /// Removes a session's subscription to a key, and that of this node if it was the last one.
-    pub(super) fn unwatch(&self, session: &Session, key: &StreamKey) {
+    pub(crate) fn unwatch(&self, session: &Session, key: &StreamKey) {
         self.with_shard(key, |shard, _, topology| {
             // The session may have subscribed again meanwhile.
             let last = !session.is_watching(key) && shard.watches.remove(key, session.id());

@@ -11,7 +11,6 @@ use super::state::Router;
 use super::state::join::{JoinAnswer, JoinRequest, Joining, Outcomes, Ticket};
 use super::state::shard::{LocalRoom, MEMBERS, Shard, other_subscriptions};
 use super::state::topology::Topology;
-use crate::auth::access::{Basis, Lease, Leased};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::Standing;
@@ -40,20 +39,16 @@ impl Router {
         joining.map_err(too_many).ok()
     }
 
-    /// Adds a session to a room, unless it would be in too many. The client is not told.
-    pub(crate) fn join_of_program(
+    /// Like [`Self::begin_join`], for the program and one room. The receiver gets the outcome; the client is not told.
+    pub(crate) fn begin_join_of_program(
         &self,
         session: &Arc<Session>,
         room: &RoomName,
-    ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
+    ) -> Result<(Joining, oneshot::Receiver<Result<(), ErrorCode>>), ErrorCode> {
         let rooms = vec![JoinRoom::new(room.clone(), None)];
         let (answer, joined) = oneshot::channel();
         let joining = self.enter_all(session, rooms, JoinAnswer::Program(answer));
-        let mut joining = joining.map_err(|refusal| refusal.code)?;
-        let lease = Lease::new(Basis::Program, None);
-        self.set_lease(session, &Leased::Room(room.clone()), lease);
-        self.join_next(&mut joining);
-        Ok(joined)
+        Ok((joining.map_err(|refusal| refusal.code)?, joined))
     }
 
     /// Adds all rooms that are not refused to the session, or none if the session or its user would be in too many.
@@ -181,7 +176,7 @@ impl Router {
     }
 
     /// Removes a session from a room that it has left, or because it has ended.
-    pub(super) fn remove_member(&self, session: &Session, room: &RoomName, standing: Standing) {
+    pub(crate) fn remove_member(&self, session: &Session, room: &RoomName, standing: Standing) {
         self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
             // The session may have joined again meanwhile.
             if !session.is_in(room) {

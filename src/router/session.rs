@@ -53,8 +53,8 @@ pub struct Session {
     recent: Mutex<VecDeque<(u64, u64)>>,
     /// The token has other claims, and the rooms and subscriptions are not yet checked against them.
     recheck: AtomicBool,
-    /// The next check of the token and the leases. Locked before the router's timers.
-    pub(super) rights_due_at: Mutex<Option<Instant>>,
+    /// The next check of the token and the leases. Locked before the timers of all sessions.
+    pub(crate) rights_due_at: Mutex<Option<Instant>>,
     /// `None` until first used, to save memory.
     rooms: Mutex<Option<Box<SessionRooms>>>,
     outbox: Outbox,
@@ -320,7 +320,7 @@ impl Session {
     }
 
     /// Returns the leases that are due, and when the first of the others is.
-    pub(super) fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
+    pub(crate) fn leases_due(&self, now: Instant) -> (Vec<Leased>, Option<Instant>) {
         let all = locked(&self.rooms);
         let leases = all.iter().flat_map(|rooms| &rooms.leases);
         let times = leases.filter_map(|(leased, lease)| Some((leased, lease.due_at()?)));
@@ -331,7 +331,7 @@ impl Session {
 
     /// Replaces a lease by the result of `change`, or removes the room or subscription if that is a refusal. Returns the
     /// result, or `None` if the session has no such room or subscription. `change` runs under the lock of the rooms.
-    pub(super) fn update_lease(
+    pub(crate) fn update_lease(
         &self,
         leased: &Leased,
         change: impl FnOnce(Lease) -> Result<Lease, Refusal>,

@@ -30,7 +30,6 @@ impl Router {
                 self.guest_came(&session);
             }
         });
-        self.check_token(&session);
         session
     }
 
@@ -62,7 +61,6 @@ impl Router {
             return;
         }
         self.counters.sessions_closed.add();
-        self.cancel_check(session);
         self.leave_all(session);
         let inbox = &session.inbox;
         self.with_shard(inbox, |shard, _, _| {
@@ -72,17 +70,14 @@ impl Router {
         self.emit_disconnected(session);
     }
 
-    /// Returns the open sessions of this node.
-    pub(crate) fn sessions(&self) -> Vec<Arc<Session>> {
-        let mut all = Vec::new();
-        for shard in &self.shards {
-            all.extend(locked(shard).directory.sessions().cloned());
-        }
-        all
-    }
-
     /// Charges work to the session's user. Returns the time until the user is within the limit again.
     pub(crate) fn charge_user(&self, session: &Session, cost: u32) -> Duration {
         self.user_work.charge(session, cost)
+    }
+
+    /// Returns the open sessions of this node. A shard is locked only while its sessions are taken.
+    pub(crate) fn sessions_by_shard(&self) -> impl Iterator<Item = Vec<Arc<Session>>> {
+        let shards = self.shards.iter();
+        shards.map(|shard| locked(shard).directory.sessions().cloned().collect())
     }
 }

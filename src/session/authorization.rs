@@ -125,7 +125,7 @@ impl ClientSession<'_> {
     /// Checks the session's rooms and subscriptions again, and withdraws those that are no longer allowed.
     pub(super) async fn recheck(&mut self, change: Change) {
         for leased in self.session.leased() {
-            let cost = self.router().review(self.session, &leased, change);
+            let cost = self.context.rights.review(self.session, &leased, change);
             self.usage.work.add(cost.max(work::FRAME));
             self.give_way().await;
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::rights::Rights;
 use crate::auth::access::{Lease, Question};
 use crate::auth::login::Keyring;
 use crate::config::Config;
@@ -37,6 +38,7 @@ pub(crate) trait KeySource: Send + Sync {
 /// What all sessions of a node share.
 pub(crate) struct SessionContext {
     pub(super) router: Arc<Router>,
+    pub rights: Arc<Rights>,
     pub(super) config: Arc<Config>,
     /// `None` if the node accepts any user name without a token.
     pub(super) keys: Option<Arc<dyn KeySource>>,
@@ -52,6 +54,7 @@ impl SessionContext {
     /// Creates the context, with the rates of `config`.
     pub fn new(
         router: Arc<Router>,
+        rights: Arc<Rights>,
         config: Arc<Config>,
         keys: Option<Arc<dyn KeySource>>,
         backend: Option<Arc<dyn Backend>>,
@@ -62,6 +65,7 @@ impl SessionContext {
             work_rate: work::rate(limits.message_rate, config.room.per_session_max),
             started: Instant::now(),
             router,
+            rights,
             config,
             keys,
             backend,

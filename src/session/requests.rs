@@ -201,7 +201,7 @@ impl ClientSession<'_> {
             return;
         };
         for (room, lease) in leases {
-            router.set_lease(session, &room, lease);
+            self.context.rights.set_lease(session, &room, lease);
         }
         self.recheck_if_changed(&rules).await;
         while router.join_next(&mut joining) {
@@ -253,7 +253,9 @@ impl ClientSession<'_> {
         let watched = subscribe.map_or(Ok(()), |wanted| router.watch(session, &keys, wanted));
         for (key, lease) in keys.into_iter().zip(leases) {
             if let Some(lease) = lease {
-                router.set_lease(session, &Leased::Presence(key), lease);
+                self.context
+                    .rights
+                    .set_lease(session, &Leased::Presence(key), lease);
             }
         }
         watched.map_err(|refusal| session.fail(id, refusal)).is_ok()

@@ -10,13 +10,14 @@ use tokio::time::Instant;
 
 use super::context::SessionContext;
 use super::hooks::Hooks;
+use super::rights::TOKEN_CHECK_MAX;
 use crate::config::millis;
 use crate::error::CloseCode;
 use crate::id::Shown;
 use crate::limits::rate::Used;
 use crate::limits::work::Work;
 use crate::protocol::Event;
-use crate::router::{Batches, Router, Session, TOKEN_CHECK_MAX};
+use crate::router::{Batches, Router, Session};
 use crate::store::Position;
 
 /// The part of a session that only its own task uses. Dropping it closes the session at the router.
@@ -93,7 +94,7 @@ impl<'a> ClientSession<'a> {
             router.counters().slow_readers.add();
         }
         outbox.answer_close(None);
-        router.close(self.session);
+        self.context.rights.close_session(self.session);
         if let Some(hooks) = self.hooks.take() {
             if let Some(code) = code {
                 self.call(hooks.on_close_code(code)).await;
@@ -155,6 +156,6 @@ impl<'a> ClientSession<'a> {
 
 impl Drop for ClientSession<'_> {
     fn drop(&mut self) {
-        self.router().close(self.session);
+        self.context.rights.close_session(self.session);
     }
 }

@@ -25,7 +25,7 @@ impl ClientSession<'_> {
             return session.send_reply(*refused);
         }
         self.warn_at = Some(tokio::time::Instant::now());
-        router.check_token(session);
+        self.context.rights.check_token(session);
         session.send_reply(Reply::Renewed {
             id: id.into(),
             expires_at: session.expires_at(),
@@ -55,7 +55,9 @@ impl ClientSession<'_> {
     /// Replaces the token on which the session is in a room.
     pub(super) fn renew_room_token(&self, id: &str, room: RoomName, token: &Hidden) {
         if let Some(RoomToken { lease, expires_at }) = self.accept_room_token(id, &room, token) {
-            (self.router()).set_lease(self.session, &Leased::Room(room), lease);
+            self.context
+                .rights
+                .set_lease(self.session, &Leased::Room(room), lease);
             let id = id.into();
             self.session.send_reply(Reply::Renewed { id, expires_at });
         }
@@ -83,7 +85,7 @@ impl ClientSession<'_> {
         let expires_at = verified.map_err(refuse).ok()?;
         let room = room.clone();
         session.send_event(Event::RoomTokenAccepted { room, expires_at });
-        let ends_at = expires_at.and_then(|at| router.instant_of(at));
+        let ends_at = expires_at.and_then(|at| self.context.rights.instant_of(at));
         let lease = Lease::new(Basis::SubscriptionToken, ends_at);
         Some(RoomToken { lease, expires_at })
     }

@@ -9,7 +9,7 @@ use self::schedule::{Peer, Schedule, has_successor};
 use crate::error::CloseCode;
 use crate::id::NodeId;
 use crate::ring::view::{Member, MemberState};
-use crate::router::Router;
+use crate::router::{Router, Session};
 use crate::runtime::tasks::wait_until;
 use crate::util::lock::locked;
 
@@ -45,7 +45,7 @@ impl Drain {
         let start = Instant::now();
         let left = deadline.saturating_duration_since(start);
         // Weak references allow sessions that end meanwhile to be freed.
-        let sessions: Vec<_> = self.router.sessions().iter().map(Arc::downgrade).collect();
+        let sessions: Vec<_> = self.sessions().map(|it| Arc::downgrade(&it)).collect();
         let schedule = Schedule::new(sessions.len(), self.router.config.node.rebalance_rate, left);
         let has_no_sessions = || self.router.counts().0 == 0;
         if !sessions.is_empty() && self.has_successor() {
@@ -68,7 +68,7 @@ impl Drain {
         let reason = || "clients have not moved yet";
         self.wait(start + schedule.close_after, reason, is_over)
             .await;
-        for session in self.router.sessions() {
+        for session in self.sessions() {
             let code = if session.can_be_redirected() {
                 CloseCode::Redirect
             } else {
@@ -81,6 +81,10 @@ impl Drain {
         let is_replicated = || self.may_stop() || self.router.under_replicated() == 0;
         self.wait(deadline, || self.why_needed(), is_replicated)
             .await;
+    }
+
+    fn sessions(&self) -> impl Iterator<Item = Arc<Session>> {
+        self.router.sessions_by_shard().flatten()
     }
 
     /// Like [`wait_until`], and logs the reason if the wait is long.

@@ -40,7 +40,6 @@ use self::takeover::Takeover;
 use self::topology::Topology;
 use self::user_work::UserWork;
 use super::config::RouterConfig;
-use super::rights::RightsTimers;
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::Request;
 use crate::link::missed::Missed;
@@ -79,7 +78,6 @@ pub struct Router {
     /// Number of changes of the members or the ring that not all shards have applied yet.
     pub(super) updates: AtomicUsize,
     pub(super) next_session: AtomicU64,
-    pub(super) rights_timers: Mutex<RightsTimers>,
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
     pub(super) draining: AtomicBool,
@@ -143,7 +141,6 @@ impl Router {
             ticks: AtomicU32::new(0),
             updates: AtomicUsize::new(0),
             next_session: AtomicU64::new(first_session),
-            rights_timers: Mutex::default(),
             counters: Arc::default(),
             timings: Timings::default(),
             draining: AtomicBool::new(false),

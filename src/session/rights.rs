@@ -3,24 +3,22 @@
 //! Nothing here needs the task of the session, which may wait for its client, the backend or a handler for any time.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use super::session::Session;
-use super::state::Router;
+use tokio::sync::oneshot;
+
 use crate::auth::access::{Basis, Change, Lease, Leased, Question, Subject, Verdict};
 use crate::error::{CloseCode, ErrorCode, Refusal};
-use crate::id::SessionId;
+use crate::id::{RoomName, SessionId};
 use crate::limits::work;
 use crate::link::Standing;
 use crate::protocol::Event;
+use crate::router::{Router, Session, SessionConfig};
 use crate::util::lock::locked;
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.
-pub(crate) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
-
-/// The sessions whose rights end or need a renewal, by the time of their next check. A session has at most one entry.
-pub(super) type RightsTimers = BTreeMap<(Instant, SessionId), Weak<Session>>;
+pub(super) const TOKEN_CHECK_MAX: Duration = Duration::from_secs(3600);
 
 /// A question about a lease, ready for the backend.
 #[derive(Debug)]
@@ -30,23 +28,64 @@ pub(crate) struct Renewal {
     ask_at: Option<Instant>,
 }
 
-impl Router {
+/// Ends the rights of this node's sessions on time. A task calls [`Self::next_due`] for that.
+#[derive(Debug)]
+pub(crate) struct Rights {
+    router: Arc<Router>,
+    /// The sessions whose rights end or need a renewal, by the time of their next check. A session has at most one entry.
+    timers: Mutex<BTreeMap<(Instant, SessionId), Weak<Session>>>,
+}
+
+impl Rights {
+    /// Creates the timers for the sessions of this router.
+    pub fn new(router: Arc<Router>) -> Self {
+        let timers = Mutex::default();
+        Self { router, timers }
+    }
+
+    /// Opens a session in the router, and watches its token from then on.
+    pub fn open_session(&self, config: SessionConfig) -> Arc<Session> {
+        let session = self.router.open(config);
+        self.check_token(&session);
+        session
+    }
+
+    /// Closes a session in the router, and ends its checks. Repeated calls have no effect.
+    pub fn close_session(&self, session: &Session) {
+        self.router.close(session);
+        self.cancel_check(session);
+    }
+
+    /// Adds a session to a room on the program's authority, which no rule or token ends. The client is not told. Fails if
+    /// the session would be in too many rooms.
+    pub fn join_of_program(
+        &self,
+        session: &Arc<Session>,
+        room: &RoomName,
+    ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
+        let (mut joining, joined) = self.router.begin_join_of_program(session, room)?;
+        let lease = Lease::new(Basis::Program, None);
+        self.set_lease(session, &Leased::Room(room.clone()), lease);
+        self.router.join_next(&mut joining);
+        Ok(joined)
+    }
+
     /// Returns the moment of a time in milliseconds since the Unix epoch; `None` if it is too far away.
-    pub(crate) fn instant_of(&self, unix_ms: u64) -> Option<Instant> {
-        let left = Duration::from_millis(unix_ms.saturating_sub(self.unix_ms()));
-        self.clock.now().checked_add(left)
+    pub fn instant_of(&self, unix_ms: u64) -> Option<Instant> {
+        let left = Duration::from_millis(unix_ms.saturating_sub(self.router.unix_ms()));
+        self.router.now().checked_add(left)
     }
 
     /// Closes a session whose token has expired, or plans the next check. Needed after each new token.
-    pub(crate) fn check_token(&self, session: &Arc<Session>) {
+    pub fn check_token(&self, session: &Arc<Session>) {
         let Some(expires_at) = session.expires_at() else {
             return;
         };
-        let left = Duration::from_millis(expires_at.saturating_sub(self.unix_ms()));
+        let left = Duration::from_millis(expires_at.saturating_sub(self.router.unix_ms()));
         if !left.is_zero() {
-            self.check_at(session, self.clock.now() + left.min(TOKEN_CHECK_MAX));
+            self.check_at(session, self.router.now() + left.min(TOKEN_CHECK_MAX));
         } else if !session.outbox().is_closing() {
-            self.counters.tokens_expired.add();
+            self.router.counters().tokens_expired.add();
             let (code, close) = (ErrorCode::NotAllowed, CloseCode::Unauthorized);
             session.refuse(code, "the token has expired", close);
         }
@@ -58,7 +97,7 @@ impl Router {
         if session.is_gone() || planned.is_some_and(|planned| planned <= at) {
             return;
         }
-        let mut timers = locked(&self.rights_timers);
+        let mut timers = locked(&self.timers);
         if let Some(later) = planned.replace(at) {
             timers.remove(&(later, session.id()));
         }
@@ -66,17 +105,17 @@ impl Router {
     }
 
     /// Removes the planned check of a session.
-    pub(super) fn cancel_check(&self, session: &Session) {
+    fn cancel_check(&self, session: &Session) {
         let mut planned = locked(&session.rights_due_at);
         if let Some(at) = planned.take() {
-            locked(&self.rights_timers).remove(&(at, session.id()));
+            locked(&self.timers).remove(&(at, session.id()));
         }
     }
 
     /// Takes a session whose check was planned for `now` or earlier. The caller passes it to [`Self::check_rights`].
-    pub(crate) fn next_due(&self, now: Instant) -> Option<Arc<Session>> {
+    pub fn next_due(&self, now: Instant) -> Option<Arc<Session>> {
         loop {
-            let mut timers = locked(&self.rights_timers);
+            let mut timers = locked(&self.timers);
             let session = timers
                 .first_entry()
                 .filter(|it| it.key().0 <= now)?
@@ -91,9 +130,9 @@ impl Router {
 
     /// Ends the rights of a session whose time is over, and plans its next check. Returns the leases to ask the backend
     /// about, the most urgent first. The caller passes each to [`Self::begin_renewal`].
-    pub(crate) fn check_rights(&self, session: &Arc<Session>) -> Vec<(Leased, Lease)> {
+    pub fn check_rights(&self, session: &Arc<Session>) -> Vec<(Leased, Lease)> {
         self.check_token(session);
-        let now = self.clock.now();
+        let now = self.router.now();
         let (due, next) = session.leases_due(now);
         if let Some(next) = next {
             self.check_at(session, next);
@@ -121,12 +160,12 @@ impl Router {
             let message = "the token of the subscription has expired";
             return Refusal::new(ErrorCode::NotAllowed, message);
         }
-        self.counters.access_expired.add();
+        self.router.counters().access_expired.add();
         leased.action().unanswered()
     }
 
     /// Returns the question about a lease, or `None` if it is not needed any more.
-    pub(crate) fn begin_renewal(&self, session: &Arc<Session>, leased: &Leased) -> Option<Renewal> {
+    pub fn begin_renewal(&self, session: &Arc<Session>, leased: &Leased) -> Option<Renewal> {
         let mut ask_at = None;
         self.update_lease(session, leased, |mut lease| {
             ask_at = lease.ask_at.filter(|_| lease.is_asking);
@@ -143,14 +182,14 @@ impl Router {
     }
 
     /// Applies the backend's answer to a lease: a new lease, a refusal, or `unreachable` if there is no answer.
-    pub(crate) fn end_renewal(
+    pub fn end_renewal(
         &self,
         session: &Arc<Session>,
         leased: &Leased,
         renewal: &Renewal,
         answer: Result<Lease, Refusal>,
     ) {
-        let now = self.clock.now();
+        let now = self.router.now();
         self.update_lease(session, leased, |mut lease| match answer {
             _ if lease.ask_at != renewal.ask_at => {
                 lease.is_asking = false;
@@ -162,22 +201,22 @@ impl Router {
     }
 
     /// Replaces the lease of something that the session has just got or asked for again.
-    pub(crate) fn set_lease(&self, session: &Arc<Session>, leased: &Leased, new: Lease) {
-        let now = self.clock.now();
+    pub fn set_lease(&self, session: &Arc<Session>, leased: &Leased, new: Lease) {
+        let now = self.router.now();
         self.update_lease(session, leased, |old| Ok(new.replacing(old, now)));
     }
 
     /// Checks a lease against the present token and rules. Returns the cost of the check; see [`work`].
-    pub(crate) fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) -> u32 {
+    pub fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) -> u32 {
         let mut cost = 0;
         self.update_lease(session, leased, |lease| {
-            let (access, claims) = (self.config.access.load(), session.claims());
+            let (access, claims) = (self.router.config.access.load(), session.claims());
             let subject = Subject::new(session.user(), claims.as_deref());
             cost = work::of_check(access.patterns(&subject));
             let decision = access.decide_on(lease.basis, &subject, leased.action());
             match decision.verdict {
                 Verdict::Allowed => Ok(lease.allowed()),
-                Verdict::AskBackend => Ok(lease.in_doubt(change, self.clock.now())),
+                Verdict::AskBackend => Ok(lease.in_doubt(change, self.router.now())),
                 Verdict::Refused => {
                     cost = cost.saturating_add(work::ROOM);
                     Err(Refusal::new(ErrorCode::NotAllowed, decision.to_string()))
@@ -188,9 +227,8 @@ impl Router {
     }
 
     /// Checks the leases of all sessions against new access rules.
-    pub(crate) async fn rules_changed(&self) {
-        for shard in &self.shards {
-            let sessions: Vec<_> = locked(shard).directory.sessions().cloned().collect();
+    pub async fn rules_changed(&self) {
+        for sessions in self.router.sessions_by_shard() {
             for session in sessions {
                 for leased in session.leased() {
                     self.review(&session, &leased, Change::Rules);
@@ -224,7 +262,7 @@ impl Router {
     fn withdraw(&self, session: &Session, leased: &Leased, refusal: Refusal) {
         match leased {
             Leased::Room(room) => {
-                self.remove_member(session, room, Standing::Left);
+                self.router.remove_member(session, room, Standing::Left);
                 let (room, user) = (room.clone(), session.user().clone());
                 session.send_event(Event::Member {
                     room: room.clone(),
@@ -234,7 +272,7 @@ impl Router {
                 session.send_event(Event::RoomError { room, refusal });
             }
             Leased::Presence(key) => {
-                self.unwatch(session, key);
+                self.router.unwatch(session, key);
                 let key = key.clone();
                 session.send_event(Event::PresenceError { key, refusal });
             }
