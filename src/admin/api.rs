@@ -155,7 +155,7 @@ impl Admin {
                 seed: seed.to_owned(),
             })
             .collect();
-        let (sessions, guests) = router.counts();
+        let (sessions, guests) = (router.session_count(), router.guest_count());
         to_vec(&Cluster {
             node: topology.view.me.as_str(),
             digest: topology.view.ring.digest.to_string(),

@@ -23,8 +23,8 @@ pub(super) fn render(router: &Router, readiness: &Readiness, gauges: &Gauges) ->
 }
 
 fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
-    let (sessions, guests) = router.counts();
-    let (streams_held, streams_owned, inbox_bytes) = router.stream_counts();
+    let (sessions, guests) = (router.session_count(), router.guest_count());
+    let streams = router.stream_counts();
     let topology = router.topology();
     let members = |which: fn(&&Member) -> bool| topology.view.members.iter().filter(which).count();
     let depths = topology.links().map(|link| link.depth());
@@ -34,13 +34,13 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         log_lines_dropped: dropped_lines(),
         sessions,
         guests,
-        streams_held,
-        streams_owned,
-        inbox_bytes,
+        streams_held: streams.held,
+        streams_owned: streams.owned,
+        inbox_bytes: router.memory().total(),
         promised_bytes: router.memory().promised,
         eviction_waits: router.eviction_waits(),
         streams_under_replicated: router.under_replicated(),
-        messages_pending: router.unresolved(),
+        messages_pending: router.pending_sends(),
         ready: readiness.why_not_ready().is_none(),
         members_alive: members(|it| it.state == MemberState::Alive),
         members_suspect: members(|it| it.state == MemberState::Suspect),

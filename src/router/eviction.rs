@@ -7,20 +7,10 @@ use crate::config::millis;
 use crate::id::StreamKey;
 use crate::link::Request;
 use crate::partition::Context;
-use crate::store::{Eviction, Plan, Usage};
+use crate::store::{Eviction, Plan};
 use crate::util::lock::locked;
 
 impl Router {
-    /// Returns the memory that the copies on this node take.
-    pub fn memory(&self) -> Usage {
-        self.budget.usage()
-    }
-
-    /// Returns how often a message had to wait until history was evicted.
-    pub(crate) fn eviction_waits(&self) -> u64 {
-        self.budget.waits()
-    }
-
     /// Asks for the eviction of the oldest history, if the node or a user is short of memory.
     pub(super) fn evict_history(&self) {
         let now = millis(self.clock.since_start());

@@ -32,6 +32,7 @@ mod sessions;
 mod settle;
 mod shard_lock;
 mod state;
+mod stats;
 mod tick;
 mod transient;
 mod view;
@@ -49,6 +50,7 @@ pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::PendingReceipt;
 pub use self::state::topology::Topology;
+pub use self::stats::StreamCounts;
 pub use self::tick::TICK;
 
 #[cfg(test)]

@@ -67,7 +67,7 @@ impl Router {
             self.with_each_shard(|shard, ctx, topology| {
                 if let Some(member) = topology.view.member(peer) {
                     // The measured operation may never be acknowledged.
-                    shard.copying = None;
+                    shard.timed_append = None;
                     shard.streams.connected(ctx, member.into());
                 }
             });
@@ -108,13 +108,15 @@ impl Router {
 
     /// Records the replication time when a replica acknowledges the measured operation.
     fn time_copy(&self, shard: &mut Shard, by: (Process, PartitionId), new: &[ReplicaMessage]) {
-        let Some((node, partition, sent, at)) = shard.copying else {
+        let Some(timed) = shard.timed_append else {
             return;
         };
-        let has_acked = |message: &ReplicaMessage| matches!(message, ReplicaMessage::Acked { offset, .. } if *offset >= sent);
-        if (node, partition) == by && new.iter().any(has_acked) {
-            self.timings.replication.record(self.clock.since(at));
-            shard.copying = None;
+        let has_acked = |message: &ReplicaMessage| matches!(message, ReplicaMessage::Acked { offset, .. } if *offset >= timed.offset);
+        if (timed.replica, timed.partition) == by && new.iter().any(has_acked) {
+            self.timings
+                .replication
+                .record(self.clock.since(timed.sent));
+            shard.timed_append = None;
         }
     }
 

@@ -85,18 +85,11 @@ impl Router {
         }
     }
 
-    /// Returns the number of copies on this node, how many of them it owns, and the bytes of all copies.
-    pub fn stream_counts(&self) -> (usize, usize, usize) {
-        let held = self.sum(|shard| shard.streams.counts().0);
-        let owned = self.sum(|shard| shard.streams.counts().1);
-        (held, owned, self.memory().total())
-    }
-
     /// Returns whether a partition would be without its owner, or messages would be lost, if this node stopped now.
     pub fn is_needed(&self) -> bool {
         if self.topology.load().view.ring.is_empty() {
             // A node that is down may come back in time to take the messages.
-            return self.topology.load().others_stay() && self.stream_counts().0 > 0;
+            return self.topology.load().others_stay() && self.stream_counts().held > 0;
         }
         let mut shards = self.shards.iter();
         shards.any(|shard| locked(shard).streams.has_any())

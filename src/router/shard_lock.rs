@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use super::state::Router;
-use super::state::shard::{Locked, Shard};
+use super::state::shard::{Locked, Shard, TimedAppend};
 use super::state::topology::Topology;
 use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::link::Contents;
-use crate::link::{Answer, Envelope, Request};
+use crate::link::{Answer, Contents, Envelope, Request};
 use crate::partition::{Context, Effect, ReplicaMessage};
 use crate::util::lock::locked;
 use crate::util::span;
@@ -81,7 +80,12 @@ impl Router {
                     if let Some(link) = link.filter(|link| link.is_connected()) {
                         let now = self.clock.now();
                         if let ReplicaMessage::Append { offset, .. } = message {
-                            shard.copying.get_or_insert((to, partition, offset, now));
+                            shard.timed_append.get_or_insert(TimedAppend {
+                                replica: to,
+                                partition,
+                                offset,
+                                sent: now,
+                            });
                         }
                         let request = Request::Replica(partition, Box::new(message));
                         let _ = link.push(request, None, now + REPLICA_TIMEOUT);

@@ -308,7 +308,7 @@ pub(crate) fn open(
     };
     let router = router.with_journal(handle, copies, has_loss || is_damaged);
     // Entries of copies that have ended do not count.
-    disk.live_bytes = disk.bytes.min(router.stream_counts().2 as u64);
+    disk.live_bytes = disk.bytes.min(router.memory().total() as u64);
     let router = Arc::new(router);
     let journal_writer = JournalWriter {
         router: Arc::clone(&router),

@@ -159,7 +159,7 @@ async fn all_copies_are_on_disk_after_a_second_attempt_to_write_them_again() {
     journal_writer.step(&mut round, false).await.unwrap();
     drop(journal_writer);
     let (second, _journal_writer) = open(node(&config), &config).unwrap();
-    assert_eq!(second.stream_counts().0, 1);
+    assert_eq!(second.stream_counts().held, 1);
     std::fs::remove_dir_all(directory).unwrap();
 }
 

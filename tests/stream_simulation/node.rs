@@ -381,7 +381,7 @@ impl World {
             return;
         };
         let late = process.drain_until.is_some_and(|until| until <= now);
-        let (sessions, holds) = (process.router.counts().0, process.router.is_needed());
+        let (sessions, holds) = (process.router.session_count(), process.router.is_needed());
         let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);
         if sessions > 0 {
             self.send_a_client_away(pid);

@@ -31,7 +31,7 @@ impl World {
                 ("under-replicated streams", router.under_replicated()),
                 (
                     "unresolved messages",
-                    self.overdue(router.unresolved()) as u64,
+                    self.overdue(router.pending_sends()) as u64,
                 ),
             ];
             for (what, count) in counts {
@@ -63,7 +63,7 @@ impl World {
         let mut known = 0;
         for pid in self.pids() {
             let process = self.process(pid)?;
-            known += process.router.counts().1;
+            known += process.router.guest_count();
             let topology = process.router.topology();
             let away = process.connections.iter().filter(|id| {
                 let client = &self.clients[self.connections[**id].client];

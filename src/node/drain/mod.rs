@@ -47,7 +47,7 @@ impl Drain {
         // Weak references allow sessions that end meanwhile to be freed.
         let sessions: Vec<_> = self.sessions().map(|it| Arc::downgrade(&it)).collect();
         let schedule = Schedule::new(sessions.len(), self.router.config.node.rebalance_rate, left);
-        let has_no_sessions = || self.router.counts().0 == 0;
+        let has_no_sessions = || self.router.session_count() == 0;
         if !sessions.is_empty() && self.has_successor() {
             tracing::info!(node = %self.router.me(), sessions = sessions.len(), within = ?schedule.spread,
                 "the drain moves the sessions to other nodes, at --rebalance-rate");
@@ -144,7 +144,7 @@ impl Drain {
     pub async fn give_copies_away(&self, deadline: Instant) {
         self.wait(deadline, || self.why_needed(), || self.may_stop())
             .await;
-        let left = self.router.stream_counts().0;
+        let left = self.router.stream_counts().held;
         // With a data directory, the next process of this node has them again.
         if left > 0 && self.router.config.node.data_dir.is_none() {
             self.router.counters().left_behind.add_many(left as u64);

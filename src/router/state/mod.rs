@@ -201,23 +201,6 @@ impl Router {
         self.draining.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of sessions here, and of sessions on other nodes whose users this node owns.
-    pub fn counts(&self) -> (u64, usize) {
-        let closed = self.counters.sessions_closed.get();
-        let sessions = self.counters.sessions_opened.get().saturating_sub(closed);
-        (sessions, self.sum(|shard| shard.directory.guests))
-    }
-
-    /// Returns the number of `qos` 1 messages of this node's senders without an outcome.
-    pub fn unresolved(&self) -> usize {
-        self.sum(|shard| shard.send_queues.len())
-    }
-
-    pub(super) fn sum(&self, count: impl Fn(&Shard) -> usize) -> usize {
-        let shards = self.shards.iter();
-        shards.map(|shard| count(&locked(shard))).sum()
-    }
-
     pub fn look_at<R>(&self, id: PartitionId, look: impl FnOnce(&Partition<Waiter>) -> R) -> R {
         look(locked(self.mutex_of(id)).streams.of(id))
     }

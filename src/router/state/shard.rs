@@ -29,6 +29,15 @@ pub type LocalRooms = Rooms<Arc<Session>, Ticket, Box<TransientSender>>;
 
 pub type LocalRoom = Room<Arc<Session>, Ticket, Box<TransientSender>>;
 
+/// An operation on its way to a replica.
+#[derive(Debug, Clone, Copy)]
+pub struct TimedAppend {
+    pub replica: Process,
+    pub partition: PartitionId,
+    pub offset: Offset,
+    pub sent: Instant,
+}
+
 /// The state of all keys in one shard: streams, their readers and messages on the way to them.
 #[derive(Debug)]
 pub struct Shard {
@@ -47,8 +56,8 @@ pub struct Shard {
     /// Rooms that wait, until the given time, for nodes to register their members again. Until then, undelivered
     /// messages must not count as history.
     pub awaited: Map<StreamKey, Duration>,
-    /// The operation whose replication time is being measured, and when it was sent. Only one is measured at a time.
-    pub copying: Option<(Process, PartitionId, Offset, Instant)>,
+    /// The operation whose replication time is being measured. Only one is measured at a time.
+    pub timed_append: Option<TimedAppend>,
     /// Notices for users of other shards, which are sent once the lock is released.
     pub notices: Vec<Envelope>,
     pub user_budgets: UserBudgets,
@@ -67,7 +76,7 @@ impl Shard {
             watchers: Set::default(),
             hungry: Set::default(),
             awaited: Map::default(),
-            copying: None,
+            timed_append: None,
             notices: Vec::new(),
             user_budgets: UserBudgets::default(),
         }

@@ -79,7 +79,7 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
         let refused = written(session);
         assert!(refused.contains("as many sessions"), "{refused}");
     }
-    assert_eq!(router.counts().1, 1);
+    assert_eq!(router.guest_count(), 1);
 }
 
 #[test]

@@ -148,7 +148,7 @@ fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
     }
     pair.run(Duration::from_secs(1));
     assert_eq!(pair.nodes[0].counters().accepted.get(), 100);
-    let copies = pair.nodes.each_ref().map(|node| node.stream_counts().0);
+    let copies = pair.nodes.each_ref().map(|node| node.stream_counts().held);
     assert_eq!(copies, [100; 2]);
 }
 
@@ -198,7 +198,7 @@ fn a_full_queue_does_not_keep_messages_from_the_replica() {
     let counters = pair.nodes[0].counters();
     let counted = (counters.accepted.get(), counters.holders_passed_over.get());
     assert_eq!(counted, (1, 0));
-    assert_eq!(pair.nodes[1].stream_counts().0, 1);
+    assert_eq!(pair.nodes[1].stream_counts().held, 1);
 }
 
 #[derive(Default)]
