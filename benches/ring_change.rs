@@ -84,7 +84,7 @@ fn main() {
         1,
         Arc::<Hand>::clone(&clock),
     );
-    router.publish(view(MemberState::Alive));
+    router.apply_view(view(MemberState::Alive));
     // The other nodes never answer. After this time, the node no longer waits for them.
     later(&router, Duration::from_secs(20));
 
@@ -119,7 +119,7 @@ fn main() {
     later(&router, Duration::from_secs(1));
     let quiet = quiet.elapsed();
     let change = Instant::now();
-    router.publish(view(MemberState::Down));
+    router.apply_view(view(MemberState::Down));
     let published = change.elapsed();
     later(&router, Duration::from_secs(1));
     let change = change.elapsed().saturating_sub(quiet);

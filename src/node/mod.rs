@@ -348,7 +348,7 @@ impl Node {
                     Ok(()) = views.changed() => {
                         let view = Arc::clone(&views.borrow_and_update());
                         let before = router.topology().clone();
-                        let now = router.publish(view);
+                        let now = router.apply_view(view);
                         let _inside = network.enter();
                         peer::spawn_links(&gate, &before, &now, &tasks);
                     }

@@ -62,7 +62,7 @@ impl Router {
         match waiter {
             Waiter::ReplyTo(reply_to) => reply_to.answer(outcome, answer),
             Waiter::SendQueue(ticket) => {
-                self.answer_send_queue(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
+                self.settle_attempt(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
             }
             Waiter::Removal(part) => part.settle(outcome),
             Waiter::Watched(it) => {
@@ -73,7 +73,7 @@ impl Router {
     }
 
     /// Handles the outcome of a send queue's attempt. `deliveries` records the time of accepted messages.
-    pub(super) fn answer_send_queue(
+    pub(super) fn settle_attempt(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
@@ -86,11 +86,11 @@ impl Router {
         let (mut alike, mut last) = (Vec::<Item<Sender>>::new(), outcome);
         (shard.send_queues).outcome(ctx.now, ticket, (outcome, answer), |item, outcome| {
             if (alike.first()).is_some_and(|it| (it.deadline, last) != (item.deadline, outcome)) {
-                self.tell_sender(std::mem::take(&mut alike), last, answer, deliveries);
+                self.send_receipts(std::mem::take(&mut alike), last, answer, deliveries);
             }
             last = outcome;
             alike.push(item);
         });
-        self.tell_sender(alike, last, answer, deliveries);
+        self.send_receipts(alike, last, answer, deliveries);
     }
 }

@@ -50,7 +50,7 @@ impl Router {
         if !batches.transient.is_empty() {
             self.flush(session, batches);
         }
-        let message = self.kept(session.user(), send);
+        let message = self.stored_message(session.user(), send);
         match batches.stored.iter_mut().find(|(known, _)| known == to) {
             Some((_, messages)) => messages.push(message),
             None => batches.stored.push((to.clone(), vec![message])),
@@ -105,7 +105,7 @@ impl Router {
         for (to, messages) in std::mem::take(&mut batches.stored) {
             let send_queue = (to, Source::Session(session.id()));
             let sender = || Sender::Session(Arc::clone(session));
-            self.send_in_send_queue(
+            self.enqueue_stored(
                 send_queue,
                 messages.into_iter().map(|it| (sender(), it)),
                 None,
@@ -136,8 +136,8 @@ impl Router {
         self.route(envelope, sender);
     }
 
-    /// Makes the message to be kept.
-    pub(super) fn kept(&self, from: &UserId, send: &SendRequest<'_>) -> Message {
+    /// Makes the message to be stored.
+    pub(super) fn stored_message(&self, from: &UserId, send: &SendRequest<'_>) -> Message {
         Message::new(
             from,
             &send.id,
@@ -147,8 +147,8 @@ impl Router {
         )
     }
 
-    /// Sends kept messages after the earlier ones in their send queue. `trace` is that of the first one.
-    pub(super) fn send_in_send_queue(
+    /// Sends stored messages after the earlier ones in their send queue. `trace` is that of the first one.
+    pub(super) fn enqueue_stored(
         &self,
         send_queue: (StreamKey, Source),
         messages: impl IntoIterator<Item = (Sender, Message)>,

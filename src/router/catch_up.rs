@@ -11,12 +11,12 @@ use std::time::Duration;
 use std::vec;
 
 use super::config::FEED_BYTES;
+use super::room_turns::RoomTurns;
 use super::session::Session;
 use super::state::Router;
 use super::state::catch_ups::TICK_WORK;
-use super::state::join::Ticket;
+use super::state::join::JoinTicket;
 use super::state::origin::{Origin, SentFetch};
-use super::state::room_turns::RoomTurns;
 use super::state::shard::{LocalRooms, Shard};
 use crate::error::ErrorCode;
 use crate::error::Refusal;
@@ -63,7 +63,7 @@ impl Router {
             for id in one.map_or_else(|| known.waiting().collect(), |id| vec![id]) {
                 let known = shard.rooms.by_name.get_mut(room);
                 let fetches =
-                    known.map(|it| it.advance((live, Some(id)), has_room, Ticket::let_in));
+                    known.map(|it| it.advance((live, Some(id)), has_room, JoinTicket::let_in));
                 for fetch in fetches.into_iter().flatten() {
                     progress |= self.fetch(shard, ctx, room, fetch);
                 }
@@ -149,14 +149,14 @@ impl Router {
         let is_there = page.is_some();
         let live = shard.directory.live_position(&key);
         let known = shard.rooms.by_name.get_mut(room);
-        let taken = known.and_then(|it| it.fetched(fetch, page.as_ref(), live, Ticket::let_in));
+        let taken = known.and_then(|it| it.fetched(fetch, page.as_ref(), live, JoinTicket::let_in));
         let cost = page.as_ref().map_or(0, work::of_history);
         self.charge_page(waiting, fetch, cost, taken.is_some());
         let (Some((session, gap)), Some(page)) = (taken, page) else {
             return is_there;
         };
         if gap {
-            self.tell_gap(room, [&session]);
+            self.send_gap(room, [&session]);
         }
         let epoch = page.upto.epoch;
         for (offset, message) in page.messages {
@@ -174,10 +174,10 @@ impl Router {
     pub(super) fn room_has_gap(&self, rooms: &LocalRooms, key: &StreamKey) {
         let StreamKey::Room(name) = key else { return };
         let members = rooms.by_name.get(name).into_iter().flat_map(Room::live);
-        self.tell_gap(name, members.map(|(session, _)| session));
+        self.send_gap(name, members.map(|(session, _)| session));
     }
 
-    fn tell_gap<'a>(&self, room: &RoomName, members: impl IntoIterator<Item = &'a Arc<Session>>) {
+    fn send_gap<'a>(&self, room: &RoomName, members: impl IntoIterator<Item = &'a Arc<Session>>) {
         let message = format!("messages of the room {room} may be missing");
         let error = Outgoing::from(Event::RoomError {
             room: room.clone(),

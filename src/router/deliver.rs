@@ -55,7 +55,7 @@ impl Router {
         };
         if shard.awaited.contains_key(key) {
             // Try again on the next tick.
-            shard.hungry.insert(key.clone());
+            shard.to_feed.insert(key.clone());
             return;
         }
         // Messages that all nodes with members have received are history.
@@ -76,7 +76,7 @@ impl Router {
             for subscriber in shard.directory.subscribers_mut(key) {
                 let progress = subscriber.progress.as_ref();
                 if progress.is_some_and(|progress| ctx.now < progress.wait_until) {
-                    shard.hungry.insert(key.clone());
+                    shard.to_feed.insert(key.clone());
                 } else {
                     let next = subscriber.next_delivery(&served, key);
                     deliveries.extend(next.map(|next| (subscriber.node.clone(), next)));
@@ -146,7 +146,7 @@ impl Router {
             members_moved(&mut shard.rooms, key, Resume::After(at), delivery.position);
             self.post(&mut shard.rooms, key, |room| {
                 for (message, at) in new {
-                    room.post(Content::Kept(message.clone(), None), Some(at), None);
+                    room.post(Content::Stored(message.clone(), None), Some(at), None);
                 }
             });
         }
@@ -173,11 +173,11 @@ impl Router {
         match outcome {
             Outcome::Done => return,
             Outcome::NotOwner => shard.directory.unregister(key, node, session),
-            // The reader registers again. Until then it gets only messages that are not kept.
+            // The reader registers again. Until then it gets only transient messages.
             Outcome::OutOfOrder => subscriber.progress = None,
             // Try again on the next tick or later.
             _ => {
-                shard.hungry.insert(key.clone());
+                shard.to_feed.insert(key.clone());
                 return;
             }
         }

@@ -42,7 +42,7 @@ impl Router {
     }
 
     /// Sends a returning member the requests that it has missed.
-    pub(super) fn tell_what_was_missed(&self, link: &PeerLink) {
+    pub(super) fn repeat_missed(&self, link: &PeerLink) {
         let member = &link.member;
         let missed = locked(&self.missed).by(member);
         let Some(last) = missed.len().checked_sub(1) else {

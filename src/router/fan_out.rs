@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::outbox::Queued;
 use super::session::Session;
 use super::state::Router;
-use super::state::join::Ticket;
+use super::state::join::JoinTicket;
 use super::state::senders::TransientSender;
 use super::state::shard::{LocalRoom, LocalRooms, room_at};
 use crate::error::Outcome;
@@ -37,13 +37,13 @@ impl Router {
 
     /// Posts a `qos` 0 message to a room. The sender gets the receipt once the members have the message, so it cannot
     /// send faster than they receive. If the room is full, the message is refused. Returns whether it was posted.
-    pub(super) fn post_unkept(
+    pub(super) fn post_transient(
         &self,
         rooms: &mut LocalRooms,
         envelope: &Envelope,
         sender: &mut Option<TransientSender>,
     ) -> bool {
-        if room_at(rooms, &envelope.to).is_some_and(|room| !room.takes_more_unkept()) {
+        if room_at(rooms, &envelope.to).is_some_and(|room| !room.takes_more_transient()) {
             (self.counters.room_messages_dropped).add_many(envelope.messages());
             self.settle_here(sender.take(), Outcome::Busy);
             return false;
@@ -51,11 +51,11 @@ impl Router {
         self.post(rooms, &envelope.to, |room| {
             let messages = envelope.messages();
             // Members that still catch up get nothing from the queue.
-            for session in room.behind(Ticket::let_in) {
+            for session in room.behind(JoinTicket::let_in) {
                 let taken = self.offer_to_member(session, envelope);
                 (self.counters).handed(taken.into(), messages, envelope.body_bytes());
             }
-            let content = Content::Unkept(envelope.clone(), messages);
+            let content = Content::Transient(envelope.clone(), messages);
             room.post(content, None, sender.take().map(Box::new));
         });
         true
@@ -74,7 +74,7 @@ impl Router {
         let (mut taken, mut bytes) = (0, 0);
         let give = |session: &Arc<Session>, posted: &mut Posted<_>| {
             let (is_taken, messages, body_bytes) = match &mut posted.content {
-                Content::Kept(message, shared) => {
+                Content::Stored(message, shared) => {
                     let shared = shared.get_or_insert_with(|| {
                         let position = posted.at.expect("a stored message has a position");
                         Shared::new(StoredMessages::one(key, position, message.clone()))
@@ -83,7 +83,7 @@ impl Router {
                         && session.push_paced(Outgoing::Stored(shared.clone()));
                     (is_taken, 1, message.body_len())
                 }
-                Content::Unkept(it, messages) => (
+                Content::Transient(it, messages) => (
                     self.offer_to_member(session, it),
                     *messages,
                     it.body_bytes(),

@@ -32,7 +32,7 @@ impl Router {
             // The peer subscribes again to what it still needs. This also corrects a lost request to end one.
             shard.watchers.retain(|(_, node)| node != peer);
         }
-        self.tell_again(peer);
+        self.register_again(peer);
     }
 
     /// Handles a new connection to a peer.
@@ -40,8 +40,8 @@ impl Router {
         // The registrations below replace these requests.
         let outdated = link.lock().connected();
         drop(outdated);
-        self.tell_what_was_missed(link);
-        self.tell_again(link.node());
+        self.repeat_missed(link);
+        self.register_again(link.node());
     }
 
     /// Handles a broken connection to a peer. The requests in flight get the outcome `Unknown`.
@@ -54,7 +54,7 @@ impl Router {
 
     /// Registers this node's readers, room members and presence subscriptions again after a new connection in either
     /// direction, and repeats replication messages, because earlier ones may be lost.
-    fn tell_again(&self, peer: &NodeId) {
+    fn register_again(&self, peer: &NodeId) {
         self.with_each_shard(|shard, ctx, _| {
             for (key, id) in (shard.directory).readers_of(|_, owner| owner == Some(peer)) {
                 self.register(shard, ctx, &key, id);
@@ -100,14 +100,19 @@ impl Router {
         while let Some((partition, messages)) = copies.pop_first() {
             let from = Process::new(&peer.node, peer.generation);
             self.with_locked(self.mutex_of(partition), |shard, ctx, _| {
-                self.time_copy(shard, (from, partition), &messages);
+                self.time_replication(shard, (from, partition), &messages);
                 shard.streams.receive(ctx, from, partition, messages);
             });
         }
     }
 
     /// Records the replication time when a replica acknowledges the measured operation.
-    fn time_copy(&self, shard: &mut Shard, by: (Process, PartitionId), new: &[ReplicaMessage]) {
+    fn time_replication(
+        &self,
+        shard: &mut Shard,
+        by: (Process, PartitionId),
+        new: &[ReplicaMessage],
+    ) {
         let Some(timed) = shard.timed_append else {
             return;
         };
@@ -143,7 +148,7 @@ impl Router {
                 let key = registration.key.clone();
                 (outcome, answer) = self.with_shard(&key, |shard, ctx, _| {
                     // Deliver messages on the next tick, when the reader's node has this answer.
-                    shard.hungry.insert(key.clone());
+                    shard.to_feed.insert(key.clone());
                     self.register_subscriber(shard, ctx, &peer.node, registration)
                 });
             }

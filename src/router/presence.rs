@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::session::Session;
 use super::state::Router;
-use super::state::join::Ticket;
+use super::state::join::JoinTicket;
 use super::state::origin::Origin;
 use super::state::shard::{Shard, other_subscriptions};
 use crate::auth::access::Rules;
@@ -101,7 +101,7 @@ impl Router {
         let Some(owner) = ctx.owner_elsewhere(ctx.partition(key)) else {
             shard.watches.asking(key, self.me.clone());
             let count = ctx.may_serve(key).then(|| present(shard, key));
-            return self.tell_answer(shard, ctx, key, count);
+            return self.take_count(shard, ctx, key, count);
         };
         shard.watches.asking(key, owner.id.clone());
         let origin = Origin::Watch(key.clone());
@@ -110,7 +110,7 @@ impl Router {
             ends: false,
         };
         if self.push_to(&owner.id, request, Some(origin)).is_err() {
-            self.tell_answer(shard, ctx, key, None);
+            self.take_count(shard, ctx, key, None);
         }
     }
 
@@ -120,9 +120,7 @@ impl Router {
             Answer::Count(count) => Some(count),
             _ => None,
         };
-        self.with_shard(key, |shard, ctx, _| {
-            self.tell_answer(shard, ctx, key, count)
-        });
+        self.with_shard(key, |shard, ctx, _| self.take_count(shard, ctx, key, count));
     }
 
     /// Subscribes a node to a key that this node owns, or `ends` its subscription.
@@ -189,21 +187,21 @@ impl Router {
     ) {
         let changed = shard.watches.heard(ctx.now, key, count);
         let (StreamKey::Room(room), Some((user, joined))) = (key, who) else {
-            return self.tell_count(key, count, &changed);
+            return self.send_count(key, count, &changed);
         };
         let change = Event::RoomChanged {
             room: room.clone(),
             count,
             who: who.cloned(),
         };
-        self.tell_all(shard.watches.watchers(key), change);
+        self.offer_to_all(shard.watches.watchers(key), change);
         if let Some(known) = shard.rooms.by_name.get(room)
             && announces(&self.config.access.load().rules, key, count)
         {
             let live = known.live().map(|(session, _)| session);
-            let members = live.chain(known.behind(Ticket::let_in));
+            let members = live.chain(known.behind(JoinTicket::let_in));
             let others = members.filter(|session| session.user() != user);
-            self.tell_all(
+            self.offer_to_all(
                 others,
                 Event::Member {
                     room: room.clone(),
@@ -230,7 +228,7 @@ impl Router {
     }
 
     /// Handles an owner's answer; `count` is `None` if the question has failed.
-    fn tell_answer(
+    fn take_count(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
@@ -238,20 +236,20 @@ impl Router {
         count: Option<u64>,
     ) {
         let changed = shard.watches.answered(ctx.now, key, count);
-        self.tell_count(key, count.unwrap_or_default(), &changed);
+        self.send_count(key, count.unwrap_or_default(), &changed);
     }
 
-    fn tell_count(&self, key: &StreamKey, count: u64, sessions: &[Arc<Session>]) {
+    fn send_count(&self, key: &StreamKey, count: u64, sessions: &[Arc<Session>]) {
         let (online, who) = (count > 0, None);
         let change = match key.clone() {
             StreamKey::Inbox(user) => Event::UserChanged { user, online },
             StreamKey::Room(room) => Event::RoomChanged { room, count, who },
         };
-        self.tell_all(sessions, change);
+        self.offer_to_all(sessions, change);
     }
 
     /// Queues an event for several sessions. Those that read too slowly miss it.
-    fn tell_all<'a>(&self, sessions: impl IntoIterator<Item = &'a Arc<Session>>, event: Event) {
+    fn offer_to_all<'a>(&self, sessions: impl IntoIterator<Item = &'a Arc<Session>>, event: Event) {
         let event = Shared::new(event);
         for session in sessions {
             session.offer_event(event.clone(), &self.counters);

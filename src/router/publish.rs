@@ -70,10 +70,10 @@ impl Router {
         let pending = Box::new(pending);
         match (&send.to, send.qos) {
             (Recipient::Stream(to), Qos::AtLeastOnce) => {
-                let mut message = self.kept(from, send);
+                let mut message = self.stored_message(from, send);
                 message.mark_of_backend();
                 let send_queue = (to.clone(), Source::Backends(from.clone()));
-                self.send_in_send_queue(send_queue, [(Sender::Backend(pending), message)], trace);
+                self.enqueue_stored(send_queue, [(Sender::Backend(pending), message)], trace);
             }
             (Recipient::Stream(to), Qos::AtMostOnce) => {
                 let taken = self.clock.now();

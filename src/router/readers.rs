@@ -26,7 +26,7 @@ impl Router {
     /// Removes a reader of this node, here and at the owner of its stream.
     pub(super) fn close_reader(&self, shard: &mut Shard, key: &StreamKey, id: SessionId) {
         if let Some(owner) = shard.directory.close(key, id) {
-            self.take_back(shard, &owner, key, id);
+            self.unregister_at(shard, &owner, key, id);
         }
     }
 
@@ -44,13 +44,13 @@ impl Router {
             return;
         };
         if let Some(former) = former {
-            self.take_back(shard, &former, key, id);
+            self.unregister_at(shard, &former, key, id);
             let reader = shard.directory.reader_mut(key, id);
             if *owner != self.me
                 && let Some(session) = reader.and_then(|reader| reader.session.as_ref())
             {
                 // The session has to move to the new owner.
-                self.guest_came(session);
+                self.queue_guest(session);
             }
         }
         let nonce = registration.nonce;
@@ -74,7 +74,13 @@ impl Router {
     }
 
     /// Removes a reader at an owner of its stream.
-    fn take_back(&self, shard: &mut Shard, owner: &NodeId, key: &StreamKey, session: SessionId) {
+    fn unregister_at(
+        &self,
+        shard: &mut Shard,
+        owner: &NodeId,
+        key: &StreamKey,
+        session: SessionId,
+    ) {
         let key = key.clone();
         if *owner == self.me {
             Self::unregister(shard, owner, key, session);
@@ -88,7 +94,7 @@ impl Router {
     pub(super) fn unregister(shard: &mut Shard, node: &NodeId, key: StreamKey, session: SessionId) {
         shard.directory.unregister(&key, node, session);
         if key.is_room() {
-            shard.hungry.insert(key);
+            shard.to_feed.insert(key);
         }
     }
 
@@ -125,7 +131,7 @@ impl Router {
                     };
                     progress = Some(Progress::new(resumed, &served, &key));
                 }
-                // The reader registers again. Until then it gets only messages that are not kept, and its user is online.
+                // The reader registers again. Until then it gets only transient messages, and its user is online.
                 (Ok(_) | Err(Outcome::Busy), _) if !it.new || is_known && !key.is_room() => {
                     reply.0 = Outcome::Busy;
                     if key.is_room() {
@@ -287,7 +293,7 @@ impl Router {
     }
 
     /// Remembers a guest. If the session still is a guest when it is due, it is told to move.
-    pub(super) fn guest_came(&self, session: &Arc<Session>) {
+    pub(super) fn queue_guest(&self, session: &Arc<Session>) {
         if session.may_move && !self.is_draining() {
             self.guests.push(session, self.clock.now());
         }

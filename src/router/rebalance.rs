@@ -8,7 +8,7 @@ use super::state::Router;
 
 impl Router {
     /// Tells the guests that are due to move, as far as `--rebalance-rate` allows.
-    pub(super) fn move_some(&self, now: Instant) {
+    pub(super) fn move_guests(&self, now: Instant) {
         let topology = self.topology.load();
         while let Some(session) = self.guests.pop_due(now) {
             let owner = topology.destination(session.user().as_str());
@@ -19,16 +19,16 @@ impl Router {
                 continue;
             };
             if !topology.is_reachable(&owner.id) {
-                self.guest_came(&session);
+                self.queue_guest(&session);
             } else if self.guests.take_move(self.clock.since_start()) {
-                self.tell_to_move(&session);
+                self.move_session(&session);
             } else {
                 return self.guests.put_back(&session, now);
             }
         }
     }
 
-    /// Prepares for leaving the ring. From now on no session is told to move, except by [`Self::tell_to_move`].
+    /// Prepares for leaving the ring. From now on no session is told to move, except by [`Self::move_session`].
     pub fn start_draining(&self) {
         self.draining.store(true, Ordering::Relaxed);
         self.guests.clear();
@@ -36,7 +36,7 @@ impl Router {
 
     /// Tells a client to move to its proper node, or returns `false` if it has to stay. The user's owner is told first:
     /// the client may arrive there before its old session ends, and must not count twice.
-    pub(crate) fn tell_to_move(&self, session: &Session) -> bool {
+    pub(crate) fn move_session(&self, session: &Session) -> bool {
         let (inbox, id) = (&session.inbox, session.id());
         self.with_shard(inbox, |shard, ctx, topology| {
             let leads_there = topology.destination(inbox.as_str()).is_some_and(|owner| {

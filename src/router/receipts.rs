@@ -15,7 +15,7 @@ use crate::util::lock::locked;
 
 impl Router {
     /// Sends the receipts of messages that have the same send queue, deadline and outcome.
-    pub(super) fn tell_sender(
+    pub(super) fn send_receipts(
         &self,
         items: Vec<Item<Sender>>,
         outcome: Outcome,
@@ -43,7 +43,7 @@ impl Router {
             let code = code.unwrap_or(ErrorCode::Unknown);
             is_refused = code != ErrorCode::Unknown;
             if outcome == Outcome::OverNodeShare
-                && let Some(refused) = locked(&self.over_share).allow()
+                && let Some(refused) = locked(&self.share_warnings).allow()
             {
                 tracing::warn!(node = %self.me, user = %Shown::new(first.message.from()), refused,
                     "a user's messages have filled its share of a node's memory; more are refused");
@@ -97,11 +97,11 @@ impl Router {
                 ids,
                 taken,
             } => {
-                let receipt = self.unkept_receipt((taken, ids.len()), path, outcome);
+                let receipt = self.transient_receipt((taken, ids.len()), path, outcome);
                 session.send_reply(Reply::Receipts { ids, receipt });
             }
             TransientSender::Backend { pending, taken } => {
-                pending.settle(self.unkept_receipt((taken, 1), path, outcome));
+                pending.settle(self.transient_receipt((taken, 1), path, outcome));
             }
             TransientSender::Peer(reply_to) => reply_to.answer(outcome, Answer::None),
             TransientSender::Guests(copies) => {
@@ -116,7 +116,7 @@ impl Router {
     }
 
     /// Records the receipts of `qos` 0 messages, and their delivery on `path` unless it failed. Returns their receipt.
-    fn unkept_receipt(
+    fn transient_receipt(
         &self,
         (taken, messages): (Instant, usize),
         path: Option<&Histogram>,

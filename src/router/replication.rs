@@ -42,7 +42,7 @@ impl Router {
         let topology = self.topology.load_full();
         let is_applied = || {
             let is_same = Arc::ptr_eq(&self.topology.load(), &topology);
-            is_same && self.updates.load(Ordering::Acquire) == 0
+            is_same && self.views_in_progress.load(Ordering::Acquire) == 0
         };
         let (mut lacking, mut is_settled) = (0, self.has_joined() && is_applied());
         self.with_each_shard(|shard, ctx, _| {

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::session::Session;
 use super::state::Router;
-use super::state::join::{JoinAnswer, JoinRequest, Joining, Outcomes, Ticket};
+use super::state::join::{JoinAnswer, JoinRequest, JoinTicket, Joining, Outcomes};
 use super::state::shard::{LocalRoom, MEMBERS, Shard, other_subscriptions};
 use super::state::topology::Topology;
 use crate::error::{ErrorCode, Refusal};
@@ -114,11 +114,11 @@ impl Router {
         };
         let session = &joining.request.session;
         let request = Arc::clone(&joining.request);
-        let ticket = |mut before: Option<Ticket>| {
+        let ticket = |mut before: Option<JoinTicket>| {
             let earlier = before.as_mut().map(|it| std::mem::take(&mut it.earlier));
             let mut earlier = earlier.unwrap_or_default();
             earlier.extend(before);
-            Ticket {
+            JoinTicket {
                 request,
                 index,
                 earlier,

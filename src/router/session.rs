@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use super::backlog::Kind;
 use super::outbox::{Outbox, Queued};
-use super::state::room_turns::RoomTurns;
+use super::room_turns::RoomTurns;
 use crate::auth::access::{Lease, Leased};
 use crate::auth::login::{KeptClaims, Principal};
 use crate::config::{Limits, millis};

@@ -32,7 +32,7 @@ impl Router {
                 self.registered(shard, ctx, &key, (id, nonce), outcome, &answer);
             }),
             Origin::Append(ticket) => self.with_shard(&ticket.send_queue.0, |shard, ctx, _| {
-                self.answer_send_queue(shard, ctx, &ticket, outcome, &answer, &self.timings.hop);
+                self.settle_attempt(shard, ctx, &ticket, outcome, &answer, &self.timings.hop);
             }),
             Origin::Delivery {
                 key,

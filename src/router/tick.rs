@@ -33,18 +33,18 @@ impl Router {
         if ticks.is_multiple_of(REPORT_TICKS) {
             self.report_replication();
         }
-        self.move_some(now);
+        self.move_guests(now);
     }
 
-    /// Does the work of all shards that is due. `news` is true if there is a new view.
-    pub(super) fn update_shards(&self, news: bool) {
+    /// Does the work of all shards that is due. `has_new_view` is true if there is a new view.
+    pub(super) fn update_shards(&self, has_new_view: bool) {
         self.with_each_shard(|shard, ctx, topology| {
-            if news {
+            if has_new_view {
                 let is_live = |node: &NodeId| topology.link(node).is_some();
                 // These rooms may have waited for subscribers that are gone now.
-                (shard.hungry).extend(shard.directory.retain_nodes(is_live));
+                (shard.to_feed).extend(shard.directory.retain_nodes(is_live));
             }
-            let has_moved = shard.streams.take_moved() || news;
+            let has_moved = shard.streams.take_moved() || has_new_view;
             if has_moved {
                 // Register the readers whose streams have another owner now.
                 let is_outdated =
@@ -54,20 +54,20 @@ impl Router {
                 }
                 shard.streams.readers_registered();
             }
-            match (self.takeover.is_allowed(), news) {
+            match (self.takeover.is_allowed(), has_new_view) {
                 (true, true) => shard.streams.on_view(ctx),
                 (true, false) => shard.streams.tick(ctx),
                 (false, _) => {}
             }
             self.serve_opened(shard, ctx);
             shard.awaited.retain(|_, until| ctx.now < *until);
-            for key in std::mem::take(&mut shard.hungry) {
+            for key in std::mem::take(&mut shard.to_feed) {
                 self.feed(shard, ctx, &key);
             }
             // A backend may not repeat its message, so the message is always sent.
             let is_gone = |it: &Sender| matches!(it, Sender::Session(it) if it.is_gone());
-            for (item, outcome) in shard.send_queues.tick(ctx.now, news, is_gone) {
-                self.tell_sender(vec![item], outcome, &Answer::None, &self.timings.local);
+            for (item, outcome) in shard.send_queues.tick(ctx.now, has_new_view, is_gone) {
+                self.send_receipts(vec![item], outcome, &Answer::None, &self.timings.local);
             }
             if has_moved {
                 self.rooms_on_view(shard, ctx, topology);

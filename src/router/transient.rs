@@ -101,7 +101,7 @@ impl Router {
             }
         }
         let messages = if to_guests { 0 } else { messages };
-        self.settle_unkept(messages, sender, Outcome::Unreachable);
+        self.settle_or_count(messages, sender, Outcome::Unreachable);
     }
 
     /// Delivers an envelope to the stream's subscribers on this node. The owner also sends it to those on other nodes.
@@ -128,7 +128,7 @@ impl Router {
                         Queued::Dropped => here = Outcome::Busy,
                         Queued::Closed => {}
                     }
-                } else if !self.post_unkept(&mut shard.rooms, envelope, &mut sender) {
+                } else if !self.post_transient(&mut shard.rooms, envelope, &mut sender) {
                     // The room was full. Do not forward the message, because the sender may repeat it.
                     return;
                 }
@@ -152,7 +152,7 @@ impl Router {
         // If a session here has the message, the receipt does not depend on the guests.
         if sent || nodes.is_empty() {
             let messages = if to_guests { 0 } else { messages };
-            self.settle_unkept(messages, sender.take(), outcome);
+            self.settle_or_count(messages, sender.take(), outcome);
         }
         let copies = sender.map(|sender| {
             let sent = self.clock.now();
@@ -167,7 +167,7 @@ impl Router {
     }
 
     /// Reports an outcome to the sender. Messages without a sender are only counted.
-    fn settle_unkept(&self, messages: u64, sender: Option<TransientSender>, outcome: Outcome) {
+    fn settle_or_count(&self, messages: u64, sender: Option<TransientSender>, outcome: Outcome) {
         if sender.is_none() {
             self.error_of(outcome, messages);
         }

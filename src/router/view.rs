@@ -13,25 +13,25 @@ use crate::ring::view::{Member, MemberState, View};
 use crate::util::lock::locked;
 
 impl Router {
-    /// Starts a cluster with this node as its first member. [`Self::publish`] joins an existing cluster.
+    /// Starts a cluster with this node as its first member. [`Self::apply_view`] joins an existing cluster.
     pub fn join(&self) {
-        self.updates.fetch_add(1, Ordering::AcqRel);
+        self.views_in_progress.fetch_add(1, Ordering::AcqRel);
         if self.takeover.join() {
             self.update_shards(true);
         }
-        self.updates.fetch_sub(1, Ordering::AcqRel);
+        self.views_in_progress.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Applies a new view: opens and closes links, sets the owner of every session, and routes requests again that
     /// waited for lost members. Calls must not overlap.
-    pub fn publish(&self, view: Arc<View>) -> Arc<Topology> {
+    pub fn apply_view(&self, view: Arc<View>) -> Arc<Topology> {
         let old = self.topology.load_full();
         let links = view.members.iter();
         let new = Arc::new(Topology {
             links: links.map(|member| self.link_for(&old, member)).collect(),
             ..Topology::alone(view, &self.owners)
         });
-        self.updates.fetch_add(1, Ordering::AcqRel);
+        self.views_in_progress.fetch_add(1, Ordering::AcqRel);
         self.topology.store(Arc::clone(&new));
         let has_joined = new.view.accepted && self.takeover.join();
         if has_joined {
@@ -48,14 +48,14 @@ impl Router {
         if has_joined || !is_same {
             self.update_shards(true);
         }
-        self.updates.fetch_sub(1, Ordering::AcqRel);
+        self.views_in_progress.fetch_sub(1, Ordering::AcqRel);
         self.redirects.note_shared_url(&new.view);
         for link in old.links() {
-            let kept = new.link(link.node());
-            if kept.is_none() {
+            let current = new.link(link.node());
+            if current.is_none() {
                 locked(&self.missed).lose(self.clock.since_start(), link.member.clone());
             }
-            if kept.is_none_or(|kept| !Arc::ptr_eq(kept, link)) {
+            if current.is_none_or(|current| !Arc::ptr_eq(current, link)) {
                 self.retire(link);
             }
         }

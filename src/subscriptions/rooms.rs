@@ -118,9 +118,9 @@ pub struct Posted<R> {
 #[derive(Debug)]
 pub enum Content {
     /// A kept message, and the form that all members share, which is made on first use.
-    Kept(Message, Option<Shared<StoredMessages>>),
+    Stored(Message, Option<Shared<StoredMessages>>),
     /// Messages that are not kept, and their number.
-    Unkept(Envelope, u64),
+    Transient(Envelope, u64),
 }
 
 /// The state of a room's queue.
@@ -506,7 +506,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
     }
 
     /// Returns whether the queue has space for messages that are not kept.
-    pub fn takes_more_unkept(&self) -> bool {
+    pub fn takes_more_transient(&self) -> bool {
         self.fan_out.bytes < WAITING_BYTES / 2
     }
 
@@ -623,8 +623,8 @@ impl<R> Posted<R> {
 
     fn size(&self) -> usize {
         match &self.content {
-            Content::Kept(message, _) => message.size(),
-            Content::Unkept(envelope, _) => envelope.size(),
+            Content::Stored(message, _) => message.size(),
+            Content::Transient(envelope, _) => envelope.size(),
         }
     }
 

@@ -222,7 +222,7 @@ impl World {
         self.looks.published = self.now;
         self.trace
             .say(format_args!("{pid:?} sees {:?}", process.known));
-        let topology = process.router.publish(view);
+        let topology = process.router.apply_view(view);
         let mut ended = Vec::new();
         process.carriers.retain(|carrier| {
             let gone = carrier.link.gone.is_cancelled();

@@ -58,7 +58,7 @@ impl Drain {
                 wait_until(start + moment, has_no_sessions).await;
             }
             if let Some(session) = session.upgrade()
-                && !self.router.tell_to_move(&session)
+                && !self.router.move_session(&session)
             {
                 (session.outbox()).finish(CloseCode::Restart, "the node stops");
             }

@@ -15,7 +15,7 @@ fn draining() -> (Arc<Router>, Drain, Vec<Arc<Session>>) {
     members[0].draining = true;
     let leaving = known.with_members(members);
     let drain = Drain::begin(Arc::clone(&router));
-    router.publish(Arc::new(leaving));
+    router.apply_view(Arc::new(leaving));
     let users = (0..100).map(|n| UserId::new(&format!("u{n}")).unwrap());
     let sessions = users.map(|user| session(&router, &user)).collect();
     (router, drain, sessions)
@@ -65,7 +65,7 @@ async fn sessions_that_have_no_other_node_are_closed_at_once_in_a_drain() {
     let known = Arc::clone(&router.topology().view);
     let mut members = known.members.clone();
     members[1].draining = true;
-    router.publish(Arc::new(known.with_members(members)));
+    router.apply_view(Arc::new(known.with_members(members)));
     let drain = drain.move_sessions(Instant::now() + Duration::from_secs(20));
     tokio::select! {
         biased;

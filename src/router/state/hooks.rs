@@ -1,4 +1,4 @@
-//! Payload the router reports to the parts of a node above it. A simulation has none of them.
+//! What the router reports to the parts of a node above it. A simulation has none of them.
 
 use std::fmt::Debug;
 use std::sync::Arc;

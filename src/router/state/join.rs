@@ -81,7 +81,7 @@ type Joined = Result<Start, Refusal>;
 
 /// A single room of a `join`. If a ticket is dropped before it is settled, the outcome is `unknown`.
 #[derive(Debug)]
-pub struct Ticket {
+pub struct JoinTicket {
     pub request: Arc<JoinRequest>,
     pub index: usize,
     /// Earlier joins of the session and room, the oldest first. All get one outcome, at the latest when the time of the
@@ -89,7 +89,7 @@ pub struct Ticket {
     pub earlier: Vec<Self>,
 }
 
-impl Ticket {
+impl JoinTicket {
     /// Gives up the join if its deadline has passed, and returns whether it has. The session leaves the room before
     /// the client is told, because the client may join again at once.
     pub fn give_up(&self, now: Instant) -> bool {
@@ -120,7 +120,7 @@ impl Ticket {
     }
 }
 
-impl Drop for Ticket {
+impl Drop for JoinTicket {
     fn drop(&mut self) {
         self.settle(Err(ErrorCode::Unknown.into()));
     }

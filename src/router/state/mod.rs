@@ -13,7 +13,6 @@ pub(super) mod redirects;
 pub(super) mod removal;
 pub(super) mod replies;
 pub(super) mod reports;
-pub(super) mod room_turns;
 pub(super) mod senders;
 pub(super) mod shard;
 pub(super) mod takeover;
@@ -76,7 +75,7 @@ pub struct Router {
     pub(super) hooks: Hooks,
     pub(super) ticks: AtomicU32,
     /// Number of changes of the members or the ring that not all shards have applied yet.
-    pub(super) updates: AtomicUsize,
+    pub(super) views_in_progress: AtomicUsize,
     pub(super) next_session: AtomicU64,
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
@@ -84,7 +83,7 @@ pub struct Router {
     /// Requests to repeat to lost members when they return.
     pub(super) missed: Mutex<Missed>,
     /// Limits how often the log names a user who has filled the share of a node.
-    pub(super) over_share: Mutex<LogThrottle>,
+    pub(super) share_warnings: Mutex<LogThrottle>,
     /// Limits how often the log says that members of a room have missed messages.
     pub(super) gap_warnings: Mutex<LogThrottle>,
     pub(super) user_work: UserWork,
@@ -139,13 +138,13 @@ impl Router {
             journal: None,
             me,
             ticks: AtomicU32::new(0),
-            updates: AtomicUsize::new(0),
+            views_in_progress: AtomicUsize::new(0),
             next_session: AtomicU64::new(first_session),
             counters: Arc::default(),
             timings: Timings::default(),
             draining: AtomicBool::new(false),
             missed: Mutex::default(),
-            over_share: Mutex::default(),
+            share_warnings: Mutex::default(),
         }
     }
 

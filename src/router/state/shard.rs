@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::join::Ticket;
+use super::join::JoinTicket;
 use super::origin::Waiter;
 use super::senders::{Sender, TransientSender};
 use crate::error::CloseCode;
@@ -25,9 +25,9 @@ pub const MEMBERS: SessionId = SessionId(u64::MAX);
 /// Time in which a node registers its room members again after a lost registration or a new connection. A guess.
 const REGISTER_TIME: Duration = Duration::from_secs(1);
 
-pub type LocalRooms = Rooms<Arc<Session>, Ticket, Box<TransientSender>>;
+pub type LocalRooms = Rooms<Arc<Session>, JoinTicket, Box<TransientSender>>;
 
-pub type LocalRoom = Room<Arc<Session>, Ticket, Box<TransientSender>>;
+pub type LocalRoom = Room<Arc<Session>, JoinTicket, Box<TransientSender>>;
 
 /// An operation on its way to a replica.
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +52,7 @@ pub struct Shard {
     /// Nodes with presence subscriptions to keys that this node owns.
     pub watchers: Set<(StreamKey, NodeId)>,
     /// Streams to feed again on the next tick, because a delivery has failed or a room has lost a subscriber.
-    pub hungry: Set<StreamKey>,
+    pub to_feed: Set<StreamKey>,
     /// Rooms that wait, until the given time, for nodes to register their members again. Until then, undelivered
     /// messages must not count as history.
     pub awaited: Map<StreamKey, Duration>,
@@ -74,7 +74,7 @@ impl Shard {
             rosters: Rosters::default(),
             watches: Watches::default(),
             watchers: Set::default(),
-            hungry: Set::default(),
+            to_feed: Set::default(),
             awaited: Map::default(),
             timed_append: None,
             notices: Vec::new(),
@@ -84,7 +84,7 @@ impl Shard {
 
     /// Keeps undelivered messages of a room that has lost a subscriber, because its node may register it again.
     pub fn await_members(&mut self, now: Duration, room: StreamKey) {
-        self.hungry.insert(room.clone());
+        self.to_feed.insert(room.clone());
         self.awaited.insert(room, now + REGISTER_TIME);
     }
 

@@ -4,7 +4,7 @@ use super::counting::{link, message, user_elsewhere};
 use super::{doubtful, session, user_of, written};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::{Answer, Reply as Said, Request};
+use crate::link::{Answer, Reply, Request};
 use crate::link::{Contents, Envelope};
 use crate::protocol;
 use crate::protocol::{Qos, Recipient, SendRequest};
@@ -66,7 +66,7 @@ fn messages_sent_in_one_go_travel_together_in_order() {
     let (outcome, answer) = (Outcome::Offline, Answer::None);
     router.link_reply(
         &link,
-        Said {
+        Reply {
             seq: *seq,
             outcome,
             answer,

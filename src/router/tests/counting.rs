@@ -6,11 +6,11 @@ use std::path::Path as File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Hand, doubtful, doubtful_with, later, session, user_of, view};
+use super::{ManualClock, doubtful, doubtful_with, later, session, user_of, view};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::Contents;
-use crate::link::{Answer, Envelope, Reply as Said, Request};
+use crate::link::{Answer, Envelope, Reply, Request};
 use crate::metrics::counters::Counters;
 use crate::metrics::histogram::{BOUNDS, Histogram};
 use crate::protocol::{Qos, Recipient, SendRequest};
@@ -44,7 +44,7 @@ pub(super) fn link(router: &Router) -> Arc<PeerLink> {
 }
 
 /// Returns a node with a connection to another one, and a queue for one message.
-fn narrow() -> (Router, Arc<Hand>, Arc<PeerLink>) {
+fn narrow() -> (Router, Arc<ManualClock>, Arc<PeerLink>) {
     let (router, clock) = doubtful_with(1);
     let link = link(&router);
     // Like `link_connected`, but without reports about guests.
@@ -159,7 +159,7 @@ fn a_full_window_is_counted_once_until_the_next_answer() {
         assert!(link.take_batch(100, 1 << 20).is_empty());
         assert_eq!(full(), 1);
     }
-    let answer = |seq| Said {
+    let answer = |seq| Reply {
         seq,
         outcome: Outcome::Done,
         answer: Answer::None,
@@ -201,7 +201,7 @@ fn histograms_record_durations_by_path() {
         let outcome = Outcome::Done;
         router.link_reply(
             &link,
-            Said {
+            Reply {
                 seq,
                 outcome,
                 answer,
@@ -249,7 +249,7 @@ fn a_suspicion_counts_again_only_after_the_member_was_alive() {
             ..member.clone()
         });
         let next = known.with_members(members.collect());
-        router.publish(Arc::new(next));
+        router.apply_view(Arc::new(next));
         router.counters().suspicions.get()
     };
     let states = [Alive, Suspect, Suspect, Alive, Suspect, Down];

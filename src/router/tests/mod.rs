@@ -63,15 +63,15 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
 
 /// A clock that the test advances.
 #[derive(Debug)]
-pub(crate) struct Hand(Instant, Mutex<Duration>);
+pub(crate) struct ManualClock(Instant, Mutex<Duration>);
 
-impl Hand {
+impl ManualClock {
     fn new() -> Self {
         Self(SystemClock.now(), Mutex::default())
     }
 }
 
-impl Clock for Hand {
+impl Clock for ManualClock {
     fn now(&self) -> Instant {
         self.0 + *locked(&self.1)
     }
@@ -82,26 +82,26 @@ impl Clock for Hand {
 }
 
 /// Returns a node that knows another one, which has not sent anything yet.
-pub(crate) fn doubtful() -> (Router, Arc<Hand>) {
+pub(crate) fn doubtful() -> (Router, Arc<ManualClock>) {
     doubtful_with(1 << 20)
 }
 
 /// Like [`doubtful`], with a limit in bytes for the queue to the other node.
-fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<Hand>) {
+fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
     let (router, clock) = starting_with(queue_bytes_max);
-    router.publish(view(&["n1", "n2"]));
+    router.apply_view(view(&["n1", "n2"]));
     (router, clock)
 }
 
 /// Returns a node that knows no other one.
-fn starting_with(queue_bytes_max: usize) -> (Router, Arc<Hand>) {
-    let clock = Arc::new(Hand::new());
+fn starting_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
+    let clock = Arc::new(ManualClock::new());
     let router = node(&view(&["n1"]), queue_bytes_max, &clock);
     (router, clock)
 }
 
 /// Returns a node with this view.
-fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<Hand>) -> Router {
+fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> Router {
     let mut settings = Config::new(view.me.clone());
     settings.limits.peer_window = 10;
     settings.limits.peer_queue_bytes_max = queue_bytes_max;
@@ -118,11 +118,16 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<Hand>) -> Router {
             user_of_inbox: 100,
         },
     };
-    Router::new(Arc::clone(view), config, 1, Arc::<Hand>::clone(clock))
+    Router::new(
+        Arc::clone(view),
+        config,
+        1,
+        Arc::<ManualClock>::clone(clock),
+    )
 }
 
 /// Advances the time in steps, with ticks.
-fn later(router: &Router, clock: &Hand, by: Duration) {
+fn later(router: &Router, clock: &ManualClock, by: Duration) {
     let steps = by.as_millis().div_ceil(250).max(1);
     for _ in 0..steps {
         *locked(&clock.1) += by / u32::try_from(steps).unwrap();

@@ -16,7 +16,7 @@ fn a_guest_stays_if_its_owner_shares_a_url_with_another_node() {
         if shared {
             members[1].url = "ws://N3:2/".into();
         }
-        router.publish(Arc::new(known.with_members(members)));
+        router.apply_view(Arc::new(known.with_members(members)));
         let n2 = NodeId::new("n2").unwrap();
         let topology = router.topology().clone();
         topology.link(&n2).unwrap().lock().connected();

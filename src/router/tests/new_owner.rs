@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{doubtful, doubtful_with, later, session, user_of, view, written};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::link::{Answer, Question, Registration, Reply as Said, Request};
+use crate::link::{Answer, Question, Registration, Reply, Request};
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendRequest};
 use crate::router::Router;
 use crate::store::{Ballot, Position, Resume, StreamHistory};
@@ -230,7 +230,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
             let outcome = Outcome::Done;
             router.link_reply(
                 link,
-                Said {
+                Reply {
                     seq,
                     outcome,
                     answer,
@@ -244,7 +244,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
     assert_eq!(fetches.len(), 2);
     router.link_reply(
         link,
-        Said {
+        Reply {
             seq: fetches[0],
             outcome: Outcome::Busy,
             answer: Answer::None,
@@ -258,7 +258,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
     };
     router.link_reply(
         link,
-        Said {
+        Reply {
             seq: fetches[1],
             outcome: Outcome::Done,
             answer: Answer::History(Box::new(page)),
@@ -276,13 +276,13 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
 #[test]
 fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
     let (router, _) = doubtful_with(100);
-    router.publish(view(&["n1"]));
+    router.apply_view(view(&["n1"]));
     // Only the first request fits into the queue.
     for user in ["a", "b", "c"] {
         let user = UserId::new(user).unwrap();
         router.remember_disconnect(&user);
     }
-    router.publish(view(&["n1", "n2"]));
+    router.apply_view(view(&["n1", "n2"]));
     let topology = router.topology();
     let link = topology.link(&other()).unwrap();
     router.link_connected(link);
@@ -291,7 +291,7 @@ fn missed_requests_are_kept_until_a_returned_node_has_answered_all_of_them() {
             let (outcome, answer) = (Outcome::Done, Answer::Closed(0));
             router.link_reply(
                 link,
-                Said {
+                Reply {
                     seq,
                     outcome,
                     answer,

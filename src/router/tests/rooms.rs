@@ -14,7 +14,7 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey};
 use crate::protocol::JoinRoom;
 use crate::router::presence::ROOM_BYTES;
-use crate::router::state::join::{JoinAnswer, JoinRequest, Ticket};
+use crate::router::state::join::{JoinAnswer, JoinRequest, JoinTicket};
 use crate::router::{Router, Session};
 use crate::store::Position;
 use crate::util::lock::locked;
@@ -125,7 +125,7 @@ fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
     let room = rooms.find(is_theirs).unwrap();
     let alice = session(&router, &user_of(&router));
     let _joined = join_of_program(&router, &alice, &room).unwrap();
-    router.publish(all);
+    router.apply_view(all);
     assert!(router.leave(&alice, &room));
     let report = router.room_reports().remove(&room).unwrap_or_default();
     let mut nodes = report.roster.iter().flat_map(|(_, nodes)| nodes);
@@ -249,7 +249,7 @@ fn a_join_that_waits_with_one_of_several_rooms_lets_no_message_in_before_its_ans
         let answer = JoinAnswer::Program(oneshot::channel().0);
         router.enter_all(&alice, joins, answer).unwrap().request
     };
-    let ticket = |request: &Arc<JoinRequest>, index, earlier| Ticket {
+    let ticket = |request: &Arc<JoinRequest>, index, earlier| JoinTicket {
         request: Arc::clone(request),
         index,
         earlier,

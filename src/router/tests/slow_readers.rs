@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{Hand, later, session, starting_with};
+use super::{ManualClock, later, session, starting_with};
 use crate::id::{RoomName, UserId};
 use crate::protocol::json;
 use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, SendRequest};
@@ -19,7 +19,7 @@ const BODY_BYTES: usize = 10_000;
 
 struct Node {
     router: Router,
-    clock: Arc<Hand>,
+    clock: Arc<ManualClock>,
     sender: Arc<Session>,
     /// A member of the lobby.
     reader: Arc<Session>,

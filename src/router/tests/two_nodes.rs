@@ -7,10 +7,10 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::counting::{link, message};
-use super::{Hand, node, session, view_of};
+use super::{ManualClock, node, session, view_of};
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, UserId};
-use crate::link::{Answer, Append, Reply as Said, Request};
+use crate::link::{Answer, Append, Reply, Request};
 use crate::protocol::{Qos, Recipient};
 use crate::router::state::origin::Origin;
 use crate::router::{ReplyQueue, Router, Session};
@@ -23,12 +23,12 @@ const STEP: Duration = Duration::from_millis(10);
 /// A request or reply on its way to a node.
 enum Parcel {
     Request(u64, Request),
-    Reply(Said),
+    Reply(Reply),
 }
 
 struct Pair {
     nodes: [Arc<Router>; 2],
-    clock: Arc<Hand>,
+    clock: Arc<ManualClock>,
     /// Replies of each node to the other one.
     replies: [Arc<ReplyQueue>; 2],
     /// Parcels in transit: the step of arrival, the index of the receiver, and the content.
@@ -46,11 +46,11 @@ struct Pair {
 impl Pair {
     /// Starts two nodes that have just connected.
     fn new(queue_bytes_max: usize) -> Self {
-        let clock = Arc::new(Hand::new());
+        let clock = Arc::new(ManualClock::new());
         let nodes = ["n1", "n2"].map(|me| {
             let view = view_of(me, &["n1", "n2"]);
             let node = node(&view, queue_bytes_max, &clock);
-            node.publish(view);
+            node.apply_view(view);
             Arc::new(node)
         });
         for node in &nodes {
@@ -166,7 +166,7 @@ fn a_report_of_missing_copies_counts_only_for_its_own_ring() {
     pair.run(Duration::from_secs(3));
     let n2 = NodeId::new("n2").unwrap();
     assert_eq!(pair.nodes[0].under_replicated_at(&n2), 0);
-    pair.nodes[0].publish(view_of("n1", &["n1", "n2", "n3"]));
+    pair.nodes[0].apply_view(view_of("n1", &["n1", "n2", "n3"]));
     // n2 does not know n3 yet, and reports again that no copy is missing.
     pair.run(Duration::from_secs(3));
     assert_eq!(pair.nodes[0].under_replicated_at(&n2), 1);
@@ -243,7 +243,7 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
     let (seq, outcome, answer) = (batch[0].0, Outcome::Done, Answer::None);
     node.link_reply(
         &link,
-        Said {
+        Reply {
             seq,
             outcome,
             answer,

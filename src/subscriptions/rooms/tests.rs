@@ -116,7 +116,7 @@ fn fetched(
 
 /// Posts a message at this offset. Returns the members that get it.
 fn wanting(rooms: &mut TestRooms, offset: u64) -> String {
-    room(rooms).post(Content::Kept(message(), None), Some(at(offset)), None);
+    room(rooms).post(Content::Stored(message(), None), Some(at(offset)), None);
     let mut got = Vec::new();
     assert!(!room(rooms).fan_out(1000, |_| false, |handle, _| got.push(*handle), drop));
     got.sort_unstable();
@@ -423,7 +423,7 @@ fn a_member_that_has_queued_messages_already_fetches_after_a_change_of_epoch() {
     let first = fetch(&mut rooms, at(7));
     fetched(&mut rooms, &first, &page(at(9), false), at(7));
     for offset in 8..=10 {
-        room(&mut rooms).post(Content::Kept(message(), None), Some(at(offset)), None);
+        room(&mut rooms).post(Content::Stored(message(), None), Some(at(offset)), None);
     }
     rooms.node_moved(&lobby(), at(10));
     let mut got = Vec::new();
@@ -445,7 +445,7 @@ fn a_partly_distributed_message_is_not_repeated_after_a_change_of_epoch() {
     let first = fetch(&mut rooms, at(7));
     fetched(&mut rooms, &first, &page(at(9), false), at(7));
     for offset in 8..=10 {
-        room(&mut rooms).post(Content::Kept(message(), None), Some(at(offset)), None);
+        room(&mut rooms).post(Content::Stored(message(), None), Some(at(offset)), None);
     }
     let mut got = Vec::new();
     // The first turn serves only the last member.
@@ -467,7 +467,7 @@ fn without_members_the_queue_is_emptied_at_once() {
     rooms.join(&lobby(), member, None, |_| Ticket::default());
     rooms.leave(&lobby(), SessionId(1));
     let room = rooms.by_name.get_mut(&lobby()).unwrap();
-    (0..200).for_each(|number| room.post(Content::Kept(message(), None), None, Some(number)));
+    (0..200).for_each(|number| room.post(Content::Stored(message(), None), None, Some(number)));
     let mut receipts = Vec::new();
     assert!(!room.fan_out(
         1,
@@ -489,7 +489,7 @@ fn the_work_of_one_turn_does_not_grow_with_the_number_of_members() {
     let room = rooms.by_name.get_mut(&lobby()).unwrap();
     room.advance((at(0), None), |_, _| true, Ticket::let_in);
     for offset in 1..=100 {
-        room.post(Content::Kept(message(), None), Some(at(offset)), None);
+        room.post(Content::Stored(message(), None), Some(at(offset)), None);
     }
     let mut got = vec![Vec::new(); 2000];
     loop {
@@ -562,7 +562,7 @@ proptest! {
                 }
                 Event::Message => if let Some(room) = rooms.by_name.get_mut(&lobby()) {
                     posted += 1;
-                    room.post(Content::Kept(message(), None), Some(at(posted)), None);
+                    room.post(Content::Stored(message(), None), Some(at(posted)), None);
                 }
                 Event::Turn => if let Some(room) = rooms.by_name.get_mut(&lobby()) {
                     turn(room, &mut members);

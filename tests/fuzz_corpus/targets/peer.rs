@@ -81,7 +81,7 @@ impl Node {
         let clock = Arc::new(Hands::default());
         let shared: Arc<dyn Clock> = Arc::clone(&clock) as _;
         let router = Router::new(Arc::clone(&VIEWS[0]), config(), 1, shared);
-        router.publish(Arc::clone(&VIEWS[0]));
+        router.apply_view(Arc::clone(&VIEWS[0]));
         router.join();
         Self {
             router,
@@ -130,7 +130,7 @@ impl Node {
             13 => self.router.peer_opened(&peer.node),
             14 => self.connect_or_break(&peer.node),
             _ => {
-                self.router.publish(Arc::clone(&VIEWS[bytes.len() % 2]));
+                self.router.apply_view(Arc::clone(&VIEWS[bytes.len() % 2]));
             }
         }
     }

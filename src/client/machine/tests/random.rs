@@ -147,7 +147,7 @@ impl World {
             55..65 => self.ask(),
             65..78 => self.read(),
             78..84 => self.answer_attempt(),
-            84..88 => self.tell_to_move(),
+            84..88 => self.move_session(),
             88..91 => self.end(),
             _ => {
                 let time = self.random.random_range(0..2000);
@@ -298,7 +298,7 @@ impl World {
         self.script.welcome_at(connection, "e", cursor);
     }
 
-    fn tell_to_move(&mut self) {
+    fn move_session(&mut self) {
         if let Some(connection) = self.any(true) {
             let after_ms = self.random.random_range(0..1000);
             let text = format!(

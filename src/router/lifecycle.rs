@@ -27,7 +27,7 @@ impl Router {
             (shard.directory).open(inbox, reader, Some(Arc::clone(&session)), resume);
             self.register(shard, ctx, inbox, id);
             if !ctx.is_mine(inbox) {
-                self.guest_came(&session);
+                self.queue_guest(&session);
             }
         });
         session
