@@ -37,6 +37,7 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Converts the storage's error, which is not public.
     pub(super) fn of_data_dir(storage::OpenError { path, reason }: storage::OpenError) -> Self {
         let reason = reason.to_string();
         Self::DataDir { path, reason }

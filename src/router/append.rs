@@ -51,6 +51,7 @@ impl Router {
         (shard.streams).append(ctx, &append.to, append.messages, append.previous, waiter);
     }
 
+    /// Gives the outcome of a stream's operation to its waiter.
     pub(super) fn answer_waiter(
         &self,
         shard: &mut Shard,

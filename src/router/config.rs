@@ -13,6 +13,7 @@ use crate::store::{StreamLimits, WhenFull};
 use crate::subscriptions::directory::DELIVERY_BYTES;
 use crate::subscriptions::rooms::FAN_OUT_WORK;
 
+/// The settings of a router. Simulations change some that a node's configuration does not have.
 #[derive(Debug, Clone)]
 pub struct RouterConfig {
     pub node: Config,

@@ -67,6 +67,7 @@ impl Router {
             && session.offer_payload(&envelope.payload, &self.counters) == Queued::Yes
     }
 
+    /// Runs one turn of a room. If members are left, queues the room for its next one.
     pub(super) fn fan_out(&self, rooms: &mut LocalRooms, key: &StreamKey) {
         let Some(room) = room_at(rooms, key) else {
             return;

@@ -1,8 +1,28 @@
-//! The router connects the sessions of this node with streams, rooms and the other nodes.
+//! The router connects the sessions of this node with streams, rooms and the other nodes. It opens no socket, so a
+//! simulation can drive it.
 //!
-//! Gossip publishes an immutable [`Topology`], and messages read a snapshot of it without waiting. State that belongs
-//! to a key is in shards with one lock each. Requests to a peer are in its [`PeerLink`]. No shard's lock is held
-//! while another shard's is taken.
+//! State that belongs to a user or room is in shards, with one lock each. The members and the ring are an immutable
+//! [`Topology`], which messages read without waiting. Requests to a peer wait in its [`PeerLink`].
+//!
+//! *Invariant:* no shard's lock is held while another shard's is taken. A function that takes `&mut Shard` runs under the lock.
+//!
+//! Most files add methods to [`Router`]. A file uses only those that follow it in this table.
+//!
+//! | files | subject |
+//! | --- | --- |
+//! | `view`, `tick` | what the node drives: a new view, ticks, the turns of large rooms |
+//! | `peers`, `queries`, `settle` | other nodes: their requests, questions for owners, and the outcomes of requests |
+//! | `removal`, `disconnect` | this node's part in the calls of backends |
+//! | `replication`, `eviction`, `journal` | the copies of streams: their number, their memory, the disk |
+//! | `rebalance`, `lifecycle` | sessions move, open and close |
+//! | `rooms`, `readers`, `roster`, `catch_up`, `presence` | subscribing |
+//! | `publish`, `batch` | a message begins its way |
+//! | `shard_lock` | work under a shard's lock, and its effects |
+//! | `append`, `deliver` | stored messages: to the owner, and from there to the readers |
+//! | `transient`, `fan_out` | transient messages; any message to the members of a room |
+//! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
+//! | `state/` | [`Router`] and its parts |
+//! | `session`, `outbox`, `backlog`, `room_turns`, `config` | one client, and the settings |
 
 mod append;
 mod backlog;
@@ -39,8 +59,7 @@ mod transient;
 mod view;
 
 pub use self::batch::Batches;
-pub use self::config::FEED_BYTES;
-pub use self::config::RouterConfig;
+pub use self::config::{FEED_BYTES, RouterConfig};
 pub use self::outbox::{Outbox, OutboxState, Taken};
 pub use self::session::{Session, SessionConfig};
 pub use self::state::Router;

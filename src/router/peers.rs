@@ -204,6 +204,7 @@ impl Router {
         replies.push(seq, outcome, answer);
     }
 
+    /// Handles a peer's reply to a request of this node.
     pub fn link_reply(&self, link: &Arc<PeerLink>, reply: Reply) {
         let origin = link.with_window(|link| link.reply(reply.seq));
         if let Some(origin) = origin {

@@ -144,6 +144,7 @@ impl Router {
         })
     }
 
+    /// Reports users who have joined or left rooms.
     pub(super) fn announce(&self, shard: &mut Shard, ctx: &Context<'_>, changes: Vec<Change>) {
         for Change { room, user, joined } in changes {
             self.report_presence(shard, ctx, &StreamKey::Room(room), Some(&(user, joined)));

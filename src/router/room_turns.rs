@@ -15,6 +15,7 @@ pub struct RoomTurns {
 }
 
 impl RoomTurns {
+    /// Takes a room out of the order.
     pub fn remove(&mut self, room: &RoomName) {
         self.rooms.shift_remove(room);
     }

@@ -19,6 +19,7 @@ use crate::protocol::{Join, JoinRoom, Reply};
 use crate::store::Resume;
 use crate::util::lock::locked;
 
+/// What a node knows of a room, for the checks of tests.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RoomReport {
     /// Sessions of this node that have joined or are joining.
@@ -84,6 +85,7 @@ impl Router {
         })
     }
 
+    /// Adds the names of rooms to a session: all, or none if the session or its user would be in too many.
     pub(super) fn enter(&self, session: &Session, rooms: &[RoomName]) -> Result<(), Refusal> {
         let of_session = self.config.node.room.per_session_max;
         // This lock prevents other sessions of the user from joining rooms meanwhile.

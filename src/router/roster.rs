@@ -24,6 +24,7 @@ impl Router {
         holders
     }
 
+    /// Tells the holders of a room that a user's first session here has joined, or the last one has left.
     pub(super) fn report_user(
         &self,
         shard: &mut Shard,
@@ -39,6 +40,7 @@ impl Router {
         }
     }
 
+    /// Sends a full report to each holder that lacks one.
     pub(super) fn send_reports(&self, shard: &mut Shard, ctx: &Context<'_>) {
         for report in shard.rooms.take_reports() {
             self.report(shard, ctx, report, None);

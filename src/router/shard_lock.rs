@@ -32,6 +32,7 @@ impl Router {
         }
     }
 
+    /// Like [`Self::with_shard`], for a given shard. The caller holds no shard's lock.
     pub(super) fn with_locked<R>(
         &self,
         shard: &Locked,

@@ -32,6 +32,7 @@ pub(crate) struct BackendService {
 }
 
 impl BackendService {
+    /// Creates the service, with all its capacity free.
     pub fn new(router: Arc<Router>) -> Self {
         let capacity = Arc::new(Semaphore::new(PENDING_BYTES_MAX));
         Self { router, capacity }

@@ -16,6 +16,7 @@ pub(crate) struct Readiness {
 }
 
 impl Readiness {
+    /// Begins with a healthy node and no failed seed.
     pub fn new(router: Arc<Router>) -> Self {
         Self {
             router,
@@ -24,6 +25,7 @@ impl Readiness {
         }
     }
 
+    /// Returns the verdict of the watchdog.
     pub fn liveness(&self) -> &Arc<Liveness> {
         &self.liveness
     }

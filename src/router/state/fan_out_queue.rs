@@ -16,6 +16,7 @@ pub struct FanOutQueue {
 }
 
 impl FanOutQueue {
+    /// Adds a room that is not in the queue, and wakes the task that runs the turns.
     pub fn push(&self, room: StreamKey) {
         locked(&self.rooms).push_back(room);
         self.pushed.notify_one();

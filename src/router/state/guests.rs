@@ -21,6 +21,7 @@ pub struct GuestQueue {
 }
 
 impl GuestQueue {
+    /// Creates an empty queue. After a pause, the moves of one second may happen at once.
     pub fn new(moves_per_second: u32) -> Self {
         Self {
             waiting: Mutex::default(),
@@ -57,6 +58,7 @@ impl GuestQueue {
         self.rate.take(&mut locked(&self.moves), since_start)
     }
 
+    /// Forgets all guests.
     pub fn clear(&self) {
         locked(&self.waiting).clear();
     }

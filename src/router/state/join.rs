@@ -21,6 +21,7 @@ pub struct Joining {
     pub(in crate::router) rooms: vec::IntoIter<(usize, JoinRoom)>,
 }
 
+/// A `join`, shared by the tickets of its rooms.
 #[derive(Debug)]
 pub struct JoinRequest {
     pub session: Arc<Session>,
@@ -30,6 +31,7 @@ pub struct JoinRequest {
 }
 
 impl JoinRequest {
+    /// Sends the answer once all rooms have an outcome.
     pub fn answer_if_done(&self, outcomes: &mut Outcomes) {
         let Some(answer) = outcomes.answer.take_if(|_| outcomes.left == 0) else {
             return;
@@ -60,6 +62,7 @@ impl JoinRequest {
     }
 }
 
+/// The outcomes of a request's rooms so far.
 #[derive(Debug)]
 pub struct Outcomes {
     pub by_room: Vec<Option<Joined>>,
@@ -69,6 +72,7 @@ pub struct Outcomes {
     pub answer: Option<JoinAnswer>,
 }
 
+/// Who gets the answer to a `join`.
 #[derive(Debug)]
 pub enum JoinAnswer {
     /// The client, with the id of its request. `single` if the request names one room, not a list.

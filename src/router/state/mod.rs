@@ -54,40 +54,53 @@ use crate::util::lock::locked;
 use crate::util::span;
 use crate::util::trace::TraceContext;
 
+/// Connects the sessions of this node with streams, rooms and the other nodes. All threads of a node share it.
 #[derive(Debug)]
 pub struct Router {
     pub(super) me: NodeId,
     pub(crate) config: RouterConfig,
     pub(super) clock: NodeClock,
-    pub(super) topology: ArcSwap<Topology>,
-    pub(super) owners: Arc<Owners>,
+    pub(super) counters: Arc<Counters>,
+    pub(crate) timings: Timings,
+    pub(super) hooks: Hooks,
+
+    // Streams
     pub(super) shards: Box<[Locked]>,
+    /// The owner of each partition, which can be read without a lock.
+    pub(super) owners: Arc<Owners>,
+    /// The memory of all copies.
     pub(super) budget: Arc<Budget>,
     pub(super) evictor: Mutex<Evictor>,
     /// `None` without `--data-dir`.
     pub(super) journal: Option<JournalHandle>,
-    pub(super) takeover: Takeover,
-    pub(super) reports: ReplicationReports,
-    pub(super) guests: GuestQueue,
-    pub(super) held: HeldMessages,
-    pub(super) fan_out_queue: FanOutQueue,
-    pub(super) redirects: Redirects,
-    pub(super) hooks: Hooks,
-    pub(super) ticks: AtomicU32,
+
+    // The cluster
+    pub(super) topology: ArcSwap<Topology>,
     /// Number of changes of the members or the ring that not all shards have applied yet.
     pub(super) views_in_progress: AtomicUsize,
-    pub(super) next_session: AtomicU64,
-    pub(super) counters: Arc<Counters>,
-    pub(crate) timings: Timings,
+    pub(super) takeover: Takeover,
+    pub(super) reports: ReplicationReports,
     pub(super) draining: AtomicBool,
+
+    // Sessions
+    pub(super) next_session: AtomicU64,
+    pub(super) user_work: UserWork,
+    pub(super) redirects: Redirects,
+
+    // Work that waits
+    pub(super) ticks: AtomicU32,
+    pub(super) fan_out_queue: FanOutQueue,
+    pub(super) catch_ups: Mutex<CatchUps>,
+    pub(super) held: HeldMessages,
+    pub(super) guests: GuestQueue,
     /// Requests to repeat to lost members when they return.
     pub(super) missed: Mutex<Missed>,
+
+    // The log
     /// Limits how often the log names a user who has filled the share of a node.
     pub(super) share_warnings: Mutex<LogThrottle>,
     /// Limits how often the log says that members of a room have missed messages.
     pub(super) gap_warnings: Mutex<LogThrottle>,
-    pub(super) user_work: UserWork,
-    pub(super) catch_ups: Mutex<CatchUps>,
 }
 
 impl Router {
@@ -113,38 +126,35 @@ impl Router {
             Mutex::new(Shard::new(me.clone(), streams))
         };
         let clock = NodeClock::start(clock);
+        let node = &config.node;
         Self {
-            user_work: UserWork::new(&config.node, clock.clone()),
-            catch_ups: Mutex::default(),
-            gap_warnings: Mutex::default(),
-            takeover: Takeover::default(),
-            reports: ReplicationReports::default(),
-            guests: GuestQueue::new(config.node.rebalance_rate),
-            held: HeldMessages::new(config.node.limits.peer_window),
-            fan_out_queue: FanOutQueue::default(),
-            redirects: Redirects::new(
-                config.node.redirect,
-                config.ticket_key.clone(),
-                clock.clone(),
-            ),
-            hooks: Hooks::default(),
-            config,
-            clock,
-            topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
-            shards: (0..Self::SHARDS).map(shard).collect(),
-            owners,
-            budget,
-            evictor: Mutex::default(),
-            journal: None,
-            me,
-            ticks: AtomicU32::new(0),
-            views_in_progress: AtomicUsize::new(0),
-            next_session: AtomicU64::new(first_session),
             counters: Arc::default(),
             timings: Timings::default(),
+            hooks: Hooks::default(),
+            shards: (0..Self::SHARDS).map(shard).collect(),
+            evictor: Mutex::default(),
+            journal: None,
+            topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
+            views_in_progress: AtomicUsize::new(0),
+            takeover: Takeover::default(),
+            reports: ReplicationReports::default(),
             draining: AtomicBool::new(false),
+            next_session: AtomicU64::new(first_session),
+            user_work: UserWork::new(node, clock.clone()),
+            redirects: Redirects::new(node.redirect, config.ticket_key.clone(), clock.clone()),
+            ticks: AtomicU32::new(0),
+            fan_out_queue: FanOutQueue::default(),
+            catch_ups: Mutex::default(),
+            held: HeldMessages::new(node.limits.peer_window),
+            guests: GuestQueue::new(node.rebalance_rate),
             missed: Mutex::default(),
             share_warnings: Mutex::default(),
+            gap_warnings: Mutex::default(),
+            me,
+            config,
+            clock,
+            owners,
+            budget,
         }
     }
 
@@ -153,6 +163,7 @@ impl Router {
         Self { hooks, ..self }
     }
 
+    /// Returns the id of this node.
     pub fn me(&self) -> &NodeId {
         &self.me
     }
@@ -164,6 +175,7 @@ impl Router {
         me.map_or_else(Default::default, |me| me.generation)
     }
 
+    /// Returns the wall-clock time in milliseconds since the Unix epoch.
     pub(crate) fn unix_ms(&self) -> u64 {
         self.clock.unix_ms()
     }
@@ -178,14 +190,17 @@ impl Router {
         self.clock.now() + self.config.node.limits.request_timeout
     }
 
+    /// Returns the present members, ring and links. It never waits.
     pub fn topology(&self) -> Guard<Arc<Topology>> {
         self.topology.load()
     }
 
+    /// Returns what makes the URLs of redirects and redeems their tickets.
     pub(crate) fn redirects(&self) -> &Redirects {
         &self.redirects
     }
 
+    /// Returns the counters of this node.
     pub(crate) fn counters(&self) -> &Arc<Counters> {
         &self.counters
     }
@@ -200,22 +215,27 @@ impl Router {
         self.draining.load(Ordering::Relaxed)
     }
 
+    /// Calls `look` with this node's part in a partition, under the lock of its shard.
     pub fn look_at<R>(&self, id: PartitionId, look: impl FnOnce(&Partition<Waiter>) -> R) -> R {
         look(locked(self.mutex_of(id)).streams.of(id))
     }
 
+    /// Returns the ids of all partitions of the cluster.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> + use<> {
         self.owners.partitions.all()
     }
 
+    /// Locks the shard of a key, for work that has no effects. For other work there is [`Self::with_shard`].
     pub(super) fn shard(&self, key: &StreamKey) -> MutexGuard<'_, Shard> {
         locked(self.mutex_of_key(key))
     }
 
+    /// Returns the shard of a user or room.
     pub(super) fn mutex_of_key(&self, key: &StreamKey) -> &Locked {
         self.mutex_of(self.topology.load().view.partition(key.as_str()))
     }
 
+    /// Returns the shard of a partition.
     pub(super) fn mutex_of(&self, id: PartitionId) -> &Locked {
         &self.shards[id.get() % Self::SHARDS]
     }

@@ -86,6 +86,7 @@ pub struct SentFetch {
 pub struct Callback(Box<dyn FnOnce(Outcome, Answer) + Send>);
 
 impl Callback {
+    /// Calls the function.
     pub fn call(self, outcome: Outcome, answer: Answer) {
         self.0(outcome, answer);
     }

@@ -38,6 +38,7 @@ pub struct PeerLink {
 }
 
 impl PeerLink {
+    /// Creates the link to a member, without a connection.
     pub(in crate::router) fn new(
         member: &Member,
         link: Link<Origin>,
@@ -56,10 +57,12 @@ impl PeerLink {
         }
     }
 
+    /// Returns the id of the peer.
     pub fn node(&self) -> &NodeId {
         &self.member.node
     }
 
+    /// Returns whether a connection carries the requests now.
     pub fn is_connected(&self) -> bool {
         self.lock().is_connected()
     }
@@ -80,10 +83,12 @@ impl PeerLink {
         (link.waiting(), link.unanswered)
     }
 
+    /// Returns whether this link leads to the same process at the same address.
     pub(in crate::router) fn is_for(&self, member: &Member) -> bool {
         self.member == PeerId::from(member) && self.address == member.peer
     }
 
+    /// Locks the queue. It may be locked under a shard's lock, never the other way round.
     pub(in crate::router) fn lock(&self) -> MutexGuard<'_, Link<Origin>> {
         locked(&self.link)
     }

@@ -44,6 +44,7 @@ pub struct RemovalPart {
 }
 
 impl RemovalPart {
+    /// Begins a removal. `reply_to` gets its outcome after the last part.
     pub fn first(reply_to: ReplyTo) -> Self {
         let removing = Removing {
             removed: AtomicU64::new(0),
@@ -55,6 +56,7 @@ impl RemovalPart {
         Self { removing, messages }
     }
 
+    /// Adds a part that removes this number of messages.
     pub fn another(&self, messages: u64) -> Self {
         let removing = Arc::clone(&self.removing);
         removing.undone.fetch_add(1, Ordering::Relaxed);

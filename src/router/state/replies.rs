@@ -19,6 +19,7 @@ pub enum ReplyTo {
 }
 
 impl ReplyTo {
+    /// Sends the answer.
     pub fn answer(self, outcome: Outcome, answer: Answer) {
         match self {
             // A task may have stopped waiting.
@@ -48,10 +49,12 @@ impl ReplyQueue {
         }
     }
 
+    /// Returns the number of answers that wait.
     pub(crate) fn len(&self) -> usize {
         locked(&self.replies).len()
     }
 
+    /// Takes all answers that wait.
     pub fn take(&self) -> Vec<Reply> {
         std::mem::take(&mut *locked(&self.replies))
     }
@@ -63,6 +66,7 @@ impl ReplyQueue {
     }
 }
 
+/// Returns the items as ready, unless there are none.
 pub fn unless_empty<T>(items: Vec<T>) -> Poll<Vec<T>> {
     if items.is_empty() {
         return Poll::Pending;

@@ -27,6 +27,7 @@ pub struct ReplicationReports {
 }
 
 impl ReplicationReports {
+    /// Replaces the report of another node.
     pub fn receive(&self, node: &NodeId, report: UnderReplicated) {
         locked(&self.received).insert(node.clone(), report);
     }

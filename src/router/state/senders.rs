@@ -48,6 +48,7 @@ pub struct PendingReceipt {
 }
 
 impl PendingReceipt {
+    /// Holds `memory` until the receipt is sent.
     pub fn new(receipt: oneshot::Sender<Receipt>, memory: OwnedSemaphorePermit) -> Self {
         Self {
             receipt,
@@ -55,6 +56,7 @@ impl PendingReceipt {
         }
     }
 
+    /// Sends the receipt.
     pub fn settle(self, receipt: Receipt) {
         // The backend may have closed its connection.
         let _ = self.receipt.send(receipt);

@@ -25,8 +25,10 @@ pub const MEMBERS: SessionId = SessionId(u64::MAX);
 /// Time in which a node registers its room members again after a lost registration or a new connection. A guess.
 const REGISTER_TIME: Duration = Duration::from_secs(1);
 
+/// The rooms of a shard that have members on this node.
 pub type LocalRooms = Rooms<Arc<Session>, JoinTicket, Box<TransientSender>>;
 
+/// One of [`LocalRooms`].
 pub type LocalRoom = Room<Arc<Session>, JoinTicket, Box<TransientSender>>;
 
 /// An operation on its way to a replica.
@@ -98,6 +100,7 @@ impl Shard {
     }
 }
 
+/// A shard with its lock.
 pub type Locked = Mutex<Shard>;
 
 /// Counts the rooms and presence subscriptions of the user's other sessions. `shard` is that of the user.

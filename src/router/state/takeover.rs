@@ -28,6 +28,7 @@ impl Takeover {
         !self.has_joined.swap(true, Ordering::AcqRel)
     }
 
+    /// Returns whether the node has joined or started a cluster.
     pub fn has_joined(&self) -> bool {
         self.has_joined.load(Ordering::Acquire)
     }
@@ -48,6 +49,7 @@ impl Takeover {
         locked(&self.forming_until).is_none_or(|until| now >= until)
     }
 
+    /// Returns whether the node waits for [`Self::resume`].
     pub fn is_deferred(&self) -> bool {
         self.is_deferred.load(Ordering::Relaxed)
     }
@@ -67,6 +69,7 @@ impl Takeover {
         self.is_complete.store(true, Ordering::Relaxed);
     }
 
+    /// Returns whether [`Self::complete`] was ever called.
     pub fn is_complete(&self) -> bool {
         self.is_complete.load(Ordering::Relaxed)
     }

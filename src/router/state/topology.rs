@@ -20,6 +20,7 @@ pub struct Topology {
 }
 
 impl Topology {
+    /// Creates a topology without links.
     pub(in crate::router) fn alone(view: Arc<View>, owners: &Arc<Owners>) -> Self {
         Self {
             placement: Placement::new(&view),
@@ -51,6 +52,7 @@ impl Topology {
         destination.filter(|member| member.id != self.view.me)
     }
 
+    /// Returns whether this node owns a user or room.
     pub fn is_mine(&self, user: &str) -> bool {
         self.owner_elsewhere(user).is_none()
     }
@@ -64,12 +66,14 @@ impl Topology {
         self.links.get(place)?.as_ref()
     }
 
+    /// Returns the link to another member, unless it is down or unknown.
     pub fn link(&self, node: &NodeId) -> Option<&Arc<PeerLink>> {
         let members = &self.view.members;
         let index = members.binary_search_by(|m| m.id.cmp(node)).ok()?;
         self.links.get(index)?.as_ref()
     }
 
+    /// Returns the links to all other members that are not down.
     pub fn links(&self) -> impl Iterator<Item = &Arc<PeerLink>> {
         self.links.iter().flatten()
     }

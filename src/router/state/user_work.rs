@@ -16,6 +16,7 @@ pub struct UserWork {
 }
 
 impl UserWork {
+    /// Derives the limit from the limits for messages and rooms.
     pub fn new(config: &Config, clock: NodeClock) -> Self {
         let (limits, rooms) = (&config.limits, config.room.per_session_max);
         let rate = user_work::rate(limits.message_rate, limits.message_burst, rooms);
