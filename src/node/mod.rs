@@ -7,6 +7,7 @@
 mod addresses;
 mod drain;
 mod error;
+mod parts;
 mod thread_activity;
 mod threads;
 mod watchdog;
@@ -24,14 +25,13 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::addresses::bind;
 use self::drain::Drain;
+use self::parts::Parts;
 use self::threads::Threads;
 use crate::admin::Admin;
-use crate::auth::login::TicketKey;
-use crate::backend::access::AccessBackend;
+use crate::auth::login::Keyring;
 use crate::backend::leases;
-use crate::backend::webhook::Webhooks;
 use crate::config::{Config, ConfigError};
-use crate::credentials::{self, Trust};
+use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, Trust};
 use crate::error::RunError;
 use crate::events::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
@@ -39,15 +39,13 @@ use crate::id::Generation;
 use crate::limits::admission::Admission;
 use crate::link::wire::GossipCodec;
 use crate::membership::{Identity, Input, Membership};
-use crate::metrics::gauges::Gauges;
 use crate::peer::{self, Command, Driver, Gate};
 use crate::ring::view::{Member, MemberState, View};
-use crate::router::{Hooks, Router, RouterConfig, TICK};
+use crate::router::TICK;
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::Tasks;
-use crate::service::{BackendService, Readiness};
-use crate::session::{CommandRelay, Rights, SessionContext};
+use crate::session::SessionContext;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::{frontend, storage};
@@ -75,11 +73,9 @@ pub struct Node {
     _end: DropGuard,
     tasks: Tasks,
     supervisor: Arc<Supervisor>,
-    readiness: Arc<Readiness>,
-    gauges: Arc<Gauges>,
+    parts: Parts,
     /// Set by the first call of [`Node::drain`].
     drain: OnceLock<Drain>,
-    webhooks: Option<Arc<Webhooks>>,
     /// Each change makes the node read its files.
     reloads: watch::Sender<()>,
     ready: Ready,
@@ -154,42 +150,22 @@ impl Node {
         let ready = Ready::new(&config, client, peer, admin);
 
         let membership = membership(&config, &ready, generation);
-        let gauges = Arc::<Gauges>::default();
-        let mut settings = RouterConfig::new(&config, Arc::clone(&trust.access));
-        settings.ticket_key = trust.tokens.is_some().then(|| TicketKey(rand::random()));
-        // Session ids start at a random number, so that they do not reveal the load.
-        let first_session = rand::random_range(0..1 << 48);
-        let clock = Arc::new(SystemClock);
-        let router = Router::new(membership.view(), settings, first_session, clock);
-        let counters = Arc::clone(router.counters());
-        let webhooks = Webhooks::new(&config, generation, &trust, &counters, &gauges).map(Arc::new);
-        let backend = AccessBackend::new(&config, &trust, &counters).map(Arc::new);
-        let relay = Arc::new(CommandRelay::new(config.limits.peer_queue_bytes_max));
-        let router = router.with_hooks(Hooks {
-            commands: Some(Arc::clone(&relay) as _),
-            events: webhooks.clone().map(|it| it as _),
-            access_cache: backend.clone().map(|it| it as _),
-        });
-        let (router, journal_writer) =
-            storage::open(router, &config).map_err(StartError::of_data_dir)?;
+        let (parts, journal_writer) = Parts::new(&config, &trust, membership.view())?;
+        let router = Arc::clone(&parts.router);
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
             router.join();
         }
-        let gate = Arc::new(Gate::new(
-            &config,
-            trust.peers,
-            Arc::clone(&router),
-            relay.key(),
-        ));
-        let readiness = Arc::new(Readiness::new(Arc::clone(&router)));
+        let gate = Gate::new(&config, trust.peers, Arc::clone(&router), parts.relay.key());
+        let (gate, readiness) = (Arc::new(gate), Arc::clone(&parts.readiness));
         let driver = Driver::new(
             membership,
             config.seeds.clone(),
             Arc::clone(&gate),
-            Arc::clone(&readiness),
+            readiness,
         );
 
+        let counters = Arc::clone(router.counters());
         let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
         let node = Self {
@@ -199,62 +175,93 @@ impl Node {
             _end: tasks.stop.clone().drop_guard(),
             ready,
             handle: Handle {
-                rights: Arc::new(Rights::new(Arc::clone(&router))),
-                service: Arc::new(BackendService::new(Arc::clone(&router))),
-                router,
+                router: Arc::clone(&router),
+                rights: Arc::clone(&parts.rights),
+                service: Arc::clone(&parts.service),
                 stop: tasks.stop.clone(),
             },
             commands: driver.commands.clone(),
             ended: driver.ended.subscribe(),
             written: CancellationToken::new(),
             supervisor,
-            readiness,
-            gauges,
+            parts,
             drain: OnceLock::new(),
-            webhooks,
             reloads: watch::Sender::default(),
             tasks,
         };
-        let (tasks, router) = (&node.tasks, &node.handle.router);
         let _inside = node.control.handle.enter();
-        node.spawn_background(trust.files, journal_writer, backend.clone());
+        node.spawn_background(trust.files, journal_writer);
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
-        let admin = Admin {
-            router: Arc::clone(router),
-            service: Arc::clone(&node.handle.service),
-            readiness: Arc::clone(&node.readiness),
-            gauges: Arc::clone(&node.gauges),
-            api_keys: trust.api_keys,
-            tls: trust.admin_tls,
-            message_bytes_max: config.limits.message_bytes_max,
-            tasks: tasks.clone(),
-        };
-        tasks.spawn_essential("admin listener", Arc::new(admin).run(operators));
-        let limits = &config.limits;
-        let (keys, backend) = (
-            trust.tokens.clone().map(|it| it as _),
-            backend.map(|it| it as _),
-        );
-        let server = frontend::Server {
-            router: Arc::clone(router),
-            readiness: Arc::clone(&node.readiness),
+        node.serve_operators(operators, trust.api_keys, trust.admin_tls);
+        let server = node.client_server(
+            config,
             program,
-            handle: node.handle.clone(),
+            trust.tokens,
+            trust.tls,
+            prepared.allowed_origins,
+        );
+        // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
+        let _inside = sessions.enter();
+        let tasks = &node.tasks;
+        tasks.spawn_essential("fan-out", async move { router.keep_fanning_out().await });
+        tasks.spawn_essential("client listener", Arc::new(server).run(clients));
+        tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
+            admin = node.ready.admin, "started");
+        Ok(node)
+    }
+
+    /// Serves the admin address, on the present runtime.
+    fn serve_operators(
+        &self,
+        listener: TcpListener,
+        api_keys: Option<Arc<Reloaded<ApiKeys>>>,
+        tls: Option<ServerTls>,
+    ) {
+        let parts = &self.parts;
+        let admin = Admin {
+            router: Arc::clone(&parts.router),
+            service: Arc::clone(&parts.service),
+            readiness: Arc::clone(&parts.readiness),
+            gauges: Arc::clone(&parts.gauges),
+            api_keys,
+            tls,
+            message_bytes_max: parts.router.config.node.limits.message_bytes_max,
+            tasks: self.tasks.clone(),
+        };
+        (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));
+    }
+
+    /// Creates what the connections of clients share.
+    fn client_server(
+        &self,
+        config: Arc<Config>,
+        program: Option<Program>,
+        tokens: Option<Arc<Reloaded<Keyring>>>,
+        tls: Option<ServerTls>,
+        allowed_origins: Vec<AllowedOrigin>,
+    ) -> frontend::Server {
+        let (parts, limits) = (&self.parts, &config.limits);
+        let sessions = SessionContext::new(
+            Arc::clone(&parts.router),
+            Arc::clone(&parts.rights),
+            Arc::clone(&config),
+            tokens.clone().map(|it| it as _),
+            parts.access_backend.clone().map(|it| it as _),
+        );
+        frontend::Server {
+            router: Arc::clone(&parts.router),
+            readiness: Arc::clone(&parts.readiness),
+            program,
+            handle: self.handle.clone(),
             frames: FrameLimits {
                 message_bytes_max: limits.message_bytes_max,
                 fragments_max: limits.fragments_max,
             },
-            tokens: trust.tokens,
-            sessions: SessionContext::new(
-                Arc::clone(router),
-                Arc::clone(&node.handle.rights),
-                Arc::clone(&config),
-                keys,
-                backend,
-            ),
-            relay,
-            allowed_origins: prepared.allowed_origins,
+            tokens,
+            sessions,
+            relay: Arc::clone(&parts.relay),
+            allowed_origins,
             compressor: Compressor::default(),
             foreign_pages: Mutex::default(),
             locates: Mutex::default(),
@@ -263,19 +270,11 @@ impl Node {
             refusals: Mutex::default(),
             proxy_headers: Mutex::default(),
             said_nameless: Once::new(),
-            tls: trust.tls,
+            tls,
             started: Instant::now(),
-            tasks: tasks.clone(),
+            tasks: self.tasks.clone(),
             config,
-        };
-        let router = Arc::clone(router);
-        // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
-        let _inside = sessions.enter();
-        tasks.spawn_essential("fan-out", async move { router.keep_fanning_out().await });
-        tasks.spawn_essential("client listener", Arc::new(server).run(clients));
-        tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,
-            admin = node.ready.admin, "started");
-        Ok(node)
+        }
     }
 
     /// Follows the files, ends rights, sends the webhooks and writes the journal, on the present runtime.
@@ -283,22 +282,25 @@ impl Node {
         &self,
         files: credentials::Files,
         journal_writer: Option<storage::JournalWriter>,
-        backend: Option<Arc<AccessBackend>>,
     ) {
-        let (tasks, router) = (&self.tasks, &self.handle.router);
+        let (tasks, router) = (&self.tasks, &self.parts.router);
         if let Err(error) = credentials::check_certificates(&router.config.node) {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
         }
-        let (counters, gauges) = (Arc::clone(router.counters()), Arc::clone(&self.gauges));
-        let rights = Arc::clone(&self.handle.rights);
+        let (counters, gauges) = (
+            Arc::clone(router.counters()),
+            Arc::clone(&self.parts.gauges),
+        );
+        let rights = Arc::clone(&self.parts.rights);
         let reloads = self.reloads.subscribe();
         tasks.spawn_essential("files", async move {
             let on_new_rules = || rights.rules_changed();
             (files.follow(&counters, &gauges, reloads, on_new_rules)).await;
         });
-        let enforcing = leases::enforce(Arc::clone(&self.handle.rights), backend, tasks.clone());
+        let backend = self.parts.access_backend.clone();
+        let enforcing = leases::enforce(Arc::clone(&self.parts.rights), backend, tasks.clone());
         tasks.spawn_essential("leases", enforcing);
-        if let Some(webhooks) = &self.webhooks {
+        if let Some(webhooks) = &self.parts.webhooks {
             for queue in 0..QUEUES {
                 let sending = Arc::clone(webhooks).send(queue);
                 tasks.spawn_essential("webhooks", sending);
@@ -328,15 +330,15 @@ impl Node {
             &self.network.handle,
             Arc::clone(&self.network.activity),
             self.ready.id.clone(),
-            Arc::clone(self.readiness.liveness()),
-            Arc::clone(self.handle.router.counters()),
+            Arc::clone(self.parts.readiness.liveness()),
+            Arc::clone(self.parts.router.counters()),
             &self.tasks,
         );
     }
 
     /// Publishes new views, runs the links to new members, and drives the ticks.
     fn follow_views(&self, gate: Arc<Gate>, mut views: watch::Receiver<Arc<View>>) {
-        let router = Arc::clone(&self.handle.router);
+        let router = Arc::clone(&self.parts.router);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
         // Views and ticks share a task, so that they are never handled at the same time.
         self.tasks.spawn_essential("ticks", async move {
@@ -355,8 +357,8 @@ impl Node {
                 }
             }
         });
-        let router = Arc::clone(&self.handle.router);
-        let readiness = Arc::clone(&self.readiness);
+        let router = Arc::clone(&self.parts.router);
+        let readiness = Arc::clone(&self.parts.readiness);
         self.tasks.spawn_essential("bootstrap", async move {
             tokio::time::sleep(BOOTSTRAP_GRACE).await;
             // A node with a wrong clock has reached other nodes, and must join them.
@@ -385,7 +387,7 @@ impl Node {
     pub fn why_not_ready(&self) -> Option<&'static str> {
         match self.supervisor.failure() {
             Some(_) => Some("the node has failed"),
-            None => self.readiness.why_not_ready(),
+            None => self.parts.readiness.why_not_ready(),
         }
     }
 
@@ -422,7 +424,7 @@ impl Node {
     }
 
     async fn hand_over_and_stop(&self) {
-        let config = &self.handle.router.config.node;
+        let config = &self.parts.router.config.node;
         let timeout = config.drain_timeout;
         let webhook_farewell = match config.webhook.url {
             None => Duration::ZERO,
@@ -430,7 +432,7 @@ impl Node {
         };
         let deadline = Instant::now() + timeout;
         tracing::info!(node = %self.ready.id, ?timeout, "draining");
-        let router = &self.handle.router;
+        let router = &self.parts.router;
         let drain = self.drain.get_or_init(|| Drain::begin(Arc::clone(router)));
         let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
         let left_the_ring = async {
@@ -447,7 +449,7 @@ impl Node {
         drain.move_sessions(sessions_until).await;
         tell(Input::Drain { is_leaving: true }).await;
         drain.give_copies_away(sessions_until).await;
-        if let Some(webhooks) = &self.webhooks {
+        if let Some(webhooks) = &self.parts.webhooks {
             webhooks.flush(Instant::now() + webhook_farewell).await;
         }
         router.abandon();
