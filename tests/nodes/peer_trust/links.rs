@@ -1,5 +1,9 @@
 //! The link that a node opens to another one.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
 use ringpost::error::Outcome;
 use ringpost::id::UserId;
 use ringpost::link::wire::proto::peer_client::PeerClient;
@@ -8,9 +12,12 @@ use ringpost::link::{Answer, Question, Reply, Request};
 use tonic::{Code, Streaming};
 
 use super::peer::{self, Caller};
-use crate::support::{Cluster, Node, PATIENCE};
+use crate::support::{Cluster, Node, PATIENCE, Signal};
 
-async fn call(node: &Node, batches: Vec<proto::RequestBatch>) -> Streaming<proto::ReplyBatch> {
+async fn call(
+    node: &Node,
+    batches: impl IntoIterator<Item = proto::RequestBatch, IntoIter: Send + 'static>,
+) -> Streaming<proto::ReplyBatch> {
     let link = peer::link(node, None, &Caller::new("n9"), batches).await;
     link.expect("the node accepts the link")
 }
@@ -84,18 +91,26 @@ fn a_link_shares_its_connection_with_no_other_call() {
     });
 }
 
-/// Sends `batches` with 1,000 invalid requests each, and waits for all replies.
-fn flood(node: &Node, batches: usize) {
-    // Each item has only the number 1.
+/// Returns batches of 1,000 invalid requests each.
+fn invalid(batches: usize) -> impl Iterator<Item = proto::RequestBatch> {
+    // Each request has only the number 1.
     let requests = vec![proto::Request { seq: 1, kind: None }; 1000];
+    std::iter::repeat_n(proto::RequestBatch { requests }, batches)
+}
+
+/// Reads the replies to [`invalid`].
+async fn await_replies(link: &mut Streaming<proto::ReplyBatch>, batches: usize) {
+    let mut answered = 0;
+    while answered < batches * 1000 {
+        let batch = tokio::time::timeout(PATIENCE, link.message()).await;
+        let batch = batch.expect("the node answers").expect("the call goes on");
+        answered += batch.expect("a batch").replies.len();
+    }
+}
+
+fn flood(node: &Node, batches: usize) {
     peer::runtime().block_on(async {
-        let mut link = call(node, vec![proto::RequestBatch { requests }; batches]).await;
-        let mut answered = 0;
-        while answered < batches * 1000 {
-            let batch = tokio::time::timeout(PATIENCE, link.message()).await;
-            let batch = batch.expect("the node answers").expect("the call goes on");
-            answered += batch.expect("a batch").replies.len();
-        }
+        await_replies(&mut call(node, invalid(batches)).await, batches).await;
     });
 }
 
@@ -134,4 +149,36 @@ fn a_flood_of_invalid_requests_is_answered_and_does_not_flood_the_log() {
     let log = node.log_with("an invalid request");
     let warnings = log.matches("an invalid request").count();
     assert!((1..100).contains(&warnings), "{warnings} warnings");
+}
+
+#[test]
+fn a_peer_that_reads_no_replies_is_not_read_until_it_does() {
+    // Much more than the windows of both directions and the queue of replies hold.
+    const BATCHES: usize = 1500;
+    let cluster = Cluster::of(1, &[]);
+    let sent = Arc::new(AtomicUsize::new(0));
+    let counted = Arc::clone(&sent);
+    let batches = invalid(BATCHES).inspect(move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+    });
+    peer::runtime().block_on(async {
+        let mut link = call(&cluster.nodes[0], batches).await;
+        let mut before = usize::MAX;
+        while before != sent.load(Ordering::Relaxed) {
+            before = sent.load(Ordering::Relaxed);
+            tokio::time::sleep(Duration::from_secs(2)).await;
+        }
+        assert!(before < BATCHES, "the node has read all requests");
+        await_replies(&mut link, BATCHES).await;
+    });
+}
+
+/// A broken network path reports no error, like a process that is stopped.
+#[test]
+fn a_link_to_a_silent_peer_ends_while_the_peer_is_still_a_member() {
+    let mut cluster = Cluster::of(2, &["--suspicion-timeout", "10m"]);
+    cluster.nodes[0].log_with("link is up");
+    cluster.nodes[1].signal(Signal::Stop);
+    let log = cluster.nodes[0].log_with("link is down");
+    assert!(!log.contains("n2 is down"), "{log}");
 }

@@ -56,7 +56,7 @@ pub async fn link(
     node: &Node,
     tls: Option<TlsConnector>,
     caller: &Caller,
-    batches: Vec<proto::RequestBatch>,
+    batches: impl IntoIterator<Item = proto::RequestBatch, IntoIter: Send + 'static>,
 ) -> Result<Streaming<proto::ReplyBatch>, Status> {
     link_on(connect(node, tls).await?, caller, batches).await
 }
@@ -65,7 +65,7 @@ pub async fn link(
 pub async fn link_on(
     channel: Channel,
     caller: &Caller,
-    batches: Vec<proto::RequestBatch>,
+    batches: impl IntoIterator<Item = proto::RequestBatch, IntoIter: Send + 'static>,
 ) -> Result<Streaming<proto::ReplyBatch>, Status> {
     let mut call = Request::new(tokio_stream::iter(batches).chain(tokio_stream::pending()));
     let caller = BinaryMetadataValue::from_bytes(&caller.0.encode_to_vec());
