@@ -23,7 +23,6 @@ use super::transport::Transport;
 use super::writer::Writer;
 use crate::error::{CloseCode, ErrorCode};
 use crate::handler::Connection;
-use crate::id::Shown;
 use crate::limits::work;
 use crate::protocol::{ClientProtocol, Decoded, Input, Outgoing, RawMessage};
 use crate::router::{Session, SessionConfig};
@@ -131,9 +130,10 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         if self.serve().await.is_ok() {
             Box::pin((self.wire.transport).end(self.has_client_closed, &server.frames)).await;
         }
-        tracing::debug!(node = %server.router.me(), remote = %self.client.address(),
-            code = ?session.outbox().close_code(), user = %Shown::new(session.user().as_str()),
-            session = %session.id(), "session ended");
+        if tracing::enabled!(tracing::Level::DEBUG) {
+            let (remote, code) = (self.client.address(), session.outbox().close_code());
+            (self.session.span()).in_scope(|| tracing::debug!(%remote, ?code, "session ended"));
+        }
         self.session.work().owe(self.wire.writer.take_work());
         Box::pin(self.session.close()).await;
     }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
+use tracing::Span;
 
 use super::context::SessionContext;
 use super::hooks::Hooks;
@@ -19,6 +20,7 @@ use crate::limits::work::Work;
 use crate::protocol::Event;
 use crate::router::{Batches, Router, Session};
 use crate::store::Position;
+use crate::util::span;
 
 /// The part of a session that only its own task uses. Dropping it closes the session at the router.
 ///
@@ -139,13 +141,18 @@ impl<'a> ClientSession<'a> {
         self.on_deadline(Instant::now());
     }
 
+    /// Returns a new span for a log line about this session. It is not stored, because an idle session must stay small.
+    pub fn span(&self) -> Span {
+        let user = Shown::new(self.session.user().as_str());
+        span::session(self.router().me(), user, self.session.id())
+    }
+
     /// Waits for a call of the handler. Returns `None` if the call has panicked, which closes the session.
     pub(super) async fn call<T>(&mut self, call: BoxFuture<'_, T>) -> Option<T> {
         let answer = AssertUnwindSafe(call).catch_unwind().await;
         self.after_wait();
         if answer.is_err() {
-            let user = Shown::new(self.session.user().as_str());
-            tracing::error!(node = %self.router().me(), %user, "a handler panicked; its session is closed");
+            (self.span()).in_scope(|| tracing::error!("a handler panicked; its session is closed"));
             self.router().counters().handler_panics.add();
             let reason = "the program that serves this session failed";
             self.session.outbox().finish(CloseCode::Internal, reason);

@@ -22,3 +22,8 @@ pub(crate) fn link(node: impl Display, peer: impl Display) -> Span {
 pub(crate) fn partition(node: impl Display, partition: u16) -> Span {
     error_span!("partition", %node, partition)
 }
+
+/// A session of `user` on this `node`. Clients choose the user's name, so the caller must escape it.
+pub(crate) fn session(node: impl Display, user: impl Display, session: impl Display) -> Span {
+    error_span!("session", %node, %user, %session)
+}

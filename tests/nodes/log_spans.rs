@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::support::client::Client;
 use crate::support::{Cluster, Node, http};
 
 /// Starts two nodes: n1 logs text, and n2 JSON. `filter` is their `RUST_LOG`; empty for the default.
@@ -68,4 +69,22 @@ fn the_lines_of_a_partition_name_it() {
     assert_eq!(json["span"]["name"], "partition", "{json}");
     assert!(json["span"]["partition"].is_u64(), "{json}");
     assert_eq!(json["fields"]["id"], "m1");
+}
+
+#[test]
+fn the_lines_of_a_session_name_the_user() {
+    let cluster = text_and_json("ringpost::frontend=debug");
+    for node in &cluster.nodes {
+        let url = format!("{}&redirect=never", node.url("alice"));
+        Client::welcomed(&url).0.close();
+    }
+    let text = line_with(&cluster.nodes[0], "session ended");
+    assert!(
+        text.contains(r#" session{node=n1 user="alice" session="#),
+        "{text}"
+    );
+    assert_eq!(text.matches("alice").count(), 1, "{text}");
+    let json = json_with(&cluster.nodes[1], "session ended");
+    assert_eq!(json["span"]["name"], "session", "{json}");
+    assert_eq!(json["span"]["user"], r#""alice""#, "{json}");
 }
