@@ -350,7 +350,7 @@ mod tests {
                 to: Some(api::target::To::User("bob".into())),
             }),
             id: "o1".into(),
-            body: Bytes::from_static(b"{ \"a\" : 1e400 }").into(),
+            body: Bytes::from_static(b"{ \"a\" : 1e400 }"),
             qos: 0,
             notify: false,
         }

@@ -27,8 +27,8 @@ pub(super) struct Subtasks {
 impl Subtasks {
     /// Creates an empty set of tasks, and the handle that adds to it.
     pub fn new() -> (Self, Spawner) {
-        let (spawner, spawned) = mpsc::unbounded_channel();
-        (Self { spawned }, Spawner(spawner))
+        let (sender, spawned) = mpsc::unbounded_channel();
+        (Self { spawned }, Spawner(sender))
     }
 
     /// Runs `main` and the subtasks, and returns the output of `main`.
@@ -79,9 +79,9 @@ mod tests {
         let (inner, held) = (spawner.clone(), Arc::clone(&resource));
         spawner.spawn(async move {
             inner.spawn(async move {
-                let _held = held;
                 started.send(7).unwrap();
-                pending().await
+                pending::<()>().await;
+                drop(held);
             });
         });
         assert_eq!(subtasks.run_until(has_started).await, Ok(7));

@@ -54,26 +54,26 @@ fn encoded(object: &impl serde::Serialize) -> Bytes {
 }
 
 #[derive(Serialize)]
-struct User<'a> {
+struct UserJson<'a> {
     user: &'a str,
     online: bool,
-    sessions: Vec<Session<'a>>,
+    sessions: Vec<SessionJson<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     owner: Option<&'a str>,
     successors: Vec<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    inbox: Option<Inbox>,
+    inbox: Option<InboxJson>,
 }
 
 #[derive(Serialize)]
-struct Session<'a> {
+struct SessionJson<'a> {
     node: &'a str,
     session: AsText<SessionId>,
     since: u64,
 }
 
 #[derive(Serialize)]
-struct Inbox {
+struct InboxJson {
     epoch: AsText<Ballot>,
     offset: Offset,
     acked: Offset,
@@ -86,18 +86,18 @@ pub fn user<'a>(
     known: &'a UserReport,
     mut preference: impl Iterator<Item = &'a str>,
 ) -> Bytes {
-    let sessions = known.sessions.iter().map(|session| Session {
+    let sessions = known.sessions.iter().map(|session| SessionJson {
         node: session.node.as_str(),
         session: AsText(session.session),
         since: session.since_ms,
     });
-    let reply = User {
+    let reply = UserJson {
         user: user.as_str(),
         online: !known.sessions.is_empty(),
         sessions: sessions.collect(),
         owner: preference.next(),
         successors: preference.collect(),
-        inbox: known.inbox.map(|inbox| Inbox {
+        inbox: known.inbox.map(|inbox| InboxJson {
             epoch: AsText(inbox.position.epoch),
             offset: inbox.position.offset,
             acked: inbox.acked,
