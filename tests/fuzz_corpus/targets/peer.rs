@@ -172,7 +172,7 @@ impl Node {
         }
     }
 
-    /// Handles a request of a client, as `ws::pump` does.
+    /// Handles a request of a client, as `session` does.
     fn ask(&self, text: &[u8]) {
         let limits = RequestLimits {
             presence_users_max: 5,
