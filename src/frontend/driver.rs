@@ -44,8 +44,11 @@ pub(super) struct NewSession {
 /// largest state.
 pub(super) fn spawn(
     client: Arc<Admitted>,
-    NewSession { config, protocol }: NewSession,
-    transport: impl Transport,
+    NewSession {
+        config,
+        mut protocol,
+    }: NewSession,
+    mut transport: impl Transport,
     deflate: Option<Deflate>,
 ) {
     let tasks = client.server.tasks.clone();
@@ -67,8 +70,8 @@ pub(super) fn spawn(
             wire: Wire {
                 server,
                 session: &session,
-                transport,
-                protocol,
+                transport: &mut transport,
+                protocol: &mut *protocol,
                 writer: Writer::new(server, &session, deflate),
                 stage,
                 timer,
@@ -93,8 +96,9 @@ struct ConnectionDriver<'a, T> {
 struct Wire<'a, T> {
     server: &'a Server,
     session: &'a Arc<Session>,
-    transport: T,
-    protocol: Box<dyn ClientProtocol>,
+    /// Borrowed, because a task keeps the space of a value that is moved out of its captures.
+    transport: &'a mut T,
+    protocol: &'a mut dyn ClientProtocol,
     writer: Writer<'a>,
     stage: Stage,
     timer: Pin<&'a mut Sleep>,
@@ -355,7 +359,7 @@ fn begin_request<'s, T>(
 
 impl<T: Transport> Wire<'_, T> {
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let written = (self.writer).poll_write(cx, &mut *self.protocol, self.transport.output());
+        let written = (self.writer).poll_write(cx, self.protocol, self.transport.output());
         if self.writer.take_sign_of_life() {
             self.alive();
         }
