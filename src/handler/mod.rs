@@ -24,7 +24,7 @@
 //! A [`Handle`] sends from anywhere: from a handler, an HTTP server, a timer.
 //!
 //! - **Calls for a session never overlap.** `on_open` comes first and `on_close` last. The next request is read when the
-//!   previous call has returned. Queued messages are written to the client meanwhile.
+//!   previous call has returned. Queued messages and pings are written to the client meanwhile.
 //! - **Sessions do not wait for each other.** A slow call delays only its own session, as long as it awaits. Use
 //!   `tokio::task::spawn_blocking` for long computations and blocking calls, as anywhere in Tokio.
 //! - **A panic ends one session,** with 1011. It is logged and counted (`handler_panics`).

@@ -11,7 +11,7 @@ use serde_json::json;
 use super::ring::Ring;
 use super::script::{Script, room, say, user};
 use crate::support::client::Event;
-use crate::support::frames::{CLOSE, TEXT};
+use crate::support::frames::{CLOSE, PING, TEXT};
 use crate::support::herd::{assert_no_herd, closes};
 use crate::support::raw_ws::RawWs;
 use crate::support::{Client, PATIENCE, promised};
@@ -64,6 +64,33 @@ fn a_slow_handler_delays_only_its_own_session() {
     assert_eq!(messages.map(|m| m["id"].clone()), ["1", "2"]);
     for id in ["1", "2"] {
         assert_eq!(alice.reply_to(id, PATIENCE)["status"], "accepted");
+    }
+}
+
+#[test]
+fn a_client_is_pinged_but_not_given_up_while_its_handler_waits() {
+    struct Stuck;
+
+    #[ringpost::async_trait]
+    impl RawHandler for Stuck {
+        async fn on_open(&self, _: &RawSession) {
+            std::future::pending::<()>().await;
+        }
+
+        async fn on_message(&self, _: &RawSession, _: Message) {}
+    }
+
+    let ring = Ring::of(1, async |mut config: ringpost::Config| {
+        config.limits.heartbeat_interval = Duration::from_secs(1);
+        config.limits.heartbeat_timeout = Duration::from_secs(1);
+        Node::start_raw(config, Stuck).await.unwrap()
+    });
+    let address = ring.url(0).strip_prefix("ws://").unwrap();
+    let mut client = RawWs::connect(address, "/ws?user=alice").unwrap();
+    // The client answers none of them, and the last one comes after the timeout of the first.
+    for _ in 0..3 {
+        let frame = client.read_frame_within(PATIENCE).unwrap().unwrap();
+        assert_eq!(frame.opcode, PING);
     }
 }
 
