@@ -79,7 +79,7 @@ impl Format {
             match self {
                 Self::JsonWebSocket => frame::append_text(&mut out, |out| append_json(out, &reply)),
                 Self::ProtobufWebSocket => {
-                    out.extend(frame::binary(&reply.encode_length_delimited_to_vec()))
+                    out.extend(frame::binary(&reply.encode_length_delimited_to_vec()));
                 }
                 Self::ProtobufStream => out.extend(reply.encode_length_delimited_to_vec()),
                 Self::JsonLines => {

@@ -73,7 +73,7 @@ pub(super) fn failed(id: u32, code: u32, message: &str, temporary: bool) -> Repl
             code,
             message,
             temporary,
-        })
+        });
     })
 }
 
@@ -104,11 +104,11 @@ pub(super) fn delivered(message: Message<'_>) -> Reply {
     let Some(stream) = message.to else {
         let data = data(message.body);
         return pushed(String::new(), |push| {
-            push.message = Some(proto::Message { data })
+            push.message = Some(proto::Message { data });
         });
     };
     pushed(channel_of(stream), |push| {
-        push.r#pub = Some(publication(message))
+        push.r#pub = Some(publication(message));
     })
 }
 
@@ -144,7 +144,7 @@ pub(super) fn member(channel: &str, user: &str, joined: bool) -> Reply {
             &mut push.join
         } else {
             &mut push.leave
-        }) = member
+        }) = member;
     })
 }
 
@@ -165,7 +165,7 @@ pub(super) fn subscribed((position, recovered): Start) -> proto::SubscribeResult
 pub(super) fn unsubscribed(channel: &str, code: u32, reason: &str) -> Reply {
     let reason = reason.to_owned();
     pushed(channel.to_owned(), |push| {
-        push.unsubscribe = Some(proto::Unsubscribe { code, reason })
+        push.unsubscribe = Some(proto::Unsubscribe { code, reason });
     })
 }
 
@@ -193,6 +193,6 @@ pub(super) fn moved(stream: &StreamKey, next: Position) -> [Reply; 2] {
 pub(super) fn disconnected(code: u32, reason: &str) -> Reply {
     let reason = reason.to_owned();
     pushed(String::new(), |push| {
-        push.disconnect = Some(proto::Disconnect { code, reason })
+        push.disconnect = Some(proto::Disconnect { code, reason });
     })
 }

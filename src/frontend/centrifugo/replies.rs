@@ -196,7 +196,7 @@ impl Encoder<'_> {
             self.client.phase = Phase::Joining { result, held };
         } else {
             self.send(answer(self.client.connect_id, |it| {
-                it.connect = Some(result)
+                it.connect = Some(result);
             }));
         }
     }
@@ -234,7 +234,7 @@ impl Encoder<'_> {
             result.subs.insert(room.to_string(), subscribed(start));
         }
         self.send(answer(self.client.connect_id, |it| {
-            it.connect = Some(*result)
+            it.connect = Some(*result);
         }));
         self.out.extend(held);
         Ok(())
@@ -266,10 +266,10 @@ impl Encoder<'_> {
         for tag in reply.ids().iter().filter_map(|id| Tag::parse(id)) {
             match (tag.kind, reply) {
                 (Kind::Connect, Reply::JoinedAll { rooms, .. }) => {
-                    self.finish_connect(Ok(rooms))?
+                    self.finish_connect(Ok(rooms))?;
                 }
                 (Kind::Connect, Reply::Failed { refusal, .. }) => {
-                    self.finish_connect(Err(refusal))?
+                    self.finish_connect(Err(refusal))?;
                 }
                 _ => {
                     let answer = self.answer_to(tag, reply);
@@ -306,21 +306,21 @@ impl Encoder<'_> {
             Reply::RoomPresence { page, .. } => presence(Tag { kind, id }, &page.users, page.count),
             Reply::History { stream, page, .. } => history(Tag { kind, id }, stream, page),
             Reply::Result { body, .. } => answer(id, |it| {
-                it.rpc = Some(proto::RpcResult { data: data(body) })
+                it.rpc = Some(proto::RpcResult { data: data(body) });
             }),
             Reply::Renewed { expires_at, .. } => {
                 let ((expires, ttl), version) =
                     (self.time_to_live(*expires_at), VERSION.to_owned());
                 answer(id, |it| match kind {
                     Kind::SubRefresh => {
-                        it.sub_refresh = Some(proto::SubRefreshResult { expires, ttl })
+                        it.sub_refresh = Some(proto::SubRefreshResult { expires, ttl });
                     }
                     _ => {
                         it.refresh = Some(proto::RefreshResult {
                             version,
                             expires,
                             ttl,
-                        })
+                        });
                     }
                 })
             }
@@ -421,6 +421,6 @@ fn history(tag: Tag, stream: &StreamKey, page: &Messages) -> proto::Reply {
             publications,
             epoch,
             offset,
-        })
+        });
     })
 }

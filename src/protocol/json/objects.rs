@@ -151,8 +151,7 @@ impl<'a> From<&'a StreamKey> for Address<'a> {
 #[derive(Serialize)]
 #[serde(tag = "type", rename = "message")]
 pub struct MessageObject<'a> {
-    #[serde(serialize_with = "stream_name")]
-    stream: Option<&'a StreamKey>,
+    stream: StreamName<'a>,
     #[serde(flatten)]
     position: Option<Place>,
     id: &'a str,
@@ -165,7 +164,7 @@ pub struct MessageObject<'a> {
 impl<'a> From<Message<'a>> for MessageObject<'a> {
     fn from(message: Message<'a>) -> Self {
         Self {
-            stream: message.to,
+            stream: StreamName(message.to),
             position: message.position.map(Place::from),
             id: message.id,
             from: message.from,
@@ -176,16 +175,16 @@ impl<'a> From<Message<'a>> for MessageObject<'a> {
     }
 }
 
-#[expect(
-    clippy::ref_option,
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde passes a reference to the field"
-)]
-fn stream_name<S: Serializer>(to: &Option<&StreamKey>, serializer: S) -> Result<S::Ok, S::Error> {
-    match to {
-        Some(StreamKey::Inbox(_)) => serializer.serialize_str("inbox"),
-        Some(StreamKey::Room(room)) => serializer.collect_str(&format_args!("room:{room}")),
-        None => serializer.serialize_str("everyone"),
+/// The name of a recipient's stream. `None` stands for everyone.
+struct StreamName<'a>(Option<&'a StreamKey>);
+
+impl Serialize for StreamName<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Some(StreamKey::Inbox(_)) => serializer.serialize_str("inbox"),
+            Some(StreamKey::Room(room)) => serializer.collect_str(&format_args!("room:{room}")),
+            None => serializer.serialize_str("everyone"),
+        }
     }
 }
 
