@@ -163,7 +163,10 @@ fn without_tests_and_comments(text: &str) -> String {
         if line.trim_start().starts_with("#[cfg(test)]") {
             lines.find(|last| indent(last) == indent(line) && last.ends_with([';', '}', ',']));
         } else {
-            code.push(line);
+            // The path in a visibility imports nothing.
+            let restricted = line.split_once("pub(in ");
+            let rest = restricted.and_then(|(_, rest)| rest.split_once(')'));
+            code.push(rest.map_or(line, |(_, rest)| rest));
         }
     }
     code.join("\n")
@@ -223,7 +226,7 @@ use crate::a::{
 mod tests {
     use crate::test;
 }
-fn f(x: u8) { super::g::h(x) }
+pub(in crate::k) fn f(x: u8) { super::g::h(x) }
 use super::*;
 use crate::i::J;";
     let code = without_tests_and_comments(text);
