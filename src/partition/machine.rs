@@ -51,6 +51,15 @@ struct Candidate {
     copies: Vec<PartitionLog>,
 }
 
+/// The configuration that a follower passes on to another node.
+#[derive(Debug, Clone, Copy)]
+struct Passed {
+    to: Process,
+    ballot: Ballot,
+    /// Start of the wait for an answer.
+    at: Millis,
+}
+
 /// The state machine of one node for one partition.
 ///
 /// It reads no clock and sends nothing. Each call that can change it gets a [`Step`], which has the time and the members,
@@ -68,8 +77,7 @@ pub struct Partition<T> {
     /// Time when this node left the partition to another one: to the owner of `promised`, or, if that is this node, to the
     /// one that it named as the next owner. `None` if that node has opened.
     yielded: Option<Millis>,
-    /// Receiver and ballot of the configuration that this node passes on, and the start of the wait for an answer.
-    passed: Option<(Process, Ballot, Millis)>,
+    passed: Option<Passed>,
     /// This node's copy, unless this node is the owner.
     copy: Option<Box<PartitionLog>>,
     /// Earlier copies of this node, with other histories. They are deleted when `copy` is complete.
@@ -309,7 +317,7 @@ impl<T> Partition<T> {
                 owner.waiters.push_back(waiter);
                 owner.commit(step);
             }
-            _ => step.out.push(waiter.settle((1, 1), |_| 0)),
+            _ => step.out.push(waiter.abandon()),
         }
     }
 
@@ -411,7 +419,7 @@ impl<T> Partition<T> {
                 is_complete,
             } => {
                 if let Role::Owner(owner) = &mut self.role
-                    && !owner.handle_ack(step.now, from, (attempt, offset, is_complete))
+                    && !owner.handle_ack(step.now, from, attempt, offset, is_complete)
                     && !owner.is_handing_over
                 {
                     return owner.commit(step);
@@ -436,7 +444,7 @@ impl<T> Partition<T> {
                 ballot,
                 newest,
                 known,
-            } => self.handle_prepare(step, from, (ballot, newest, &known)),
+            } => self.handle_prepare(step, from, ballot, newest, &known),
             ReplicaMessage::Report(report) => self.handle_report(step, from, report),
             ReplicaMessage::Follow {
                 ballot,
@@ -444,7 +452,7 @@ impl<T> Partition<T> {
                 whole,
                 at_once,
             } => {
-                if self.promise(ballot) && self.follow(step.now, ballot, (&known, whole)) {
+                if self.promise(ballot) && self.follow(step.now, ballot, &known, whole) {
                     let is_complete = self.copy().is_some_and(PartitionLog::is_complete);
                     self.acknowledge(step, from, is_complete);
                     self.fetch_missing(step);
@@ -507,7 +515,7 @@ impl<T> Partition<T> {
     }
 
     /// Begins to follow an owner. Refuses if this node has operations that the owner lacks, or not all up to `whole`.
-    fn follow(&mut self, now: Millis, ballot: Ballot, (known, whole): (&[Branch], Offset)) -> bool {
+    fn follow(&mut self, now: Millis, ballot: Ballot, known: &[Branch], whole: Offset) -> bool {
         let is_open = |branch: &&Branch| !branch.history.0.is_empty();
         let first = known.first().filter(is_open);
         let Some(Branch { history, .. }) = first.filter(|_| !self.has_news_for(known)) else {
@@ -741,7 +749,7 @@ impl<T> Partition<T> {
                 self.promised = self.promised.max(owner.config.ballot);
                 self.copy = Some(Box::new(owner.copy));
                 let waiters = owner.waiters.into_iter();
-                (step.out).extend(waiters.map(|waiter| waiter.settle((1, 1), |_| 0)));
+                (step.out).extend(waiters.map(|waiter| waiter.abandon()));
             }
         }
         self.incoming.clear();
@@ -752,7 +760,9 @@ impl<T> Partition<T> {
         &mut self,
         step: &mut Step<'_, T>,
         from: Process,
-        (ballot, newest, known): (Ballot, Option<Configuration>, &[Branch]),
+        ballot: Ballot,
+        newest: Option<Configuration>,
+        known: &[Branch],
     ) {
         let own = self.newest.as_ref().map(|newest| newest.ballot);
         if let Some(newest) = newest.filter(|newest| Some(newest.ballot) > own) {
@@ -959,14 +969,20 @@ impl<T> Partition<T> {
         match (to, newest) {
             (Some(to), _) if to == self.me => self.campaign(step),
             (Some(to), Some(newest)) if newest.ballot != self.promised || owner.is_none() => {
-                let passed = self.passed.filter(|it| (it.0, it.1) == (to, newest.ballot));
+                let passed = self
+                    .passed
+                    .filter(|it| (it.to, it.ballot) == (to, newest.ballot));
                 let is_due = match passed {
-                    Some((_, _, at)) => step.is_silent(to, at, PASS_MS),
+                    Some(passed) => step.is_silent(to, passed.at, PASS_MS),
                     // A live owner is probably about to announce itself.
                     None => owner.is_none(),
                 };
                 if is_due || passed.is_none() {
-                    self.passed = Some((to, newest.ballot, step.now));
+                    self.passed = Some(Passed {
+                        to,
+                        ballot: newest.ballot,
+                        at: step.now,
+                    });
                 }
                 if is_due {
                     let (config, known) = (newest.clone(), Vec::new());

@@ -98,13 +98,14 @@ pub(super) struct Waiter<T> {
 }
 
 impl<T> Waiter<T> {
+    /// Tells the sender the outcomes without a commit: those of accepted messages are unknown.
+    pub(super) fn abandon(self) -> Output<T> {
+        self.settle(1, 1, |_| 0)
+    }
+
     /// Tells the sender the outcomes. Accepted messages that fewer than `min` nodes hold have an unknown outcome. Counts at
     /// most `max` copies, because there may be more while a partition moves.
-    pub(super) fn settle(
-        self,
-        (min, max): (usize, usize),
-        holders: impl Fn(Offset) -> usize,
-    ) -> Output<T> {
+    fn settle(self, min: usize, max: usize, holders: impl Fn(Offset) -> usize) -> Output<T> {
         let mut copies = max;
         let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
             if offset > 0 {
@@ -358,7 +359,9 @@ impl<T> Owner<T> {
         &mut self,
         now: Millis,
         from: Process,
-        (attempt, offset, is_complete): (u32, Offset, bool),
+        attempt: u32,
+        offset: Offset,
+        is_complete: bool,
     ) -> bool {
         let progress = match self.peer(from).map(|peer| &mut peer.state) {
             Some(PeerState::Following(progress)) if progress.attempt == attempt => progress,
@@ -542,7 +545,7 @@ impl<T> Owner<T> {
             let waiter = self.waiters.pop_front().expect("there is one");
             let replicas = |offset| self.following().filter(move |(_, p)| p.holds(offset));
             let holders = |offset| 1 + replicas(offset).count();
-            (step.out).push(waiter.settle((step.min_copies, step.replicas), holders));
+            (step.out).push(waiter.settle(step.min_copies, step.replicas, holders));
         }
         if self.waiters.is_empty() {
             self.waiters = VecDeque::new();
@@ -626,7 +629,7 @@ mod tests {
             let (last, to) = (9, ());
             let waiter = Waiter { last, to, outcomes };
             let holders = |offset| 1 + usize::from(replica.holds(offset));
-            match waiter.settle((min_copies, 2), holders) {
+            match waiter.settle(min_copies, 2, holders) {
                 Output::Settled {
                     copies, outcomes, ..
                 } => (copies, outcomes),

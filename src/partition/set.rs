@@ -507,7 +507,7 @@ impl<T> PartitionSet<T> {
             let mut outcomes = Vec::with_capacity(messages.len());
             for message in messages {
                 let key = message.key(stream);
-                let checked = check(ctx, machine, lacks_disk, (stream, key), &message, previous);
+                let checked = check(ctx, machine, lacks_disk, stream, key, &message, previous);
                 outcomes.push(match checked {
                     Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
                     Ok(Admission::New { displaced: offsets }) => {
@@ -771,7 +771,8 @@ fn check<T>(
     ctx: &Context<'_>,
     machine: &Partition<T>,
     lacks_disk: bool,
-    (stream, key): (&StreamKey, MessageKey),
+    stream: &StreamKey,
+    key: MessageKey,
     message: &Message,
     previous: Option<MessageKey>,
 ) -> Result<Admission, Outcome> {
