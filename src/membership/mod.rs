@@ -756,15 +756,15 @@ struct Effects {
 }
 
 impl Effects {
-    pub fn set_now(&mut self, now: Duration) {
+    fn set_now(&mut self, now: Duration) {
         self.now = self.now.max(now);
     }
 
-    pub fn next_timer(&self) -> Option<Duration> {
+    fn next_timer(&self) -> Option<Duration> {
         self.timers.peek().map(|Reverse((at, _))| *at)
     }
 
-    pub fn due_timer(&mut self) -> Option<Timer<Identity>> {
+    fn due_timer(&mut self) -> Option<Timer<Identity>> {
         self.next_timer().filter(|at| *at <= self.now)?;
         self.timers.pop().map(|Reverse((_, timer))| timer)
     }

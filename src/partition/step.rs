@@ -79,7 +79,7 @@ pub enum Output<T> {
         to: Process,
         message: ReplicaMessage,
     },
-    /// Call [`Partition::next_chunk`] when the connection to this node is free. Partitions without an owner go first.
+    /// Call [`super::Partition::next_chunk`] when the connection to this node is free. Partitions without an owner go first.
     WantsChunk(Process),
     /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
     Settled {

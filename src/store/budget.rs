@@ -43,8 +43,10 @@ pub struct Usage {
 }
 
 impl Usage {
+    /// No memory.
     pub(super) const NONE: Self = Self::promised(0);
 
+    /// Returns so many bytes of promised data.
     pub(super) const fn promised(bytes: usize) -> Self {
         Self {
             promised: bytes,
@@ -52,6 +54,7 @@ impl Usage {
         }
     }
 
+    /// Returns so many bytes of history.
     pub(super) const fn history(bytes: usize) -> Self {
         Self {
             promised: 0,

@@ -6,7 +6,7 @@ use super::message::{MessageKey, StreamHash};
 use super::stream::Entry;
 use crate::id::StreamKey;
 
-/// The state of a [`Stream`], as sent to another node. Fields with equal names mean the same.
+/// The state of a [`super::Stream`], as sent to another node. Fields with equal names mean the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamState {
     pub key: StreamKey,

@@ -348,11 +348,13 @@ pub(super) struct Streams {
 }
 
 impl Streams {
+    /// Returns the stream with this key.
     pub(super) fn get(&self, key: &StreamKey) -> Option<&Stream> {
         let found = (self.table).find(self.hasher.hash_one(key), |stream| stream.0 == *key);
         found.map(|stream| &stream.1)
     }
 
+    /// Returns the stream with this key, to change it.
     pub(super) fn get_mut(&mut self, key: &StreamKey) -> Option<&mut Stream> {
         let found = (self.table).find_mut(self.hasher.hash_one(key), |stream| stream.0 == *key);
         found.map(|stream| &mut stream.1)
@@ -376,10 +378,12 @@ impl Streams {
         Some(removed.1)
     }
 
+    /// Returns all streams, in an order that differs from run to run.
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
         self.table.iter().map(|stream| (&stream.0, &stream.1))
     }
 
+    /// Like [`Self::iter`], to change the streams.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&StreamKey, &mut Stream)> {
         let all = self.table.iter_mut();
         all.map(|stream| (&stream.0, &mut stream.1))
