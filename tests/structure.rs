@@ -46,8 +46,16 @@ const WITHOUT_CIRCLES: &[&str] = &[
     "protocol",
     "router",
     "session",
+    "subscriptions",
+    "limits",
+    "events",
+    "websocket",
     "partition",
     "store",
+    "membership",
+    "ring",
+    "config",
+    "util",
 ];
 
 /// Violations that are still to be removed. One that no longer occurs must leave this list.

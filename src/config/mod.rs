@@ -18,10 +18,11 @@ use crate::id::NodeId;
 
 pub(crate) mod address;
 mod check;
+mod secret;
 mod values;
 mod warnings;
 
-pub use self::values::WebhookEvent;
+pub use self::values::{DiskSync, WebhookEvent};
 pub(crate) use self::values::{FileError, millis, read_file};
 #[doc(hidden)]
 pub use self::values::{ValueError, parse_duration, parts};
@@ -318,15 +319,6 @@ fn settings() -> impl FnMut(Arg) -> Arg {
             .hide_default_value(true)
             .hide_possible_values(true)
     }
-}
-
-/// When changes are written to disk.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DiskSync {
-    /// Before they are confirmed.
-    Always,
-    /// Within this time.
-    Within(Duration),
 }
 
 /// How users prove who they are: with tokens (JWT) of your own server.

@@ -1,4 +1,4 @@
-//! The values of settings as text, the same in flags, environment variables and files; and the secret in a file.
+//! The values of settings as text, the same in flags, environment variables and files.
 
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
@@ -9,8 +9,16 @@ use std::time::Duration;
 use clap::ValueEnum;
 use ipnet::IpNet;
 
-use super::{ConfigError, DiskSync, WebhookConfig};
 use crate::id::{InvalidId, NodeId};
+
+/// When changes are written to disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskSync {
+    /// Before they are confirmed.
+    Always,
+    /// Within this time.
+    Within(Duration),
+}
 
 /// An event that webhooks report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -175,73 +183,14 @@ pub(super) fn networks(text: &str) -> Result<Vec<IpNet>, ValueError> {
     parts(text).into_iter().map(network).collect()
 }
 
-impl WebhookConfig {
-    const SECRET_BYTES_MAX: u64 = 4096;
-
-    /// Reads the secret that signs requests to backends.
-    pub(crate) fn secret(&self) -> Result<Vec<u8>, ConfigError> {
-        let path = self.secret_file.clone().unwrap_or_default();
-        let reason = match read_file(&path, Self::SECRET_BYTES_MAX) {
-            _ if self.secret_file.is_none() => {
-                "it is required with --webhook-url and --access-url".to_owned()
-            }
-            Ok(bytes) if bytes.trim_ascii_end().is_empty() => "it is empty".to_owned(),
-            Ok(bytes) => return Ok(bytes.trim_ascii_end().to_vec()),
-            Err(error) => error.to_string(),
-        };
-        let reason = format!(
-            "{reason}; give a file with a secret that the receiver knows, too, such as 32 random bytes in hex"
-        );
-        let key = "webhook-secret-file";
-        Err(ConfigError::new(key, path.display(), reason))
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
-    use crate::Config;
 
     #[test]
     fn lists_are_separated_by_commas() {
         assert_eq!(list::<String>(" a:1, b:2,").unwrap(), ["a:1", "b:2"]);
         assert!(list::<String>("").unwrap().is_empty());
-    }
-
-    /// Reads a secret from a file with these bytes.
-    fn secret(name: &str, bytes: &[u8]) -> Result<Vec<u8>, ConfigError> {
-        let name = format!("ringpost-secret-{name}-{}", std::process::id());
-        let path = std::env::temp_dir().join(name);
-        std::fs::write(&path, bytes).unwrap();
-        let secret = secret_of(Some(path.clone()));
-        std::fs::remove_file(&path).unwrap();
-        secret
-    }
-
-    fn secret_of(file: Option<PathBuf>) -> Result<Vec<u8>, ConfigError> {
-        let mut config = Config::new(NodeId::new("n1").unwrap());
-        config.webhook.secret_file = file;
-        config.webhook.secret()
-    }
-
-    #[test]
-    fn a_secret_is_the_content_of_its_file_without_trailing_white_space() {
-        assert_eq!(
-            secret("trimmed", b" two words \r\n").unwrap(),
-            b" two words"
-        );
-        for (secret, words) in [
-            (secret("blank", b" \n"), "it is empty"),
-            (secret("long", &[b'x'; 4097]), "more than 4096"),
-            (secret_of(None), "required"),
-            (secret_of(Some("/nowhere/at/all".into())), "cannot be read"),
-        ] {
-            let error = secret.unwrap_err().to_string();
-            assert!(error.starts_with("webhook-secret-file = "), "{error}");
-            assert!(error.contains(words) && !error.contains("xx"), "{error}");
-        }
     }
 
     #[test]

@@ -10,7 +10,8 @@ use fastwebsockets::OpCode;
 use xxhash_rust::xxh3::xxh3_64;
 use zlib_rs::{DeflateFlush, InflateFlush, Status};
 
-use super::{Event, NOT_UTF8, TOO_LARGE, Violation, parts};
+use super::encoder::{self, parts};
+use super::event::{Deflated, Event, NOT_UTF8, TOO_LARGE, Violation};
 use crate::util::lock::locked;
 
 /// First byte of a header: the message is compressed.
@@ -120,7 +121,7 @@ fn compress(frame: &[u8]) -> Option<Bytes> {
         // A full output may lack its end.
         (flushed == Ok(Status::Ok) && size < payload.len()).then_some(size)
     })?;
-    let mut smaller = Vec::from(super::frame(opcode?, &bytes[..compressed - TAIL.len()]));
+    let mut smaller = Vec::from(encoder::frame(opcode?, &bytes[..compressed - TAIL.len()]));
     smaller[0] |= COMPRESSED;
     Some(smaller.into())
 }
@@ -128,13 +129,6 @@ fn compress(frame: &[u8]) -> Option<Bytes> {
 /// Maximum size of a compressed message, if the inflated one may have `bytes_max` bytes. What does not shrink grows a little.
 pub(super) const fn deflated_bytes_max(bytes_max: usize) -> usize {
     bytes_max.saturating_add(bytes_max / 1024 + 64)
-}
-
-/// A complete message that is still compressed. The caller decides when and on which thread it is inflated.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Deflated {
-    pub(super) is_text: bool,
-    pub(super) payload: Bytes,
 }
 
 impl Deflated {

@@ -4,101 +4,26 @@
 //! sessions can queue clones of the same [`Bytes`].
 
 mod deflate;
-#[cfg(test)]
-mod encoder_tests;
+mod encoder;
+mod event;
+mod header;
 #[cfg(test)]
 mod properties;
 #[cfg(test)]
 mod tests;
 
 use bytes::Bytes;
-use fastwebsockets::{OpCode, Payload, unmask};
+use fastwebsockets::{OpCode, unmask};
 
 use self::deflate::{COMPRESSED, deflated_bytes_max};
+use self::event::{NOT_UTF8, TOO_LARGE};
+use self::header::{FIN, LENGTH, MASK_BYTES, MASKED, OPCODE, RSV, head_size};
 use crate::error::CloseCode;
 
-pub use deflate::{Compressor, Deflate, Deflated};
-
-/// Longest payload of a ping, a pong or a close, in bytes (RFC 6455, 5.5).
-pub const CONTROL_BYTES_MAX: usize = 125;
-/// Longest reason of a close, in bytes of UTF-8: a control payload without the code.
-pub const CLOSE_REASON_BYTES_MAX: usize = CONTROL_BYTES_MAX - 2;
-/// Longest header of a frame without a mask: two bytes and a 64-bit length.
-pub const HEAD_BYTES_MAX: usize = 2 + 8;
-
-// First byte of a header: the last fragment of a message, the bits of extensions, and the opcode.
-const FIN: u8 = 0x80;
-const RSV: u8 = 0x70;
-const OPCODE: u8 = 0x0f;
-// Second byte: the payload is masked, and the length, or 126 for a length in 2 more bytes, or 127 for one in 8.
-const MASKED: u8 = 0x80;
-const LENGTH: u8 = 0x7f;
-const MASK_BYTES: usize = 4;
-
-const NOT_UTF8: Violation = Violation::new(CloseCode::InvalidUtf8, "text is not UTF-8");
-const TOO_LARGE: Violation = Violation::new(CloseCode::TooBig, "message too large");
-
-/// Bounds of a message. They are an argument of [`Decoder::decode`], so that connections do not store them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FrameLimits {
-    /// Maximum payload of all fragments together, in bytes, without control frames.
-    pub message_bytes_max: usize,
-    /// Maximum number of frames, at least 1.
-    pub fragments_max: usize,
-}
-
-/// A complete message or a control frame.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Event {
-    /// The bytes are UTF-8.
-    Text(Bytes),
-    Binary(Bytes),
-    /// A message in compressed form, from a client that may send such.
-    Deflated(Deflated),
-    /// Answer it with a pong of the same payload.
-    Ping(Bytes),
-    /// An answer to a ping, or unsolicited.
-    Pong(Bytes),
-    /// The last frame, with its code and reason. Ignore all further bytes of the connection.
-    Close(Option<(u16, String)>),
-}
-
-/// The client broke the protocol or a limit. The connection must end: the start of the next frame is unknown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}")]
-pub struct Violation {
-    /// [`CloseCode::Protocol`], [`CloseCode::InvalidUtf8`] or [`CloseCode::TooBig`].
-    pub code: CloseCode,
-    /// For the close frame and the log; at most [`CLOSE_REASON_BYTES_MAX`] bytes.
-    pub reason: &'static str,
-}
-
-/// The messages and control frames in some bytes, in order. Only the last entry can be a violation.
-pub type Events = Vec<Result<Event, Violation>>;
-
-impl Event {
-    /// Checks a whole message that has arrived without frames, as the decoder would.
-    pub fn message(is_text: bool, payload: Bytes, limits: &FrameLimits) -> Result<Self, Violation> {
-        if payload.len() > limits.message_bytes_max {
-            return Err(TOO_LARGE);
-        }
-        if !is_text {
-            return Ok(Self::Binary(payload));
-        }
-        std::str::from_utf8(&payload).map_err(|_| NOT_UTF8)?;
-        Ok(Self::Text(payload))
-    }
-}
-
-impl Violation {
-    const fn new(code: CloseCode, reason: &'static str) -> Self {
-        Self { code, reason }
-    }
-
-    const fn protocol(reason: &'static str) -> Self {
-        Self::new(CloseCode::Protocol, reason)
-    }
-}
+pub use self::deflate::{Compressor, Deflate};
+pub use self::encoder::{append_text, binary, close, each, masked, parts, ping, pong, text};
+pub use self::event::{Deflated, Event, Events, FrameLimits, Violation};
+pub use self::header::{CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, HEAD_BYTES_MAX};
 
 /// Returns whether a close frame may have this code: one of the IANA registry except those for local use (1005, 1006,
 /// 1015) and the undefined 1004, or one of the ranges for libraries and applications.
@@ -371,104 +296,4 @@ fn close_event(payload: &[u8]) -> Result<Event, Violation> {
     let reason = std::str::from_utf8(reason)
         .map_err(|_| Violation::new(CloseCode::InvalidUtf8, "close reason is not UTF-8"))?;
     Ok(Event::Close(Some((code, reason.to_owned()))))
-}
-
-// ---- encoder ------------------------------------------------------------------------------------
-
-/// Appends a text message. `write` appends its payload, which must be UTF-8.
-pub fn append_text(bytes: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-    let start = bytes.len();
-    // Nearly all headers of messages have this size.
-    bytes.extend_from_slice(&[0; 4]);
-    write(bytes);
-    let payload = start + 4..bytes.len();
-    let (head, size) = head(OpCode::Text, &bytes[payload.clone()]);
-    if size != 4 {
-        let end = start + size + payload.len();
-        bytes.resize(end.max(payload.end), 0);
-        bytes.copy_within(payload, start + size);
-        bytes.truncate(end);
-    }
-    bytes[start..start + size].copy_from_slice(&head[..size]);
-}
-
-/// Divides frames without masks that follow each other.
-pub fn each(mut frames: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let head = head_size(frames.first_chunk::<2>()?);
-        let length = frames.get(if head == 2 { 1..2 } else { 2..head })?;
-        let length = (length.iter()).fold(0, |all, &byte| all << 8 | usize::from(byte));
-        let (frame, rest) = frames.split_at_checked(head.checked_add(length)?)?;
-        frames = rest;
-        Some(frame)
-    })
-}
-
-/// A text message. The payload must be UTF-8.
-pub fn text(payload: &[u8]) -> Bytes {
-    frame(OpCode::Text, payload)
-}
-
-/// A binary message.
-pub fn binary(payload: &[u8]) -> Bytes {
-    frame(OpCode::Binary, payload)
-}
-
-/// A ping, with a payload of at most 125 bytes.
-pub fn ping(payload: &[u8]) -> Bytes {
-    frame(OpCode::Ping, payload)
-}
-
-/// A pong, with the payload of the ping that it answers.
-pub fn pong(payload: &[u8]) -> Bytes {
-    frame(OpCode::Pong, payload)
-}
-
-/// A close. The reason is cut to [`CLOSE_REASON_BYTES_MAX`] between two characters, and omitted without a code.
-pub fn close(code: Option<u16>, reason: &str) -> Bytes {
-    let Some(code) = code else {
-        return frame(OpCode::Close, b"");
-    };
-    let mut end = reason.len().min(CLOSE_REASON_BYTES_MAX);
-    while !reason.is_char_boundary(end) {
-        end -= 1;
-    }
-    let payload = [&code.to_be_bytes(), &reason.as_bytes()[..end]].concat();
-    frame(OpCode::Close, &payload)
-}
-
-/// The opcode and the payload of a frame without a mask.
-pub fn parts(frame: &[u8]) -> (Option<OpCode>, &[u8]) {
-    let opcode = OpCode::try_from(frame[0] & OPCODE).ok();
-    (opcode, &frame[head_size(frame)..])
-}
-
-/// The frame of a client, masked with this key. Each frame needs a new, unpredictable key (RFC 6455, 5.3).
-pub fn masked(frame: &[u8], key: [u8; 4]) -> Bytes {
-    let (head, payload) = frame.split_at(head_size(frame));
-    let mut bytes = [head, &key, payload].concat();
-    bytes[1] |= 0x80;
-    unmask(&mut bytes[head.len() + key.len()..], key);
-    Bytes::from(bytes)
-}
-
-fn frame(opcode: OpCode, payload: &[u8]) -> Bytes {
-    let (head, size) = head(opcode, payload);
-    Bytes::from([&head[..size], payload].concat())
-}
-
-fn head(opcode: OpCode, payload: &[u8]) -> ([u8; HEAD_BYTES_MAX], usize) {
-    let mut head = [0; HEAD_BYTES_MAX];
-    let size = fastwebsockets::Frame::new(true, opcode, None, Payload::Borrowed(payload))
-        .fmt_head(&mut head);
-    (head, size)
-}
-
-/// The size of the header at the start of a frame, without a masking key.
-fn head_size(frame: &[u8]) -> usize {
-    match frame[1] & LENGTH {
-        126 => 4,
-        127 => HEAD_BYTES_MAX,
-        _ => 2,
-    }
 }

@@ -2,9 +2,10 @@
 
 pub mod forwarded;
 pub mod origin;
+mod request;
 
 use hyper::header::{
-    AUTHORIZATION, AsHeaderName, CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue,
+    AUTHORIZATION, CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue,
     SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
     TRANSFER_ENCODING, UPGRADE,
 };
@@ -15,8 +16,10 @@ use super::frame::Deflate;
 use super::upgrade::upgrade_headers;
 use crate::util::hidden::Hidden;
 
+pub use self::origin::AllowedOrigin;
+pub use self::request::Rejection;
+pub(crate) use self::request::single;
 pub use super::upgrade::SUBPROTOCOL_JSON;
-pub use origin::AllowedOrigin;
 
 const DEFLATE: &str = "permessage-deflate";
 
@@ -30,24 +33,6 @@ pub struct Upgrade {
     pub headers: HeaderMap,
     /// `Sec-WebSocket-Protocol`, if the client has offered a supported one.
     pub subprotocol: Option<&'static str>,
-}
-
-/// An error response to a request on the client port.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{message}")]
-pub struct Rejection {
-    pub status: u16,
-    pub message: String,
-}
-
-impl Rejection {
-    /// Creates a rejection with this HTTP status. The client sees the message.
-    pub fn new(status: u16, message: impl Into<String>) -> Self {
-        Self {
-            status,
-            message: message.into(),
-        }
-    }
 }
 
 /// The headers of a response with an error status.
@@ -182,13 +167,6 @@ fn is_key(text: &str) -> bool {
 /// The `Host` field, if there is exactly one valid one.
 pub fn host(headers: &HeaderMap) -> Option<&str> {
     single(headers, HOST).filter(|host| origin::host_and_port(host).is_some())
-}
-
-/// The trimmed value of a field that occurs exactly once.
-pub(crate) fn single(headers: &HeaderMap, name: impl AsHeaderName) -> Option<&str> {
-    let mut values = headers.get_all(name).iter();
-    let value = values.next()?.to_str().ok()?;
-    values.next().is_none().then_some(value.trim())
 }
 
 /// The elements of a list over all lines of a field. Lines with other characters than ASCII are ignored.

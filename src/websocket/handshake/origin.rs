@@ -7,7 +7,7 @@ use std::str::FromStr;
 use hyper::HeaderMap;
 use hyper::header::ORIGIN;
 
-use super::{Rejection, single};
+use super::request::{Rejection, single};
 
 /// A text that is not an origin. The message explains the form of an entry of `--allowed-origins`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -1,6 +1,7 @@
 //! The encoding of frames.
 
 use super::*;
+use crate::error::CloseCode;
 
 #[test]
 fn frames_are_final_unmasked_and_have_the_shortest_length() {
