@@ -1,6 +1,7 @@
 //! The endpoint of Ringpost's own clients. It authenticates a client in the handshake, and then opens a session or redirects
 //! the client to its user's owner.
 
+use std::error::Error;
 use std::sync::Arc;
 
 use hyper::HeaderMap;
@@ -162,7 +163,7 @@ impl Admitted {
     /// Authenticates the client. A ticket can be redeemed only once.
     fn principal(&self, headers: &HeaderMap, query: &Query) -> Result<Principal, Rejection> {
         let router = &self.server.router;
-        let prove = || -> Result<Principal, String> {
+        let prove = || -> Result<Principal, Box<dyn Error>> {
             let Some(tokens) = &self.server.tokens else {
                 return Ok(Principal::believed(query.user.clone().ok_or(NO_USER)?));
             };
@@ -170,15 +171,14 @@ impl Admitted {
                 let redeemed = router
                     .redirects()
                     .redeem_ticket(&router.topology(), ticket.reveal());
-                return redeemed.map_err(|error| error.to_string());
+                return Ok(redeemed?);
             }
             let token = handshake::token(headers, query.token.as_ref())?.ok_or(NO_TOKEN)?;
             let (wanted, now) = (&self.server.config.users, router.unix_ms());
-            let verified = tokens.load().verify(token, wanted, now);
-            verified.map_err(|error| error.to_string())
+            Ok(tokens.load().verify(token, wanted, now)?)
         };
         let proved = match prove() {
-            Err(reason) => Err(Rejection::new(401, reason)),
+            Err(reason) => Err(Rejection::new(401, reason.to_string())),
             Ok(it) if query.user.as_ref().is_some_and(|user| *user != it.user) => {
                 Err(Rejection::new(403, "`user` is not the user of the token"))
             }
