@@ -17,13 +17,13 @@ pub enum ErrorCode {
     Unsupported,
     /// The recipient has no session. Definite: the message was not delivered.
     Offline,
-    /// The node that could deliver or keep the message is unreachable. Definite: nothing was delivered or kept.
+    /// The node that could deliver or store the message is unreachable. Definite: nothing was delivered or stored.
     Unreachable,
     /// No answer before the deadline. The message may or may not have been delivered.
     Unknown,
-    /// The recipient's inbox, or the memory for inboxes on its node, is full. Definite: the message was not kept.
+    /// The recipient's inbox, or the memory for inboxes on its node, is full. Definite: the message was not stored.
     InboxFull,
-    /// The sender has used this id for another recipient. Definite: the message was not kept.
+    /// The sender has used this id for another recipient. Definite: the message was not stored.
     IdReused,
     /// The body is larger than the server's limit.
     TooLarge,

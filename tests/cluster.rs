@@ -516,7 +516,7 @@ fn a_node_that_crashes_after_each_start_does_not_stop_the_others() {
                 for (url, user) in urls.iter().zip(&users) {
                     let start = Instant::now();
                     let (mut client, _) = Client::welcomed(&format!("{url}&redirect=never"));
-                    client.keep_accepted(user, &format!("m{number}"), "1");
+                    client.store_accepted(user, &format!("m{number}"), "1");
                     longest = longest.max(start.elapsed());
                 }
                 served.store(number, Ordering::Relaxed);

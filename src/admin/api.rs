@@ -96,7 +96,7 @@ impl Admin {
         closed.map_err(|code| Fault::new(code, message))
     }
 
-    /// Removes kept messages and returns their number.
+    /// Removes stored messages and returns their number.
     pub(super) async fn remove(&self, removal: &Removal) -> Result<u64, Fault> {
         let message = "a node has not answered; its messages may still be there, those of all others are removed";
         let removed = self.service.remove(removal).await;

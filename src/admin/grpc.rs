@@ -374,11 +374,11 @@ mod tests {
         );
         assert_eq!(item.send.body, "{ \"a\" : 1e400 }");
         assert_eq!((item.send.qos, item.send.notify), (Qos::AtLeastOnce, false));
-        let unkept = api::SendRequest {
+        let transient = api::SendRequest {
             qos: api::Qos::AtMostOnce.into(),
             ..message
         };
-        assert_eq!(item_of(&unkept, 1000).unwrap().send.qos, Qos::AtMostOnce);
+        assert_eq!(item_of(&transient, 1000).unwrap().send.qos, Qos::AtMostOnce);
     }
 
     #[test]
@@ -394,18 +394,18 @@ mod tests {
         assert_eq!(refused(|m| m.body = Bytes::from_static(b"1 2")), bad);
         let deep = "[".repeat(200) + &"]".repeat(200);
         assert_eq!(refused(|m| m.body = deep.into()), bad);
-        let unkept_notice = |m: &mut api::SendRequest| {
+        let transient_notice = |m: &mut api::SendRequest| {
             m.qos = api::Qos::AtMostOnce.into();
             m.notify = true;
         };
-        assert_eq!(refused(unkept_notice), bad);
+        assert_eq!(refused(transient_notice), bad);
         let to = |to| move |m: &mut api::SendRequest| m.to = Some(api::Target { to: Some(to) });
         assert_eq!(refused(to(To::Room("a\n".into()))), bad);
-        let kept_for_everyone = |m: &mut api::SendRequest| {
+        let stored_for_everyone = |m: &mut api::SendRequest| {
             to(To::Everyone(api::Everyone {}))(m);
             m.qos = api::Qos::AtLeastOnce.into();
         };
-        assert_eq!(refused(kept_for_everyone), bad);
+        assert_eq!(refused(stored_for_everyone), bad);
         let nameless = (None, ErrorCode::BadRequest);
         assert_eq!(refused(|m| m.id = String::new()), nameless);
         assert_eq!(refused(|m| m.id = "m".repeat(65)), nameless);

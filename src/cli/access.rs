@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use super::outcome::Failure;
 use ringpost::auth::access::{Access, Action, Rules, Subject, Verdict};
-use ringpost::auth::login::KeptClaims;
+use ringpost::auth::login::SessionClaims;
 use ringpost::id::UserId;
 use ringpost::util::json::parse_object;
 
@@ -30,8 +30,8 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
     let user = claims.get("sub").and_then(|user| user.as_str());
     let user = UserId::new(user.ok_or_else(|| refused("--claims needs the user as \"sub\""))?);
     let user = user.map_err(|error| refused(format!("\"sub\" is no user id: {error}")))?;
-    let kept = KeptClaims::new(&claims);
-    let decide = |action| access.decide(&Subject::new(&user, Some(&kept)), action);
+    let session_claims = SessionClaims::new(&claims);
+    let decide = |action| access.decide(&Subject::new(&user, Some(&session_claims)), action);
     let decision = match (args.action, &args.room, &args.to) {
         (AccessAction::Join, None, _) => return Err(refused("only rooms can be joined")),
         (AccessAction::Join, Some(room), _) => decide(Action::Join(room)),

@@ -86,10 +86,10 @@ async fn run_node(config: Config, mut reloads: mpsc::Receiver<&'static str>) -> 
         Some((signal, _)) = signals.recv() => {
             info!(signal, "draining; a second signal exits at once");
         }
-        never = tell_readiness(&node) => match never {},
+        never = notify_readiness(&node) => match never {},
         never = reload_on(&mut reloads, &node) => match never {},
     }
-    tell_systemd("STOPPING=1\nSTATUS=draining");
+    notify_systemd("STOPPING=1\nSTATUS=draining");
     tokio::select! {
         () = node.drain() => match node.wait().await {
             // The next process of this node may start during the drain.
@@ -133,20 +133,20 @@ fn announce(ready: &Ready) {
 }
 
 /// Tells systemd why the node is not ready, and then that it is. Never returns.
-async fn tell_readiness(node: &Node) -> Infallible {
+async fn notify_readiness(node: &Node) -> Infallible {
     let mut said = None;
     while let Some(why) = node.why_not_ready() {
         if said.replace(why) != Some(why) {
-            tell_systemd(&format!("STATUS={why}"));
+            notify_systemd(&format!("STATUS={why}"));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    tell_systemd("READY=1\nSTATUS=ready");
+    notify_systemd("READY=1\nSTATUS=ready");
     std::future::pending().await
 }
 
 /// Does nothing unless systemd has started the node with `Type=notify`.
-fn tell_systemd(state: &str) {
+fn notify_systemd(state: &str) {
     #[cfg(unix)]
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Custom(state)]) {
         warn!(%error, "the state of the node cannot be reported to systemd");

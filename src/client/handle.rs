@@ -96,13 +96,17 @@ impl Client {
         if !ID_BYTES.contains(&id.len()) {
             return Err(SendError::InvalidId);
         }
-        let kept = options.qos == Qos::AtLeastOnce && *to != Recipient::Everyone;
-        let kind = if kept { Kind::Other } else { Kind::AtMostOnce };
+        let stored = options.qos == Qos::AtLeastOnce && *to != Recipient::Everyone;
+        let kind = if stored {
+            Kind::Other
+        } else {
+            Kind::AtMostOnce
+        };
         let request = Request::Send {
             id: &id,
             to,
             body: &body,
-            qos: kept.into(),
+            qos: stored.into(),
             notify: options.notify.then_some(true),
             echo: (!options.echo).then_some(false),
         };

@@ -87,7 +87,7 @@ pub struct Message {
     /// Time of acceptance, in milliseconds since the Unix epoch.
     #[serde(default)]
     pub ts: u64,
-    /// Position in the stream; `None` for messages that are not kept (qos 0).
+    /// Position in the stream; `None` for transient messages (qos 0).
     #[serde(flatten)]
     pub position: Option<Position>,
 }

@@ -98,8 +98,8 @@ async fn first_message<S: Stream>(
         }
         // The decoder has a second copy.
         let held = 2 * received.capacity();
-        let mut kept = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
-        match (unfinished.wait(held, socket::read(&mut kept, decoder, limits))).await {
+        let mut stored = InspectReader::new(&mut *stream, |read| received.extend_from_slice(read));
+        match (unfinished.wait(held, socket::read(&mut stored, decoder, limits))).await {
             Some(read) => events = read.ok()?,
             None => return Some(Err(NoLogin::Closed(CloseCode::TryLater, EVICTED))),
         }

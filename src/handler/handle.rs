@@ -34,7 +34,7 @@ pub struct Handle {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SendOptions {
     /// Identifies the message together with its sender and its recipient, 1 to 64 bytes. The cluster recognises repeats
-    /// of kept messages by it. `None`: a new id.
+    /// of stored messages by it. `None`: a new id.
     pub id: Option<String>,
     /// Delivery guarantee. `None`: [`Qos::AtMostOnce`] to everyone, otherwise [`Qos::AtLeastOnce`].
     pub qos: Option<Qos>,
@@ -68,7 +68,7 @@ impl IntoFuture for Sent {
 
 impl Handle {
     /// Sends a message from a user to a user, a room or everyone. The sender need not be connected, nor ever connect.
-    /// The message is kept (qos 1), except to everyone.
+    /// The message is stored (qos 1), except to everyone.
     ///
     /// Messages from one node with the same sender and recipient arrive in order. As for backends, the rights of
     /// clients do not apply, but their limits do.
@@ -151,7 +151,7 @@ impl Handle {
         self.unless_stopped(messages, ErrorCode::Unreachable).await
     }
 
-    /// Removes all kept messages from a user's inbox, and returns their number. Clients that have not received them are
+    /// Removes all stored messages from a user's inbox, and returns their number. Clients that have not received them are
     /// told that messages may be missing. The messages can come back from a node that misses the removal: after a network
     /// split, or from an old data directory.
     ///
@@ -161,7 +161,7 @@ impl Handle {
         self.remove(&Removal::AllIn(user.into())).await
     }
 
-    /// Removes all kept messages from a user, from all inboxes and rooms, as [`Self::clear_inbox`] does. This includes
+    /// Removes all stored messages from a user, from all inboxes and rooms, as [`Self::clear_inbox`] does. This includes
     /// messages that backends sent in the user's name.
     ///
     /// # Errors
@@ -221,7 +221,7 @@ impl Room {
         self.handle.messages(&room, page).await
     }
 
-    /// Removes all kept messages of the room, as [`Handle::clear_inbox`] does.
+    /// Removes all stored messages of the room, as [`Handle::clear_inbox`] does.
     ///
     /// # Errors
     /// See [`Handle::clear_inbox`].

@@ -124,7 +124,7 @@ impl fmt::Debug for Connection {
 pub struct Session(pub(crate) Connection);
 
 impl Session {
-    /// Queues a message for this session only: a `message` of the stream `inbox` that is not kept (qos 0). The sender
+    /// Queues a message for this session only: a `message` of the stream `inbox` that is not stored (qos 0). The sender
     /// need not be a user who ever connects. [`Handle::send`] reaches all sessions of the user.
     ///
     /// Returns false if the session is closing, or if the message is dropped because the client reads too slowly.

@@ -31,7 +31,7 @@ impl From<&Member> for PeerId {
     }
 }
 
-/// Messages that are not kept, or a notice, on their way to a stream's sessions.
+/// Transient messages, or a notice, on their way to a stream's sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
     pub to: StreamKey,
@@ -121,7 +121,7 @@ pub struct Registration {
     pub nonce: u64,
     /// Start of the session in milliseconds since the Unix epoch.
     pub since_ms: u64,
-    /// Place after which the reader continues. `None` if it only wants messages that are not kept.
+    /// Place after which the reader continues. `None` if it only wants transient messages.
     pub resume: Option<Resume>,
     /// True if no owner has admitted the session yet. The limit of sessions applies to it.
     pub new: bool,

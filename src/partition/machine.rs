@@ -172,7 +172,7 @@ impl<T> Partition<T> {
         owned.or(self.copy.as_deref())
     }
 
-    /// Returns all copies of this node, including those with other histories that are kept until `copy` is complete.
+    /// Returns all copies of this node, including those with other histories that stay until `copy` is complete.
     pub fn all_copies(&self) -> impl Iterator<Item = &PartitionLog> {
         self.copy().into_iter().chain(&self.aside)
     }

@@ -162,7 +162,7 @@ impl Connector {
     }
 
     /// Returns true if the last peer's certificate names `node`, or if peers use no TLS.
-    pub fn has_met(&self, node: &str) -> bool {
+    pub fn is_certified_as(&self, node: &str) -> bool {
         let met = locked(&self.met);
         self.gate.tls.is_none() || met.as_ref().is_some_and(|it| it.names.has(node))
     }

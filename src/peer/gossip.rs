@@ -374,7 +374,7 @@ impl GossipPool {
             return Err(Status::deadline_exceeded("no answer"));
         };
         let answer = answer?.into_inner();
-        if (answer.sender()).is_ok_and(|sender| peer.connector.has_met(sender.as_str())) {
+        if (answer.sender()).is_ok_and(|sender| peer.connector.is_certified_as(sender.as_str())) {
             return Ok(answer);
         }
         let reason = "its certificate is not for the node that it says it is";

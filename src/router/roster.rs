@@ -115,7 +115,7 @@ fn reported(
 ) {
     let known = shard.rooms.by_name.get_mut(room);
     match (outcome, known.filter(|it| it.holders.first() == Some(by))) {
-        (Outcome::Done, Some(known)) => known.told(who.map(|(_, user)| user)),
+        (Outcome::Done, Some(known)) => known.mark_reported(who.map(|(_, user)| user)),
         (Outcome::Done | Outcome::NotOwner, None) => {}
         _ => shard.rooms.outdate(room, by),
     }

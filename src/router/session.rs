@@ -10,7 +10,7 @@ use super::backlog::Kind;
 use super::outbox::{Outbox, Queued};
 use super::room_turns::RoomTurns;
 use crate::auth::access::{Lease, Leased};
-use crate::auth::login::{KeptClaims, Principal};
+use crate::auth::login::{Principal, SessionClaims};
 use crate::config::{Limits, millis};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
@@ -165,7 +165,7 @@ impl Session {
     }
 
     /// Returns the claims of the present token; `None` without a token.
-    pub(crate) fn claims(&self) -> Option<Arc<KeptClaims>> {
+    pub(crate) fn claims(&self) -> Option<Arc<SessionClaims>> {
         locked(&self.principal).claims.clone()
     }
 

@@ -90,7 +90,7 @@ pub enum WhenFull {
     DropOldest,
 }
 
-/// Limits of a stream. Merged copies may exceed them, because accepted messages are kept.
+/// Limits of a stream. Merged copies may exceed them, because accepted messages stay.
 #[derive(Debug, Clone, Copy)]
 pub struct StreamLimits {
     /// Maximum number of unread messages.

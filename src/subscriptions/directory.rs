@@ -1,7 +1,7 @@
 //! The readers of streams. Each session that reads an inbox, and all members of a room on one node together, are a
 //! *reader* on their node and a *subscriber* at the stream's owner, also if that is the same node.
 //!
-//! Entries are kept by *key*: an inbox or a room. A node has one directory for each shard of the keys, each with its own
+//! Entries are filed by *key*: an inbox or a room. A node has one directory for each shard of the keys, each with its own
 //! lock. `S` is the shell's handle of a session.
 //!
 //! *Invariant:* each reader is a subscriber at the stream's owner, is registering, or in [`Directory::unregistered`].
@@ -56,7 +56,7 @@ pub struct Reader<S> {
     pub registered: bool,
     pub since_ms: u64,
     pub new: bool,
-    /// Place after which the reader continues. `None` if it only wants messages that are not kept.
+    /// Place after which the reader continues. `None` if it only wants transient messages.
     pub resume: Option<Resume>,
     /// Set if the session has to move to another node, and true once it was told. The owner has to know of the move
     /// before: its limit of sessions ignores the session for a while, because the replacement connects before it ends.
@@ -304,7 +304,7 @@ pub struct Subscriber {
     pub since_ms: u64,
     /// Time until which the limit of sessions ignores the session, because it was told to move.
     pub leaving_until: Duration,
-    /// Progress of the reader. `None` if it only wants messages that are not kept.
+    /// Progress of the reader. `None` if it only wants transient messages.
     pub progress: Option<Progress>,
 }
 

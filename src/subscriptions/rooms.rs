@@ -36,12 +36,12 @@ pub const FAN_OUT_WORK: usize = 1024;
 const BATCH: usize = 64;
 /// Maximum size of a batch without its last message, in bytes.
 const BATCH_BYTES: usize = 64 * 1024;
-/// Maximum size of the queue, in bytes. Messages that are not kept may use half of it, so that kept ones always have
+/// Maximum size of the queue, in bytes. Transient messages may use half of it, so that stored ones always have
 /// space. A guess: a burst of one sender.
 const WAITING_BYTES: usize = 1024 * 1024;
-/// Maximum number of kept messages in the queue. For the owner they count as delivered, so the stream may drop them.
+/// Maximum number of stored messages in the queue. For the owner they count as delivered, so the stream may drop them.
 /// It must be far below `--max-room-messages`, or a member that reconnects would miss some.
-const WAITING_KEPT: usize = 256;
+const WAITING_STORED: usize = 256;
 /// The work to wake up a member, in addition to 1 for each message.
 const MEMBER: usize = 16;
 
@@ -117,9 +117,9 @@ pub struct Posted<R> {
 /// The messages of an entry in the queue.
 #[derive(Debug)]
 pub enum Content {
-    /// A kept message, and the form that all members share, which is made on first use.
+    /// A stored message, and the form that all members share, which is made on first use.
     Stored(Message, Option<Shared<StoredMessages>>),
-    /// Messages that are not kept, and their number.
+    /// Transient messages, and their number.
     Transient(Envelope, u64),
 }
 
@@ -127,7 +127,7 @@ pub enum Content {
 #[derive(Debug, Default)]
 struct FanOut {
     bytes: usize,
-    kept: usize,
+    stored: usize,
     next: u64,
     batch: usize,
     /// The members before this index still need the batch.
@@ -307,11 +307,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
     }
 
     /// The owner has taken the report about this user, or a full report.
-    pub fn told(&mut self, user: Option<&UserId>) {
-        let told = |seat: &mut Seat| seat.standing = Standing::There;
+    pub fn mark_reported(&mut self, user: Option<&UserId>) {
+        let mark_reported = |seat: &mut Seat| seat.standing = Standing::There;
         match user {
-            None => self.seats.values_mut().for_each(told),
-            Some(user) => self.seats.get_mut(user).into_iter().for_each(told),
+            None => self.seats.values_mut().for_each(mark_reported),
+            Some(user) => self.seats.get_mut(user).into_iter().for_each(mark_reported),
         }
     }
 
@@ -486,12 +486,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.queue.is_empty()
     }
 
-    /// The position before the first of these kept messages in the queue.
+    /// The position before the first of these stored messages in the queue.
     fn before_first(&self, which: impl Fn(&Posted<R>) -> bool) -> Option<Position> {
         position_before(self.queue.iter().filter(|posted| which(posted)))
     }
 
-    /// The last position that a member has, if it still needs kept messages.
+    /// The last position that a member has, if it still needs stored messages.
     fn had_by(&self, id: SessionId) -> Option<Position> {
         match self.members.get(&id)?.stage {
             Stage::Joining { .. } => None,
@@ -500,12 +500,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
         }
     }
 
-    /// Returns whether the queue has space for kept messages.
+    /// Returns whether the queue has space for stored messages.
     pub fn takes_more(&self) -> bool {
-        self.fan_out.bytes < WAITING_BYTES && self.fan_out.kept < WAITING_KEPT
+        self.fan_out.bytes < WAITING_BYTES && self.fan_out.stored < WAITING_STORED
     }
 
-    /// Returns whether the queue has space for messages that are not kept.
+    /// Returns whether the queue has space for transient messages.
     pub fn takes_more_transient(&self) -> bool {
         self.fan_out.bytes < WAITING_BYTES / 2
     }
@@ -520,14 +520,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
         };
         self.fan_out.next += 1;
         self.fan_out.bytes += posted.bytes();
-        self.fan_out.kept += usize::from(at.is_some());
+        self.fan_out.stored += usize::from(at.is_some());
         self.queue.push_back(posted);
     }
 
     /// Gives queued messages to members until this amount of `work` is done, where a message is 1. `sent` takes the
     /// receipts. Returns whether the queue still has messages, which it never has without members.
     ///
-    /// A member that `is_lagging` gets no kept messages, and has to catch up. The caller then calls [`Rooms::settled`].
+    /// A member that `is_lagging` gets no stored messages, and has to catch up. The caller then calls [`Rooms::settled`].
     pub fn fan_out(
         &mut self,
         work: usize,
@@ -552,12 +552,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
             let Stage::Live { after, next } = &mut member.stage else {
                 continue;
             };
-            if self.fan_out.kept > 0 && is_lagging(&member.handle) {
+            if self.fan_out.stored > 0 && is_lagging(&member.handle) {
                 let wanted = self.queue.iter().filter(|it| it.is_for(*after, *next));
                 if let Some(at) = position_before(wanted) {
-                    // It gets nothing from the queue from now on, and cannot fetch messages that are not kept.
-                    let unkept = self.queue.iter_mut().filter(|it| it.at.is_none());
-                    for posted in unkept.filter(|it| it.is_for(*after, *next)) {
+                    // It gets nothing from the queue from now on, and cannot fetch transient messages.
+                    let transient = self.queue.iter_mut().filter(|it| it.at.is_none());
+                    for posted in transient.filter(|it| it.is_for(*after, *next)) {
                         give(&member.handle, posted);
                         done += 1;
                     }
@@ -587,7 +587,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let round = &mut self.fan_out;
         for posted in self.queue.drain(..round.batch) {
             round.bytes -= posted.bytes();
-            round.kept -= usize::from(posted.at.is_some());
+            round.stored -= usize::from(posted.at.is_some());
             if let Some(receipt) = posted.receipt {
                 sent(receipt);
             }
@@ -607,7 +607,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
     }
 }
 
-/// The position before the first kept one of these messages.
+/// The position before the first stored one of these messages.
 fn position_before<'a, R: 'a>(
     mut messages: impl Iterator<Item = &'a Posted<R>>,
 ) -> Option<Position> {

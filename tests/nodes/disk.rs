@@ -27,13 +27,13 @@ fn a_node_has_its_messages_and_read_positions_after_a_crash() {
     node.start();
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
     let (mut bob, _) = Client::welcomed(&node.url("bob"));
-    alice.keep_accepted("bob", "read", "1");
+    alice.store_accepted("bob", "read", "1");
     let read = bob.expect_messages(&["read"]).remove(0);
     bob.ack(&read);
-    alice.keep_accepted("bob", "seen", "2");
+    alice.store_accepted("bob", "seen", "2");
     let seen = bob.expect_messages(&["seen"]).remove(0);
     drop(bob);
-    alice.keep_accepted("bob", "missed", "3");
+    alice.store_accepted("bob", "missed", "3");
     for signal in [Signal::Kill, Signal::Terminate, Signal::Kill] {
         node.signal(signal);
         if matches!(signal, Signal::Terminate) {
@@ -47,7 +47,7 @@ fn a_node_has_its_messages_and_read_positions_after_a_crash() {
         let (mut again, _) = Client::welcomed(&node.url("bob"));
         again.expect_messages(&["seen", "missed"]);
         let (mut alice, _) = Client::welcomed(&node.url("alice"));
-        let receipt = alice.keep("bob", "missed", "3");
+        let receipt = alice.store("bob", "missed", "3");
         assert_eq!(receipt["duplicate"], true, "{receipt}");
     }
     drop(cluster);
@@ -83,8 +83,8 @@ fn entries_before_a_damaged_one_are_restored() {
     let node = &mut cluster.nodes[0];
     node.start();
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
-    alice.keep_accepted("bob", "before", "\"a good one\"");
-    alice.keep_accepted("bob", "damaged", "\"a flipped bit\"");
+    alice.store_accepted("bob", "before", "\"a good one\"");
+    alice.store_accepted("bob", "damaged", "\"a flipped bit\"");
     drop(alice);
     node.signal(Signal::Terminate);
     node.wait_exit(PATIENCE);
@@ -113,9 +113,9 @@ fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
     let node = &mut cluster.nodes[0];
     node.start();
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
-    alice.keep_accepted("bob", "before", "1");
+    alice.store_accepted("bob", "before", "1");
     fs::remove_dir_all(&directory).expect("the directory exists");
-    alice.send_kept("bob", "during", "2");
+    alice.send_stored("bob", "during", "2");
     wait_until(PATIENCE, "the node reports the error", || {
         node.get_admin("/readyz").status == 503 && node.metric("ringpost_disk_errors_total") > 0
     });
@@ -154,7 +154,7 @@ fn with_immediate_sync_a_node_is_not_ready_if_its_disk_is_full() {
             return true;
         }
         let user = format!("user{accepted}");
-        alice.send_kept(&user, &accepted.to_string(), &body);
+        alice.send_stored(&user, &accepted.to_string(), &body);
         accepted += 1;
         false
     });
@@ -177,10 +177,10 @@ fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
     let mut count = 0;
     wait_until(PATIENCE, "the disk is full", || {
         count += 1;
-        alice.keep_accepted(&format!("user{count}"), &count.to_string(), &body);
+        alice.store_accepted(&format!("user{count}"), &count.to_string(), &body);
         node.metric("ringpost_disk_errors_total") > 0
     });
-    alice.keep_accepted("bob", "later", "1");
+    alice.store_accepted("bob", "later", "1");
     assert_eq!(node.get_admin("/readyz").status, 200);
     let (mut bob, _) = Client::welcomed(&node.url("bob"));
     bob.expect_messages(&["later"]);

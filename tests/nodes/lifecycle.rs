@@ -38,7 +38,7 @@ fn a_node_whose_output_is_not_read_serves_and_stops() {
     let refused = http::get_with(node.listen, "/locate?user=bob", &origin);
     assert_eq!(refused.unwrap().status, 403);
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
-    alice.keep_accepted("bob", "1", "1");
+    alice.store_accepted("bob", "1", "1");
     drop(alice);
     let killed = Command::new("kill")
         .arg(process.0.id().to_string())
@@ -108,7 +108,7 @@ fn cluster_without_n2(count: usize) -> Cluster {
     cluster.wait_settled(2 * PATIENCE);
     let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url(&cluster.user_of(0, "alice")));
     for index in 0..count {
-        alice.keep_accepted(&cluster.user_of(index, "bob"), &index.to_string(), "1");
+        alice.store_accepted(&cluster.user_of(index, "bob"), &index.to_string(), "1");
     }
     cluster.nodes[1].signal(Signal::Kill);
     cluster.wait_down("n2", 2 * PATIENCE);

@@ -13,21 +13,21 @@ pub mod cluster;
 pub mod frames;
 pub mod herd;
 pub mod http;
-pub mod kept;
 pub mod namespaces;
 pub mod node;
 pub mod process;
 pub mod python;
 pub mod raw_ws;
+pub mod stored;
 pub mod view;
 pub mod wait;
 
 pub use client::{Client, Event, Handshake};
 pub use cluster::Cluster;
 pub use http::Response;
-pub use kept::Position;
 pub use node::{Node, Signal};
 pub use process::Killed;
+pub use stored::Position;
 pub use view::View;
 pub use wait::{PATIENCE, Turn, holds_for, promised, turn, wait_until, within};
 

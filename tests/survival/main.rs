@@ -72,7 +72,7 @@ impl Probe {
         let url = cluster.nodes[elsewhere].url("prober") + "&redirect=never";
         let mut sender = Client::connect(&url).expect("the handshake succeeds");
         sender.expect("welcome");
-        sender.keep_accepted(&user, "before", "1");
+        sender.store_accepted(&user, "before", "1");
         Self { sender, user }
     }
 
@@ -80,7 +80,7 @@ impl Probe {
     #[track_caller]
     fn taken_over(mut self) -> Duration {
         let start = Instant::now();
-        self.sender.keep_accepted(&self.user, "after", "2");
+        self.sender.store_accepted(&self.user, "after", "2");
         start.elapsed()
     }
 }
@@ -205,7 +205,7 @@ fn a_rolling_restart_changes_the_number_of_copies() {
         let mut sender = Client::connect(&url).expect("the handshake succeeds");
         sender.expect("welcome");
         let id = format!("{copies}-copies");
-        assert_eq!(sender.keep_accepted("away", &id, "1"), copies);
+        assert_eq!(sender.store_accepted("away", &id, "1"), copies);
     }
     fleet.finish(ALL);
 }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::ledger::{Ledger, Record};
 use crate::random::Random;
 use crate::support::frames::{CLOSE, TEXT};
-use crate::support::kept::kept_text;
+use crate::support::stored::stored_text;
 use crate::support::{Client, Event, Handshake, PATIENCE, Position, within};
 
 /// Maximum number of messages without a receipt.
@@ -189,7 +189,7 @@ impl User {
 
     fn send(&self, client: &mut Client, index: usize) -> Option<()> {
         let Pending { number, to, .. } = &self.pending[index];
-        let text = kept_text(&name(*to), &number.to_string(), &number.to_string());
+        let text = stored_text(&name(*to), &number.to_string(), &number.to_string());
         client.try_send_frame(true, TEXT, text.as_bytes()).ok()
     }
 

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 pub use self::lease::{Basis, Change, Lease, Leased};
 
-use super::login::{Claims, KeptClaims, Rights};
+use super::login::{Claims, Rights, SessionClaims};
 use crate::config::{InboxConfig, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
@@ -40,7 +40,7 @@ pub struct Access {
 #[derive(Debug)]
 pub struct Subject<'a> {
     user: &'a UserId,
-    claims: Option<&'a KeptClaims>,
+    claims: Option<&'a SessionClaims>,
     /// All claims, parsed when a pattern uses one.
     parsed: OnceCell<Claims>,
 }
@@ -153,14 +153,14 @@ impl Access {
 
     /// Maximum number of patterns that a check compares.
     pub fn patterns(&self, subject: &Subject<'_>) -> usize {
-        let of_token = |claims: &KeptClaims| claims.rooms.valid.len() + claims.users.valid.len();
+        let of_token = |claims: &SessionClaims| claims.rooms.valid.len() + claims.users.valid.len();
         self.rules.room.len() + self.rules.user.len() + subject.claims.map_or(0, of_token)
     }
 }
 
 impl<'a> Subject<'a> {
     /// `claims` is `None` for a user without a token.
-    pub const fn new(user: &'a UserId, claims: Option<&'a KeptClaims>) -> Self {
+    pub const fn new(user: &'a UserId, claims: Option<&'a SessionClaims>) -> Self {
         Self {
             user,
             claims,
@@ -180,7 +180,7 @@ impl<'a> Subject<'a> {
     }
 
     fn rights(&self, is_room: bool) -> Option<&'a Rights> {
-        let KeptClaims { rooms, users, .. } = self.claims?;
+        let SessionClaims { rooms, users, .. } = self.claims?;
         Some(if is_room { rooms } else { users })
     }
 }

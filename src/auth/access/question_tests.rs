@@ -1,12 +1,12 @@
 use serde_json::json;
 
 use super::*;
-use crate::auth::login::KeptClaims;
+use crate::auth::login::SessionClaims;
 use crate::id::RoomName;
 
 fn question(action: &Action<'_>) -> Question {
     let claims = json!({"sub": "alice", "team": "red"});
-    let claims = KeptClaims::new(claims.as_object().unwrap());
+    let claims = SessionClaims::new(claims.as_object().unwrap());
     let user = UserId::new("alice").unwrap();
     let subject = Subject::new(&user, Some(&claims));
     Question::new(&subject, action)

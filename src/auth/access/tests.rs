@@ -46,7 +46,7 @@ fn user(name: &str) -> UserId {
 
 /// Returns the verdict and the reason for alice with these claims.
 fn decide(access: &Access, claims: &Value, action: Action<'_>) -> (Verdict, String) {
-    let claims = claims.as_object().map(KeptClaims::new);
+    let claims = claims.as_object().map(SessionClaims::new);
     let user = user("alice");
     let subject = Subject::new(&user, claims.as_ref());
     let decision = access.decide(&subject, action);

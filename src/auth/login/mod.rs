@@ -30,7 +30,7 @@ const OF_ONE_TOKEN: [&str; 4] = ["exp", "nbf", "iat", "jti"];
 ///
 /// Many requests need the rights, so they are parsed. The rest stays JSON: typically 0.5 KB, and 2.5 KB as a map.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct KeptClaims {
+pub struct SessionClaims {
     pub json: Box<str>,
     pub rooms: Rights,
     pub users: Rights,
@@ -56,7 +56,7 @@ pub struct Right {
     pub write: bool,
 }
 
-impl KeptClaims {
+impl SessionClaims {
     /// Parses the rights in `claims`, and stores all claims as JSON.
     pub fn new(claims: &Claims) -> Self {
         let rights = |name| claims.get(name).map(Rights::of).unwrap_or_default();
@@ -133,7 +133,7 @@ pub struct Principal {
     /// When the token expires, in milliseconds since the Unix epoch, if ever.
     pub expires_at: Option<u64>,
     /// The claims of the token; `None` without a token.
-    pub claims: Option<Arc<KeptClaims>>,
+    pub claims: Option<Arc<SessionClaims>>,
 }
 
 impl Principal {
@@ -153,44 +153,44 @@ mod tests {
 
     use super::*;
 
-    fn kept(claims: &Value) -> KeptClaims {
-        KeptClaims::new(claims.as_object().unwrap())
+    fn session_claims(claims: &Value) -> SessionClaims {
+        SessionClaims::new(claims.as_object().unwrap())
     }
 
     #[test]
-    fn kept_claims_can_be_read_again() {
+    fn session_claims_can_be_read_again() {
         let claims = json!({"sub": "alice", "te\"am": "r\u{e9}d", "n": 7, "rooms": {"a": "r"}});
-        let kept = kept(&claims);
-        assert_eq!(Value::from(kept.to_map()), claims);
+        let session_claims = session_claims(&claims);
+        assert_eq!(Value::from(session_claims.to_map()), claims);
         for (name, value) in claims.as_object().unwrap() {
-            assert_eq!(kept.get(name).as_ref(), Some(value), "{name}");
+            assert_eq!(session_claims.get(name).as_ref(), Some(value), "{name}");
         }
-        assert_eq!(kept.get("a"), None);
+        assert_eq!(session_claims.get("a"), None);
     }
 
     #[test]
     fn an_invalid_entry_gives_no_rights() {
-        let kept = kept(&json!({
+        let session_claims = session_claims(&json!({
             "rooms": {"a": "r", "b": "w", "c": "wr", "d": "read", "e": ["r"], "f": ""},
             "users": "*",
         }));
-        let rights = kept.rooms.valid.iter();
+        let rights = session_claims.rooms.valid.iter();
         let rights: Vec<_> = rights.map(|it| (&*it.pattern, it.read, it.write)).collect();
         assert_eq!(
             rights,
             [("a", true, false), ("b", false, true), ("c", true, true)]
         );
-        assert!(kept.users.valid.is_empty());
-        assert!(kept.rooms.is_malformed && kept.users.is_malformed);
-        let good = self::kept(&json!({"rooms": {"a": "r", "b": "rw"}}));
+        assert!(session_claims.users.valid.is_empty());
+        assert!(session_claims.rooms.is_malformed && session_claims.users.is_malformed);
+        let good = self::session_claims(&json!({"rooms": {"a": "r", "b": "rw"}}));
         assert!(!good.rooms.is_malformed && !good.users.is_malformed);
     }
 
     #[test]
     fn tokens_that_differ_only_in_times_and_ids_are_equivalent() {
-        let first = kept(&json!({"sub": "a", "exp": 1, "jti": "x", "rooms": {"a": "r"}}));
-        let later = kept(&json!({"sub": "a", "exp": 2, "iat": 1, "rooms": {"a": "r"}}));
-        let fewer = kept(&json!({"sub": "a", "exp": 2, "rooms": {}}));
+        let first = session_claims(&json!({"sub": "a", "exp": 1, "jti": "x", "rooms": {"a": "r"}}));
+        let later = session_claims(&json!({"sub": "a", "exp": 2, "iat": 1, "rooms": {"a": "r"}}));
+        let fewer = session_claims(&json!({"sub": "a", "exp": 2, "rooms": {}}));
         assert!(first.says_the_same_as(&later));
         assert!(!later.says_the_same_as(&fewer));
     }

@@ -16,7 +16,7 @@ use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use super::{KeptClaims, Principal};
+use super::{Principal, SessionClaims};
 use crate::id::{NodeId, UserId};
 use crate::util::json::parse_object;
 
@@ -125,7 +125,7 @@ impl TicketKey {
         Ok(Principal {
             user,
             expires_at: ticket.token_ends_at,
-            claims: claims.map(|claims| Arc::new(KeptClaims::new(&claims))),
+            claims: claims.map(|claims| Arc::new(SessionClaims::new(&claims))),
         })
     }
 }

@@ -14,7 +14,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::key::{Key, KeyError};
-use super::{Claims, KeptClaims, Principal};
+use super::{Claims, Principal, SessionClaims};
 use crate::config::{UserTrust, millis};
 use crate::id::UserId;
 use crate::util::json::parse_object;
@@ -198,7 +198,7 @@ fn judge(claims: &Claims, wanted: &UserTrust, now: u64) -> Result<Principal, Tok
     Ok(Principal {
         user: UserId::new(user).map_err(|why| TokenError::User(why.to_string()))?,
         expires_at,
-        claims: Some(Arc::new(KeptClaims::new(claims))),
+        claims: Some(Arc::new(SessionClaims::new(claims))),
     })
 }
 

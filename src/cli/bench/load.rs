@@ -35,7 +35,7 @@ type Body<T> = (u32, usize, usize, u64, T);
 /// its times are in microseconds from the first message.
 struct Test {
     args: BenchArgs,
-    /// Tells the messages from those of an earlier test with the same seed, which may still be kept.
+    /// Tells the messages from those of an earlier test with the same seed, which may still be stored.
     run: u32,
     /// By target.
     recipients: Vec<Recipient>,

@@ -477,7 +477,7 @@ impl Machine {
     fn still_counts(&self, leaving: ConnectionId, said: &ServerMessage) -> bool {
         let stage = |room: &str| self.rooms.get(room).map(|room| &room.stage);
         match said {
-            // Kept messages also arrive on the current connection, in order. The program may have left the room there.
+            // Stored messages also arrive on the current connection, in order. The program may have left the room there.
             ServerMessage::Message(message) => {
                 let room = message.room();
                 message.position.is_none() && room.is_none_or(|room| stage(room).is_some())
@@ -505,7 +505,7 @@ impl Machine {
         let room = message.room();
         // A backend may have put the client into an unknown room: drop its messages only if a leave is pending.
         let is_left = |room: &str| !self.rooms.contains_key(room) && self.leaves_after(0, room);
-        // After `close`, kept messages stay in the inbox.
+        // After `close`, stored messages stay in the inbox.
         if self.close_by.is_some() || room.is_some_and(is_left) {
             return;
         }

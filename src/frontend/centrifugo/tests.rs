@@ -9,7 +9,7 @@ use super::client::Client;
 use super::connect::Opening;
 use super::format::Format;
 use super::proto::{self, Command, ConnectRequest, PublishRequest};
-use crate::auth::login::{KeptClaims, Principal};
+use crate::auth::login::{Principal, SessionClaims};
 use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::{
@@ -43,7 +43,7 @@ fn client(claims: &Value) -> Client {
     let principal = Principal {
         user: user("alice"),
         expires_at: None,
-        claims: Some(Arc::new(KeptClaims::new(claims.as_object().unwrap()))),
+        claims: Some(Arc::new(SessionClaims::new(claims.as_object().unwrap()))),
     };
     let opening = Opening {
         format: Format::JsonWebSocket,

@@ -65,7 +65,7 @@ fn join(rooms: &mut TestRooms, number: u64, name: &str, since: Option<Resume>) -
 fn report_all<H: Clone>(rooms: &mut Rooms<H, Ticket>) {
     rooms.set_holders(&lobby(), nodes(&["me", "n2"]));
     let room = rooms.by_name.get_mut(&lobby()).unwrap();
-    room.told(None);
+    room.mark_reported(None);
 }
 
 fn room(rooms: &mut TestRooms) -> &mut Room<char, Ticket> {
@@ -367,16 +367,16 @@ fn a_join_waits_until_the_owner_knows_the_user() {
     );
     advance(&mut rooms, at(1));
     assert_eq!(ticket.outcome.get(), None);
-    room(&mut rooms).told(None);
+    room(&mut rooms).mark_reported(None);
     advance(&mut rooms, at(1));
     assert_eq!(ticket.outcome.get(), Some((at(1), None)));
     // A later user is reported separately.
     rooms.join(&lobby(), (SessionId(2), '2', &user("b")), None, |_| ticket);
-    room(&mut rooms).told(Some(&user("a")));
+    room(&mut rooms).mark_reported(Some(&user("a")));
     rooms.outdate(&lobby(), &node("n1"));
     let both = [("a", Standing::There), ("b", Standing::Came)];
     assert_eq!(reports(&mut rooms), [report("n1", &both)]);
-    room(&mut rooms).told(Some(&user("b")));
+    room(&mut rooms).mark_reported(Some(&user("b")));
     rooms.forgotten_by(&node("n1"));
     let both = ["a", "b"].map(|name| (name, Standing::There));
     assert_eq!(reports(&mut rooms), [report("n1", &both)]);

@@ -14,11 +14,11 @@ fn lobby() -> RoomName {
 
 const NOW: Duration = Duration::from_secs(100);
 
-fn told(rosters: &mut Rosters, by: &str, users: &[(&str, Standing)]) -> Vec<(String, bool)> {
-    told_at(NOW, rosters, by, false, users)
+fn report(rosters: &mut Rosters, by: &str, users: &[(&str, Standing)]) -> Vec<(String, bool)> {
+    report_at(NOW, rosters, by, false, users)
 }
 
-fn told_at(
+fn report_at(
     now: Duration,
     rosters: &mut Rosters,
     by: &str,
@@ -54,14 +54,14 @@ fn left(name: &str) -> (String, bool) {
 fn a_user_reported_by_several_nodes_joins_once() {
     let mut rosters = Rosters::default();
     assert_eq!(
-        told(&mut rosters, "n1", &[("a", Standing::Came)]),
+        report(&mut rosters, "n1", &[("a", Standing::Came)]),
         [joined("a")]
     );
-    assert_eq!(told(&mut rosters, "n2", &[("a", Standing::Came)]), []);
-    assert_eq!(told(&mut rosters, "n1", &[("a", Standing::Left)]), []);
+    assert_eq!(report(&mut rosters, "n2", &[("a", Standing::Came)]), []);
+    assert_eq!(report(&mut rosters, "n1", &[("a", Standing::Left)]), []);
     assert_eq!(there(&rosters), ["a"]);
     assert_eq!(
-        told(&mut rosters, "n2", &[("a", Standing::Left)]),
+        report(&mut rosters, "n2", &[("a", Standing::Left)]),
         [left("a")]
     );
     assert!(there(&rosters).is_empty() && rosters.all().next().is_none());
@@ -70,10 +70,10 @@ fn a_user_reported_by_several_nodes_joins_once() {
 #[test]
 fn users_who_were_in_the_room_before_are_not_announced() {
     let mut rosters = Rosters::default();
-    assert_eq!(told(&mut rosters, "n1", &[("a", Standing::There)]), []);
+    assert_eq!(report(&mut rosters, "n1", &[("a", Standing::There)]), []);
     assert_eq!(there(&rosters), ["a"]);
     assert_eq!(
-        told(&mut rosters, "n1", &[("a", Standing::Left)]),
+        report(&mut rosters, "n1", &[("a", Standing::Left)]),
         [left("a")]
     );
 }
@@ -81,16 +81,16 @@ fn users_who_were_in_the_room_before_are_not_announced() {
 #[test]
 fn a_user_who_returns_in_time_has_not_left() {
     let mut rosters = Rosters::default();
-    told(&mut rosters, "n1", &[("a", Standing::Came)]);
-    assert_eq!(told(&mut rosters, "n1", &[("a", Standing::Gone)]), []);
+    report(&mut rosters, "n1", &[("a", Standing::Came)]);
+    assert_eq!(report(&mut rosters, "n1", &[("a", Standing::Gone)]), []);
     assert!(there(&rosters).is_empty(), "the user is gone");
     let soon = NOW + LEAVE_AFTER / 2;
     assert!(rosters.expire(soon).is_empty());
-    assert_eq!(told(&mut rosters, "n2", &[("a", Standing::Came)]), []);
+    assert_eq!(report(&mut rosters, "n2", &[("a", Standing::Came)]), []);
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
     assert_eq!(there(&rosters), ["a"]);
     // The user leaves again, which restarts the time.
-    told_at(soon, &mut rosters, "n2", false, &[("a", Standing::Gone)]);
+    report_at(soon, &mut rosters, "n2", false, &[("a", Standing::Gone)]);
     assert!(rosters.expire(NOW + LEAVE_AFTER).is_empty());
     assert_eq!(names(rosters.expire(soon + LEAVE_AFTER)), [left("a")]);
     assert!(rosters.all().next().is_none());
@@ -99,19 +99,19 @@ fn a_user_who_returns_in_time_has_not_left() {
 #[test]
 fn users_missing_in_a_full_report_are_gone() {
     let mut rosters = Rosters::default();
-    told(
+    report(
         &mut rosters,
         "n1",
         &[("a", Standing::Came), ("b", Standing::Came)],
     );
-    told(
+    report(
         &mut rosters,
         "n2",
         &[("b", Standing::Came), ("c", Standing::Came)],
     );
     let whole = [("d", Standing::Came)];
     assert_eq!(
-        told_at(NOW, &mut rosters, "n1", true, &whole),
+        report_at(NOW, &mut rosters, "n1", true, &whole),
         [joined("d")]
     );
     assert_eq!(there(&rosters), ["b", "c", "d"]);
@@ -121,12 +121,12 @@ fn users_missing_in_a_full_report_are_gone() {
 #[test]
 fn the_users_of_a_dead_node_are_gone() {
     let mut rosters = Rosters::default();
-    told(
+    report(
         &mut rosters,
         "n1",
         &[("a", Standing::Came), ("b", Standing::Came)],
     );
-    told(&mut rosters, "n2", &[("b", Standing::Came)]);
+    report(&mut rosters, "n2", &[("b", Standing::Came)]);
     rosters.retain_nodes(NOW, |name| *name != node("n1"));
     assert_eq!(there(&rosters), ["b"]);
     assert_eq!(names(rosters.expire(NOW + LEAVE_AFTER)), [left("a")]);
@@ -136,8 +136,8 @@ fn the_users_of_a_dead_node_are_gone() {
 fn the_users_of_a_room_are_returned_in_pages() {
     let mut rosters = Rosters::default();
     let users = ["c", "a", "b", "e", "d"].map(|name| (name, Standing::Came));
-    told(&mut rosters, "n1", &users);
-    told(&mut rosters, "n1", &[("b", Standing::Gone)]);
+    report(&mut rosters, "n1", &users);
+    report(&mut rosters, "n1", &[("b", Standing::Gone)]);
     let page = |after: Option<&str>, max| {
         let page = rosters.page(&lobby(), after.map(user).as_ref(), max);
         let users = page.users.iter().map(|user| user.as_str().to_owned());
@@ -167,11 +167,11 @@ fn every_report_and_every_dead_node_marks_the_count_as_changed() {
     let all = [Standing::Came, Standing::There, Standing::Gone];
     for standing in all {
         assert!(is_recounted(
-            &mut |it| _ = told(it, "n1", &[("a", standing)])
+            &mut |it| _ = report(it, "n1", &[("a", standing)])
         ));
     }
     assert!(is_recounted(
-        &mut |it| _ = told(it, "n1", &[("a", Standing::Came)])
+        &mut |it| _ = report(it, "n1", &[("a", Standing::Came)])
     ));
     assert!(is_recounted(&mut |it| it.retain_nodes(NOW, |_| false)));
     assert!(!is_recounted(&mut |it| _ = it.expire(NOW + LEAVE_AFTER)));

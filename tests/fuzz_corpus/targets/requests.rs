@@ -70,9 +70,9 @@ pub fn check_send(send: &SendRequest<'_>) {
         "the body has changed"
     );
     assert!(serde_json::from_str::<&serde_json::value::RawValue>(&send.body).is_ok());
-    let kept = send.qos == Qos::AtLeastOnce;
-    assert!(!(kept && send.to == Recipient::Everyone));
-    assert!(kept || !send.notify);
+    let stored = send.qos == Qos::AtLeastOnce;
+    assert!(!(stored && send.to == Recipient::Everyone));
+    assert!(stored || !send.notify);
 }
 
 fn check_refusal(invalid: &InvalidRequest) {

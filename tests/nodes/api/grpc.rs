@@ -59,11 +59,15 @@ fn grpc_sends_messages_and_returns_receipts_like_http() {
                 (&id, api::Status::Accepted)
             );
             assert_eq!((receipt.copies, receipt.duplicate), (2, false));
-            let unkept = SendRequest {
+            let transient = SendRequest {
                 qos: api::Qos::AtMostOnce.into(),
                 ..request(&bob, "now", "1")
             };
-            let receipt = client.send(unkept).await.expect("a receipt").into_inner();
+            let receipt = client
+                .send(transient)
+                .await
+                .expect("a receipt")
+                .into_inner();
             assert_eq!(receipt.status(), api::Status::Sent);
         }
     });

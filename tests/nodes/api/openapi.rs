@@ -186,16 +186,16 @@ fn answers_fit_their_schemas() {
     let root = description();
     let bob = cluster.user_of(1, "bob");
     let _session = super::session_at(&cluster, 0, &bob);
-    let kept = message("shop", &bob, "o1", &json!(1));
+    let stored = message("shop", &bob, "o1", &json!(1));
     let with = |field: &str, value: Value| {
-        let mut message = kept.clone();
+        let mut message = stored.clone();
         message[field] = value;
         message
     };
     let mut statuses = BTreeSet::new();
     for body in [
-        kept.clone(),
-        kept.clone(),
+        stored.clone(),
+        stored.clone(),
         with("id", json!("o2")),
         with("to", json!({"user": "carol"})),
         with("to", json!({"users": ["carol", "dave", ""]})),
@@ -203,7 +203,7 @@ fn answers_fit_their_schemas() {
         json!({"from": "shop", "to": {"room": "lobby"}, "id": "o4", "body": 1}),
         with("qos", json!(0)),
         with("id", json!(7)),
-        json!([kept, {}, with("qos", json!(0))]),
+        json!([stored, {}, with("qos", json!(0))]),
         json!(7),
     ] {
         if body.is_object() {

@@ -33,12 +33,12 @@ fn a_backend_reaches_a_room_and_everyone_from_any_node() {
         enter(client, "lobby");
     }
     for (index, node) in cluster.nodes.iter().enumerate() {
-        let (kept, unkept) = (format!("kept-{index}"), format!("unkept-{index}"));
+        let (stored, transient) = (format!("kept-{index}"), format!("unkept-{index}"));
         let to = json!({"room":"lobby"});
-        let order = json!({"from":"shop","to":to,"id":kept,"body":index});
+        let order = json!({"from":"shop","to":to,"id":stored,"body":index});
         assert_eq!(send(node, &order).1["status"], "accepted");
         assert_eq!(send(node, &order).1["duplicate"], true);
-        let order = json!({"from":"shop","to":to,"id":unkept,"body":index,"qos":0});
+        let order = json!({"from":"shop","to":to,"id":transient,"body":index,"qos":0});
         assert_eq!(send(node, &order).1["status"], "sent");
         for client in &mut members {
             let mut ids = [
@@ -46,7 +46,7 @@ fn a_backend_reaches_a_room_and_everyone_from_any_node() {
                 message_of(client)["id"].clone(),
             ];
             ids.sort_by_key(ToString::to_string);
-            assert_eq!(ids, [json!(kept), json!(unkept)]);
+            assert_eq!(ids, [json!(stored), json!(transient)]);
         }
         let order = json!({"from":"shop","to":"everyone","id":"all","body":index});
         assert_eq!(

@@ -13,22 +13,22 @@ fn every_node_accepts_messages_for_users_of_all_nodes() {
         let mut home = session_at(&cluster, owner, &bob).0;
         let mut guest = session_at(&cluster, (owner + 1) % 3, &bob).0;
         for (index, node) in cluster.nodes.iter().enumerate() {
-            let kept = format!("kept-{owner}-{index}");
-            let (status, receipt) = send(node, &message("shop", &bob, &kept, &json!([1, "é"])));
-            let accepted = json!({"type":"receipt","id":kept,"status":"accepted","copies":2});
+            let stored = format!("kept-{owner}-{index}");
+            let (status, receipt) = send(node, &message("shop", &bob, &stored, &json!([1, "é"])));
+            let accepted = json!({"type":"receipt","id":stored,"status":"accepted","copies":2});
             assert_eq!((status, receipt), (200, accepted));
-            let unkept = format!("unkept-{owner}-{index}");
-            let mut now = message("shop", &bob, &unkept, &json!(index));
+            let transient = format!("unkept-{owner}-{index}");
+            let mut now = message("shop", &bob, &transient, &json!(index));
             now["qos"] = json!(0);
-            let sent = json!({"type":"receipt","id":unkept,"status":"sent"});
+            let sent = json!({"type":"receipt","id":transient,"status":"sent"});
             assert_eq!(send(node, &now), (200, sent));
             for session in [&mut home, &mut guest] {
-                let first = session.find(PATIENCE, |m| m["id"] == kept.as_str());
+                let first = session.find(PATIENCE, |m| m["id"] == stored.as_str());
                 let first = first.expect("the kept message");
                 assert_eq!(first["from"], "shop", "{first}");
                 assert_eq!(first["body"], json!([1, "é"]), "{first}");
                 assert!(first["offset"].is_u64(), "{first}");
-                let second = session.find(PATIENCE, |m| m["id"] == unkept.as_str());
+                let second = session.find(PATIENCE, |m| m["id"] == transient.as_str());
                 let second = second.expect("the message with qos 0");
                 assert_eq!(second["body"], index, "{second}");
             }
@@ -89,7 +89,7 @@ fn a_repeat_is_recognised_by_its_id_at_any_node() {
     let (_, other) = send(&cluster.nodes[0], &message("bank", &bob, "o1", &json!(1)));
     assert_eq!(other.get("duplicate"), None, "{other}");
     let mut shop = session_at(&cluster, 2, "shop").0;
-    assert_eq!(shop.keep(&bob, "o1", "1")["duplicate"], true);
+    assert_eq!(shop.store(&bob, "o1", "1")["duplicate"], true);
     session.expect_messages(&["o1", "o1"]);
     session.assert_quiet_and_alive();
 }

@@ -130,8 +130,8 @@ fn assert_fits_into(memory: &str, settings: &toml::Table) {
         "Mi" => number << 20,
         _ => panic!("{memory}"),
     };
-    let kept = settings["max_node_inbox_bytes"].as_integer().unwrap();
-    assert!(2 * kept <= bytes, "{memory}, {kept}");
+    let stored = settings["max_node_inbox_bytes"].as_integer().unwrap();
+    assert!(2 * stored <= bytes, "{memory}, {stored}");
 }
 
 /// Asserts that a node needs one other member to be ready. So one of three nodes may be down.

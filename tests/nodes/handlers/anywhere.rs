@@ -69,10 +69,10 @@ fn a_handle_returns_the_receipt_of_a_message() {
             .await;
         let (copies, duplicate) = (1, false);
         assert_eq!(to_another, Receipt::Accepted { copies, duplicate });
-        let kept = Some(Qos::AtLeastOnce);
+        let stored = Some(Qos::AtLeastOnce);
         let everyone = Recipient::Everyone;
         let impossible = handle
-            .send_with(&shop, everyone, "x", options("3", kept))
+            .send_with(&shop, everyone, "x", options("3", stored))
             .await;
         assert_eq!(code(&impossible), Some(ErrorCode::BadRequest));
         let nameless = handle.send_with(&shop, &bob, "x", options("", None)).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::session_at;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Cluster, PATIENCE, Position, Signal, wait_until};
 
 /// Waits until new sessions without a position start after this message.
@@ -25,7 +25,7 @@ fn the_furthest_of_several_acks_counts() {
         let bob = cluster.user_of(owner, "bob");
         let ids = ["m1", "m2", "m3"];
         for id in ids {
-            alice.keep_accepted(&bob, &format!("{id}-{owner}"), "1");
+            alice.store_accepted(&bob, &format!("{id}-{owner}"), "1");
         }
         // The device is at the owner in the first round, and a guest in the second.
         let mut device = session_at(&cluster, 0, &bob, "").0;
@@ -45,7 +45,7 @@ fn an_ack_covers_earlier_messages_and_does_not_affect_other_devices() {
     let ids: Vec<_> = (0..6).map(|number| format!("m{number}")).collect();
     let ids: Vec<_> = ids.iter().map(String::as_str).collect();
     for id in &ids {
-        alice.keep_accepted(&bob, id, "1");
+        alice.store_accepted(&bob, id, "1");
     }
     let mut devices: Vec<_> = (0..3)
         .map(|index| session_at(&cluster, index, &bob, "").0)
@@ -72,7 +72,7 @@ fn an_ack_covers_earlier_messages_and_does_not_affect_other_devices() {
         resumed.expect_messages(&ids[1..]);
         resumed.assert_quiet_and_alive();
     }
-    alice.keep_accepted(&bob, "later", "1");
+    alice.store_accepted(&bob, "later", "1");
     for device in &mut devices {
         device.expect_messages(&["later"]);
     }
@@ -83,7 +83,7 @@ fn an_ack_with_an_unknown_epoch_changes_nothing() {
     let cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
-    alice.keep_accepted(&bob, "m1", "1");
+    alice.store_accepted(&bob, "m1", "1");
     for index in 0..2 {
         let (mut client, _) = session_at(&cluster, index, &bob, "");
         let message = client.expect_messages(&["m1"]).remove(0);
@@ -112,7 +112,7 @@ fn a_send_with_notify_is_reported_as_delivered_to_all_sessions_of_the_sender() {
         alices[round].send_json(&body);
         let receipt = alices[round].reply_to(&asked, RECEIPT);
         assert_eq!(receipt["status"], "accepted", "{receipt}");
-        alices[round].keep_accepted(&bob, &quiet, "2");
+        alices[round].store_accepted(&bob, &quiet, "2");
         for session in &mut alices {
             session.assert_quiet_and_alive();
         }
@@ -141,14 +141,14 @@ fn an_ack_survives_the_death_of_the_owner() {
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     for id in ["m1", "m2", "m3"] {
-        alice.keep_accepted(&bob, id, "1");
+        alice.store_accepted(&bob, id, "1");
     }
     let (mut bobs, _) = session_at(&cluster, 2, &bob, "");
     let messages = bobs.expect_messages(&["m1", "m2", "m3"]);
     bobs.ack(&messages[1]);
     wait_acked(&cluster, &bob, &messages[1]);
     // The replica applies operations in order, so this receipt means that it has the ack, too.
-    alice.keep_accepted(&bob, "m4", "1");
+    alice.store_accepted(&bob, "m4", "1");
     cluster.nodes[1].signal(Signal::Kill);
     cluster.wait_down("n2", PATIENCE);
     let (mut fresh, _) = session_at(&cluster, 0, &bob, "");

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::session_at;
 use crate::support::client::outcome;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Client, Cluster, PATIENCE, Position, Signal, promised, wait_until};
 
 #[test]
@@ -15,9 +15,9 @@ fn an_inbox_with_too_many_messages_refuses_more_until_some_are_acked() {
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     for number in 0..10 {
-        alice.keep_accepted(&bob, &format!("m{number}"), "1");
+        alice.store_accepted(&bob, &format!("m{number}"), "1");
     }
-    let refused = alice.keep(&bob, "over", "1");
+    let refused = alice.store(&bob, "over", "1");
     assert_eq!(outcome(&refused), "inbox_full", "{refused}");
     assert_eq!(refused["error"]["retry"], true, "{refused}");
     // The sender's node counts the refusal.
@@ -27,7 +27,7 @@ fn an_inbox_with_too_many_messages_refuses_more_until_some_are_acked() {
     );
     // Other inboxes and `qos` 0 messages are not affected.
     let carol = cluster.user_of(1, "carol");
-    alice.keep_accepted(&carol, "m", "1");
+    alice.store_accepted(&carol, "m", "1");
     let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
     let messages: Vec<_> = (0..10).map(|_| bobs.expect("message")).collect();
     assert_eq!(alice.deliver(&bob, "passing", "1"), "sent");
@@ -35,9 +35,9 @@ fn an_inbox_with_too_many_messages_refuses_more_until_some_are_acked() {
     bobs.ack(&messages[3]);
     bobs.assert_quiet_and_alive();
     for number in 10..14 {
-        alice.keep_accepted(&bob, &format!("m{number}"), "1");
+        alice.store_accepted(&bob, &format!("m{number}"), "1");
     }
-    assert_eq!(outcome(&alice.keep(&bob, "over", "1")), "inbox_full");
+    assert_eq!(outcome(&alice.store(&bob, "over", "1")), "inbox_full");
     bobs.expect_messages(&["m10", "m11", "m12", "m13"]);
     bobs.assert_quiet_and_alive();
 }
@@ -49,7 +49,7 @@ fn a_full_inbox_refuses_many_messages_at_once_without_delay() {
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let began = Instant::now();
     for number in 0..200 {
-        alice.send_kept(&bob, &format!("m{number}"), &number.to_string());
+        alice.send_stored(&bob, &format!("m{number}"), &number.to_string());
     }
     for number in 0..200 {
         let receipt = alice.reply_to(&format!("m{number}"), RECEIPT);
@@ -77,15 +77,15 @@ fn an_inbox_with_too_many_bytes_refuses_more_until_some_are_acked() {
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let body = format!("\"{}\"", "x".repeat(6_000));
     for id in ["m1", "m2", "m3"] {
-        alice.keep_accepted(&bob, id, &body);
+        alice.store_accepted(&bob, id, &body);
     }
-    assert_eq!(outcome(&alice.keep(&bob, "over", &body)), "inbox_full");
-    alice.keep_accepted(&bob, "small", "1");
+    assert_eq!(outcome(&alice.store(&bob, "over", &body)), "inbox_full");
+    alice.store_accepted(&bob, "small", "1");
     let (mut bobs, _) = session_at(&cluster, 0, &bob, "");
     let messages = bobs.expect_messages(&["m1", "m2", "m3", "small"]);
     bobs.ack(&messages[0]);
     wait_until(PATIENCE, "the ack frees space in the inbox", || {
-        outcome(&alice.keep(&bob, "over", &body)) == "accepted"
+        outcome(&alice.store(&bob, "over", &body)) == "accepted"
     });
     bobs.expect_messages(&["over"]);
 }
@@ -97,13 +97,13 @@ fn messages_without_an_ack_expire_and_the_next_reader_is_not_recovered() {
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let (first, start) = session_at(&cluster, 1, &bob, "");
     first.close();
-    let kept = Instant::now();
+    let stored = Instant::now();
     for id in ["m1", "m2", "m3"] {
-        alice.keep_accepted(&bob, id, "1");
+        alice.store_accepted(&bob, id, "1");
     }
     let dropped = || cluster.nodes[1].metric("ringpost_expired_total");
     let early = dropped();
-    assert!(early == 0 || kept.elapsed() >= Duration::from_secs(5));
+    assert!(early == 0 || stored.elapsed() >= Duration::from_secs(5));
     wait_until(2 * PATIENCE, "all three messages have expired", || {
         dropped() == 3
     });
@@ -120,7 +120,7 @@ fn messages_without_an_ack_expire_and_the_next_reader_is_not_recovered() {
     }
     // Positions after the expired messages are recovered.
     let (mut client, _) = session_at(&cluster, 1, &bob, "");
-    alice.keep_accepted(&bob, "m4", "1");
+    alice.store_accepted(&bob, "m4", "1");
     let message = client.expect_messages(&["m4"]).remove(0);
     assert!(Position::of(&message).offset > 3, "{message}");
     let query = Position::of(&message).query();
@@ -141,7 +141,7 @@ fn a_slow_reader_gets_all_messages_of_a_full_inbox_in_order() {
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let text = "x".repeat(1_024);
     for number in 0..1_000 {
-        alice.send_kept(
+        alice.send_stored(
             &bob,
             &format!("m{number}"),
             &format!("[{number},\"{text}\"]"),
@@ -176,7 +176,7 @@ fn a_session_with_max_pending_sends_is_not_read_and_no_message_fails() {
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     for number in 0..200 {
-        alice.send_kept(&bob, &format!("m{number}"), &number.to_string());
+        alice.send_stored(&bob, &format!("m{number}"), &number.to_string());
     }
     for number in 0..200 {
         let receipt = alice.expect("receipt");
@@ -221,11 +221,11 @@ fn waits_for_the_owner(flags: &[&str], bytes: usize) {
     let mut cluster = Cluster::of(3, flags);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
-    alice.keep_accepted(&bob, "before", "0");
+    alice.store_accepted(&bob, "before", "0");
     cluster.nodes[1].signal(Signal::Kill);
     let body = format!("\"{}\"", "x".repeat(bytes));
     for number in 0..20 {
-        alice.send_kept(&bob, &format!("m{number}"), &body);
+        alice.send_stored(&bob, &format!("m{number}"), &body);
     }
     alice.send_text(r#"{"type":"ping","id":"behind"}"#);
     let answer = alice.find(RECEIPT, |m| m["type"] == "pong" || m["id"] == "m0");

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{send_all, session_at};
 use crate::support::client::outcome;
-use crate::support::kept::{Position, RECEIPT};
+use crate::support::stored::{Position, RECEIPT};
 use crate::support::{Client, Cluster, Node, PATIENCE, wait_until};
 
 const BUDGET: u64 = 4 << 20;
@@ -96,7 +96,7 @@ fn a_node_that_is_full_of_copies_makes_their_owner_evict() {
     }
     wait_within_budget(&cluster.nodes[1]);
     let (mut alice, _) = session_at(&cluster, 1, "alice", "");
-    alice.keep_accepted(&cluster.user_of(1, "bob"), "m", "1");
+    alice.store_accepted(&cluster.user_of(1, "bob"), "m", "1");
     let ids = stored(&mut alice, &format!("room:{}", rooms[0]));
     assert_eq!(ids.last(), Some(&format!("19-{}", rooms[0])));
 }
@@ -130,7 +130,7 @@ fn a_user_can_send_more_than_a_share_and_pushes_out_only_own_history() {
     let bob = cluster.user_of(1, "bob");
     let (mut reader, _) = session_at(&cluster, 1, &bob, "");
     let mut deliver = |sender: &mut Client, id: &str, body: &str| {
-        sender.keep_accepted(&bob, id, body);
+        sender.store_accepted(&bob, id, body);
         let message = reader.expect("message");
         reader.ack(&message);
     };
@@ -158,11 +158,11 @@ fn a_rule_lets_a_full_inbox_drop_its_oldest_messages() {
     let sensor = cluster.user_of(1, "sensor");
     let start = Position::of(&session_at(&cluster, 1, &sensor, "").1).query();
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
-    alice.keep_accepted(&sensor, "first", "1");
+    alice.store_accepted(&sensor, "first", "1");
     let (mut eve, _) = session_at(&cluster, 0, "eve", "");
     let ids: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     for id in &ids {
-        eve.send_kept(&sensor, id, "1");
+        eve.send_stored(&sensor, id, "1");
     }
     for id in &ids {
         assert_eq!(outcome(&eve.reply_to(id, RECEIPT)), "accepted");
@@ -173,6 +173,6 @@ fn a_rule_lets_a_full_inbox_drop_its_oldest_messages() {
     assert_eq!(welcome["recovered"], false);
     reader.expect_messages(&["first"]);
     reader.expect_messages(&ids[80..].iter().map(String::as_str).collect::<Vec<_>>());
-    let outcomes = (0..21).map(|number| outcome(&eve.keep("other", &format!("o{number}"), "1")));
+    let outcomes = (0..21).map(|number| outcome(&eve.store("other", &format!("o{number}"), "1")));
     assert_eq!(outcomes.last().as_deref(), Some("inbox_full"));
 }

@@ -11,7 +11,7 @@ fn a_guest_gets_all_messages_after_its_node_was_considered_dead() {
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let (mut guest, _) = session_at(&cluster, 2, &bob, "");
-    alice.keep_accepted(&bob, "before", "1");
+    alice.store_accepted(&bob, "before", "1");
     guest.expect_messages(&["before"]);
     cluster.nodes[2].signal(Signal::Stop);
     wait_until(PATIENCE, "the other nodes consider n3 down", || {
@@ -20,10 +20,10 @@ fn a_guest_gets_all_messages_after_its_node_was_considered_dead() {
             .iter()
             .all(|view| view.as_ref().is_some_and(|view| view.state("n3") == "down"))
     });
-    alice.keep_accepted(&bob, "meanwhile", "1");
+    alice.store_accepted(&bob, "meanwhile", "1");
     cluster.nodes[2].signal(Signal::Continue);
     cluster.wait_settled(3 * PATIENCE);
-    alice.keep_accepted(&bob, "after", "1");
+    alice.store_accepted(&bob, "after", "1");
     guest.expect_messages(&["meanwhile", "after"]);
     guest.assert_quiet_and_alive();
 }
@@ -40,7 +40,7 @@ fn a_guest_that_has_missed_messages_is_closed_and_not_recovered() {
     cluster.nodes[0].signal(Signal::Stop);
     let mut last = 0;
     for number in 0..20 {
-        alice.keep_accepted(&bob, &format!("m{number}"), "1");
+        alice.store_accepted(&bob, &format!("m{number}"), "1");
         let message = home.expect("message");
         home.ack(&message);
         home.assert_quiet_and_alive();
@@ -48,7 +48,7 @@ fn a_guest_that_has_missed_messages_is_closed_and_not_recovered() {
     }
     cluster.nodes[0].signal(Signal::Continue);
     // The gap may be noticed only at the next message.
-    alice.keep_accepted(&bob, "more", "1");
+    alice.store_accepted(&bob, "more", "1");
     let (texts, code) = guest.read_to_close(PATIENCE);
     assert_eq!(code, Some(1012), "{texts:?}");
     let mut position = Position::of(&welcome);
@@ -86,7 +86,7 @@ fn the_owner_does_not_send_messages_again_while_a_guest_reads_slowly() {
     let body = format!("\"{}\"", "x".repeat(60_000));
     let ids: Vec<String> = (0..250).map(|number| format!("m{number}")).collect();
     for id in &ids {
-        alice.keep_accepted(&bob, id, &body);
+        alice.store_accepted(&bob, id, &body);
     }
     let (mut guest, _) = session_at(&cluster, 0, &bob, "");
     let deliveries = || cluster.nodes[1].metric("ringpost_deliveries_total");

@@ -1,14 +1,14 @@
-//! Kept messages (`qos` 1) on clusters of real processes: inboxes, positions, acks, receipts and limits.
+//! Stored messages (`qos` 1) on clusters of real processes: inboxes, positions, acks, receipts and limits.
 
 mod acking;
 mod bounds;
 mod eviction;
 mod guests;
-mod keeping;
 mod ordering;
 mod repeating;
 mod resuming;
 mod shares;
+mod storing;
 
 use crate::support::{Client, Cluster, Node, http};
 use serde_json::Value;

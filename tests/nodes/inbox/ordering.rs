@@ -1,4 +1,4 @@
-//! The order of kept messages and receipts when senders do not wait.
+//! The order of stored messages and receipts when senders do not wait.
 
 use std::collections::HashMap;
 
@@ -22,7 +22,7 @@ fn messages_sent_without_waiting_keep_their_order_and_get_one_receipt_each() {
             scope.spawn(move || {
                 let (mut sender, _) = session_at(cluster, index, name, "");
                 for number in 0..COUNT {
-                    sender.send_kept(bob, &format!("m{number}"), &number.to_string());
+                    sender.send_stored(bob, &format!("m{number}"), &number.to_string());
                 }
                 // Receipts keep the order of the sends from one session to one recipient.
                 for number in 0..COUNT {

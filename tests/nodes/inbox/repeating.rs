@@ -9,14 +9,14 @@ use crate::support::{Client, Cluster, PATIENCE, Signal};
 /// Sends a message again. The owner must recognise the repeat.
 #[track_caller]
 fn repeat(sender: &mut Client, user: &str, id: &str, body: &str) -> Value {
-    let receipt = sender.keep(user, id, body);
+    let receipt = sender.store(user, id, body);
     assert_eq!(outcome(&receipt), "accepted", "{receipt}");
     assert_eq!(receipt["duplicate"], true, "{receipt}");
     receipt
 }
 
 #[test]
-fn a_repeat_gets_the_receipt_again_and_is_kept_once() {
+fn a_repeat_gets_the_receipt_again_and_is_stored_once() {
     let cluster = Cluster::of(3, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut senders: Vec<_> = (0..3)
@@ -24,14 +24,14 @@ fn a_repeat_gets_the_receipt_again_and_is_kept_once() {
         .collect();
     let mut other = session_at(&cluster, 0, "carol", "").0;
     let (mut online, _) = session_at(&cluster, 2, &bob, "");
-    let receipt = senders[0].keep(&bob, "m1", "1");
+    let receipt = senders[0].store(&bob, "m1", "1");
     assert!(receipt.get("duplicate").is_none(), "{receipt}");
     for sender in &mut senders {
         let again = repeat(sender, &bob, "m1", "2");
         assert_eq!(again["copies"], receipt["copies"], "{again}");
     }
     // Another sender may use the same id.
-    other.keep_accepted(&bob, "m1", "3");
+    other.store_accepted(&bob, "m1", "3");
     let bodies = [1, 3].map(|_| online.expect("message")["body"].clone());
     assert_eq!(bodies, [1, 3]);
     online.assert_quiet_and_alive();
@@ -51,7 +51,7 @@ fn a_repeat_is_recognised_after_the_owner_has_died_or_left() {
         let bob = cluster.user_of(1, "bob");
         let mut alice = session_at(&cluster, 0, "alice", "").0;
         for id in ["m1", "m2"] {
-            alice.keep_accepted(&bob, id, "1");
+            alice.store_accepted(&bob, id, "1");
         }
         let (mut online, _) = session_at(&cluster, 2, &bob, "");
         online.expect_messages(&["m1", "m2"]);
@@ -65,7 +65,7 @@ fn a_repeat_is_recognised_after_the_owner_has_died_or_left() {
         }
         let mut elsewhere = session_at(&cluster, 2, "alice", "").0;
         repeat(&mut elsewhere, &bob, "m1", "1");
-        elsewhere.keep_accepted(&bob, "m3", "1");
+        elsewhere.store_accepted(&bob, "m3", "1");
         online.expect_messages(&["m3"]);
         online.assert_quiet_and_alive();
         let (mut fresh, _) = session_at(&cluster, 0, &bob, "");
@@ -79,15 +79,15 @@ fn a_failed_message_may_be_sent_again_under_its_id() {
     let cluster = Cluster::of(2, &["--max-inbox-messages", "1"]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
-    alice.keep_accepted(&bob, "m1", "1");
-    assert_eq!(outcome(&alice.keep(&bob, "m2", "2")), "inbox_full");
+    alice.store_accepted(&bob, "m1", "1");
+    assert_eq!(outcome(&alice.store(&bob, "m2", "2")), "inbox_full");
     // A repeat is recognised even if the inbox is full.
     repeat(&mut alice, &bob, "m1", "1");
     let (mut reader, _) = session_at(&cluster, 1, &bob, "");
     let message = reader.expect_messages(&["m1"]).remove(0);
     reader.ack(&message);
     reader.assert_quiet_and_alive();
-    let receipt = alice.keep(&bob, "m2", "2");
+    let receipt = alice.store(&bob, "m2", "2");
     assert_eq!(outcome(&receipt), "accepted", "{receipt}");
     assert!(receipt.get("duplicate").is_none(), "{receipt}");
     reader.expect_messages(&["m2"]);
@@ -97,10 +97,10 @@ fn a_failed_message_may_be_sent_again_under_its_id() {
 fn an_id_that_was_used_for_another_recipient_is_refused() {
     let cluster = Cluster::of(2, &[]);
     let (mut sender, _) = session_at(&cluster, 0, "alice", "");
-    sender.keep_accepted("bob", "m1", "1");
-    let receipt = sender.keep("carol", "m1", "1");
+    sender.store_accepted("bob", "m1", "1");
+    let receipt = sender.store("carol", "m1", "1");
     assert_eq!(outcome(&receipt), "id_reused", "{receipt}");
     assert_eq!(receipt["error"]["retry"], false, "{receipt}");
     repeat(&mut sender, "bob", "m1", "1");
-    sender.keep_accepted("carol", "m2", "1");
+    sender.store_accepted("carol", "m2", "1");
 }

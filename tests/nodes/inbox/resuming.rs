@@ -8,7 +8,7 @@ use crate::support::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
 /// Sends messages `m1`, `m2`, … and returns them as the reader has received them.
 fn sent_and_seen(sender: &mut Client, reader: &mut Client, user: &str, count: u64) -> Vec<Value> {
     for number in 1..=count {
-        sender.keep_accepted(user, &format!("m{number}"), &number.to_string());
+        sender.store_accepted(user, &format!("m{number}"), &number.to_string());
     }
     (0..count).map(|_| reader.expect("message")).collect()
 }
@@ -53,7 +53,7 @@ fn a_client_that_has_received_nothing_yet_resumes_from_its_welcome() {
         let bob = cluster.user_of(1, &format!("bob{index}-"));
         let (client, welcome) = session_at(&cluster, index, &bob, "");
         drop(client);
-        alice.keep_accepted(&bob, "m1", "1");
+        alice.store_accepted(&bob, "m1", "1");
         let query = Position::of(&welcome).query();
         let (mut client, welcome) = session_at(&cluster, index, &bob, &query);
         assert_eq!(welcome["recovered"], true, "{welcome}");
@@ -66,7 +66,7 @@ fn a_client_that_has_received_nothing_yet_resumes_from_its_welcome() {
             position = Position::of(&session_at(&cluster, index, &bob, "").1);
             position.covers(&Position::of(&message))
         });
-        alice.keep_accepted(&bob, "m2", "2");
+        alice.store_accepted(&bob, "m2", "2");
         let (mut client, welcome) = session_at(&cluster, index, &bob, &position.query());
         assert_eq!(welcome["recovered"], true, "{welcome}");
         client.expect_messages(&["m2"]);
@@ -118,7 +118,7 @@ fn a_position_that_is_too_old_replays_the_rest_and_sets_recovered_to_false() {
     let mut reader = session_at(&cluster, 1, &bob, "").0;
     let mut messages = Vec::new();
     for number in 1..=12 {
-        alice.keep_accepted(&bob, &format!("m{number}"), "1");
+        alice.store_accepted(&bob, &format!("m{number}"), "1");
         let message = reader.expect("message");
         reader.ack(&message);
         reader.assert_quiet_and_alive();
@@ -146,7 +146,7 @@ fn each_device_resumes_from_its_own_position_and_all_see_the_same_order() {
     let mut early = session_at(&cluster, 0, &bob, "").0;
     for round in 0..10 {
         for (index, sender) in senders.iter_mut().enumerate() {
-            sender.send_kept(&bob, &format!("m{index}-{round}"), "1");
+            sender.send_stored(&bob, &format!("m{index}-{round}"), "1");
         }
     }
     let order: Vec<_> = (0..30).map(|_| early.expect("message")).collect();
@@ -158,7 +158,7 @@ fn each_device_resumes_from_its_own_position_and_all_see_the_same_order() {
             (session_at(&cluster, index, &bob, &query).0, known)
         })
         .into();
-    senders[0].keep_accepted(&bob, "last", "1");
+    senders[0].store_accepted(&bob, "last", "1");
     let last = early.expect("message");
     for (device, known) in &mut devices {
         for expected in order[*known + 1..].iter().chain([&last]) {
@@ -182,7 +182,7 @@ fn a_client_that_returns_after_all_its_messages_have_expired_is_not_recovered() 
     let bob = cluster.user_of(1, "bob");
     let (client, welcome) = session_at(&cluster, 0, &bob, "");
     drop(client);
-    alice.keep_accepted(&bob, "m1", "1");
+    alice.store_accepted(&bob, "m1", "1");
     wait_until(3 * PATIENCE, "all nodes have dropped the inbox", || {
         let mut nodes = cluster.nodes.iter();
         nodes.all(|node| node.metric("ringpost_streams_held") == 0)
@@ -204,7 +204,7 @@ fn a_client_whose_messages_have_expired_stays_connected_when_its_owner_drains() 
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     let bob = cluster.user_of(2, "bob");
     let mut reader = session_at(&cluster, 0, &bob, "").0;
-    alice.keep_accepted(&bob, "m1", "1");
+    alice.store_accepted(&bob, "m1", "1");
     let message = reader.expect_messages(&["m1"]).remove(0);
     reader.ack(&message);
     let before = Position {
@@ -216,7 +216,7 @@ fn a_client_whose_messages_have_expired_stays_connected_when_its_owner_drains() 
     });
     cluster.nodes[2].signal(Signal::Terminate);
     cluster.nodes[2].wait_exit(PATIENCE);
-    alice.keep_accepted(&bob, "m2", "2");
+    alice.store_accepted(&bob, "m2", "2");
     let next = reader.find(PATIENCE, |message| message["id"] == "m2");
     assert!(next.is_some(), "the reader was disconnected");
     let query = Position::of(&message).query();

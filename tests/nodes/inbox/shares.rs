@@ -1,10 +1,10 @@
-//! Memory for kept messages: how it is counted, and the share that one sender may fill.
+//! Memory for stored messages: how it is counted, and the share that one sender may fill.
 
 use serde_json::json;
 
 use super::{send_all, session_at};
 use crate::support::client::outcome;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Cluster, PATIENCE, wait_until};
 
 #[test]
@@ -13,7 +13,7 @@ fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
     let mut greedy = session_at(&cluster, 0, "greedy", "").0;
     let body = format!("\"{}\"", "x".repeat(60_000));
     for number in 0..100 {
-        greedy.send_kept(&format!("nobody{number}"), &format!("m{number}"), &body);
+        greedy.send_stored(&format!("nobody{number}"), &format!("m{number}"), &body);
     }
     let receipts = (0..100).map(|number| greedy.reply_to(&format!("m{number}"), RECEIPT));
     let refused: Vec<_> = receipts.filter(|r| outcome(r) != "accepted").collect();
@@ -42,7 +42,7 @@ fn one_sender_can_fill_only_a_share_of_all_nodes_and_others_can_still_send() {
     assert!(log.lines().any(|line| named(&line)), "{log}");
     let mut alice = session_at(&cluster, 1, "alice", "").0;
     for number in 0..50 {
-        alice.keep_accepted(&format!("friend{number}"), &format!("m{number}"), "1");
+        alice.store_accepted(&format!("friend{number}"), &format!("m{number}"), "1");
     }
 }
 
@@ -54,18 +54,18 @@ fn one_sender_can_fill_half_of_an_inbox_and_backends_can_send_to_a_full_one() {
     let mut alice = session_at(&cluster, 1, "alice", "").0;
     let names: Vec<String> = (0..20).map(|number| format!("m{number}")).collect();
     for name in &names {
-        eve.keep_accepted(&bob, name, "1");
+        eve.store_accepted(&bob, name, "1");
     }
-    let refused = eve.keep(&bob, "over", "1");
+    let refused = eve.store(&bob, "over", "1");
     assert_eq!(outcome(&refused), "inbox_full", "{refused}");
     let why = refused["error"]["message"]
         .as_str()
         .expect("the error has a message");
     assert!(why.contains("your share of the recipient's inbox"), "{why}");
     for name in &names {
-        alice.keep_accepted(&bob, name, "1");
+        alice.store_accepted(&bob, name, "1");
     }
-    assert_eq!(outcome(&alice.keep(&bob, "over", "1")), "inbox_full");
+    assert_eq!(outcome(&alice.store(&bob, "over", "1")), "inbox_full");
     let of_backend =
         |number: usize| json!({"from":"eve","to":{"user":bob},"id":format!("o{number}"),"body":1});
     send_all(&cluster.nodes[0], (0..40).map(of_backend));
@@ -75,7 +75,7 @@ fn one_sender_can_fill_half_of_an_inbox_and_backends_can_send_to_a_full_one() {
     let messages = bobs.expect_messages(&names);
     bobs.ack(&messages[19]);
     wait_until(PATIENCE, "eve can send again", || {
-        outcome(&eve.keep(&bob, "again", "1")) == "accepted"
+        outcome(&eve.store(&bob, "again", "1")) == "accepted"
     });
 }
 
@@ -85,7 +85,7 @@ fn one_sender_can_leave_500_messages_for_a_user_who_is_away() {
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 0, "alice", "").0;
     for number in 0..500 {
-        alice.send_kept(&bob, &format!("m{number}"), "1");
+        alice.send_stored(&bob, &format!("m{number}"), "1");
     }
     for number in 0..500 {
         let receipt = alice.reply_to(&format!("m{number}"), RECEIPT);

@@ -103,7 +103,7 @@ fn a_slow_reader_outlasts_a_flood_and_its_heartbeats_and_gets_a_stored_message()
                     thread::sleep(Duration::from_millis(5));
                 }
                 if !is_stored && start.elapsed() > Duration::from_secs(5) {
-                    loud.keep_accepted("slow", "stored", "1");
+                    loud.store_accepted("slow", "stored", "1");
                     is_stored = true;
                 }
             }

@@ -97,7 +97,7 @@ fn connected_users_never_count_as_offline_while_a_new_node_takes_over() {
     let mut alices = session_at(&cluster, 1, "alice");
     // The new node has to copy these messages before it takes over.
     for user in &users {
-        alices.keep_accepted(user, user, "0");
+        alices.store_accepted(user, user, "0");
     }
     let _sessions: Vec<_> = users.iter().map(|u| session_at(&cluster, 0, u)).collect();
     let third = cluster.add();

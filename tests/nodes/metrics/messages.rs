@@ -14,7 +14,7 @@ fn session_at(cluster: &Cluster, index: usize, user: &str) -> Client {
     client
 }
 
-/// Sends a kept message and one with `qos` 0, and waits until both arrive.
+/// Sends a stored message and one with `qos` 0, and waits until both arrive.
 #[track_caller]
 fn send_both(sender: &mut Client, recipient: &mut Client, user: &str) {
     for (id, qos, expected) in [("kept", 1, "accepted"), ("unkept", 0, "sent")] {
@@ -65,7 +65,7 @@ fn deliveries_receipts_and_copies_are_counted_at_the_node_that_measures_them() {
         assert!(is(count(0, "receipt", &[("qos", qos)]), told), "{qos}");
         assert!(is(count(1, "receipt", &[("qos", qos)]), 0), "{qos}");
     }
-    // The first node owns the recipient of one kept message, and the second node those of two. Other operations are
+    // The first node owns the recipient of one stored message, and the second node those of two. Other operations are
     // replicated and counted, too.
     assert!(count(0, "replication", &[]) >= 1.0);
     assert!(count(1, "replication", &[]) >= 2.0);
@@ -82,7 +82,7 @@ fn deliveries_receipts_and_copies_are_counted_at_the_node_that_measures_them() {
     assert!(is(bytes(2, "delivered"), bodies(2)));
     // A `qos` 0 message to another node may be counted after its receipt has arrived.
     wait_until(PATIENCE, "all forwarded bytes are counted", || {
-        // The second node forwards one message with `qos` 0. Kept messages for guests do not count.
+        // The second node forwards one message with `qos` 0. Stored messages for guests do not count.
         is(bytes(0, "forwarded"), bodies(4)) && is(bytes(1, "forwarded"), bodies(1))
     });
 }

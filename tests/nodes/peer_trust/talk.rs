@@ -43,7 +43,7 @@ impl Talk {
                 let body = number.to_string();
                 writer
                     .1
-                    .keep_accepted(&recipient, &format!("m{number}"), &body);
+                    .store_accepted(&recipient, &format!("m{number}"), &body);
                 longest = longest.max(began.elapsed());
                 counted.store(number + 1, Ordering::Relaxed);
                 thread::sleep(PAUSE);

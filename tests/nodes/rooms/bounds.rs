@@ -9,7 +9,7 @@ use super::{
     session_at, to_room,
 };
 use crate::support::client::outcome;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Cluster, PATIENCE, Position, Signal, http, wait_until};
 
 #[test]
@@ -210,8 +210,8 @@ fn backends_send_to_rooms_through_any_node() {
         }
         let mut late = session_at(&cluster, 0, "late");
         assert!(join_since(&mut late, &room, &beginning()).1);
-        let kept: Vec<Value> = (0..3).map(|_| message(&mut late)).collect();
-        assert_eq!(Some(Position::of(&kept[2])), last);
+        let stored: Vec<Value> = (0..3).map(|_| message(&mut late)).collect();
+        assert_eq!(Some(Position::of(&stored[2])), last);
         assert_no_message(&mut late);
     }
 }

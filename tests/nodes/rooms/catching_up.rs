@@ -9,7 +9,7 @@ use super::{
     send, session_at, to_room,
 };
 use crate::support::client::outcome;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
 
 /// Sends messages `m1`, `m2`, … to a room and returns them as a member receives them.

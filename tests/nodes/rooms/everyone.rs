@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{assert_no_message, expect_messages, session_at};
 use crate::support::client::outcome;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Client, Cluster, http};
 
 fn to_everyone(id: &str) -> Value {
@@ -62,9 +62,9 @@ fn clients_that_may_broadcast_reach_every_session_from_any_node() {
         assert_eq!(outcome(&receipt), "sent", "{receipt}");
         expect_everywhere(&mut sessions, from, &id);
     }
-    let mut kept = to_everyone("kept");
-    kept["qos"] = json!(1);
-    sessions[0].send_json(&kept);
+    let mut stored = to_everyone("kept");
+    stored["qos"] = json!(1);
+    sessions[0].send_json(&stored);
     assert_eq!(
         outcome(&sessions[0].reply_to("kept", RECEIPT)),
         "bad_request"

@@ -13,7 +13,7 @@ mod surviving;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::support::client::outcome;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Client, Cluster, PATIENCE, Position};
 use serde_json::{Value, json};
 

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::{ask, join, leave, present, session_at};
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Cluster, PATIENCE, wait_until};
 
 #[test]

@@ -7,7 +7,7 @@ use super::{
     session_at, to_room,
 };
 use crate::support::client::outcome;
-use crate::support::kept::RECEIPT;
+use crate::support::stored::RECEIPT;
 use crate::support::{Client, Cluster, PATIENCE, wait_until};
 
 /// Returns members at every node. Two of them are sessions of one user at the first node.
@@ -189,7 +189,7 @@ fn a_repeat_is_recognised_at_any_node() {
     }
     // The user with the name of the room is another recipient, so the id cannot be used for both.
     let mut ann = session_at(&cluster, 0, "ann");
-    ann.keep_accepted(&room, "m2", "1");
+    ann.store_accepted(&room, "m2", "1");
     ann.send_json(&to_room(&room, "m2", &json!(1)));
     assert_eq!(outcome(&ann.reply_to("m2", RECEIPT)), "id_reused");
     send(&mut ann, &room, "m3");

@@ -4,11 +4,11 @@
 mod against_cluster;
 mod against_script;
 mod cluster;
-mod kept;
 mod load;
 mod proxy;
 mod rooms;
 mod script;
+mod stored;
 
 use std::time::Duration;
 

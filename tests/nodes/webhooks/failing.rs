@@ -49,11 +49,11 @@ fn a_dead_receiver_delays_no_messages_and_later_gets_all_events_in_order() {
     wait_until(DELIVERY, "the node has tried again", failing);
     let start = Instant::now();
     for number in 0..50 {
-        let [id, kept, passing] = ["m", "k", "p"].map(|kind| format!("{kind}{number}"));
-        assert_eq!(alice.keep_accepted(&bob, &id, "1"), 2);
-        assert_eq!(alice.keep_accepted(&carol, &kept, "1"), 2);
+        let [id, stored, passing] = ["m", "k", "p"].map(|kind| format!("{kind}{number}"));
+        assert_eq!(alice.store_accepted(&bob, &id, "1"), 2);
+        assert_eq!(alice.store_accepted(&carol, &stored, "1"), 2);
         assert_eq!(alice.deliver(&carol, &passing, "1"), "sent");
-        carols.expect_messages(&[&kept, &passing]);
+        carols.expect_messages(&[&stored, &passing]);
     }
     let took = start.elapsed();
     assert!(took < promised(PATIENCE), "150 messages took {took:?}");
@@ -97,7 +97,7 @@ fn events_without_success_are_repeated_before_later_events() {
     let (mut alice, session) = session_at(&cluster.nodes[0], "alice");
     // The messages cause events of the same user, in the same queue, while the node repeats the first event.
     for id in ["m1", "m2"] {
-        alice.keep_accepted("alice", id, "1");
+        alice.store_accepted("alice", id, "1");
     }
     alice.close();
     let events = receiver.wait_for("alice", 2);
@@ -192,7 +192,7 @@ fn an_event_refused_with_400_is_dropped_and_the_others_are_sent() {
     let bob = cluster.user_of(1, "bob");
     let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
     for id in ["m1", "bad", "m2", "m3"] {
-        alice.keep_accepted(&bob, id, "1");
+        alice.store_accepted(&bob, id, "1");
     }
     held.store(false, Ordering::SeqCst);
     let events = receiver.wait_for(&bob, 3);
@@ -217,8 +217,8 @@ fn events_that_the_receiver_fails_on_do_not_stop_those_of_other_users() {
     let (mut mallory, _) = session_at(&cluster.nodes[0], "mallory");
     let (mut shop, _) = session_at(&cluster.nodes[0], "shop");
     for number in 0..60 {
-        mallory.keep_accepted(&format!("away{number}"), &format!("m{number}"), "17");
-        shop.keep_accepted(&format!("other{number}"), &format!("m{number}"), "1");
+        mallory.store_accepted(&format!("away{number}"), &format!("m{number}"), "17");
+        shop.store_accepted(&format!("other{number}"), &format!("m{number}"), "1");
     }
     for number in 0..60 {
         receiver.wait_for(&format!("other{number}"), 1);
@@ -239,7 +239,7 @@ fn a_receiver_that_answers_404_for_a_while_loses_no_event() {
     let (cluster, receiver) = cluster_and_receiver(1, &[], answer);
     let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
     for id in ["m1", "m2", "m3"] {
-        alice.keep_accepted("bob", id, "1");
+        alice.store_accepted("bob", id, "1");
     }
     wait_until(DELIVERY, "the node has tried again", || {
         receiver.requests().len() >= 4
@@ -261,7 +261,7 @@ fn a_full_queue_drops_new_events_and_messages_are_still_delivered() {
     let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
     let body = format!("\"{}\"", "x".repeat(1_000));
     for number in 0..20 {
-        alice.keep_accepted(&bob, &format!("m{number}"), &body);
+        alice.store_accepted(&bob, &format!("m{number}"), &body);
     }
     // The queue fits one message of the maximum size, which is three of these.
     assert_eq!(counts(&cluster.nodes[1])[2..], [17, 3]);
@@ -273,7 +273,7 @@ fn a_full_queue_drops_new_events_and_messages_are_still_delivered() {
     wait_until(DELIVERY, "no event is queued", || {
         counts(&cluster.nodes[1])[3] == 0
     });
-    alice.keep_accepted(&bob, "m20", &body);
+    alice.store_accepted(&bob, "m20", &body);
     assert_eq!(receiver.wait_for(&bob, 4)[3]["message_id"], "m20");
     let (mut bobs, _) = session_at(&cluster.nodes[1], &bob);
     for number in 0..=20 {

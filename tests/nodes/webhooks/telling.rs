@@ -73,18 +73,18 @@ fn a_message_causes_one_event_and_only_if_its_user_has_no_session() {
     let bob = cluster.user_of(1, "bob");
     let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
     let body = r#"{"text" : "gut\u0065n Tag", "n":1.0}"#;
-    alice.keep_accepted(&bob, "m1", body);
-    let repeated = alice.keep(&bob, "m1", body);
+    alice.store_accepted(&bob, "m1", body);
+    let repeated = alice.store(&bob, "m1", body);
     assert_eq!(repeated["duplicate"], true, "{repeated}");
     assert_eq!(alice.deliver(&bob, "unkept", "1"), "offline");
     let (mut guest, _) = session_at(&cluster.nodes[0], &bob);
-    alice.keep_accepted(&bob, "m2", "2");
+    alice.store_accepted(&bob, "m2", "2");
     guest.expect_messages(&["m1", "m2"]);
     guest.close();
     wait_until(DELIVERY, "the owner has removed the guest", || {
         cluster.nodes[1].metric("ringpost_guests") == 0
     });
-    alice.keep_accepted(&bob, "m3", "3");
+    alice.store_accepted(&bob, "m3", "3");
     let events = receiver.wait_for(&bob, 2);
     assert_eq!(field(&events, "type"), ["offline_message"; 2]);
     assert_eq!(field(&events, "message_id"), ["m1", "m3"]);
@@ -111,10 +111,10 @@ fn several_refusals_of_a_full_inbox_cause_one_event() {
     let bob = cluster.user_of(1, "bob");
     let (mut alice, _) = session_at(&cluster.nodes[0], "alice");
     for id in ["m1", "m2"] {
-        alice.keep_accepted(&bob, id, "1");
+        alice.store_accepted(&bob, id, "1");
     }
     for id in ["m3", "m4", "m5"] {
-        assert_eq!(outcome(&alice.keep(&bob, id, "1")), "inbox_full");
+        assert_eq!(outcome(&alice.store(&bob, id, "1")), "inbox_full");
     }
     // The events of a user are in order, so `connected` comes last.
     let (bobs, _) = session_at(&cluster.nodes[1], &bob);

@@ -2,13 +2,13 @@ use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
-use crate::auth::login::KeptClaims;
+use crate::auth::login::SessionClaims;
 use crate::id::UserId;
 
 /// Returns whether a pattern matches for alice, whose token has some claims.
 fn matches_for_alice(pattern: &str, name: &str) -> bool {
     let claims = json!({"team": "red*", "tenant": 42, "empty": "", "list": ["a"], "share": 0.5});
-    let claims = claims.as_object().map(KeptClaims::new);
+    let claims = claims.as_object().map(SessionClaims::new);
     let user = UserId::new("alice").unwrap();
     let subject = Subject::new(&user, claims.as_ref());
     matches(pattern, name, Some(&subject))

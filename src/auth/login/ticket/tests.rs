@@ -71,7 +71,7 @@ fn a_ticket_contains_the_claims_unless_they_are_too_long() {
     let with = |text: &str| {
         let claims = serde_json::json!({"sub": "alice", "role": text});
         Principal {
-            claims: Some(Arc::new(KeptClaims::new(claims.as_object().unwrap()))),
+            claims: Some(Arc::new(SessionClaims::new(claims.as_object().unwrap()))),
             expires_at: None,
             ..alice()
         }

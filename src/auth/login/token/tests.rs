@@ -468,8 +468,8 @@ fn any_key_in_the_claims_survives_the_token_and_the_ticket() {
         json!({"sub": "alice", "exp": f64::MAX, "iat": u64::MAX}),
     ] {
         let principal = verify(&keyring, &Issuer::with_secret().sign(None, &claims)).unwrap();
-        let kept = principal.claims.as_ref().unwrap();
-        assert_eq!(Value::from(kept.to_map()), claims);
+        let session_claims = principal.claims.as_ref().unwrap();
+        assert_eq!(Value::from(session_claims.to_map()), claims);
         let (key, node) = (TicketKey([1; 32]), crate::id::NodeId::new("n1").unwrap());
         let ticket = key.issue(&principal, &node, NOW + 1, 1).unwrap();
         let redeemed = key.redeem(&ticket, &node, NOW, &mut SpentTickets::default());

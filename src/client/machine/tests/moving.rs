@@ -37,7 +37,7 @@ fn the_old_connection_is_used_until_the_new_one_is_welcomed() {
     script.outputs();
     script.request("r2", false);
     assert_eq!(script.writes(), [(new, "r2".to_owned())]);
-    // Kept messages arrive again on the new connection, others only on the old one.
+    // Stored messages arrive again on the new connection, others only on the old one.
     script.message(old, "m8", Some(8));
     script.message(old, "q1", None);
     script.message(new, "m7", Some(7));

@@ -1,6 +1,6 @@
 //! Runs the client's state machine against a server with random behaviour, reproducible from a seed.
 //!
-//! After any failure: the program gets each kept message of its inbox and of its room once and in order; each request
+//! After any failure: the program gets each stored message of its inbox and of its room once and in order; each request
 //! has one outcome; requests with qos 1 reach the server in order, those with qos 0 at most once; only messages that
 //! the program has taken are acknowledged; and no request with a definite failure was accepted on any connection.
 
@@ -32,7 +32,7 @@ struct World {
     random: StdRng,
     peers: BTreeMap<ConnectionId, Peer>,
     /// Messages in the inbox; their ids are their offsets.
-    kept: u64,
+    stored: u64,
     /// Offsets that the program has taken.
     given: Vec<u64>,
     /// Messages in the room; their ids are their offsets.
@@ -64,7 +64,7 @@ impl World {
             script,
             random: StdRng::seed_from_u64(seed),
             peers: BTreeMap::new(),
-            kept: 0,
+            stored: 0,
             given: Vec::new(),
             said: 0,
             heard: Vec::new(),
@@ -139,7 +139,7 @@ impl World {
 
     fn step(&mut self) {
         match self.random.random_range(0..100) {
-            0..12 => self.kept += 1,
+            0..12 => self.stored += 1,
             12..20 => self.said += 1,
             20..33 => self.deliver(),
             33..40 => self.deliver_in_room(),
@@ -161,7 +161,7 @@ impl World {
         if let Some(connection) = self.any(true)
             && self.script.machine.reads()
             && let Some(peer) = self.peers.get_mut(&connection)
-            && peer.cursor < self.kept
+            && peer.cursor < self.stored
         {
             peer.cursor += 1;
             let offset = peer.cursor;
@@ -324,7 +324,7 @@ impl World {
     fn settle(&mut self) {
         for _ in 0..20_000 {
             if self.settled.len() == self.requests.len()
-                && self.given.len() as u64 == self.kept
+                && self.given.len() as u64 == self.stored
                 && self.heard.len() as u64 == self.said
             {
                 return;
@@ -348,7 +348,7 @@ impl World {
             self.settled.len(),
             self.requests.len(),
             self.given.len(),
-            self.kept,
+            self.stored,
             self.heard.len(),
             self.said
         );
@@ -365,7 +365,7 @@ fn random_faults_cause_no_loss_repeats_or_disorder() {
             world.step();
         }
         world.settle();
-        assert!(world.given.iter().copied().eq(1..=world.kept));
+        assert!(world.given.iter().copied().eq(1..=world.stored));
         assert!(world.heard.iter().copied().eq(1..=world.said));
         assert!(world.first_read.is_sorted(), "{:?}", world.first_read);
         let wrong: Vec<_> = world.definite.intersection(&world.taken).collect();

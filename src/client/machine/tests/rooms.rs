@@ -229,7 +229,7 @@ fn a_move_under_load_delivers_each_message_once_in_order() {
     script.welcome(new, "n2");
     let asked = script.one_write(new);
     assert_eq!(asked_rooms(&asked), rooms(&[("r", 6)]));
-    // Kept messages are taken from the new connection, others from the first that delivers them.
+    // Stored messages are taken from the new connection, others from the first that delivers them.
     script.in_room(old, "r", "7", Some(7));
     script.in_room(old, "r", "q", None);
     let someone =

@@ -10,7 +10,7 @@ use super::client::{Client, outcome};
 pub const RECEIPT: Duration = Duration::from_secs(20);
 
 /// Returns a `send` request with the default qos. The body is sent unchanged.
-pub fn kept_text(user: &str, id: &str, body: &str) -> String {
+pub fn stored_text(user: &str, id: &str, body: &str) -> String {
     let (user, id) = (json!(user), json!(id));
     format!(r#"{{"type":"send","id":{id},"to":{{"user":{user}}},"body":{body}}}"#)
 }
@@ -57,21 +57,21 @@ impl Position {
 impl Client {
     /// Sends a message with the default qos. The body is sent unchanged.
     #[track_caller]
-    pub fn send_kept(&mut self, user: &str, id: &str, body: &str) {
-        self.send_text(&kept_text(user, id, body));
+    pub fn send_stored(&mut self, user: &str, id: &str, body: &str) {
+        self.send_text(&stored_text(user, id, body));
     }
 
     /// Sends a message with the default qos and returns its receipt.
     #[track_caller]
-    pub fn keep(&mut self, user: &str, id: &str, body: &str) -> Value {
-        self.send_kept(user, id, body);
+    pub fn store(&mut self, user: &str, id: &str, body: &str) -> Value {
+        self.send_stored(user, id, body);
         self.reply_to(id, RECEIPT)
     }
 
     /// Sends a message, checks that it is accepted, and returns the number of its copies.
     #[track_caller]
-    pub fn keep_accepted(&mut self, user: &str, id: &str, body: &str) -> u64 {
-        let receipt = self.keep(user, id, body);
+    pub fn store_accepted(&mut self, user: &str, id: &str, body: &str) -> u64 {
+        let receipt = self.store(user, id, body);
         assert_eq!(outcome(&receipt), "accepted", "{receipt}");
         let copies = receipt["copies"].as_u64();
         copies.unwrap_or_else(|| panic!("no copies: {receipt}"))

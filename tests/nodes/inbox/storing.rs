@@ -1,4 +1,4 @@
-//! Which messages are kept, the number of their copies, and their text.
+//! Which messages are stored, the number of their copies, and their text.
 
 use serde_json::Value;
 
@@ -7,12 +7,12 @@ use crate::support::client::outcome;
 use crate::support::{Client, Cluster, PATIENCE, Position, Signal, wait_until};
 
 #[test]
-fn a_message_is_kept_unless_it_says_qos_0() {
+fn a_message_is_stored_unless_it_says_qos_0() {
     let cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
     let mut alice = Client::welcomed(&cluster.nodes[0].url("alice")).0;
     let mut devices = [0, 1].map(|index| session_at(&cluster, index, &bob, "").0);
-    alice.send_kept(&bob, "kept", "[1, 2]");
+    alice.send_stored(&bob, "kept", "[1, 2]");
     let receipt = alice.text(PATIENCE).expect("a receipt arrives");
     let expected = r#"{"type":"receipt","id":"kept","status":"accepted","copies":2}"#;
     assert_eq!(receipt, expected);
@@ -53,7 +53,7 @@ fn messages_for_an_absent_user_wait_until_they_are_acked() {
         let bob = cluster.user_of(index, "bob");
         let mut alice = session_at(&cluster, 1, "alice", "").0;
         for id in ["m1", "m2", "m3"] {
-            assert_eq!(alice.keep_accepted(&bob, id, "1"), 2);
+            assert_eq!(alice.store_accepted(&bob, id, "1"), 2);
         }
         let (mut first, welcome) = session_at(&cluster, at, &bob, "");
         assert_eq!(welcome.get("recovered"), None, "{welcome}");
@@ -82,22 +82,22 @@ fn a_receipt_has_the_number_of_copies_and_min_copies_is_enforced() {
     cluster.start_in_order(&[0, 1]);
     cluster.wait_settled(3 * PATIENCE);
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
-    assert_eq!(alice.keep_accepted("bob", "m1", "1"), 2);
+    assert_eq!(alice.store_accepted("bob", "m1", "1"), 2);
     cluster.start_in_order(&[2]);
     cluster.wait_settled(3 * PATIENCE);
-    assert_eq!(alice.keep_accepted("bob", "m2", "1"), 3);
+    assert_eq!(alice.store_accepted("bob", "m2", "1"), 3);
     for index in [1, 2] {
         cluster.nodes[index].signal(Signal::Kill);
     }
     for id in ["n2", "n3"] {
         cluster.wait_down(id, PATIENCE);
     }
-    let refused = alice.keep("bob", "m3", "1");
+    let refused = alice.store("bob", "m3", "1");
     assert_eq!(outcome(&refused), "unreachable", "{refused}");
     assert_eq!(refused["error"]["retry"], true, "{refused}");
     cluster.start_in_order(&[1]);
     cluster.wait_settled(3 * PATIENCE);
-    assert_eq!(alice.keep_accepted("bob", "m3", "1"), 2);
+    assert_eq!(alice.store_accepted("bob", "m3", "1"), 2);
     let (mut bob, _) = session_at(&cluster, 1, "bob", "");
     bob.expect_messages(&["m1", "m2", "m3"]);
 }
@@ -108,10 +108,10 @@ fn a_message_in_flight_is_not_accepted_when_too_few_nodes_are_left() {
     let mut cluster = Cluster::of(2, &flags);
     let bob = cluster.user_of(0, "bob");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
-    assert_eq!(alice.keep_accepted(&bob, "m1", "1"), 2);
+    assert_eq!(alice.store_accepted(&bob, "m1", "1"), 2);
     // The replica's process is stopped: its connections stay open, but it acknowledges nothing.
     cluster.nodes[1].signal(Signal::Stop);
-    alice.send_kept(&bob, "m2", "1");
+    alice.send_stored(&bob, "m2", "1");
     cluster.wait_down("n2", PATIENCE);
     let (mut bobs, _) = session_at(&cluster, 0, &bob, "");
     bobs.expect_messages(&["m1", "m2"]);
@@ -119,7 +119,7 @@ fn a_message_in_flight_is_not_accepted_when_too_few_nodes_are_left() {
     assert_eq!(outcome(&receipt), "unknown", "{receipt}");
     cluster.nodes[1].signal(Signal::Continue);
     cluster.wait_settled(3 * PATIENCE);
-    let again = alice.keep(&bob, "m2", "1");
+    let again = alice.store(&bob, "m2", "1");
     assert_eq!(again["copies"], 2, "{again}");
     bobs.assert_quiet_and_alive();
 }
@@ -130,7 +130,7 @@ fn a_draining_node_keeps_its_copies_until_its_clients_have_moved() {
     let bob = cluster.user_of(0, "bob");
     let carol = cluster.user_of(1, "carol");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
-    assert_eq!(alice.keep_accepted(&bob, "m1", "1"), 2);
+    assert_eq!(alice.store_accepted(&bob, "m1", "1"), 2);
     // Carol's client ignores the redirect and stays until the node closes the connection.
     let (mut carols, _) = Client::welcomed(&cluster.nodes[1].url(&carol));
     cluster.nodes[1].signal(Signal::Terminate);
@@ -144,7 +144,7 @@ fn a_draining_node_keeps_its_copies_until_its_clients_have_moved() {
             members.iter().all(|member| member["under_replicated"] == 0)
         },
     );
-    assert_eq!(alice.keep_accepted(&bob, "m2", "1"), 2);
+    assert_eq!(alice.store_accepted(&bob, "m2", "1"), 2);
     cluster.nodes[0].signal(Signal::Kill);
     cluster.nodes[0].start();
     cluster.nodes[1].wait_exit(3 * PATIENCE);
@@ -157,10 +157,10 @@ fn the_last_node_keeps_its_copy_and_replicates_it_when_another_one_starts() {
     let mut cluster = Cluster::of(2, &[]);
     let bob = cluster.user_of(1, "bob");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
-    assert_eq!(alice.keep_accepted(&bob, "m1", "1"), 2);
+    assert_eq!(alice.store_accepted(&bob, "m1", "1"), 2);
     cluster.nodes[1].signal(Signal::Kill);
     cluster.wait_down("n2", PATIENCE);
-    assert_eq!(alice.keep_accepted(&bob, "m2", "1"), 1);
+    assert_eq!(alice.store_accepted(&bob, "m2", "1"), 1);
     cluster.nodes[1].start();
     cluster.wait_settled(3 * PATIENCE);
     cluster.nodes[0].signal(Signal::Kill);
@@ -187,7 +187,7 @@ fn a_body_stays_the_same_byte_for_byte_in_all_copies_and_after_a_take_over() {
         &deep,
     ];
     for (number, body) in bodies.iter().enumerate() {
-        alice.keep_accepted(&bob, &number.to_string(), body);
+        alice.store_accepted(&bob, &number.to_string(), body);
     }
     let read_all = |cluster: &Cluster, index: usize| {
         let (mut client, _) = session_at(cluster, index, &bob, "");
