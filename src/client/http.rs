@@ -9,7 +9,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, Parts};
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Builder;
-use hyper::{HeaderMap, Request, Response, StatusCode};
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
@@ -19,7 +19,7 @@ use super::error::Error;
 use super::messages::Redirect;
 use crate::net::tls::{Advice, Socket, dial};
 use crate::util::json::parse_value;
-use crate::websocket::upgrade::{SUBPROTOCOL_JSON, upgrade_headers};
+use crate::websocket::upgrade::{SUBPROTOCOL_JSON, accept};
 
 /// Maximum size of an answer's body, in bytes. The cluster view of 1,000 members has about 200 KiB.
 const BODY_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -63,8 +63,7 @@ pub(super) async fn upgrade(
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return redirect(target, response).await.map(Err);
     }
-    let accept = |headers: &HeaderMap| headers.get(header::SEC_WEBSOCKET_ACCEPT).cloned();
-    if accept(response.headers()) != accept(&upgrade_headers(&key)) {
+    if response.headers().get(header::SEC_WEBSOCKET_ACCEPT) != Some(&accept(&key)) {
         let reason = "is not a WebSocket server: Sec-WebSocket-Accept is wrong";
         return Err(Error::strange(target, reason));
     }

@@ -66,11 +66,13 @@ impl Answer {
         let may_compress = client.server.config.compression == Compression::Auto;
         let agreed = may_compress.then(|| handshake::agree_compression(&head.headers));
         let (deflate, extensions) = agreed.flatten().unzip();
-        let mut headers = Vec::new();
+        let mut headers = vec![("upgrade", "websocket"), ("connection", "Upgrade")];
         headers.extend((upgrade.subprotocol).map(|name| ("sec-websocket-protocol", name)));
         headers.extend((extensions.as_deref()).map(|names| ("sec-websocket-extensions", names)));
         let mut response = response(101, &headers, Bytes::new());
-        response.headers_mut().extend(upgrade.headers.clone());
+        response
+            .headers_mut()
+            .insert("sec-websocket-accept", upgrade.accept());
         Self {
             response,
             upgraded: Some(Upgraded { next, deflate }),

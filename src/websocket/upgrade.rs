@@ -1,15 +1,15 @@
 //! What both ends of a handshake must agree on. The Rust client shares it with the node.
 
-use hyper::header::{SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION};
-use hyper::{HeaderMap, Request};
+use hyper::Request;
+use hyper::header::{HeaderValue, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION};
 
 /// The subprotocol of JSON text messages, and the default.
 pub const SUBPROTOCOL_JSON: &str = "ringpost.v1.json";
 
-/// Returns the header fields with which fastwebsockets accepts a handshake that has this key (RFC 6455, 4.2.2).
+/// Returns the `Sec-WebSocket-Accept` for a key (RFC 6455, 4.2.2). fastwebsockets offers it only as part of an upgrade.
 ///
 /// The library's future for the upgraded socket is not used: it has a read buffer of 8 KiB, also while it is idle.
-pub(crate) fn upgrade_headers(key: &str) -> HeaderMap {
+pub(crate) fn accept(key: &str) -> HeaderValue {
     let request = Request::builder()
         .header(SEC_WEBSOCKET_VERSION, "13")
         .header(SEC_WEBSOCKET_KEY, key)
@@ -17,5 +17,5 @@ pub(crate) fn upgrade_headers(key: &str) -> HeaderMap {
         .expect("a key is base64");
     let upgraded = fastwebsockets::upgrade::upgrade(request);
     let (response, _socket) = upgraded.expect("the request has a key and the version");
-    response.into_parts().0.headers
+    response.headers()[SEC_WEBSOCKET_ACCEPT].clone()
 }

@@ -13,7 +13,6 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Response, Version};
 
 use super::frame::Deflate;
-use super::upgrade::upgrade_headers;
 use crate::util::hidden::Hidden;
 
 pub use self::origin::AllowedOrigin;
@@ -26,13 +25,20 @@ const DEFLATE: &str = "permessage-deflate";
 /// Prefix of a subprotocol that carries a token.
 const BEARER_SUBPROTOCOL: &str = "ringpost.bearer.";
 
-/// The header fields of the answer to a valid handshake.
+/// What the answer to a valid handshake depends on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Upgrade {
-    /// `Upgrade`, `Connection` and `Sec-WebSocket-Accept`.
-    pub headers: HeaderMap,
+    /// The client's `Sec-WebSocket-Key`.
+    key: String,
     /// `Sec-WebSocket-Protocol`, if the client has offered a supported one.
     pub subprotocol: Option<&'static str>,
+}
+
+impl Upgrade {
+    /// Computes `Sec-WebSocket-Accept`. Redirects and refusals do not need it.
+    pub fn accept(&self) -> HeaderValue {
+        super::upgrade::accept(&self.key)
+    }
 }
 
 /// The headers of a response with an error status.
@@ -83,7 +89,7 @@ pub fn check_upgrade(head: &Parts, supported: &[&'static str]) -> Result<Upgrade
         let mut offered = tokens(headers, &SEC_WEBSOCKET_PROTOCOL);
         let known = |name| supported.iter().copied().find(|it| *it == name);
         return Ok(Upgrade {
-            headers: upgrade_headers(key),
+            key: key.to_owned(),
             subprotocol: offered.find_map(known),
         });
     } else {

@@ -41,23 +41,9 @@ fn check(without: &[&str], with: &[(&str, &str)]) -> Result<Upgrade, Rejection> 
 
 #[test]
 fn the_example_of_the_rfc_is_accepted() {
-    let headers = [
-        ("upgrade", "websocket"),
-        ("connection", "upgrade"),
-        ("sec-websocket-accept", "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="),
-    ];
-    let headers = headers.map(|(name, value)| {
-        (
-            HeaderName::from_static(name),
-            HeaderValue::from_static(value),
-        )
-    });
-    let headers = HeaderMap::from_iter(headers);
-    let upgrade = Upgrade {
-        headers,
-        subprotocol: None,
-    };
-    assert_eq!(check(&[], &[]), Ok(upgrade));
+    let upgrade = check(&[], &[]).unwrap();
+    assert_eq!(upgrade.accept(), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
+    assert_eq!(upgrade.subprotocol, None);
 }
 
 #[test]

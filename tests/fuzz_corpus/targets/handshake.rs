@@ -51,7 +51,7 @@ fn check_head(head: &Parts) {
             assert!(
                 head.method == Method::GET && head.version == Version::HTTP_11 && host.is_some()
             );
-            assert_eq!(upgrade.headers["sec-websocket-accept"].len(), 28);
+            assert_eq!(upgrade.accept().len(), 28);
         }
         Err(rejection) => {
             assert!(matches!(rejection.status, 400 | 405 | 426));
