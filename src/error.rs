@@ -194,6 +194,13 @@ impl CloseCode {
     }
 }
 
+/// Returns whether a close frame may have this code: one of the IANA registry except those for local use (1005, 1006,
+/// 1015) and the undefined 1004, or one of the ranges for libraries and applications.
+#[doc(hidden)]
+pub const fn close_code_is_valid(code: u16) -> bool {
+    matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
+}
+
 /// Returns true if a client should reconnect after this code; 1005 is a close without a code, 1006 no close at all.
 pub const fn close_means_reconnect(code: u16) -> bool {
     matches!(code, 1001 | 1006 | 1012 | 1013 | 3000..=4499)

@@ -207,20 +207,26 @@ impl Shared {
                     return (Error::broken(node, error), code);
                 }
             };
-            // This waits here, and the rest at the node, while the program has not taken enough events.
-            let may_read = self.until(|machine| machine.may_read(id).then_some(()));
-            may_read.await;
-            match received {
-                Received::Text(text) => {
-                    let input = Input::Text(parse(&text), text);
-                    self.with(|machine| machine.handle(now(), id, input));
+            let mut input = match received {
+                Received::Text(text) => Some(Input::Text(parse(&text), text)),
+                Received::Ping(payload) => {
+                    pings.send_replace(payload);
+                    continue;
                 }
-                Received::Ping(payload) => _ = pings.send_replace(payload),
                 Received::Close { code: sent, reason } => {
+                    self.until(|machine| machine.may_read(id).then_some(()))
+                        .await;
                     let (node, code) = (node.clone(), sent.unwrap_or(NO_STATUS));
                     return (Error::Closed { node, code, reason }, sent);
                 }
-            }
+            };
+            // The message waits here, and the rest at the node, while the program has not taken enough events.
+            let handle = |machine: &mut Machine| {
+                let input = input.take_if(|_| machine.may_read(id))?;
+                machine.handle(now(), id, input);
+                Some(())
+            };
+            self.until(handle).await;
         }
     }
 }

@@ -246,7 +246,7 @@ impl Client {
         reply.await?.body.ok_or_else(odd)
     }
 
-    /// Makes a request of this type, to which `fill` adds the fields, and waits for its reply.
+    /// Makes the request that `encode` writes for a new id, and waits for its reply.
     async fn query(&self, kind: Kind, encode: impl FnOnce(&str) -> Vec<u8>) -> Outcome {
         let ask =
             |machine: &mut Machine, id: &str, caller| machine.request(id, encode(id), kind, caller);

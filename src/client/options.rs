@@ -37,7 +37,7 @@ pub struct Options {
     /// sent again at once, so keep this below the nodes' `--message-burst`.
     pub outstanding_max: usize,
     /// Number of events that may wait for the program, at least 1. Then the client stops reading; it holds one more
-    /// message, and the bytes that were read with it.
+    /// message, and what is in its read buffer (see `message_bytes_max`).
     pub events_ahead: usize,
     /// Number of messages that are remembered at least, to drop repeats, for the inbox and for each room. The default is
     /// a guess: more than can be repeated after a break. With 0 the program gets all repeats.
@@ -53,7 +53,8 @@ pub struct Options {
     pub backoff_first: Duration,
     /// Maximum delay after many failures, at least `backoff_min` and `backoff_first`.
     pub backoff_max: Duration,
-    /// Maximum size of a received message, in bytes.
+    /// Maximum size of a received message, in bytes. The read buffer of a connection grows to the size of the largest
+    /// frame so far, and is freed with the connection.
     pub message_bytes_max: usize,
 }
 

@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
 
-use crate::error::CloseCode;
+use crate::error::{CloseCode, close_code_is_valid};
 
 /// Maximum number of frames in a message.
 const FRAGMENTS_MAX: usize = 4096;
@@ -31,8 +31,8 @@ pub(super) fn halves<R: AsyncRead + Unpin, W: AsyncWrite + Unpin>(
 ) -> (Reader<R>, Writer<W>) {
     let (mut frames, writer) = after_handshake_split(read, BufWriter::new(write), Role::Client);
     frames.set_auto_pong(false);
-    // The library refuses a frame of exactly this size, too.
-    frames.set_max_message_size(message_bytes_max.clamp(CONTROL_BYTES_MAX, FRAME_BYTES_MAX) + 1);
+    // The library would refuse the registered code 1014.
+    frames.set_auto_close(false);
     let reader = Reader {
         frames,
         message_bytes_max,
@@ -65,6 +65,8 @@ pub(super) enum ReadError {
     TooLarge,
     #[error("it broke the WebSocket protocol: servers must not mask frames")]
     Masked,
+    #[error("it broke the WebSocket protocol: control frame over 125 bytes")]
+    LongControl,
     #[error("it broke the WebSocket protocol: {0}")]
     Protocol(WebSocketError),
 }
@@ -76,7 +78,7 @@ impl ReadError {
             Self::Ended | Self::Io(_) => None,
             Self::TooLarge => Some(CloseCode::TooBig),
             Self::Protocol(WebSocketError::InvalidUTF8) => Some(CloseCode::InvalidUtf8),
-            Self::Masked | Self::Protocol(_) => Some(CloseCode::Protocol),
+            Self::Masked | Self::LongControl | Self::Protocol(_) => Some(CloseCode::Protocol),
         }
     }
 }
@@ -109,9 +111,14 @@ struct Fragments {
 impl<R: AsyncRead + Unpin> Reader<R> {
     /// Returns the next text, ping or Close. Skips pongs, and binary messages, which this subprotocol does not have.
     pub async fn next(&mut self) -> Result<Received, ReadError> {
-        // The library checks a Close, and offers an answer to it. Only the writer may write, so the caller answers.
+        // Never called: only the writer may write, so the caller answers pings and the Close.
         let mut no_answer = |_| ready(Ok::<(), Infallible>(()));
         loop {
+            let so_far = self.unfinished.as_ref().map_or(0, |it| it.bytes.len());
+            let bytes_max =
+                (self.message_bytes_max - so_far).clamp(CONTROL_BYTES_MAX, FRAME_BYTES_MAX);
+            // The library refuses a frame of exactly this size, too.
+            self.frames.set_max_message_size(bytes_max + 1);
             let mut frame = self.frames.read_frame(&mut no_answer).await?;
             if is_masked(&mut frame) {
                 return Err(ReadError::Masked);
@@ -120,8 +127,11 @@ impl<R: AsyncRead + Unpin> Reader<R> {
                 (OpCode::Ping, _) => {
                     return Ok(Received::Ping(Bytes::copy_from_slice(&frame.payload)));
                 }
+                (OpCode::Pong | OpCode::Close, _) if frame.payload.len() > CONTROL_BYTES_MAX => {
+                    return Err(ReadError::LongControl);
+                }
                 (OpCode::Pong, _) => continue,
-                (OpCode::Close, _) => return Ok(close(&frame.payload)),
+                (OpCode::Close, _) => return Ok(close(&frame.payload)?),
                 (OpCode::Continuation, _) => self
                     .unfinished
                     .take()
@@ -160,13 +170,18 @@ fn is_masked(frame: &mut Frame<'_>) -> bool {
     head[1] & 0x80 != 0
 }
 
-/// Reads the payload of a Close that the library has checked.
-fn close(payload: &[u8]) -> Received {
-    let (code, reason) = payload.split_first_chunk().unzip();
-    Received::Close {
-        code: code.map(|code| u16::from_be_bytes(*code)),
-        reason: String::from_utf8_lossy(reason.unwrap_or_default()).into_owned(),
+/// Checks and reads the payload of a Close.
+fn close(payload: &[u8]) -> Result<Received, WebSocketError> {
+    let (code, reason) = match payload {
+        [] => (None, payload),
+        [_] => return Err(WebSocketError::InvalidCloseFrame),
+        [high, low, reason @ ..] => (Some(u16::from_be_bytes([*high, *low])), reason),
+    };
+    if !code.is_none_or(close_code_is_valid) {
+        return Err(WebSocketError::InvalidCloseCode);
     }
+    let reason = String::from_utf8(reason.to_vec()).map_err(|_| WebSocketError::InvalidUTF8)?;
+    Ok(Received::Close { code, reason })
 }
 
 /// Writes frames. Those that wait together share a system call.
@@ -246,6 +261,24 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_close_may_have_any_registered_code_or_none() {
+        for (bytes, code) in [(&b"\x88\x02\x03\xf6"[..], Some(1014)), (b"\x88\x00", None)] {
+            let reason = String::new();
+            assert_eq!(read(bytes).await.0, [Received::Close { code, reason }]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_control_frame_over_125_bytes_breaks_the_protocol() {
+        for first in [0x88, 0x89, 0x8a] {
+            let bytes = [&[first, 126, 0, 126, 0x03, 0xe8][..], &[b'a'; 124]].concat();
+            let (mut reader, _) = halves(&bytes[..], sink(), 1000);
+            let error = reader.next().await.unwrap_err();
+            assert_eq!(error.close_code(), Some(CloseCode::Protocol), "{first}");
+        }
+    }
+
+    #[tokio::test]
     async fn each_fault_of_a_node_has_its_close_code() {
         let endless = [&b"\x01\x00"[..], &[0; 2 * FRAGMENTS_MAX]].concat();
         for (bytes, code) in [
@@ -258,6 +291,8 @@ mod tests {
             (b"\x80\x01a", CloseCode::Protocol),
             (b"\x01\x01a\x81\x01b", CloseCode::Protocol),
             (b"\x81\x81\0\0\0\0a", CloseCode::Protocol),
+            (b"\x88\x01\x03", CloseCode::Protocol),
+            (b"\x88\x03\x03\xe8\xff", CloseCode::InvalidUtf8),
             (b"\xc1\x01a", CloseCode::Protocol),
             (b"\x88\x02\x03\xed", CloseCode::Protocol),
         ] {

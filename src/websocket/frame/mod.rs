@@ -19,17 +19,12 @@ use self::deflate::{COMPRESSED, deflated_bytes_max};
 use self::event::{NOT_UTF8, TOO_LARGE};
 use self::header::{FIN, LENGTH, MASK_BYTES, MASKED, OPCODE, RSV, head_size};
 use crate::error::CloseCode;
+pub use crate::error::close_code_is_valid;
 
 pub use self::deflate::{Compressor, Deflate};
 pub use self::encoder::{append_text, binary, close, each, masked, parts, ping, pong, text};
 pub use self::event::{Deflated, Event, Events, FrameLimits, Violation};
 pub use self::header::{CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, HEAD_BYTES_MAX};
-
-/// Returns whether a close frame may have this code: one of the IANA registry except those for local use (1005, 1006,
-/// 1015) and the undefined 1004, or one of the ranges for libraries and applications.
-pub const fn close_code_is_valid(code: u16) -> bool {
-    matches!(code, 1000..=1003 | 1007..=1014 | 3000..=4999)
-}
 
 // ---- decoder ------------------------------------------------------------------------------------
 
