@@ -1,7 +1,7 @@
 //! Makes frames, and takes finished ones apart.
 
 use bytes::Bytes;
-use fastwebsockets::{OpCode, unmask};
+use fastwebsockets::OpCode;
 
 use super::header::{CLOSE_REASON_BYTES_MAX, OPCODE, head, head_size};
 
@@ -74,11 +74,12 @@ pub fn parts(frame: &[u8]) -> (Option<OpCode>, &[u8]) {
 }
 
 /// The frame of a client, masked with this key. Each frame needs a new, unpredictable key (RFC 6455, 5.3).
+#[cfg(test)]
 pub fn masked(frame: &[u8], key: [u8; 4]) -> Bytes {
     let (head, payload) = frame.split_at(head_size(frame));
     let mut bytes = [head, &key, payload].concat();
     bytes[1] |= 0x80;
-    unmask(&mut bytes[head.len() + key.len()..], key);
+    fastwebsockets::unmask(&mut bytes[head.len() + key.len()..], key);
     Bytes::from(bytes)
 }
 

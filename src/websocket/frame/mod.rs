@@ -22,17 +22,17 @@ use crate::error::CloseCode;
 pub use crate::error::close_code_is_valid;
 
 pub use self::deflate::{Compressor, Deflate};
-pub use self::encoder::{append_text, binary, close, each, masked, parts, ping, pong, text};
+#[cfg(test)]
+pub use self::encoder::masked;
+pub use self::encoder::{append_text, binary, close, each, parts, ping, pong, text};
 pub use self::event::{Deflated, Event, Events, FrameLimits, Violation};
 pub use self::header::{CLOSE_REASON_BYTES_MAX, CONTROL_BYTES_MAX, HEAD_BYTES_MAX};
 
 // ---- decoder ------------------------------------------------------------------------------------
 
-/// A strict decoder of the frames of one client or server, in pieces of any size. Owns no heap memory between messages.
+/// A strict decoder of the frames of one client, in pieces of any size. Owns no heap memory between messages.
 #[derive(Debug, Default)]
 pub struct Decoder {
-    /// Clients mask all their frames, servers none (RFC 6455, 5.1).
-    is_of_server: bool,
     /// Messages may be compressed.
     takes_deflated: bool,
     /// The incomplete header, and the number of its bytes so far.
@@ -73,14 +73,6 @@ impl Decoder {
     pub fn of_client(takes_deflated: bool) -> Self {
         Self {
             takes_deflated,
-            ..Self::default()
-        }
-    }
-
-    /// Creates a decoder for the frames that a server sends, which are not masked.
-    pub fn of_server() -> Self {
-        Self {
-            is_of_server: true,
             ..Self::default()
         }
     }
@@ -175,8 +167,8 @@ impl Decoder {
         let is_deflated = self.takes_deflated && first & RSV == COMPRESSED;
         let broken = if first & RSV != 0 && (!is_deflated || goes_on || is_control) {
             Some("reserved bit set without an extension")
-        } else if is_masked == self.is_of_server {
-            Some("clients must mask frames, and servers must not")
+        } else if !is_masked {
+            Some("clients must mask frames")
         } else if length < shortest {
             Some("length not in its shortest form")
         } else if length >> 63 != 0 {
@@ -220,9 +212,7 @@ impl Decoder {
             }
         }
         let mut mask = [0; MASK_BYTES];
-        if is_masked {
-            mask.copy_from_slice(&self.head[mask_at..mask_at + MASK_BYTES]);
-        }
+        mask.copy_from_slice(&self.head[mask_at..mask_at + MASK_BYTES]);
         self.frame = Some(Frame {
             message,
             remaining,

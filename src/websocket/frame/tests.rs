@@ -441,38 +441,6 @@ fn small_fragments_reserve_at_most_twice_their_size() {
 }
 
 #[test]
-fn unmasked_frames_of_a_server_are_decoded_in_pieces_of_any_size() {
-    let stream = [
-        super::text("grüße".as_bytes()),
-        super::ping(b"p"),
-        super::binary(&vec![7; 70_000]),
-        super::text(b""),
-        super::close(Some(4307), "there"),
-    ]
-    .concat();
-    let expected = vec![
-        Event::Text(Bytes::from("grüße")),
-        Event::Ping(Bytes::from("p")),
-        Event::Binary(Bytes::from(vec![7; 70_000])),
-        Event::Text(Bytes::new()),
-        Event::Close(Some((4307, "there".to_owned()))),
-    ];
-    for piece in [1, 3, stream.len()] {
-        let pieces = stream.chunks(piece);
-        let decoded = decode_pieces(&mut Decoder::of_server(), &LIMITS, pieces);
-        assert_eq!(decoded, (expected.clone(), None));
-    }
-}
-
-#[test]
-fn a_masked_frame_of_a_server_breaks_the_protocol() {
-    let frame = frame(0x81, b"hi");
-    let (events, violation) = decode_pieces(&mut Decoder::of_server(), &LIMITS, [&frame[..]]);
-    assert_eq!(events, []);
-    assert_eq!(violation.map(|violation| violation.code), Some(Protocol));
-}
-
-#[test]
 fn masking_an_encoded_frame_gives_a_frame_of_a_client() {
     for length in [0, 2, 126, 70_000] {
         let payload = vec![5; length];

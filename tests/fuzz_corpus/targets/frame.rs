@@ -10,17 +10,17 @@ const LIMITS: FrameLimits = FrameLimits {
     fragments_max: 5,
 };
 
-/// Input: one byte that selects the sender and the size of the pieces, then frames. The events must not depend on the
+/// Input: one byte that selects the compression and the size of the pieces, then frames. The events must not depend on the
 /// pieces, and must be within the limits.
 pub fn frame(data: &[u8]) {
     let Some((&first, stream)) = data.split_first() else {
         return;
     };
-    let of_server = first & 1 == 1;
-    let whole = decode(of_server, [stream]);
+    let takes_deflated = first & 1 == 0;
+    let whole = decode(takes_deflated, [stream]);
     check(&whole);
     let size = usize::from(first >> 1).clamp(1, 31);
-    assert_eq!(decode(of_server, stream.chunks(size)), whole);
+    assert_eq!(decode(takes_deflated, stream.chunks(size)), whole);
     // The pieces grow from one byte.
     let mut rest = stream;
     let growing = (1..).map_while(|size: usize| {
@@ -28,18 +28,14 @@ pub fn frame(data: &[u8]) {
         rest = after;
         (!piece.is_empty()).then_some(piece)
     });
-    assert_eq!(decode(of_server, growing), whole);
+    assert_eq!(decode(takes_deflated, growing), whole);
 }
 
 type Decoded = (Vec<Event>, Result<bool, Violation>);
 
 /// Returns the events, and either whether the last message is complete, or the violation.
-fn decode<'a>(of_server: bool, pieces: impl IntoIterator<Item = &'a [u8]>) -> Decoded {
-    let mut decoder = if of_server {
-        Decoder::of_server()
-    } else {
-        Decoder::of_client(true)
-    };
+fn decode<'a>(takes_deflated: bool, pieces: impl IntoIterator<Item = &'a [u8]>) -> Decoded {
+    let mut decoder = Decoder::of_client(takes_deflated);
     let mut events = Vec::new();
     for piece in pieces {
         for event in decoder.decode(&LIMITS, &mut piece.to_vec()) {
