@@ -11,7 +11,7 @@ use crate::store::Message;
 use crate::util::map::Map;
 use crate::util::trace::TraceContext;
 
-/// Minimum wait before a send queue sends again. SendQueues wait for a quarter of the time since their first refusal.
+/// Minimum wait before a send queue sends again. It waits for a quarter of the time since its first refusal.
 const RETRY_MIN: Duration = Duration::from_millis(50);
 /// Maximum wait before a send queue sends again. A new view ends the wait.
 const RETRY_MAX: Duration = Duration::from_millis(500);
@@ -40,7 +40,7 @@ pub(crate) struct SendQueues<S> {
     by_key: Map<(StreamKey, Source), SendQueue<S>>,
     /// Number of send queues so far.
     begun: u64,
-    /// SendQueues that may have a message to send.
+    /// Send queues that may have a message to send.
     ready: VecDeque<(StreamKey, Source)>,
 }
 

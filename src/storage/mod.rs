@@ -128,7 +128,10 @@ impl Disk {
                 is_damaged = true;
                 break;
             };
-            replay.repeat(Changes::decode(changes).map_err(|_| "a newer version has written it")?);
+            let changes = Changes::decode(changes).map_err(|error| {
+                format!("entry {number} has {error}; a newer version may have written it")
+            })?;
+            replay.repeat(changes);
             (next, size) = (number + 1, size + bytes.len() as u64);
         }
         drop(transaction);

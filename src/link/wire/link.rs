@@ -619,7 +619,7 @@ impl Wire for Reply {
         proto::Reply {
             seq: self.seq,
             outcome: self.outcome.into_proto(),
-            answer: self.answer.into_proto(),
+            answer: Some(self.answer.into_proto()),
         }
     }
 
@@ -627,7 +627,7 @@ impl Wire for Reply {
         Ok(Self {
             seq: number(proto.seq)?,
             outcome: Outcome::from_proto(proto.outcome)?,
-            answer: Wire::from_proto(proto.answer)?,
+            answer: Answer::from_proto(proto.answer.ok_or(WireError::UnknownKind("answer"))?)?,
         })
     }
 }
@@ -676,11 +676,11 @@ impl Wire for Outcome {
 }
 
 impl Wire for Answer {
-    type Proto = Option<reply::Answer>;
+    type Proto = reply::Answer;
 
     fn into_proto(self) -> Self::Proto {
-        Some(match self {
-            Self::None => return None,
+        match self {
+            Self::None => reply::Answer::None(proto::Empty {}),
             Self::Online(online) => reply::Answer::Online(reply::Online { online }),
             Self::Appended { copies, outcomes } => reply::Answer::Appended(reply::Appended {
                 copies: copies.into(),
@@ -701,29 +701,27 @@ impl Wire for Answer {
             Self::Removed { messages, next } => {
                 reply::Answer::Removed(reply::Removed { messages, next })
             }
-        })
+        }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
-            None => Self::None,
-            Some(reply::Answer::Online(it)) => Self::Online(list(it.online, Ok)?),
-            Some(reply::Answer::Appended(it)) => Self::Appended {
+            reply::Answer::None(_) => Self::None,
+            reply::Answer::Online(it) => Self::Online(list(it.online, Ok)?),
+            reply::Answer::Appended(it) => Self::Appended {
                 copies: number(it.copies)?,
                 outcomes: Vec::from_proto(it.outcomes)?,
             },
-            Some(reply::Answer::Registered(it)) => Self::Registered {
+            reply::Answer::Registered(it) => Self::Registered {
                 position: required(it.position)?,
                 recovered: it.recovered,
             },
-            Some(reply::Answer::Sessions(report)) => Self::Sessions(Wire::from_proto(report)?),
-            Some(reply::Answer::Closed(sessions)) => Self::Closed(number(sessions)?),
-            Some(reply::Answer::Count(users)) => Self::Count(number(users)?),
-            Some(reply::Answer::History(history)) => {
-                Self::History(Box::new(Wire::from_proto(history)?))
-            }
-            Some(reply::Answer::Roster(page)) => Self::Roster(Wire::from_proto(page)?),
-            Some(reply::Answer::Removed(it)) => Self::Removed {
+            reply::Answer::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
+            reply::Answer::Closed(sessions) => Self::Closed(number(sessions)?),
+            reply::Answer::Count(users) => Self::Count(number(users)?),
+            reply::Answer::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
+            reply::Answer::Roster(page) => Self::Roster(Wire::from_proto(page)?),
+            reply::Answer::Removed(it) => Self::Removed {
                 messages: number(it.messages)?,
                 next: it.next,
             },

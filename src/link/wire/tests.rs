@@ -490,3 +490,10 @@ fn an_empty_reply_is_refused() {
     assert_eq!(decode(&bytes), Ok(reply));
     assert!(decode::<Reply>(&bytes.slice(..2)).is_err());
 }
+
+#[test]
+fn a_reply_with_an_unknown_kind_of_answer_is_refused() {
+    // The number 7, the outcome `Done`, and an empty field 100.
+    let newer = Reply::decode(b"\x08\x07\x10\x01\xa2\x06\x00");
+    assert_eq!(newer, Err(WireError::UnknownKind("answer")));
+}
