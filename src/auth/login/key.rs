@@ -16,7 +16,7 @@ use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::RSAPublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-use super::provider;
+use super::signature;
 use crate::util::json::parse_value;
 
 /// Minimum length of a secret, in bytes: that of HS256 (RFC 7518, section 3.2). The RFC asks for more with HS384 and
@@ -88,14 +88,12 @@ impl Key {
         self.algorithms.contains(&algorithm)
     }
 
-    /// Returns whether `signature`, in base64url, is this key's signature of `message`.
-    pub fn has_signed(&self, message: &str, signature: &str, algorithm: Algorithm) -> bool {
-        jsonwebtoken::crypto::verify(signature, message.as_bytes(), &self.material, algorithm)
-            .is_ok_and(|is_valid| is_valid)
+    /// Returns whether `signature` is this key's signature of `message`.
+    pub fn has_signed(&self, message: &str, signature: &[u8], algorithm: Algorithm) -> bool {
+        signature::is_valid(&self.material, algorithm, message.as_bytes(), signature)
     }
 
     fn new(material: DecodingKey, algorithms: &[Algorithm]) -> Self {
-        provider::install();
         Self {
             id: None,
             algorithms: algorithms.to_vec(),

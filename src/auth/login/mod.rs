@@ -3,7 +3,7 @@
 //! *Invariant:* no error or debug output contains a token, a ticket or a key.
 
 mod key;
-mod provider;
+mod signature;
 pub(crate) mod ticket;
 mod token;
 

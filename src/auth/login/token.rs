@@ -1,7 +1,7 @@
 //! Verifies the tokens of users: JSON Web Tokens (RFC 7519).
 //!
-//! `jsonwebtoken` checks the signature. The header and the claims are judged here, because its `decode` reads the clock,
-//! and parses a stranger's JSON in the way that [`parse_object`] avoids.
+//! `jsonwebtoken` reads the keys of a JWKS and knows the algorithms. Its `decode` is not used: it needs a provider for the
+//! whole process, reads the clock, and parses a stranger's JSON in the way that [`parse_object`] avoids.
 
 use std::sync::Arc;
 
@@ -155,7 +155,7 @@ impl Keyring {
             return Err(TokenError::Malformed);
         }
         // A signature that is not base64url is malformed, not wrong.
-        decode(signature)?;
+        let signature = decode(signature)?;
         let mut keys = (self.keys.iter().filter(|key| key.serves(algorithm))).peekable();
         keys.peek().ok_or(TokenError::NoKeyFor(algorithm))?;
         // A key without an id is tried for all tokens, and a token without a `kid` with all keys.
@@ -163,7 +163,7 @@ impl Keyring {
         let named = keys.filter(|key| key.id.is_none() || id.is_none() || key.id == *id);
         let mut named = named.peekable();
         named.peek().ok_or(TokenError::UnknownKey)?;
-        if !named.any(|key| key.has_signed(signed, signature, algorithm)) {
+        if !named.any(|key| key.has_signed(signed, &signature, algorithm)) {
             return Err(TokenError::Signature);
         }
         let json = decode(claims)?;

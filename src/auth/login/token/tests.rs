@@ -511,3 +511,13 @@ fn an_rsa_key_that_could_verify_no_token_is_refused() {
         }
     }
 }
+
+/// A program around a node may sign tokens with `jsonwebtoken`, and can choose its provider only once.
+#[test]
+fn verifying_leaves_the_provider_of_the_process_unchosen() {
+    for issuer in Issuer::all() {
+        let token = issuer.sign(None, &json!({"sub": "alice"}));
+        assert!(verify(&issuer.keyring(), &token).is_ok());
+    }
+    assert!(jsonwebtoken::crypto::CryptoProvider::try_get_default().is_none());
+}
