@@ -230,6 +230,8 @@ fn all_in_jwks(text: &str) -> Result<Vec<Key>, KeyError> {
 fn jwk(entry: &Value) -> Option<Jwk> {
     let mut members = entry.as_object()?.clone();
     members.retain(|name, _| JWK_MEMBERS.contains(&name.as_str()));
+    // The library would refuse the whole key for an id that is no string.
+    members.retain(|name, value| name != "kid" || value.is_string());
     let is_flat = |value: &Value| match value {
         Value::Array(all) => all.iter().all(Value::is_string),
         _ => !value.is_object(),

@@ -521,3 +521,16 @@ fn verifying_leaves_the_provider_of_the_process_unchosen() {
     }
     assert!(jsonwebtoken::crypto::CryptoProvider::try_get_default().is_none());
 }
+
+#[test]
+fn a_jwk_whose_id_is_no_string_is_a_key_without_an_id() {
+    let issuer = Issuer::new(Algorithm::ES256);
+    let mut jwk = issuer.jwk("1");
+    jwk["kid"] = json!(7);
+    let mut keyring = Keyring::default();
+    keyring
+        .add_file(json!({"keys": [jwk]}).to_string().as_bytes())
+        .unwrap();
+    let token = issuer.sign(Some("any"), &json!({"sub": "alice"}));
+    assert!(verify(&keyring, &token).is_ok());
+}
