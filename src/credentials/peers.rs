@@ -26,6 +26,7 @@ use rustls::{
     ClientConfig, DigitallySignedStruct, RootCertStore, ServerConfig, SignatureScheme, version,
 };
 use tokio_util::sync::CancellationToken;
+use x509_parser::asn1_rs::Tag;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
@@ -55,7 +56,10 @@ impl Names {
     /// Reads the names in a certificate, without checking its signature. Skips names that are not valid node ids.
     pub fn of(certificate: &CertificateDer<'_>) -> Result<Self, X509Error> {
         let (_, certificate) = X509Certificate::from_der(certificate)?;
-        let common_names = certificate.subject().iter_common_name();
+        // RFC 5280, section 4.1.2.4, lets a CA use only these two types.
+        let common_names = (certificate.subject().iter_common_name()).filter(|name| {
+            [Tag::Utf8String, Tag::PrintableString].contains(&name.attr_value().tag())
+        });
         let mut names: Vec<_> = common_names.filter_map(|it| it.as_str().ok()).collect();
         let alternatives = certificate.subject_alternative_name()?;
         for name in alternatives.iter().flat_map(|it| &it.value.general_names) {

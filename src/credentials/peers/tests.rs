@@ -268,6 +268,15 @@ fn a_common_name_may_be_a_printable_string() {
 }
 
 #[test]
+fn a_common_name_of_another_string_type_names_no_node() {
+    let mut params = CertificateParams::default();
+    let name = DnValue::Ia5String("n7".try_into().unwrap());
+    params.distinguished_name.push(DnType::CommonName, name);
+    let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+    assert!(!Names::of(certificate.der()).unwrap().has("n7"));
+}
+
+#[test]
 fn an_invalid_certificate_is_refused() {
     assert!(Names::of(&CertificateDer::from(vec![1, 2, 3])).is_err());
 }
