@@ -38,13 +38,18 @@ impl<T: fmt::Display> Serialize for AsText<T> {
     }
 }
 
-/// Serializes a text that is JSON already, byte for byte. Any other text becomes `null`, and so cannot damage the
-/// document around it.
+/// Serializes foreign JSON byte for byte, in a document that this node signs.
+///
+/// The text is checked again, because links and the disk do not check bodies. Any other text is logged as an error and
+/// becomes `null`, so it cannot add fields to the document around it.
 pub(crate) struct Verbatim<'a>(pub &'a str);
 
 impl Serialize for Verbatim<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        serde_json::from_str::<&RawValue>(self.0).ok().serialize(to)
+        let json = serde_json::from_str::<&RawValue>(self.0).inspect_err(
+            |error| tracing::error!(%error, "a body is not JSON; the backend gets null"),
+        );
+        json.ok().serialize(to)
     }
 }
 

@@ -21,8 +21,9 @@ use super::login::{Claims, Rights, SessionClaims};
 use crate::config::{InboxConfig, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::json::objects::{self, CheckedJson};
 use crate::store::{LimitRules, StreamLimits, WhenFull};
-use crate::util::json::{self, Verbatim};
+use crate::util::json::Verbatim;
 use crate::util::map::Map;
 
 /// Everything that decides what clients may do: the rules, and the settings that go before them.
@@ -516,7 +517,7 @@ struct QuestionJson<'a> {
     user: &'a str,
     #[serde(flatten)]
     object: Option<ObjectJson<'a>>,
-    claims: Verbatim<'a>,
+    claims: CheckedJson<'a>,
 }
 
 /// What an action is about.
@@ -558,11 +559,13 @@ impl Question {
             action: kind,
             user: subject.user.as_str(),
             object,
-            claims: Verbatim(subject.claims.map_or("{}", |claims| &claims.json)),
+            claims: CheckedJson(subject.claims.map_or("{}", |claims| &claims.json)),
         };
+        let mut json = Vec::new();
+        objects::write(&mut json, &body);
         Self {
             user: subject.user.clone(),
-            body: json::to_vec(&body).into(),
+            body: json.into(),
             action,
         }
     }

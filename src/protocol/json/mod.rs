@@ -2,7 +2,7 @@
 
 mod encode;
 mod fields;
-pub(super) mod objects;
+pub(crate) mod objects;
 mod parse;
 #[cfg(test)]
 mod tests;
