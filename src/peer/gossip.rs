@@ -13,9 +13,9 @@ use futures_util::stream::{self, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::channel::Channel;
 use super::connection::Connector;
 use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
 use crate::error::RunError;
@@ -390,7 +390,7 @@ impl GossipPool {
         }
         peers.retain(|_, peer| now < peer.used + IDLE_MAX);
         let connector = Connector::new(&self.gate, None);
-        let channel = endpoint(address)?.connect_with_connector_lazy(connector.clone());
+        let channel = Channel::new(&endpoint(address)?, connector.clone());
         let new = Peer {
             client: PeerClient::new(channel)
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)

@@ -18,6 +18,7 @@ use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
+use super::channel::Channel;
 use super::connection::Connector;
 use super::subtasks::{Spawner, Subtasks};
 use super::{Gate, MESSAGE_BYTES_MAX, REASON_CHARS_MAX, endpoint};
@@ -135,7 +136,7 @@ impl Carrier {
     ) -> Result<Streaming<ReplyBatch>, Status> {
         let connector = Connector::new(&self.gate, Some(self.link.node().clone()));
         let endpoint = endpoint(&self.link.address)?.executor(spawner);
-        let mut client = LinksClient::new(endpoint.connect_with_connector_lazy(connector))
+        let mut client = LinksClient::new(Channel::new(&endpoint, connector))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let mut call = Request::new(requests);

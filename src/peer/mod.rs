@@ -4,6 +4,7 @@
 //! connections and threads, so that a full link never makes a healthy node look dead. The [`listener`] accepts both kinds,
 //! the [`server`] answers their calls, and the [`Gate`] checks every caller.
 
+mod channel;
 mod connection;
 mod gossip;
 mod links;

@@ -1,14 +1,26 @@
 //! The link that a node opens to another one.
 
+use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty};
+use hyper::body::Incoming;
+use hyper::header::{HeaderMap, HeaderValue};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use ringpost::error::Outcome;
 use ringpost::id::UserId;
 use ringpost::link::wire::proto::peer_client::PeerClient;
 use ringpost::link::wire::{Replies, Requests, Wire as _, proto};
 use ringpost::link::{Answer, Question, Reply, Request};
+use ringpost::ring::view::Member;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tonic::{Code, Streaming};
 
 use super::peer::{self, Caller};
@@ -181,4 +193,51 @@ fn a_link_to_a_silent_peer_ends_while_the_peer_is_still_a_member() {
     cluster.nodes[1].signal(Signal::Stop);
     let log = cluster.nodes[0].log_with("link is down");
     assert!(!log.contains("n2 is down"), "{log}");
+}
+
+/// Fails every call with details that are not base64, in the headers or in the trailers. Reports each call of a link.
+async fn fail_calls(listener: TcpListener, in_trailers: bool, links: mpsc::UnboundedSender<()>) {
+    let service = service_fn(move |call: hyper::Request<Incoming>| {
+        if call.uri().path().ends_with("/Link") {
+            let _ = links.send(());
+        }
+        let mut status = HeaderMap::new();
+        status.insert("grpc-status", HeaderValue::from_static("2"));
+        status.insert("grpc-status-details-bin", HeaderValue::from_static("!"));
+        let trailers = in_trailers.then(|| Ok(std::mem::take(&mut status)));
+        let mut answer = hyper::Response::new(Empty::<Bytes>::new().with_trailers(ready(trailers)));
+        *answer.headers_mut() = status;
+        ready(Ok::<_, Infallible>(answer))
+    });
+    while let Ok((stream, _)) = listener.accept().await {
+        let server = http2::Builder::new(TokioExecutor::new());
+        tokio::spawn(server.serve_connection(TokioIo::new(stream), service.clone()));
+    }
+}
+
+#[test]
+fn a_node_calls_again_after_a_status_with_invalid_details() {
+    let cluster = Cluster::of(1, &["--suspicion-timeout", "10m"]);
+    peer::runtime().block_on(async {
+        for (id, in_trailers) in [("n8", false), ("n9", true)] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let member = Member {
+                peer: listener
+                    .local_addr()
+                    .expect("an address")
+                    .to_string()
+                    .into(),
+                ..Caller::identity(id)
+            };
+            let (links, mut called) = mpsc::unbounded_channel();
+            tokio::spawn(fail_calls(listener, in_trailers, links));
+            let mut client = peer::plain(&cluster.nodes[0]).await.expect("connected");
+            let joined = client.exchange(Caller::new(id).exchange_with(member, Vec::new()));
+            joined.await.expect("the node accepts the member");
+            for _ in 0..3 {
+                let call = tokio::time::timeout(PATIENCE, called.recv()).await;
+                call.expect("the node opens a link");
+            }
+        }
+    });
 }
