@@ -21,6 +21,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tower_service::Service;
 
 use super::Gate;
+use super::silence::Silence;
 use crate::credentials::Admitted;
 use crate::id::NodeId;
 use crate::net::tls::{Socket, poll_write_parts};
@@ -44,6 +45,7 @@ pub(super) struct PeerStream {
     withdrawn: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     /// Names the runtime that the connection moves to; see [`Self::movable`].
     destination: Option<oneshot::Receiver<Handle>>,
+    silence: Silence,
 }
 
 /// What is known about the other end of a connection.
@@ -55,7 +57,7 @@ pub(super) struct PeerInfo {
 }
 
 impl PeerStream {
-    /// Wraps a socket. Reads fail as soon as the certificate in `info` is no longer accepted.
+    /// Wraps a socket. Reads fail as soon as the certificate in `info` is no longer accepted, or the peer is silent.
     pub fn new(io: Socket, gate: Arc<Gate>, info: PeerInfo) -> Self {
         let admitted = info.admitted.as_ref();
         let withdrawn = admitted.map(|it| Box::pin(it.withdrawn.clone().cancelled_owned()));
@@ -66,6 +68,7 @@ impl PeerStream {
             head: &[],
             withdrawn,
             destination: None,
+            silence: Silence::new(),
         }
     }
 
@@ -88,6 +91,7 @@ impl PeerStream {
             let same = SockRef::from(&*stream).try_clone()?;
             let _inside = runtime.enter();
             *stream = TcpStream::from_std(same.into())?;
+            self.silence = Silence::new();
         }
         Ok(&mut self.io)
     }
@@ -107,6 +111,12 @@ impl AsyncRead for PeerStream {
             return Pin::new(&mut this.head).poll_read(cx, buf);
         }
         let polled = Pin::new(this.socket()?).poll_read(cx, buf);
+        if polled.is_ready() {
+            this.silence.reset();
+        } else if this.silence.poll_elapsed(cx).is_ready() {
+            let reason = "the peer does not answer a ping";
+            return Poll::Ready(Err(io::Error::new(ErrorKind::TimedOut, reason)));
+        }
         // In TLS 1.3 a client learns only here that the server refuses its certificate.
         if let Poll::Ready(Err(error)) = &polled
             && let Some(cause) = error.get_ref()

@@ -10,6 +10,7 @@ mod gossip;
 mod links;
 mod listener;
 mod server;
+mod silence;
 mod subtasks;
 
 use std::fmt::Display;
@@ -50,10 +51,11 @@ const CONNECTION_WINDOW: u32 = 16 * 1024 * 1024;
 /// Each frame takes a system call at both ends. The default is 16 KiB.
 const FRAME_BYTES_MAX: u32 = 64 * 1024;
 const HEADERS_BYTES_MAX: u32 = 16 * 1024;
-/// Interval of pings on a connection without traffic. A broken network path reports no error.
+/// Interval of pings on a connection without traffic, so that a live peer is never [silent](silence).
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// A connection is closed if a ping is not answered within this time.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A connection is closed if a ping is not answered within this time, even if other bytes arrive. The answer may wait
+/// behind a [`STREAM_WINDOW`] of data, so this allows a path of 9 KB/s. A dead path is noticed by its [`silence`].
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Decides which peers this node talks to.
 pub(crate) struct Gate {

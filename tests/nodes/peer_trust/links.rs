@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 use std::future::ready;
+use std::io::{Read as _, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -240,4 +241,26 @@ fn a_node_calls_again_after_a_status_with_invalid_details() {
             }
         }
     });
+}
+
+/// On a slow path the answer to a ping waits behind data.
+#[test]
+fn a_peer_that_answers_no_ping_stays_connected_until_it_is_silent() {
+    const EMPTY_SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
+    // A frame of an unknown type, which the node ignores (RFC 9113, section 5.5).
+    const FILLER: &[u8] = &[0, 0, 0, 0xee, 0, 0, 0, 0, 0];
+    let cluster = Cluster::of(1, &[]);
+    let mut stream = std::net::TcpStream::connect(cluster.nodes[0].peer).expect("connected");
+    let opening = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", EMPTY_SETTINGS].concat();
+    stream.write_all(&opening).expect("the node reads");
+    // Much longer than a silent peer stays connected.
+    for _ in 0..40 {
+        std::thread::sleep(Duration::from_millis(250));
+        stream.write_all(FILLER).expect("the connection is open");
+    }
+    stream
+        .set_read_timeout(Some(PATIENCE))
+        .expect("a valid timeout");
+    let closed = stream.read_to_end(&mut Vec::new());
+    closed.expect("the node closes the connection");
 }
