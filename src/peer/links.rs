@@ -155,7 +155,8 @@ impl Carrier {
         Ok(replies)
     }
 
-    /// Returns the batches of requests, which begin with `may_send`. tonic takes one only while the peer can take more.
+    /// Returns the batches of requests, which begin with `may_send`. hyper holds one batch while the peer can take no
+    /// more, and asks for the next only afterwards.
     fn requests(&self, may_send: oneshot::Receiver<()>) -> BoxStream<'static, RequestBatch> {
         let link = Arc::clone(&self.link);
         let queued =
@@ -305,7 +306,7 @@ impl IncomingLink {
         }
     }
 
-    /// Returns the batches of replies. tonic takes one only while the peer can take more.
+    /// Returns the batches of replies. hyper holds one batch while the peer can take no more.
     fn into_replies(self: Arc<Self>) -> ReplyStream {
         let ended = self.ended.clone().cancelled_owned();
         let mut taken = Vec::new().into_iter();
