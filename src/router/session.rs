@@ -485,11 +485,6 @@ impl Session {
         }
     }
 
-    /// Queues an event that must not be dropped.
-    pub(crate) fn send_event(&self, event: Event) {
-        self.push(event);
-    }
-
     /// Queues the receipt of the message `id`.
     pub(crate) fn send_receipt(&self, id: &str, receipt: Receipt) {
         let ids = vec![id.into()];

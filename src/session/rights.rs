@@ -264,17 +264,17 @@ impl Rights {
             Leased::Room(room) => {
                 self.router.remove_member(session, room, Standing::Left);
                 let (room, user) = (room.clone(), session.user().clone());
-                session.send_event(Event::Member {
+                session.push(Event::Member {
                     room: room.clone(),
                     user,
                     joined: false,
                 });
-                session.send_event(Event::RoomError { room, refusal });
+                session.push(Event::RoomError { room, refusal });
             }
             Leased::Presence(key) => {
                 self.router.unwatch(session, key);
                 let key = key.clone();
-                session.send_event(Event::PresenceError { key, refusal });
+                session.push(Event::PresenceError { key, refusal });
             }
         }
     }

@@ -126,8 +126,7 @@ impl<'a> ClientSession<'a> {
         if left > warning {
             self.warn_at = Some(now + Duration::from_millis(left - warning).min(TOKEN_CHECK_MAX));
         } else if left > 0 {
-            self.session
-                .send_event(Event::TokenExpiring { in_ms: left });
+            self.session.push(Event::TokenExpiring { in_ms: left });
         }
     }
 

@@ -168,7 +168,7 @@ impl ClientSession<'_> {
     fn refuse(&self, id: Option<&str>, refusal: Refusal) {
         match id {
             Some(id) => self.session.fail(id, refusal),
-            None => self.session.send_event(Event::Error(refusal)),
+            None => _ = self.session.push(Event::Error(refusal)),
         }
     }
 }

@@ -84,7 +84,7 @@ impl ClientSession<'_> {
         let refuse = |error| session.send_reply(refusal_of(id, &error));
         let expires_at = verified.map_err(refuse).ok()?;
         let room = room.clone();
-        session.send_event(Event::RoomTokenAccepted { room, expires_at });
+        session.push(Event::RoomTokenAccepted { room, expires_at });
         let ends_at = expires_at.and_then(|at| self.context.rights.instant_of(at));
         let lease = Lease::new(Basis::SubscriptionToken, ends_at);
         Some(RoomToken { lease, expires_at })
