@@ -68,11 +68,6 @@ pub enum Event {
     Delivered { id: RequestId, user: UserId },
     /// The session's token expires after this time.
     TokenExpiring { in_ms: u64 },
-    /// The session has taken a token for a room. It expires at this time in milliseconds since the Unix epoch, if ever.
-    RoomTokenAccepted {
-        room: RoomName,
-        expires_at: Option<u64>,
-    },
     /// The client should connect to `url`.
     Redirect {
         url: String,
@@ -102,7 +97,6 @@ impl Event {
             }
             Self::Delivered { id, user } => id.len() + user.as_str().len(),
             Self::TokenExpiring { .. } => 0,
-            Self::RoomTokenAccepted { room, .. } => room.as_str().len(),
             Self::Redirect { url, .. } => url.len(),
             Self::Error(refusal) => refusal.message.len(),
             Self::RoomError { room, refusal } => room.as_str().len() + refusal.message.len(),

@@ -74,6 +74,8 @@ pub enum Reply {
     JoinedAll {
         id: RequestId,
         rooms: Vec<JoinedRoom>,
+        /// See [`Join::expires_at`](super::Join::expires_at).
+        expires_at: Option<u64>,
     },
     /// The session is not in the room.
     Left { id: RequestId },
@@ -99,6 +101,8 @@ pub enum Reply {
     /// A fresh token is valid. It expires at this time in milliseconds since the Unix epoch, if ever.
     Renewed {
         id: RequestId,
+        /// The room that the token is for; `None` for the session's token.
+        room: Option<RoomName>,
         expires_at: Option<u64>,
     },
     /// The answer to a `ping`.

@@ -149,13 +149,19 @@ pub struct Join<'a> {
     pub rooms: Vec<JoinRoom>,
     /// The request has `room` instead of `rooms`, which changes the form of the answer.
     pub single: bool,
+    /// When the token that came with the request expires, in milliseconds since the Unix epoch. The session sets it.
+    pub expires_at: Option<u64>,
 }
 
 impl<'a> Join<'a> {
     /// Creates a request whose answer names each room.
     pub fn list(id: Cow<'a, str>, rooms: Vec<JoinRoom>) -> Self {
-        let single = false;
-        Self { id, rooms, single }
+        Self {
+            id,
+            rooms,
+            single: false,
+            expires_at: None,
+        }
     }
 }
 

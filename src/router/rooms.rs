@@ -34,8 +34,12 @@ impl Router {
     /// Starts a `join` of a client, whose answer has an error for each refused room. The caller joins the others with
     /// [`Self::join_next`]. Returns `None` if the session would be in too many rooms; the client has been told.
     pub fn begin_join(&self, session: &Arc<Session>, join: Join<'_>) -> Option<Joining> {
-        let (id, single) = (Box::from(&*join.id), join.single);
-        let joining = self.enter_all(session, join.rooms, JoinAnswer::Client { id, single });
+        let answer = JoinAnswer::Client {
+            id: Box::from(&*join.id),
+            single: join.single,
+            expires_at: join.expires_at,
+        };
+        let joining = self.enter_all(session, join.rooms, answer);
         let too_many = |refusal| session.fail(&join.id, refusal);
         joining.map_err(too_many).ok()
     }

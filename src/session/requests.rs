@@ -86,8 +86,12 @@ impl ClientSession<'_> {
                 self.join(join, Some(lease)).boxed()
             }
             Request::JoinWithToken { id, room, token } => {
-                let lease = self.accept_room_token(&id, &room.room, &token)?.lease;
-                self.join(Join::list(id, vec![room]), Some(lease)).boxed()
+                let token = self.accept_room_token(&id, &room.room, &token)?;
+                let join = Join {
+                    expires_at: token.expires_at,
+                    ..Join::list(id, vec![room])
+                };
+                self.join(join, Some(token.lease)).boxed()
             }
             Request::Presence {
                 id,

@@ -5,14 +5,14 @@ use crate::auth::access::{Basis, Change, Lease, Leased};
 use crate::auth::login::TokenError;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::RoomName;
-use crate::protocol::{Event, Reply};
+use crate::protocol::Reply;
 use crate::util::hidden::Hidden;
 
 /// The terms of a valid token for a room.
 pub(super) struct RoomToken {
     pub lease: Lease,
     /// When it expires, in milliseconds since the Unix epoch, if ever.
-    expires_at: Option<u64>,
+    pub expires_at: Option<u64>,
 }
 
 impl ClientSession<'_> {
@@ -28,6 +28,7 @@ impl ClientSession<'_> {
         self.context.rights.check_token(session);
         session.send_reply(Reply::Renewed {
             id: id.into(),
+            room: None,
             expires_at: session.expires_at(),
         });
         if session.take_recheck() {
@@ -57,9 +58,12 @@ impl ClientSession<'_> {
         if let Some(RoomToken { lease, expires_at }) = self.accept_room_token(id, &room, token) {
             self.context
                 .rights
-                .set_lease(self.session, &Leased::Room(room), lease);
-            let id = id.into();
-            self.session.send_reply(Reply::Renewed { id, expires_at });
+                .set_lease(self.session, &Leased::Room(room.clone()), lease);
+            self.session.send_reply(Reply::Renewed {
+                id: id.into(),
+                room: Some(room),
+                expires_at,
+            });
         }
     }
 
@@ -83,8 +87,6 @@ impl ClientSession<'_> {
         });
         let refuse = |error| session.send_reply(refusal_of(id, &error));
         let expires_at = verified.map_err(refuse).ok()?;
-        let room = room.clone();
-        session.push(Event::RoomTokenAccepted { room, expires_at });
         let ends_at = expires_at.and_then(|at| self.context.rights.instant_of(at));
         let lease = Lease::new(Basis::SubscriptionToken, ends_at);
         Some(RoomToken { lease, expires_at })

@@ -152,6 +152,7 @@ impl World {
             id: Cow::Borrowed(name),
             rooms: rooms.collect(),
             single,
+            expires_at: None,
         };
         if let Some(mut joining) = router.begin_join(&session, join) {
             while router.join_next(&mut joining) {}

@@ -136,13 +136,6 @@ impl Encoder<'_> {
                     self.write(event.encoded(format.name(), push));
                 }
             }
-            Event::RoomTokenAccepted { room, expires_at } => {
-                let joining = self.client.joining.values_mut();
-                let joining = joining.filter_map(|(name, it)| (name == room).then_some(it));
-                for subscription in joining.chain(self.client.rooms.get_mut(room)) {
-                    subscription.expires_at = *expires_at;
-                }
-            }
             Event::RoomError { room, refusal } => self.room_error(room, refusal),
             Event::EventsDropped => {
                 // The protocol has no way to report a gap, other than to make the client subscribe again.
@@ -296,7 +289,9 @@ impl Encoder<'_> {
             }
             Reply::TokenExpired { refusal, .. } => token_expired(id, &refusal.message),
             Reply::Joined { .. } => unreachable!("all joins of this protocol name a list"),
-            Reply::JoinedAll { rooms, .. } => self.subscribed(id, &rooms[0], joining.flatten()),
+            Reply::JoinedAll {
+                rooms, expires_at, ..
+            } => self.subscribed(id, &rooms[0], *expires_at, joining.flatten()),
             Reply::Left { .. } => answer(id, |it| it.unsubscribe = empty),
             Reply::Presence { online, .. } => {
                 let users = online.iter().filter(|(_, is_online)| *is_online);
@@ -308,7 +303,15 @@ impl Encoder<'_> {
             Reply::Result { body, .. } => answer(id, |it| {
                 it.rpc = Some(proto::RpcResult { data: data(body) });
             }),
-            Reply::Renewed { expires_at, .. } => {
+            Reply::Renewed {
+                room, expires_at, ..
+            } => {
+                // A pending subscription may be newer than this reply. Its own reply has its expiry.
+                if let Some(subscription) =
+                    room.as_ref().and_then(|it| self.client.rooms.get_mut(it))
+                {
+                    subscription.expires_at = *expires_at;
+                }
                 let ((expires, ttl), version) =
                     (self.time_to_live(*expires_at), VERSION.to_owned());
                 answer(id, |it| match kind {
@@ -333,6 +336,7 @@ impl Encoder<'_> {
         &mut self,
         id: u32,
         joined: &JoinedRoom,
+        expires_at: Option<u64>,
         joining: Option<(RoomName, Subscription)>,
     ) -> proto::Reply {
         let start = match &joined.outcome {
@@ -341,7 +345,8 @@ impl Encoder<'_> {
         };
         let mut result = subscribed(start);
         if let Some((room, mut subscription)) = joining.filter(|(room, _)| *room == joined.room) {
-            (result.expires, result.ttl) = self.time_to_live(subscription.expires_at);
+            (result.expires, result.ttl) = self.time_to_live(expires_at);
+            subscription.expires_at = expires_at;
             subscription.epoch = start.0.epoch;
             self.client.rooms.insert(room, subscription);
         }

@@ -143,6 +143,17 @@ fn joined(id: &str, rooms: &[(&str, Option<ErrorCode>)]) -> Reply {
     Reply::JoinedAll {
         id: id.into(),
         rooms: rooms.collect(),
+        expires_at: None,
+    }
+}
+
+/// Returns the reply to a join with a token that expires.
+fn joined_with_token(id: &str, name: &str) -> Reply {
+    let (room, outcome) = (room(name), Ok((at(1, 7), None)));
+    Reply::JoinedAll {
+        id: id.into(),
+        rooms: vec![JoinedRoom { room, outcome }],
+        expires_at: Some(NOW_MS + 60_000),
     }
 }
 
@@ -388,15 +399,8 @@ fn a_refused_subscription_leaves_no_state_and_a_second_one_is_refused() {
     assert!(matches!(&first, Request::JoinWithToken { room: it, .. } if it.room == room("a")));
     let second = r#"{"id":3,"subscribe":{"channel":"a"}}"#;
     refusal(&inputs(&mut client, second)[0]);
-    heard(
-        &mut client,
-        Event::RoomTokenAccepted {
-            room: room("a"),
-            expires_at: Some(5),
-        },
-    );
     assert_eq!(
-        heard(&mut client, joined("j2", &[("a", None)]))[0]["subscribe"]["expires"],
+        heard(&mut client, joined_with_token("j2", "a"))[0]["subscribe"]["expires"],
         true
     );
     refusal(&inputs(&mut client, second)[0]);
@@ -509,4 +513,35 @@ fn after_dropped_events_a_client_subscribes_again_to_the_rooms_whose_members_it_
     assert_eq!(replies.len(), 1);
     assert_eq!(replies[0]["push"]["channel"], "b");
     assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2500);
+}
+
+#[test]
+fn the_expiry_of_a_token_belongs_only_to_its_own_subscription() {
+    let renewed = || Reply::Renewed {
+        id: "t3".into(),
+        room: Some(room("a")),
+        expires_at: Some(NOW_MS + 60_000),
+    };
+    let code_of_loss = |client: &mut Client| {
+        heard(client, room_error("a", ErrorCode::NotAllowed))[0]["push"]["unsubscribe"]["code"]
+            .clone()
+    };
+    let mut client = welcomed();
+    inputs(
+        &mut client,
+        r#"{"id":2,"subscribe":{"channel":"a","token":"t"}}
+        {"id":3,"sub_refresh":{"channel":"a","token":"t"}}
+        {"id":4,"unsubscribe":{"channel":"a"}}
+        {"id":5,"subscribe":{"channel":"a"}}"#,
+    );
+    heard(&mut client, joined_with_token("j2", "a"));
+    heard(&mut client, renewed());
+    let replies = heard(&mut client, joined("j5", &[("a", None)]));
+    assert_ne!(replies[0]["subscribe"]["expires"], true);
+    assert_eq!(code_of_loss(&mut client), 2000);
+
+    request(&mut client, r#"{"id":6,"subscribe":{"channel":"a"}}"#);
+    heard(&mut client, joined("j6", &[("a", None)]));
+    heard(&mut client, renewed());
+    assert_eq!(code_of_loss(&mut client), 2501);
 }

@@ -84,7 +84,7 @@ fn reply(reply: &Reply) -> Bytes {
             receipt(id, Status::Failed { error })
         }
         Reply::Joined { id, start } => receipt(id, Status::Joined((*start).into())),
-        Reply::JoinedAll { id, rooms } => {
+        Reply::JoinedAll { id, rooms, .. } => {
             let rooms = rooms.iter().map(Into::into).collect();
             receipt(id, Status::JoinedAll { rooms })
         }
@@ -153,8 +153,6 @@ fn event(event: &Event) -> Bytes {
             user: user.as_str(),
         }),
         &Event::TokenExpiring { in_ms } => object(Object::TokenExpiring { in_ms }),
-        // This protocol has no tokens for single rooms.
-        Event::RoomTokenAccepted { .. } => Bytes::new(),
         Event::Redirect {
             url,
             reason,

@@ -168,10 +168,12 @@ fn recipient(raw: &str) -> Result<Recipient, Refusal> {
 fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Refusal> {
     let id = id(fields)?;
     let list = fields.get("rooms")?;
-    let single = list.is_none();
     let Some(list) = list else {
         let rooms = vec![room_to_join(fields)?];
-        return Ok(Join { id, rooms, single });
+        return Ok(Join {
+            single: true,
+            ..Join::list(id, rooms)
+        });
     };
     if fields.get("room")?.or(fields.get("since")?).is_some() {
         let reason = "`rooms` excludes `room` and `since`: each entry has its own `since`";
@@ -190,7 +192,7 @@ fn join<'a>(fields: &Fields<'a>, rooms_max: usize) -> Result<Join<'a>, Refusal> 
         let reason = "`rooms` must name at least one room, and each only once";
         return Err(bad(reason));
     }
-    Ok(Join { id, rooms, single })
+    Ok(Join::list(id, rooms))
 }
 
 fn room_to_join(fields: &Fields<'_>) -> Result<JoinRoom, Refusal> {

@@ -521,7 +521,12 @@ fn a_client_joins_and_leaves_rooms() {
     ] {
         let text = format!(r#"{{"type":"join","id":"j",{fields}}}"#);
         let id = "j".into();
-        let expected = Request::Join(Join { id, rooms, single });
+        let expected = Request::Join(Join {
+            id,
+            rooms,
+            single,
+            expires_at: None,
+        });
         assert_eq!(read(&text), Ok(expected), "{text}");
     }
     let leave = r#"{"type":"leave","id":"l","room":"a"}"#;
@@ -742,7 +747,11 @@ fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
             r#"{"type":"receipt","id":"m\n1","status":"joined",PLACE}"#,
         ),
         (
-            Reply::JoinedAll { id: id(), rooms },
+            Reply::JoinedAll {
+                id: id(),
+                rooms,
+                expires_at: None,
+            },
             r#"{"type":"receipt","id":"m\n1","status":"joined","rooms":[{"room":"a",PLACE,"recovered":false},{"room":"b","error":{"code":"not_allowed","message":"no","retry":false}}]}"#,
         ),
         (
@@ -752,6 +761,7 @@ fn receipts_are_compact_and_have_their_fields_in_the_documented_order() {
         (
             Reply::Renewed {
                 id: id(),
+                room: None,
                 expires_at: Some(5),
             },
             r#"{"type":"receipt","id":"m\n1","status":"accepted"}"#,

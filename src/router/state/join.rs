@@ -37,8 +37,12 @@ impl JoinRequest {
             return;
         };
         let mut done = outcomes.by_room.iter().flatten();
-        let (id, single) = match answer {
-            JoinAnswer::Client { id, single } => (id.into(), single),
+        let (id, single, expires_at) = match answer {
+            JoinAnswer::Client {
+                id,
+                single,
+                expires_at,
+            } => (id.into(), single, expires_at),
             JoinAnswer::Program(answer) => {
                 let failed = done.find_map(|outcome| outcome.as_ref().err());
                 // The program may have stopped waiting.
@@ -57,7 +61,11 @@ impl JoinRequest {
         self.session.send_reply(match only {
             Some(Err(refusal)) => Reply::Failed { id, refusal },
             Some(Ok(start)) => Reply::Joined { id, start },
-            None => Reply::JoinedAll { id, rooms },
+            None => Reply::JoinedAll {
+                id,
+                rooms,
+                expires_at,
+            },
         });
     }
 }
@@ -76,7 +84,11 @@ pub struct Outcomes {
 #[derive(Debug)]
 pub enum JoinAnswer {
     /// The client, with the id of its request. `single` if the request names one room, not a list.
-    Client { id: Box<str>, single: bool },
+    Client {
+        id: Box<str>,
+        single: bool,
+        expires_at: Option<u64>,
+    },
     /// The program, which joins one room at a time.
     Program(oneshot::Sender<Result<(), ErrorCode>>),
 }

@@ -35,6 +35,7 @@ fn visit(router: &Router, number: usize) {
             .map(|room| JoinRoom::new(room, None))
             .collect(),
         single: false,
+        expires_at: None,
     };
     let mut joining = router
         .begin_join(&visitor, join)

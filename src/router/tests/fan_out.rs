@@ -21,6 +21,7 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
             id: "j".into(),
             rooms: vec![JoinRoom::new(room.clone(), None)],
             single: true,
+            expires_at: None,
         };
         let mut joining = router
             .begin_join(&member, join)

@@ -72,6 +72,7 @@ impl Node {
             id: "j".into(),
             rooms: (rooms.iter().map(|it| JoinRoom::new(it.clone(), since))).collect(),
             single: rooms.len() == 1,
+            expires_at: None,
         };
         let mut joining = self.router.begin_join(session, join).unwrap();
         while self.router.join_next(&mut joining) {}

@@ -205,6 +205,31 @@ fn a_subscription_token_cannot_open_or_refresh_a_connection() {
 }
 
 #[test]
+fn only_a_subscription_with_a_token_expires() {
+    let cluster = taking_tokens(Cluster::reserve(1)).started();
+    let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
+    let mut client = Client::connect(&url).expect("the handshake succeeds");
+    let token = signed(json!({"sub": "alice", "rooms": {"a": "r"}}));
+    client.send_json(&json!({"id": 1, "connect": {"token": token}}));
+    let token = signed(json!({"sub": "alice", "channel": "a"}));
+    let with_token = json!({"id": 2, "subscribe": {"channel": "a", "token": token}});
+    let unsubscribe = json!({"id": 3, "unsubscribe": {"channel": "a"}});
+    let without_token = json!({"id": 4, "subscribe": {"channel": "a"}});
+    let subscribed = |client: &mut Client, id: u32| loop {
+        let reply = client.recv_json(PATIENCE);
+        if reply["id"] == id {
+            assert!(reply["subscribe"].is_object(), "{reply}");
+            break reply["subscribe"].clone();
+        }
+    };
+    client.send_text(&format!("{with_token}\n{unsubscribe}\n{without_token}"));
+    assert_ne!(subscribed(&mut client, 4)["expires"], true);
+    client.send_json(&unsubscribe);
+    client.send_json(&json!({"id": 5, "subscribe": with_token["subscribe"]}));
+    assert_eq!(subscribed(&mut client, 5)["expires"], true);
+}
+
+#[test]
 fn emulation_requests_need_an_existing_session() {
     let cluster = Cluster::of(2, &[]);
     let listen = cluster.nodes[0].listen;
