@@ -150,10 +150,10 @@ impl<'a> Writer<'a> {
         self.is_ending = taken.is_last;
         let batch = taken.into_outgoing();
         self.buffers.reserve(batch.len());
-        let (now_ms, mut has_compressed) = (self.server.router.unix_ms(), false);
+        let mut has_compressed = false;
         for outgoing in batch {
             let first = self.buffers.len();
-            if let Err(abort) = protocol.encode(&outgoing, now_ms, &mut self.buffers) {
+            if let Err(abort) = protocol.encode(&outgoing, &mut self.buffers) {
                 self.session.outbox().finish(abort.code, abort.reason);
             }
             let Some(deflate) = self.deflate else {

@@ -20,17 +20,11 @@ pub trait ClientProtocol: Send {
     fn decode<'m>(&mut self, message: &'m RawMessage, limits: &RequestLimits) -> Decoded<'m>;
 
     /// Appends the bytes for the client to `out`: whole frames on a WebSocket, and nothing if the protocol has no form for
-    /// `outgoing`. `now_ms` is the time since the Unix epoch. Use [`Shared::encoded`](super::Shared::encoded) for what
-    /// many clients get.
+    /// `outgoing`. Use [`Shared::encoded`](super::Shared::encoded) for what many clients get.
     ///
     /// # Errors
     /// [`Abort`] if the protocol cannot go on. What is in `out` is still written.
-    fn encode(
-        &mut self,
-        outgoing: &Outgoing,
-        now_ms: u64,
-        out: &mut VecDeque<Bytes>,
-    ) -> Result<(), Abort>;
+    fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort>;
 
     /// Takes the request that the client has implied by connecting. It is carried out before any other.
     fn take_first_request(&mut self) -> Option<Request<'static>> {

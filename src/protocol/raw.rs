@@ -19,12 +19,7 @@ impl ClientProtocol for RawProtocol {
         Input::Raw(message.clone()).into()
     }
 
-    fn encode(
-        &mut self,
-        outgoing: &Outgoing,
-        _: u64,
-        out: &mut VecDeque<Bytes>,
-    ) -> Result<(), Abort> {
+    fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
         out.push_back(match outgoing {
             Outgoing::Raw(RawMessage::Text(text)) => frame::text(text),
             Outgoing::Raw(RawMessage::Binary(bytes)) => frame::binary(bytes),

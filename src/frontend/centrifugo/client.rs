@@ -9,6 +9,7 @@ use super::format::Format;
 use super::proto::ConnectResult;
 use crate::id::{RoomName, UserId};
 use crate::protocol::Join;
+use crate::runtime::clock::NodeClock;
 use crate::store::{Ballot, Position};
 
 /// Ping early after so many inbox messages or KiB. Until the client answers, they count as unread.
@@ -19,6 +20,8 @@ const UNCONFIRMED_MAX: usize = 32;
 pub(super) struct Client {
     pub format: Format,
     pub user: UserId,
+    /// Replies tell how long a token is still valid.
+    pub clock: NodeClock,
     /// The id of the `connect` command.
     pub connect_id: u32,
     /// The session has read the `connect` command. Another one is an error.

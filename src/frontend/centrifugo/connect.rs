@@ -18,6 +18,7 @@ use crate::frontend::server::Server;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::{Join, JoinRoom};
 use crate::router::SessionConfig;
+use crate::runtime::clock::NodeClock;
 use crate::store::Resume;
 
 /// What the handshake has told of a client that has not sent `connect` yet.
@@ -40,7 +41,11 @@ impl Login for Opening {
         let inbox = connect
             .subs
             .get(&channel_of(&StreamKey::from(&principal.user)));
-        let client = self.client(id, &connect, &principal, server.config.room.per_session_max);
+        let (rooms_max, clock) = (
+            server.config.room.per_session_max,
+            server.router.clock().clone(),
+        );
+        let client = self.client(id, &connect, &principal, rooms_max, clock);
         let config = SessionConfig {
             principal,
             onward: Box::default(),
@@ -98,6 +103,7 @@ impl Opening {
         connect: &ConnectRequest,
         principal: &Principal,
         rooms_max: usize,
+        clock: NodeClock,
     ) -> Client {
         let names = principal.claims.iter().flat_map(|claims| &claims.channels);
         let rooms = names
@@ -112,6 +118,7 @@ impl Opening {
         Client {
             format: self.format,
             user: principal.user.clone(),
+            clock,
             connect_id: id,
             has_read_connect: false,
             phase: Phase::Connecting {

@@ -20,19 +20,9 @@ impl ClientProtocol for Client {
         }
     }
 
-    fn encode(
-        &mut self,
-        outgoing: &Outgoing,
-        now_ms: u64,
-        out: &mut VecDeque<Bytes>,
-    ) -> Result<(), Abort> {
+    fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
         let client = self;
-        Encoder {
-            client,
-            now_ms,
-            out,
-        }
-        .encode(outgoing)
+        Encoder { client, out }.encode(outgoing)
     }
 
     fn take_first_request(&mut self) -> Option<Request<'static>> {

@@ -27,8 +27,6 @@ const RENEWAL_SECONDS: u32 = 10;
 /// Encodes one [`Outgoing`] for a client.
 pub(super) struct Encoder<'a> {
     pub client: &'a mut Client,
-    /// The time since the Unix epoch.
-    pub now_ms: u64,
     pub out: &'a mut VecDeque<Bytes>,
 }
 
@@ -378,7 +376,8 @@ impl Encoder<'_> {
         let Some(expires_at) = expires_at else {
             return (false, 0);
         };
-        let left = u32::try_from(expires_at.saturating_sub(self.now_ms) / 1000).unwrap_or(u32::MAX);
+        let left_ms = expires_at.saturating_sub(self.client.clock.unix_ms());
+        let left = u32::try_from(left_ms / 1000).unwrap_or(u32::MAX);
         // Clients get another token when this time is over, and that takes a while. They take 0 for no expiry.
         (true, (left - (left / 2).min(RENEWAL_SECONDS)).max(1))
     }

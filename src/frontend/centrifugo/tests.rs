@@ -16,10 +16,24 @@ use crate::protocol::{
     ClientProtocol as _, Close, Event, Input, JoinedRoom, Outgoing, RawMessage, Receipt, Reply,
     Request, RequestLimits, Shared, StoredMessages, Welcome,
 };
+use crate::runtime::clock::{Clock, NodeClock, SystemClock};
 use crate::store::{self, Ballot, Position, Process, Resume};
 use crate::websocket::frame;
 
 const NOW_MS: u64 = 1_000_000;
+
+#[derive(Debug)]
+struct StoppedClock;
+
+impl Clock for StoppedClock {
+    fn now(&self) -> std::time::Instant {
+        SystemClock.now()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        NOW_MS
+    }
+}
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -50,7 +64,13 @@ fn client(claims: &Value) -> Client {
         user: None,
         session: String::new(),
     };
-    opening.client(1, &ConnectRequest::default(), &principal, 10)
+    opening.client(
+        1,
+        &ConnectRequest::default(),
+        &principal,
+        10,
+        NodeClock::start(Arc::new(StoppedClock)),
+    )
 }
 
 fn welcome() -> Event {
@@ -79,7 +99,7 @@ fn welcomed() -> Client {
 /// Returns the buffers that the client gets.
 fn buffers(client: &mut Client, outgoing: impl Into<Outgoing>) -> Vec<Bytes> {
     let mut out = VecDeque::new();
-    client.encode(&outgoing.into(), NOW_MS, &mut out).unwrap();
+    client.encode(&outgoing.into(), &mut out).unwrap();
     out.into()
 }
 
@@ -284,7 +304,7 @@ fn connect_fails_temporarily_if_a_server_channel_does() {
         let mut client = client(&json!({"channels": ["a"]}));
         heard(&mut client, welcome());
         let mut out = VecDeque::new();
-        let abort = client.encode(&reply.into(), NOW_MS, &mut out).unwrap_err();
+        let abort = client.encode(&reply.into(), &mut out).unwrap_err();
         assert_eq!(abort.code, CloseCode::TryLater);
         let failed = json!({"id": 1, "error": {"code": 100, "message": "x", "temporary": true}});
         assert_eq!(replies(out.make_contiguous()), [failed]);

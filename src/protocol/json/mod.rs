@@ -35,12 +35,7 @@ impl ClientProtocol for JsonProtocol {
         Input::from(parsed).into()
     }
 
-    fn encode(
-        &mut self,
-        outgoing: &Outgoing,
-        _: u64,
-        out: &mut VecDeque<Bytes>,
-    ) -> Result<(), Abort> {
+    fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
         out.extend(Some(encode(outgoing)).filter(|frames| !frames.is_empty()));
         Ok(())
     }

@@ -175,6 +175,11 @@ impl Router {
         me.map_or_else(Default::default, |me| me.generation)
     }
 
+    /// Returns the clock of the node.
+    pub(crate) fn clock(&self) -> &NodeClock {
+        &self.clock
+    }
+
     /// Returns the wall-clock time in milliseconds since the Unix epoch.
     pub(crate) fn unix_ms(&self) -> u64 {
         self.clock.unix_ms()
