@@ -72,7 +72,7 @@ pub(super) fn spawn(
                 session: &session,
                 transport: &mut transport,
                 protocol: &mut *protocol,
-                writer: Writer::new(server, &session, deflate),
+                writer: Writer::new(&server.router, &server.compressor, &session, deflate),
                 stage,
                 timer,
             },
@@ -138,7 +138,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             let (remote, code) = (self.client.address(), session.outbox().close_code());
             (self.session.span()).in_scope(|| tracing::debug!(%remote, ?code, "session ended"));
         }
-        self.session.work().owe(self.wire.writer.take_work());
+        self.wire.writer.charge(self.session.work());
         Box::pin(self.session.close()).await;
     }
 
@@ -168,7 +168,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
             }
             _ => {}
         }
-        if !wire.writer.postpones(cx, &outbox) && wire.poll_write(cx)?.is_ready() {
+        let has_handler = wire.server.program.is_some();
+        if !wire.writer.postpones(cx, &outbox, has_handler) && wire.poll_write(cx)?.is_ready() {
             return Poll::Ready(Ok(Step::Closed));
         }
         if self.may_read(outbox.bytes) && self.poll_read(cx)?.is_ready() {
@@ -230,7 +231,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     /// Handles what was read, as far as the session's limits allow.
     async fn take_unread(&mut self) {
         self.session.begin_read();
-        self.session.work().owe(self.wire.writer.take_work());
+        self.wire.writer.charge(self.session.work());
         while !self.session.has_to_wait()
             && let Some(event) = self.unread.pop_front()
         {

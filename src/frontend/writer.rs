@@ -9,24 +9,26 @@ use bytes::{Buf as _, Bytes};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
-use super::server::Server;
-use crate::limits::work;
+use crate::limits::work::{self, Work};
 use crate::net::tls::poll_write_parts;
 use crate::protocol::{ClientProtocol, Outgoing};
-use crate::router::{FEED_BYTES, OutboxState, Session, Taken};
+use crate::router::{FEED_BYTES, OutboxState, Router, Session, Taken};
 use crate::session::BACKPRESSURE_BYTES;
-use crate::websocket::frame::{self, Deflate};
+use crate::websocket::frame::{self, Compressor, Deflate};
 
 /// Maximum number of buffers in one write.
 const WRITE_BUFFERS: usize = 64;
 /// With several entries or so many bytes in the outbox, a write waits for more, up to half of [`BACKPRESSURE_BYTES`].
 const BUSY_BYTES: usize = 1024;
+/// The encoding of a reply with more bytes is timed. The cost of its request covers a smaller one.
+const LARGE_REPLY_BYTES: usize = 1024;
 /// Maximum number of times that a write is postponed. A higher number gained nothing.
 const POSTPONED_MAX: u8 = 4;
 
 /// The direction from a session's outbox to its client. It keeps no buffer while it has nothing to write.
 pub(super) struct Writer<'a> {
-    server: &'a Server,
+    router: &'a Router,
+    compressor: &'a Compressor,
     session: &'a Session,
     deflate: Option<Deflate>,
     /// Bytes that are encoded and not yet written.
@@ -41,15 +43,23 @@ pub(super) struct Writer<'a> {
     stalled_at: Option<Instant>,
     /// A write has shown that the client is alive.
     has_sign_of_life: bool,
-    /// Work that the client has caused and that is not charged yet; see [`work`].
-    work: u32,
+    /// The work of encoding replies that is not charged yet; see [`work`].
+    encoding_work: u32,
+    /// The same for compressing them.
+    compression_work: u32,
 }
 
 impl<'a> Writer<'a> {
     /// Creates the writer of a session. With `deflate` it compresses large messages.
-    pub fn new(server: &'a Server, session: &'a Session, deflate: Option<Deflate>) -> Self {
+    pub fn new(
+        router: &'a Router,
+        compressor: &'a Compressor,
+        session: &'a Session,
+        deflate: Option<Deflate>,
+    ) -> Self {
         Self {
-            server,
+            router,
+            compressor,
             session,
             deflate,
             buffers: VecDeque::new(),
@@ -58,7 +68,8 @@ impl<'a> Writer<'a> {
             is_ending: false,
             stalled_at: None,
             has_sign_of_life: false,
-            work: 0,
+            encoding_work: 0,
+            compression_work: 0,
         }
     }
 
@@ -72,9 +83,10 @@ impl<'a> Writer<'a> {
         std::mem::take(&mut self.has_sign_of_life)
     }
 
-    /// Takes the work of compressing the answers to the client's own requests.
-    pub fn take_work(&mut self) -> u32 {
-        std::mem::take(&mut self.work)
+    /// Charges the work of encoding and compressing the answers to the client's own requests.
+    pub fn charge(&mut self, work: &mut Work) {
+        work.owe_as_user(std::mem::take(&mut self.encoding_work));
+        work.owe(std::mem::take(&mut self.compression_work));
     }
 
     /// Returns when to call [`Self::on_deadline`] next.
@@ -85,18 +97,23 @@ impl<'a> Writer<'a> {
     /// Closes the session if its client has long taken nothing, and has missed something.
     pub fn on_deadline(&mut self, now: Instant) {
         if self.stalled_at.is_some_and(|at| now >= at) {
-            self.stalled_at = Some(now + self.server.config.limits.heartbeat_timeout);
+            self.stalled_at = Some(now + self.router.config.node.limits.heartbeat_timeout);
             self.session.outbox().close_if_overrun();
         }
     }
 
     /// Returns whether to write later. Each write is a system call, so it waits for what other tasks are about to queue.
     /// If so, the task is woken again.
-    pub fn postpones(&mut self, cx: &mut Context<'_>, outbox: &OutboxState) -> bool {
+    pub fn postpones(
+        &mut self,
+        cx: &mut Context<'_>,
+        outbox: &OutboxState,
+        has_handler: bool,
+    ) -> bool {
         let may_wait = self.buffers.is_empty() && outbox.entries > 0;
         let is_busy = may_wait && (outbox.entries > 1 || outbox.bytes > BUSY_BYTES);
         // A handler may block this thread. Then only a task that another thread can take is sure to run soon.
-        let may_yield = self.server.program.is_none() && outbox.bytes < BACKPRESSURE_BYTES / 2;
+        let may_yield = !has_handler && outbox.bytes < BACKPRESSURE_BYTES / 2;
         if is_busy && self.postponed == 0 {
             // First run the tasks that are ready.
             self.postponed = 1;
@@ -153,18 +170,22 @@ impl<'a> Writer<'a> {
         let mut has_compressed = false;
         for outgoing in batch {
             let first = self.buffers.len();
+            // The client has asked for a reply, and pays for it.
+            let is_reply = matches!(outgoing, Outgoing::Reply(_));
+            let is_timed =
+                is_reply && !protocol.is_encoding_prepaid() && outgoing.size() > LARGE_REPLY_BYTES;
+            let start = is_timed.then(Instant::now);
             if let Err(abort) = protocol.encode(&outgoing, &mut self.buffers) {
                 self.session.outbox().finish(abort.code, abort.reason);
             }
+            self.encoding_work = self.encoding_work.saturating_add(work_since(start));
             let Some(deflate) = self.deflate else {
                 continue;
             };
-            let start = matches!(outgoing, Outgoing::Reply(_)).then(Instant::now);
+            let start = is_reply.then(Instant::now);
             if self.compress(first, deflate) {
                 has_compressed = true;
-                // The client has asked for a reply, and pays for its compression.
-                let cost = start.map_or(0, |start| work::of_time(start.elapsed()));
-                self.work = self.work.saturating_add(cost);
+                self.compression_work = self.compression_work.saturating_add(work_since(start));
             }
         }
         has_compressed
@@ -179,7 +200,7 @@ impl<'a> Writer<'a> {
         for frames in self.buffers.split_off(first) {
             let is_shared = !frames.is_unique();
             for frame in frame::each(&frames).map(|frame| frames.slice_ref(frame)) {
-                let compress = || self.server.compressor.compress(&frame, is_shared);
+                let compress = || self.compressor.compress(&frame, is_shared);
                 let smaller = deflate.allows(&frame).then(compress).flatten();
                 self.buffers.push_back(smaller.unwrap_or(frame));
             }
@@ -199,7 +220,7 @@ impl<'a> Writer<'a> {
         }
         let count = self.buffers.len().min(WRITE_BUFFERS);
         let Poll::Ready(written) = poll_write_parts(output, cx, &slices[..count])? else {
-            let timeout = self.server.config.limits.heartbeat_timeout;
+            let timeout = self.router.config.node.limits.heartbeat_timeout;
             (self.stalled_at).get_or_insert_with(|| Instant::now() + timeout);
             return Poll::Pending;
         };
@@ -230,9 +251,133 @@ impl<'a> Writer<'a> {
         self.counted -= released;
         let queued = self.session.outbox().written(released);
         if queued <= FEED_BYTES / 2 && self.session.take_delivery_paused() {
-            self.server.router.feed_session(self.session);
+            self.router.feed_session(self.session);
         }
         // The ping waits behind other bytes, or reading is paused. But the write shows that the client is alive.
         self.has_sign_of_life |= queued > BACKPRESSURE_BYTES;
+    }
+}
+
+/// Returns the cost of the time since `start`, or 0 for what is not timed.
+fn work_since(start: Option<Instant>) -> u32 {
+    start.map_or(0, |start| work::of_time(start.elapsed()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+    use std::time::Duration;
+
+    use hyper::HeaderMap;
+
+    use super::*;
+    use crate::id::UserId;
+    use crate::protocol::json::{self, JsonProtocol};
+    use crate::protocol::{Abort, Decoded, RawMessage, Reply, RequestLimits};
+    use crate::router::tests::{doubtful, session};
+    use crate::websocket::handshake::agree_compression;
+
+    const ENCODING_TIME: Duration = Duration::from_millis(2);
+
+    /// A protocol that takes long to encode, and can hold its bytes back.
+    #[derive(Default)]
+    struct SlowProtocol {
+        holds_back: bool,
+        held: Vec<Bytes>,
+    }
+
+    impl ClientProtocol for SlowProtocol {
+        fn decode<'m>(&mut self, _: &'m RawMessage, _: &RequestLimits) -> Decoded<'m> {
+            unreachable!("a writer decodes nothing")
+        }
+
+        fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
+            std::thread::sleep(ENCODING_TIME);
+            self.held.push(json::encode(outgoing));
+            if !self.holds_back {
+                out.extend(self.held.drain(..));
+            }
+            Ok(())
+        }
+
+        fn holds_back(&self) -> bool {
+            self.holds_back
+        }
+    }
+
+    /// Runs a test with the writer of an open session whose outbox is empty.
+    fn with_writer(deflate: Option<Deflate>, test: impl FnOnce(&mut Writer<'_>)) {
+        let ((router, _), compressor) = (doubtful(), Compressor::default());
+        let session = session(&router, &UserId::new("alice").unwrap());
+        session.outbox().open(None);
+        let mut writer = Writer::new(&router, &compressor, &session, deflate);
+        write(&mut writer, &mut JsonProtocol, &mut Vec::new());
+        test(&mut writer);
+    }
+
+    fn write(
+        writer: &mut Writer<'_>,
+        protocol: &mut dyn ClientProtocol,
+        output: &mut (impl AsyncWrite + Unpin),
+    ) {
+        let written = writer.poll_write(&mut Context::from_waker(Waker::noop()), protocol, output);
+        assert!(written.is_pending());
+    }
+
+    fn reply(bytes: usize) -> Reply {
+        Reply::Result {
+            id: "r".into(),
+            body: "1".repeat(bytes).into(),
+        }
+    }
+
+    #[test]
+    fn the_user_pays_for_encoding_a_large_reply_unless_its_request_has() {
+        with_writer(None, |writer| {
+            let mut cost = |protocol: &mut dyn ClientProtocol, bytes| {
+                writer.session.push(reply(bytes));
+                write(writer, protocol, &mut Vec::new());
+                let mut work = Work::default();
+                writer.charge(&mut work);
+                work.take_owed_by_user()
+            };
+            assert!(cost(&mut SlowProtocol::default(), 5000) >= work::of_time(ENCODING_TIME));
+            assert_eq!(cost(&mut SlowProtocol::default(), 10), 0);
+            assert_eq!(cost(&mut JsonProtocol, 5000), 0);
+        });
+    }
+
+    #[test]
+    fn bytes_count_until_they_are_written_whatever_their_size_becomes() {
+        let offer = [(
+            "sec-websocket-extensions".parse().unwrap(),
+            "permessage-deflate".parse().unwrap(),
+        )];
+        let (deflate, _) = agree_compression(&HeaderMap::from_iter(offer)).unwrap();
+        for deflate in [None, Some(deflate)] {
+            with_writer(deflate, |writer| {
+                let (session, mut rest) = (writer.session, Vec::new());
+                session.push(reply(50_000));
+                let (mut narrow, _client) = tokio::io::duplex(10);
+                write(writer, &mut JsonProtocol, &mut narrow);
+                assert!(session.outbox().bytes() > 49_000);
+                write(writer, &mut JsonProtocol, &mut rest);
+                assert_eq!(rest.len() < 49_000, deflate.is_some());
+                assert_eq!(session.outbox().bytes(), 0);
+            });
+        }
+    }
+
+    #[test]
+    fn bytes_count_while_the_protocol_holds_them_back() {
+        with_writer(None, |writer| {
+            let (session, mut protocol) = (writer.session, SlowProtocol::default());
+            for holds_back in [true, false] {
+                protocol.holds_back = holds_back;
+                session.push(reply(100));
+                write(writer, &mut protocol, &mut Vec::new());
+                assert_eq!(session.outbox().bytes() > 0, holds_back);
+            }
+        });
     }
 }

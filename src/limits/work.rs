@@ -58,6 +58,15 @@ pub fn of_request(request: &Request<'_>) -> u32 {
     }
 }
 
+/// The part of [`of_request`] that checks a token. The session's own task does that, so it also counts towards the turn.
+pub fn of_signature(request: &Request<'_>) -> u32 {
+    let has_token = matches!(
+        request,
+        Request::Auth { .. } | Request::JoinWithToken { .. } | Request::RenewRoomToken { .. }
+    );
+    if has_token { PAGE } else { 0 }
+}
+
 /// The cost of a message of this size, without its request.
 pub fn of_message(bytes: usize) -> u32 {
     times(bytes / 1024, KIB).saturating_add(MESSAGE)

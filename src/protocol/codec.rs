@@ -31,6 +31,12 @@ pub trait ClientProtocol: Send {
         None
     }
 
+    /// Returns whether the fixed cost of a request, in the limit of work, covers the encoding of its reply. If not, the
+    /// user is charged the measured time of encoding each large reply.
+    fn is_encoding_prepaid(&self) -> bool {
+        false
+    }
+
     /// Returns whether the protocol holds back encoded bytes. They count against the bounds of the outbox meanwhile.
     fn holds_back(&self) -> bool {
         false

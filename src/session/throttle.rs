@@ -100,6 +100,7 @@ impl ClientSession<'_> {
             }
         }
         self.usage.work.owe(work::of_request(request));
+        self.usage.work.step(work::of_signature(request));
         true
     }
 

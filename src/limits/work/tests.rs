@@ -86,3 +86,10 @@ fn a_pause_never_exceeds_its_maximum() {
     let next = pause_at(PAUSE_MAX, ROOM).unwrap();
     assert!(next < PAUSE_MAX, "{next:?}");
 }
+
+#[test]
+fn a_turn_has_at_most_four_checks_of_a_signature() {
+    let cost = |request| of_signature(&parse(request, &LIMITS).unwrap());
+    assert!(4 * cost(r#"{"type":"auth","id":"a","token":"t"}"#) >= TURN);
+    assert_eq!(cost(r#"{"type":"ping"}"#), 0);
+}
