@@ -6,11 +6,13 @@
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use http_body_util::{BodyExt as _, Either, StreamBody};
 use hyper::Response;
 use hyper::body::Frame;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, DuplexStream, ReadBuf, duplex};
+use tokio_io_timeout::TimeoutWriter;
 use tokio_stream::StreamExt as _;
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -23,10 +25,16 @@ use crate::websocket::handshake::set_headers;
 
 /// Size of the pipe to the response, in bytes.
 const PIPE_BYTES: usize = 16 * 1024;
+/// A session ends if its response takes no bytes for this time. Commands come in other requests, so they do not show that
+/// the client reads.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The way to the response.
+type Pipe = Pin<Box<TimeoutWriter<DuplexStream>>>;
 
 /// The session's end of a response without an end.
 pub(super) struct HttpStream {
-    pipe: DuplexStream,
+    pipe: Pipe,
     /// The message that came with the request, until the session has read it.
     first: Option<Event>,
     /// `None` after the end, so that further commands are refused.
@@ -44,6 +52,8 @@ impl HttpStream {
     /// its further commands are of the same kind.
     pub fn open(first: Event, commands: Commands, media_type: &str) -> (Self, Response<Body>) {
         let (pipe, output) = duplex(PIPE_BYTES);
+        let mut pipe = TimeoutWriter::new(pipe);
+        pipe.set_timeout(Some(WRITE_TIMEOUT));
         let chunks = ReaderStream::new(output).map_while(Result::ok);
         let body = StreamBody::new(chunks.map(|chunk| Ok(Frame::data(chunk))));
         let mut response = Response::new(Either::Right(body.boxed_unsync()));
@@ -58,7 +68,7 @@ impl HttpStream {
         ];
         set_headers(&mut response, &headers);
         let stream = Self {
-            pipe,
+            pipe: Box::pin(pipe),
             is_text: matches!(first, Event::Text(_)),
             first: Some(first),
             commands: Some((commands, ended.drop_guard())),
@@ -68,9 +78,9 @@ impl HttpStream {
 }
 
 impl Transport for HttpStream {
-    type Output = DuplexStream;
+    type Output = Pipe;
 
-    fn output(&mut self) -> &mut DuplexStream {
+    fn output(&mut self) -> &mut Pipe {
         &mut self.pipe
     }
 
@@ -80,14 +90,15 @@ impl Transport for HttpStream {
         limits: &FrameLimits,
     ) -> Poll<io::Result<Received>> {
         let ended = || io::Error::from(io::ErrorKind::UnexpectedEof);
+        let (commands, _) = self.commands.as_mut().ok_or_else(ended)?;
         // Nothing is written to the other end of the pipe. So it is readable only once the response is dropped.
         if (Pin::new(&mut self.pipe).poll_read(cx, &mut ReadBuf::new(&mut [0]))).is_ready() {
-            return Poll::Ready(Err(ended()));
+            // The client was told that the waiting commands are taken, so they come before the end.
+            commands.close();
         }
         let event = if let Some(first) = self.first.take() {
             Ok(first)
         } else {
-            let (commands, _) = self.commands.as_mut().ok_or_else(ended)?;
             let command = ready!(commands.poll_next(cx)).ok_or_else(ended)?;
             Event::message(self.is_text, command, limits)
         };
@@ -99,5 +110,60 @@ impl Transport for HttpStream {
         self.commands = None;
         // An error means that the client has gone.
         let _ = self.pipe.shutdown().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::router::tests::doubtful;
+    use crate::session::{CommandRelay, RelayError};
+
+    const LIMITS: FrameLimits = FrameLimits {
+        message_bytes_max: 100,
+        fragments_max: 1,
+    };
+
+    fn open(commands: Commands) -> (HttpStream, Response<Body>) {
+        HttpStream::open(Event::Text("first".into()), commands, "text/plain")
+    }
+
+    async fn receive(stream: &mut HttpStream) -> Option<Bytes> {
+        let received = poll_fn(|cx| stream.poll_receive(cx, &LIMITS)).await.ok()?;
+        match &received.events[..] {
+            [Ok(Event::Text(text))] => Some(text.clone()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn commands_that_were_taken_arrive_before_the_end() {
+        let ((router, _), relay) = (doubtful(), Arc::new(CommandRelay::new(1 << 20)));
+        let commands = relay.register();
+        let name = commands.name();
+        let pass = |command: &'static str| relay.pass(&router, router.me(), &name, command.into());
+        let (mut stream, response) = open(commands);
+        assert_eq!(pass("second").await, Ok(()));
+        drop(response);
+        assert_eq!(receive(&mut stream).await.unwrap(), "first");
+        assert_eq!(pass("late").await, Err(RelayError::NoSession));
+        assert_eq!(receive(&mut stream).await.unwrap(), "second");
+        assert_eq!(receive(&mut stream).await, None);
+    }
+
+    #[tokio::test]
+    async fn a_write_to_a_response_that_is_not_read_times_out() {
+        let (mut stream, _response) = open(Arc::new(CommandRelay::new(1 << 20)).register());
+        let pipe = stream.output();
+        assert_eq!(pipe.timeout(), Some(WRITE_TIMEOUT));
+        pipe.as_mut()
+            .set_timeout_pinned(Some(Duration::from_millis(1)));
+        let written = pipe.write_all(&vec![0; 2 * PIPE_BYTES]).await;
+        assert_eq!(written.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

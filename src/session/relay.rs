@@ -260,7 +260,12 @@ impl Commands {
         self.relay.signer.sign(&self.key)
     }
 
-    /// Takes the next command.
+    /// Refuses further commands. Those that wait can still be taken.
+    pub fn close(&mut self) {
+        self.waiting.close();
+    }
+
+    /// Takes the next command. Returns `None` after the last one.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         self.waiting
             .poll_recv(cx)
