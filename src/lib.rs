@@ -121,6 +121,9 @@ pub use async_trait::async_trait;
 pub use config::Config;
 pub use error::RunError;
 #[cfg(feature = "server")]
+#[doc(hidden)]
+pub use frontend::client_paths;
+#[cfg(feature = "server")]
 pub use handler::{
     Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal, Session,
     Verdict,

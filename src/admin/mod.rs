@@ -35,7 +35,7 @@ use crate::metrics::gauges::Gauges;
 use crate::net::accept::accept_all;
 use crate::net::strangers::Strangers;
 use crate::net::tls::Socket;
-use crate::protocol::api::route::{CLIENT_PATHS, check_query, messages_of, page_of, route};
+use crate::protocol::api::route::{check_query, messages_of, page_of, route};
 use crate::protocol::api::user::Removal;
 use crate::protocol::api::{Fault, bad, reply, room_name, user_id};
 use crate::router::Router;
@@ -72,6 +72,8 @@ pub(crate) struct Admin {
     pub tls: Option<ServerTls>,
     /// Maximum size of a message, from clients and backends alike.
     pub message_bytes_max: usize,
+    /// Paths of the client address. A client that asks for one of them here has the wrong port.
+    pub client_paths: Vec<&'static str>,
     pub tasks: Tasks,
 }
 
@@ -215,7 +217,7 @@ impl Connection {
     /// Answers a request. `lacks_tls`: it came over plain HTTP although the node has a certificate.
     async fn answer(&self, request: Request<Incoming>, lacks_tls: bool, has_key: bool) -> Answer {
         let admin = &self.admin;
-        if lacks_tls && !is_open(&request) {
+        if lacks_tls && !admin.is_open(&request) {
             return Err(bad("this port speaks TLS: use https://"));
         }
         // With TLS, the browser has compared the name with the certificate.
@@ -226,7 +228,7 @@ impl Connection {
             return Ok(page);
         }
         let is_grpc = grpc::is_grpc(&request);
-        if !is_open(&request) && !has_key {
+        if !admin.is_open(&request) && !has_key {
             admin.router.counters().api_unauthorized.add();
             if is_grpc {
                 return Ok(grpc::unauthorized());
@@ -248,6 +250,11 @@ impl Admin {
         let (head, mut body) = request.into_parts();
         let request = Request::from_parts(head, ());
         let method = request.method().as_str();
+        if self.client_paths.contains(&request.uri().path()) {
+            let message =
+                "this is the admin address; clients connect to the client address (--listen)";
+            return Err(Fault::with_status(404, ErrorCode::BadRequest, message));
+        }
         let (pattern, name) = route(method, request.uri().path())?;
         if pattern.starts_with("/v1/") {
             if pattern != "/v1/cluster" {
@@ -323,16 +330,16 @@ impl Admin {
         let message = "this node has not found its cluster yet: try another, or again in a second";
         Err(Fault::new(ErrorCode::Unreachable, message))
     }
-}
 
-/// Returns true if a request needs neither a key nor TLS: probes, and requests that were meant for the client address.
-fn is_open<B>(request: &Request<B>) -> bool {
-    let path = request.uri().path();
-    if grpc::is_grpc(request) {
-        // The health check reveals nothing about the cluster, and ends at once.
-        path == "/grpc.health.v1.Health/Check"
-    } else {
-        OPEN_PATHS.contains(&path) || CLIENT_PATHS.contains(&path)
+    /// Returns true if a request needs neither a key nor TLS: probes, and requests that were meant for the client address.
+    fn is_open<B>(&self, request: &Request<B>) -> bool {
+        let path = request.uri().path();
+        if grpc::is_grpc(request) {
+            // The health check reveals nothing about the cluster, and ends at once.
+            path == "/grpc.health.v1.Health/Check"
+        } else {
+            OPEN_PATHS.contains(&path) || self.client_paths.contains(&path)
+        }
     }
 }
 

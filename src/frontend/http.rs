@@ -31,6 +31,9 @@ use crate::websocket::handshake::{Rejection, set_headers};
 /// The ways in for clients. A new protocol adds its endpoint here.
 const ENDPOINTS: &[&dyn Endpoint] = &[&super::native::Native, &super::centrifugo::Centrifugo];
 
+/// Tells a client of any protocol which node to connect to.
+const LOCATE: &str = "/locate";
+
 /// A connection without a session ends after this many handshake timeouts. It limits clients that only send other
 /// requests, or do not read the answers.
 const HANDSHAKES: u32 = 6;
@@ -141,7 +144,7 @@ async fn answer(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Answer 
         return endpoint.answer(client, path, head, body).await;
     }
     let answered = match path {
-        "/locate" => {
+        LOCATE => {
             let located = async { client.locate(head).unwrap_or_else(rejected) };
             Ok(client.with_cors(head, located).await)
         }
@@ -158,16 +161,17 @@ async fn answer(client: &Arc<Admitted>, head: &Parts, body: Incoming) -> Answer 
     answered.unwrap_or_else(rejected).into()
 }
 
+/// Returns the paths that clients use, of all protocols. A proxy has to pass them on.
+pub fn client_paths() -> Vec<&'static str> {
+    let of_endpoints = ENDPOINTS.iter().flat_map(|it| it.paths());
+    of_endpoints.copied().chain([LOCATE]).collect()
+}
+
 fn no_such_path() -> Rejection {
-    let paths: Vec<_> = ENDPOINTS
-        .iter()
-        .flat_map(|it| it.paths())
-        .copied()
-        .collect();
     let message = format!(
-        "this address is for clients: it has {}, /locate, /healthz and /readyz; the API, the metrics and the dashboard \
+        "this address is for clients: it has {}, /healthz and /readyz; the API, the metrics and the dashboard \
          are at the admin address (--admin-listen)",
-        paths.join(", ")
+        client_paths().join(", ")
     );
     Rejection::new(404, message)
 }

@@ -30,5 +30,6 @@ mod transport;
 mod unfinished;
 mod writer;
 
+pub use self::http::client_paths;
 pub(crate) use self::server::Server;
 pub(crate) use self::unfinished::budget as unfinished_budget;

@@ -227,6 +227,7 @@ impl Node {
             api_keys,
             tls,
             message_bytes_max: parts.router.config.node.limits.message_bytes_max,
+            client_paths: crate::frontend::client_paths(),
             tasks: self.tasks.clone(),
         };
         (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));

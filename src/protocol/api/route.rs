@@ -30,25 +30,11 @@ const PATHS: [(&str, &str); 11] = [
 const READ: &str = "GET, HEAD";
 const STREAM: &str = "GET, HEAD, DELETE";
 
-/// Paths of the client address. A client that asks for one of them here has the wrong port.
-pub const CLIENT_PATHS: [&str; 6] = [
-    "/ws",
-    "/locate",
-    "/connection/websocket",
-    "/connection/http_stream",
-    "/connection/sse",
-    "/emulation",
-];
-
 /// Finds the pattern of a path, and the name that stands for its `{…}`.
 ///
 /// # Errors
 /// 404 for an unknown path, 405 for a wrong method, 400 for a name that is not UTF-8.
 pub fn route<'a>(method: &str, path: &'a str) -> Result<(&'static str, Cow<'a, str>), Fault> {
-    if CLIENT_PATHS.contains(&path) {
-        let message = "this is the admin address; clients connect to the client address (--listen)";
-        return Err(Fault::with_status(404, ErrorCode::BadRequest, message));
-    }
     let mut paths = PATHS.into_iter();
     let known = paths.find_map(|(pattern, allow)| Some((pattern, allow, matches(pattern, path)?)));
     let Some((pattern, allow, name)) = known else {

@@ -230,6 +230,19 @@ fn only_a_subscription_with_a_token_expires() {
 }
 
 #[test]
+fn the_admin_address_tells_the_clients_of_each_protocol_that_they_have_the_wrong_port() {
+    let cluster = Cluster::of(1, &[]);
+    for path in ["/ws", "/locate", "/connection/websocket", "/emulation"] {
+        let answer = cluster.nodes[0].get_admin(path);
+        assert_eq!(answer.status, 404, "{path}");
+        assert!(
+            answer.text().contains("this is the admin address"),
+            "{path}"
+        );
+    }
+}
+
+#[test]
 fn emulation_requests_need_an_existing_session() {
     let cluster = Cluster::of(2, &[]);
     let listen = cluster.nodes[0].listen;

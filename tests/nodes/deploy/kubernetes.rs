@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, KeyPair};
-use ringpost::protocol::api::route::CLIENT_PATHS;
+use ringpost::client_paths;
 use serde::Deserialize as _;
 use serde_yaml_ng::{Deserializer, Value};
 
@@ -174,8 +174,11 @@ impl Objects {
 
     /// Returns the Service behind a client URL. Asserts that all paths of clients lead to it.
     fn service_at(&self, url: &str) -> &Value {
-        let [first, rest @ ..] = CLIENT_PATHS.map(|path| self.service_of_path(url, path));
-        assert!(rest.iter().all(|service| *service == first), "{url}");
+        let mut services = client_paths()
+            .into_iter()
+            .map(|path| self.service_of_path(url, path));
+        let first = services.next().expect("a path");
+        assert!(services.all(|service| service == first), "{url}");
         first
     }
 

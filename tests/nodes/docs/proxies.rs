@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose};
-use ringpost::protocol::api::route::CLIENT_PATHS;
+use ringpost::client_paths;
 use serde_json::json;
 
 use super::many_clients::{Kind, ManyClients};
@@ -214,7 +214,7 @@ impl Scene {
         let token = signed(json!({"sub": "walker", "users": {"*": "w"}}));
         let url = self.url.replace("wss:", "https:");
         let urls = prefixes.iter().map(|prefix| format!("{url}{prefix}"));
-        let (paths, urls) = (CLIENT_PATHS.join(","), urls.collect::<Vec<_>>().join(" "));
+        let (paths, urls) = (client_paths().join(","), urls.collect::<Vec<_>>().join(" "));
         let command = format!("NODE_EXTRA_CA_CERTS=ca.pem node paths.mjs {token} {paths} {urls}");
         let mut running = self.sandbox.start(&command);
         let has_ended = within(3 * PATIENCE, || running.status().is_some());
