@@ -40,5 +40,7 @@ pub use self::request::{
     Call, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request, RequestLimits,
     SendRequest, is_request_id,
 };
-pub(crate) use self::request::{check_promise, checked_position, checked_room, checked_user};
+pub(crate) use self::request::{
+    check_promise, checked_method, checked_position, checked_room, checked_user,
+};
 pub use self::shared::Shared;

@@ -196,20 +196,14 @@ pub struct Call<'a> {
     pub body: Cow<'a, str>,
 }
 
-impl<'a> Call<'a> {
-    /// Checks the name of the method. `body` is checked already.
-    pub(crate) fn new(
-        id: Cow<'a, str>,
-        method: Cow<'a, str>,
-        body: Cow<'a, str>,
-    ) -> Result<Self, Refusal> {
-        if method.len() > METHOD_BYTES_MAX {
-            return Err(bad(format!(
-                "`method` must have at most {METHOD_BYTES_MAX} bytes"
-            )));
-        }
-        Ok(Self { id, method, body })
+/// Checks the name of a [`Call`]'s method.
+pub(crate) fn checked_method(method: Cow<'_, str>) -> Result<Cow<'_, str>, Refusal> {
+    if method.len() > METHOD_BYTES_MAX {
+        return Err(bad(format!(
+            "`method` must have at most {METHOD_BYTES_MAX} bytes"
+        )));
     }
+    Ok(method)
 }
 
 /// Something that a client has sent and that is no valid request.

@@ -10,7 +10,8 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey};
 use crate::protocol::{
     BodyError, Call, Input, InvalidRequest, Join, JoinRoom, PAGE_MESSAGES_MAX, Page, Qos,
-    Recipient, Request, SendRequest, check_body, checked_position, checked_room, checked_user,
+    Recipient, Request, SendRequest, check_body, checked_method, checked_position, checked_room,
+    checked_user,
 };
 use crate::store::{Position, Resume};
 use crate::util::hidden::Hidden;
@@ -180,7 +181,8 @@ fn call(id: Cow<'static, str>, it: RpcRequest) -> Translated {
     } else {
         &it.data
     })?;
-    Call::new(id, it.method.into(), body).map(Request::Call)
+    let method = checked_method(it.method.into())?;
+    Ok(Request::Call(Call { id, method, body }))
 }
 
 fn presence(id: Cow<'static, str>, channel: &str) -> Translated {

@@ -13,7 +13,8 @@ use crate::protocol::message::Recipient;
 use crate::protocol::page::{PAGE_MESSAGES_MAX, Page};
 use crate::protocol::request::{
     Call, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request, RequestLimits,
-    SendRequest, bad, check_promise, checked_position, checked_room, checked_user, is_request_id,
+    SendRequest, bad, check_promise, checked_method, checked_position, checked_room, checked_user,
+    is_request_id,
 };
 use crate::store::Resume;
 use crate::util::hidden::Hidden;
@@ -146,9 +147,10 @@ fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Re
 }
 
 fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
-    let method = fields.string("method")?;
-    let body = within_limits(fields.get("body")?.unwrap_or("null"))?;
-    Call::new(id(fields)?, method, body.into()).map(Request::Call)
+    let method = checked_method(fields.string("method")?)?;
+    let id = id(fields)?;
+    let body = within_limits(fields.get("body")?.unwrap_or("null"))?.into();
+    Ok(Request::Call(Call { id, method, body }))
 }
 
 fn recipient(raw: &str) -> Result<Recipient, Refusal> {

@@ -1053,3 +1053,13 @@ fn a_number_of_more_than_1000_digits_is_refused_by_every_parser() {
         assert_eq!(check_body(&body).is_ok(), is_valid);
     }
 }
+
+#[test]
+fn the_method_of_a_call_is_checked_before_its_id() {
+    let call = format!(r#"{{"type":"call","method":"{}"}}"#, "m".repeat(65));
+    let refused = read(&call).unwrap_err();
+    assert!(
+        format!("{refused:?}").contains("`method` must have"),
+        "{refused:?}"
+    );
+}
