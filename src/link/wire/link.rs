@@ -303,7 +303,10 @@ fn read_transient(
     proto: proto::TransientMessages,
     to: Recipient,
 ) -> Result<Shared<TransientMessages>, WireError> {
-    ensure(!proto.items.is_empty(), "list of messages")?;
+    ensure(
+        (1..=ITEMS_MAX).contains(&proto.items.len()),
+        "list of messages",
+    )?;
     let mut messages =
         TransientMessages::new(UserId::from_proto(proto.sender)?, to, number(proto.ts_ms)?);
     let bytes = proto.items.iter().map(|it| it.id.len() + it.body.len());
@@ -311,6 +314,7 @@ fn read_transient(
     for item in &proto.items {
         let id = text(&item.id)?;
         ensure(is_request_id(id), "message id")?;
+        ensure(!item.body.is_empty(), "message body")?;
         messages.push(id, text(&item.body)?);
     }
     Ok(Shared::new(messages))

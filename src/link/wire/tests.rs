@@ -228,6 +228,9 @@ fn invalid_requests_are_refused() {
     };
     assert!(with(|_| {}).is_ok());
     assert!(with(|it| it.items.clear()).is_err());
+    assert!(with(|it| it.items = vec![it.items[0].clone(); 1024]).is_ok());
+    assert!(with(|it| it.items = vec![it.items[0].clone(); 1025]).is_err());
+    assert!(with(|it| it.items[1].body = Bytes::new()).is_err());
     assert!(with(|it| it.sender.clear()).is_err());
     assert!(with(|it| it.items[1].id = Bytes::new()).is_err());
     assert!(with(|it| it.items[1].body = Bytes::from_static(b"\xff")).is_err());
