@@ -35,7 +35,7 @@ pub use self::message::{
 };
 pub use self::outgoing::{Close, Outgoing};
 pub use self::page::{Messages, PAGE_MESSAGES_MAX, Page};
-pub use self::reply::{JoinedRoom, Receipt, Reply, RequestId};
+pub use self::reply::{JoinedRoom, Receipt, Reply, RequestId, RequestIds};
 pub use self::request::{
     Call, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request, RequestLimits,
     SendRequest, is_request_id,

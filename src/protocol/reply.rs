@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use smallvec::SmallVec;
 use smol_str::SmolStr;
 
 use super::page::Messages;
@@ -18,6 +19,9 @@ const ENTRY_BYTES: usize = 8;
 
 /// The id that a protocol has given to a request. It needs no allocation up to 23 bytes.
 pub type RequestId = SmolStr;
+
+/// The ids of requests with one outcome. A single one needs no allocation.
+pub type RequestIds = SmallVec<[RequestId; 1]>;
 
 /// What has become of a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,10 +62,7 @@ pub struct JoinedRoom {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
     /// The same outcome for one or more messages.
-    Receipts {
-        ids: Vec<RequestId>,
-        receipt: Receipt,
-    },
+    Receipts { ids: RequestIds, receipt: Receipt },
     /// Any request has failed.
     Failed { id: RequestId, refusal: Refusal },
     /// A call has failed. It must not be repeated after [`ErrorCode::Unknown`], because nothing recognises a repeat.

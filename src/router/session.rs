@@ -487,7 +487,7 @@ impl Session {
 
     /// Queues the receipt of the message `id`.
     pub(crate) fn send_receipt(&self, id: &str, receipt: Receipt) {
-        let ids = vec![id.into()];
+        let ids = smallvec::smallvec![id.into()];
         self.send_reply(Reply::Receipts { ids, receipt });
     }
 

@@ -461,7 +461,7 @@ fn errors_have_the_codes_of_centrifugo_whatever_their_text_is() {
     let expired = "the token has expired";
     let refusal = Refusal::new(ErrorCode::NotAllowed, expired);
     let receipt = |code: ErrorCode| Reply::Receipts {
-        ids: vec!["m6.x.1".into()],
+        ids: smallvec::smallvec!["m6.x.1".into()],
         receipt: Receipt::from(code),
     };
     for (reply, number, temporary) in [

@@ -6,6 +6,7 @@ use std::fmt;
 use serde::Deserialize;
 use serde::de::{Deserializer as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
+use smallvec::SmallVec;
 
 use crate::error::Refusal;
 use crate::id::Shown;
@@ -25,15 +26,15 @@ pub(super) fn text_of(raw: &str) -> Option<Cow<'_, str>> {
     text.map(|text| text.0)
 }
 
-/// The fields of a JSON object, in their order. `null` is a value like any other.
+/// The fields of a JSON object, in their order. `null` is a value like any other. Nearly all requests have few enough to
+/// need no allocation.
 #[derive(Default)]
-pub(super) struct Fields<'a>(Vec<(Cow<'a, str>, &'a str)>);
+pub(super) struct Fields<'a>(SmallVec<[(Cow<'a, str>, &'a str); 8]>);
 
 impl<'a> Fields<'a> {
     /// Reads an object. Its values are checked to be JSON.
     pub fn of(json: &'a str) -> serde_json::Result<Self> {
-        // Enough for nearly all requests.
-        let mut fields = Fields(Vec::with_capacity(8));
+        let mut fields = Self::default();
         let mut from = serde_json::Deserializer::from_str(json);
         from.deserialize_map(&mut fields)?;
         from.end()?;

@@ -8,7 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::replies::ReplyTo;
 use crate::error::Outcome;
 use crate::protocol::Receipt;
-use crate::protocol::RequestId;
+use crate::protocol::RequestIds;
 use crate::router::session::Session;
 use crate::util::lock::locked;
 
@@ -26,7 +26,7 @@ pub enum TransientSender {
     Session {
         session: Arc<Session>,
         /// The client's ids of the messages.
-        ids: Vec<RequestId>,
+        ids: RequestIds,
         taken: Instant,
     },
     Backend {
