@@ -1,8 +1,7 @@
 //! Messages on their way to clients, in no particular encoding.
 
-use std::ops::Range;
-
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::store::{self, Position};
@@ -26,6 +25,14 @@ impl RawMessage {
     pub(crate) fn payload(&self) -> &Bytes {
         let (Self::Text(payload) | Self::Binary(payload)) = self;
         payload
+    }
+
+    /// Returns a copy with a buffer of its own.
+    pub(crate) fn copied(&self) -> Self {
+        match self {
+            Self::Text(text) => Self::Text(Bytes::copy_from_slice(text)),
+            Self::Binary(bytes) => Self::Binary(Bytes::copy_from_slice(bytes)),
+        }
     }
 }
 
@@ -101,7 +108,7 @@ impl StoredMessage {
 
     /// Returns about the size of the message in JSON, in bytes.
     pub(super) fn size(&self, stream: &StreamKey) -> usize {
-        overhead(Some(stream)) + POSITION_BYTES + self.message.size()
+        overhead(Some(stream)) + POSITION_BYTES + self.message.size() + escapes(self.message.id())
     }
 }
 
@@ -145,15 +152,17 @@ pub struct TransientMessages {
     pub ts_ms: u64,
     /// All ids and bodies, one after the other, so that a message needs no allocation of its own.
     text: String,
-    spans: Vec<Span>,
+    lengths: SmallVec<[Lengths; 1]>,
     body_bytes: usize,
+    /// What JSON adds to the ids, in bytes.
+    escape_bytes: usize,
 }
 
-/// The places of one message's id and body in [`TransientMessages::text`].
+/// The lengths of one message's id and body in [`TransientMessages::text`], in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Span {
-    id: Range<usize>,
-    body: Range<usize>,
+struct Lengths {
+    id: usize,
+    body: usize,
 }
 
 impl TransientMessages {
@@ -164,14 +173,15 @@ impl TransientMessages {
             to,
             ts_ms,
             text: String::new(),
-            spans: Vec::new(),
+            lengths: SmallVec::new(),
             body_bytes: 0,
+            escape_bytes: 0,
         }
     }
 
     /// Makes space for this number of further messages, whose ids and bodies have `bytes` bytes together.
     pub fn reserve(&mut self, messages: usize, bytes: usize) {
-        self.spans.reserve(messages);
+        self.lengths.reserve(messages);
         self.text.reserve(bytes);
     }
 
@@ -179,28 +189,35 @@ impl TransientMessages {
     pub fn push(&mut self, id: &str, body: &str) {
         self.reserve(1, id.len() + body.len());
         self.body_bytes += body.len();
-        let mut append = |part: &str| {
-            self.text.push_str(part);
-            self.text.len() - part.len()..self.text.len()
-        };
-        let (id, body) = (append(id), append(body));
-        self.spans.push(Span { id, body });
+        self.escape_bytes += escapes(id);
+        self.text.extend([id, body]);
+        self.lengths.push(Lengths {
+            id: id.len(),
+            body: body.len(),
+        });
     }
 
     /// Frees the spare memory, which [`Self::size`] does not count.
     pub fn shrink_to_fit(&mut self) {
         self.text.shrink_to_fit();
+        self.lengths.shrink_to_fit();
     }
 
     /// Returns the messages in their order.
     pub fn messages(&self) -> impl Iterator<Item = Message<'_>> {
-        self.spans.iter().map(|span| Message {
-            position: None,
-            id: &self.text[span.id.clone()],
-            from: self.from.as_str(),
-            to: self.to.key(),
-            body: &self.text[span.body.clone()],
-            ts_ms: self.ts_ms,
+        let mut rest = self.text.as_str();
+        self.lengths.iter().map(move |lengths| {
+            let (id, body);
+            (id, rest) = rest.split_at(lengths.id);
+            (body, rest) = rest.split_at(lengths.body);
+            Message {
+                position: None,
+                id,
+                from: self.from.as_str(),
+                to: self.to.key(),
+                body,
+                ts_ms: self.ts_ms,
+            }
         })
     }
 
@@ -211,7 +228,7 @@ impl TransientMessages {
 
     /// Returns the number of messages.
     pub fn count(&self) -> u64 {
-        self.spans.len() as u64
+        self.lengths.len() as u64
     }
 
     /// Returns the size of all bodies, in bytes.
@@ -222,7 +239,7 @@ impl TransientMessages {
     /// Returns about the size of the messages in JSON, in bytes.
     pub fn size(&self) -> usize {
         let each = overhead(self.to.key()) + self.from.as_str().len();
-        self.spans.len() * each + self.text.len()
+        self.lengths.len() * each + self.text.len() + self.escape_bytes
     }
 }
 
@@ -232,4 +249,14 @@ fn overhead(to: Option<&StreamKey>) -> usize {
         key.as_str().len() * (1 + usize::from(key.is_room()))
     });
     MESSAGE_BYTES + names
+}
+
+/// Returns about what JSON adds to a text, in bytes. A control character takes up to six.
+fn escapes(text: &str) -> usize {
+    let added = |byte: u8| match byte {
+        ..b' ' => 5,
+        b'"' | b'\\' => 1,
+        _ => 0,
+    };
+    text.bytes().map(added).sum()
 }

@@ -38,7 +38,8 @@ impl<T> Shared<T> {
         }
         let new = || Encoding {
             format,
-            bytes: encode(value),
+            // Without spare capacity, because a slow recipient keeps it for long.
+            bytes: Vec::from(encode(value)).into_boxed_slice().into(),
             next: OnceLock::new(),
         };
         let mut known = encodings.get_or_init(new);

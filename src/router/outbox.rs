@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
+
 use super::backlog::{Backlog, Kind};
 use super::config::FEED_BYTES;
 use crate::error::CloseCode;
@@ -16,6 +18,9 @@ const BATCH_ENTRIES: usize = 64;
 const BATCH_BYTES: usize = 64 * 1024;
 /// Up to so many waiting bytes all entries count as replies. So a client that keeps up needs no [`Backlog`].
 const UNSORTED_BYTES_MAX: usize = 16 * 1024;
+/// What an entry with transient messages counts in addition to their size, in bytes. A lone small message takes about so
+/// much more memory than its JSON, and others can fill an outbox with them.
+const TRANSIENT_ENTRY_BYTES: usize = 160;
 
 /// The queue to one session, bounded for each [`Kind`] in the bytes of [`Outgoing::size`]. What others send never closes a
 /// session here: it is dropped, or waits at its source. If the replies overflow, the queue is dropped and the session is
@@ -50,7 +55,16 @@ struct Entry {
 
 impl From<Outgoing> for Entry {
     fn from(outgoing: Outgoing) -> Self {
-        let bytes = outgoing.size();
+        let bytes = match outgoing {
+            Outgoing::Transient(_) => TRANSIENT_ENTRY_BYTES + outgoing.size(),
+            _ => outgoing.size(),
+        };
+        // A payload may be a slice of a large buffer, which it would keep alive without counting it.
+        let outgoing = match outgoing {
+            Outgoing::Raw(message) => Outgoing::Raw(message.copied()),
+            Outgoing::Pong(payload) => Outgoing::Pong(Bytes::copy_from_slice(&payload)),
+            other => other,
+        };
         Self { outgoing, bytes }
     }
 }
@@ -352,7 +366,8 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::RawMessage;
+    use crate::id::UserId;
+    use crate::protocol::{RawMessage, Recipient, Shared, TransientMessages, json};
 
     fn text(text: &str) -> Outgoing {
         Outgoing::Raw(RawMessage::Text(text.to_owned().into()))
@@ -428,6 +443,32 @@ mod tests {
         for _ in 0..2 {
             assert!(push(&outbox, &"x".repeat(200)));
             assert!(matches!(take(&outbox), Some((_, false))));
+        }
+    }
+
+    #[test]
+    fn a_waiting_payload_does_not_keep_the_buffer_that_it_came_in() {
+        let (outbox, buffer) = (Outbox::default(), Bytes::from(vec![b'x'; 65_536]));
+        let part = || buffer.slice(..12);
+        for outgoing in [
+            Outgoing::Raw(RawMessage::Text(part())),
+            Outgoing::Raw(RawMessage::Binary(part())),
+            Outgoing::Pong(part()),
+        ] {
+            assert_eq!(outbox.queue(outgoing, Kind::Reply, 100), Queued::Yes);
+        }
+        assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn a_lone_transient_message_counts_as_much_as_its_memory_and_its_encoding() {
+        for id in ["1".to_owned(), "\u{1}".repeat(64)] {
+            let mut messages =
+                TransientMessages::new(UserId::new("a").unwrap(), Recipient::Everyone, 0);
+            messages.push(&id, "1");
+            let entry = Entry::from(Outgoing::Transient(Shared::new(messages)));
+            assert!(entry.bytes >= size_of::<Entry>() + size_of::<TransientMessages>() + id.len());
+            assert!(entry.bytes >= json::encode(&entry.outgoing).len());
         }
     }
 
