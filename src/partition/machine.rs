@@ -749,7 +749,7 @@ impl<T> Partition<T> {
                 self.promised = self.promised.max(owner.config.ballot);
                 self.copy = Some(Box::new(owner.copy));
                 let waiters = owner.waiters.into_iter();
-                (step.out).extend(waiters.map(|waiter| waiter.abandon()));
+                (step.out).extend(waiters.map(Waiter::abandon));
             }
         }
         self.incoming.clear();
