@@ -26,5 +26,6 @@ pub use self::context::PartitionConfig;
 pub use self::machine::Partition;
 pub use self::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 pub(crate) use self::placement::{Owners, Placement};
+pub use self::set::StreamCounts;
 pub(crate) use self::set::{Effect, PartitionSet};
 pub use self::step::{Members, Output, Step};

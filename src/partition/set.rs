@@ -26,6 +26,15 @@ const TRANSFER_MS: Millis = 2000;
 const PROBE_MS: Millis = 10_000;
 const CHUNK_BYTES: usize = 64 * 1024;
 
+/// The copies of inboxes and rooms on a node.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct StreamCounts {
+    /// Number of streams with a copy here.
+    pub held: usize,
+    /// Number of those that this node owns.
+    pub owned: usize,
+}
+
 /// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
 #[derive(Debug)]
 pub enum Effect<T> {
@@ -702,11 +711,15 @@ impl<T> PartitionSet<T> {
 
     // ---- state -------------------------------------------------------------------------------------
 
-    /// Returns the number of inboxes and rooms of which this node has a copy, and the number of those that it owns.
-    pub fn counts(&self) -> (usize, usize) {
-        let streams = |it: &Partition<T>| it.copy().map_or(0, |copy| copy.streams().len());
-        let owned = self.all.iter().filter(|partition| partition.is_owner());
-        (self.all.iter().map(streams).sum(), owned.map(streams).sum())
+    /// Adds the inboxes and rooms of these partitions to `counts`.
+    pub fn count(&self, counts: &mut StreamCounts) {
+        for partition in &self.all {
+            let streams = partition.copy().map_or(0, |copy| copy.streams().len());
+            counts.held += streams;
+            if partition.is_owner() {
+                counts.owned += streams;
+            }
+        }
     }
 
     /// Returns this node's copies, without those that are set aside.

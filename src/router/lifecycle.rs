@@ -13,6 +13,8 @@ use crate::util::lock::locked;
 
 impl Router {
     /// Opens a session. This node accepts it once the owner of its user has registered it.
+    ///
+    /// The router does not watch tokens. So a node opens and closes its sessions through `session::Rights`.
     pub fn open(&self, config: SessionConfig) -> Arc<Session> {
         let resume = (!config.is_raw).then_some(config.resume);
         let outbound_bytes_max = self.config.node.limits.outbound_bytes_max;
@@ -55,7 +57,7 @@ impl Router {
         });
     }
 
-    /// Removes an ended session. Repeated calls have no effect.
+    /// Removes an ended session. Repeated calls have no effect. See [`Self::open`] for who calls it.
     pub fn close(&self, session: &Session) {
         if session.gone.swap(true, Ordering::Relaxed) {
             return;

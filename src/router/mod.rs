@@ -70,7 +70,6 @@ pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::PendingReceipt;
 pub use self::state::topology::Topology;
-pub use self::stats::StreamCounts;
 pub use self::tick::TICK;
 
 #[cfg(test)]

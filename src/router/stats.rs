@@ -2,17 +2,9 @@
 
 use super::state::Router;
 use super::state::shard::Shard;
+use crate::partition::StreamCounts;
 use crate::store::Usage;
 use crate::util::lock::locked;
-
-/// The copies of inboxes and rooms on a node.
-#[derive(Debug, Clone, Copy)]
-pub struct StreamCounts {
-    /// Number of streams with a copy here.
-    pub held: usize,
-    /// Number of those that this node owns.
-    pub owned: usize,
-}
 
 impl Router {
     /// Returns the number of open sessions on this node.
@@ -33,10 +25,11 @@ impl Router {
 
     /// Counts the copies on this node.
     pub fn stream_counts(&self) -> StreamCounts {
-        StreamCounts {
-            held: self.sum(|shard| shard.streams.counts().0),
-            owned: self.sum(|shard| shard.streams.counts().1),
+        let mut counts = StreamCounts::default();
+        for shard in &self.shards {
+            locked(shard).streams.count(&mut counts);
         }
+        counts
     }
 
     /// Returns the memory that the copies on this node take.

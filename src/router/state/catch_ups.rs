@@ -7,7 +7,7 @@ use crate::id::SessionId;
 use crate::router::session::Session;
 use crate::util::map::Set;
 
-/// The node's budget for one tick, in units of [`work`]: 4 MiB of large messages, or about 6,000 small ones.
+/// The node's budget for one tick, in units of [`work`](crate::limits::work): 4 MiB of large messages, or about 6,000 small ones.
 pub const TICK_WORK: i64 = 64 * 1024;
 
 /// The node's budget for pages that are no replay, and the sessions that wait.

@@ -14,7 +14,7 @@ use crate::protocol::{JoinRoom, Reply};
 use crate::router::session::Session;
 use crate::util::lock::locked;
 
-/// The rooms of a `join` that are still to be joined. See [`Router::join_next`].
+/// The rooms of a `join` that are still to be joined. See [`Router::join_next`](super::Router::join_next).
 #[derive(Debug)]
 pub struct Joining {
     pub(in crate::router) request: Arc<JoinRequest>,

@@ -56,10 +56,11 @@ impl Origin {
 
     /// Returns the sender of an envelope that a link has not sent. Envelopes have no other origins.
     pub fn into_transient(self) -> Option<TransientSender> {
-        match self {
-            Self::Transient(sender) => Some(sender),
-            _ => None,
-        }
+        let Self::Transient(sender) = self else {
+            debug_assert!(false, "this origin of an envelope would get no outcome");
+            return None;
+        };
+        Some(sender)
     }
 }
 

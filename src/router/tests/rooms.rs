@@ -16,6 +16,7 @@ use crate::protocol::JoinRoom;
 use crate::router::presence::ROOM_BYTES;
 use crate::router::state::join::{JoinAnswer, JoinRequest, JoinTicket};
 use crate::router::{Router, Session};
+use crate::session::Rights;
 use crate::store::Position;
 use crate::util::lock::locked;
 
@@ -23,13 +24,11 @@ use crate::util::lock::locked;
 const PATIENCE: Duration = Duration::from_secs(30);
 
 fn join_of_program(
-    router: &Router,
+    router: &Arc<Router>,
     session: &Arc<Session>,
     room: &RoomName,
 ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
-    let (mut joining, joined) = router.begin_join_of_program(session, room)?;
-    router.join_next(&mut joining);
-    Ok(joined)
+    Rights::new(Arc::clone(router)).join_of_program(session, room)
 }
 
 fn lobby() -> RoomName {
@@ -74,6 +73,7 @@ fn held_up<T: std::marker::Send>(
 #[test]
 fn a_leave_during_a_join_wins() {
     let (router, _) = doubtful();
+    let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
     let join = || join_of_program(&router, &alice, &room).unwrap();
     let mut joined = held_up(&router, (&alice, &room), join, true, || {
@@ -86,6 +86,7 @@ fn a_leave_during_a_join_wins() {
 #[test]
 fn a_join_during_a_leave_wins() {
     let (router, _) = doubtful();
+    let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
     let _joined = join_of_program(&router, &alice, &room).unwrap();
     let leave = || router.leave(&alice, &room);
@@ -101,6 +102,7 @@ fn a_join_during_a_leave_wins() {
 #[test]
 fn a_session_that_ends_is_not_a_member_even_if_it_joins_meanwhile() {
     let (router, _) = doubtful();
+    let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
     let _joined = join_of_program(&router, &alice, &room).unwrap();
     let close = || router.close(&alice);
@@ -116,6 +118,7 @@ fn a_session_that_ends_is_not_a_member_even_if_it_joins_meanwhile() {
 #[test]
 fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
     let (router, _) = starting_with(1 << 20);
+    let router = Arc::new(router);
     let all = view(&["n1", "n2", "n3", "n4", "n5"]);
     let mut rooms = (0..100).map(|n| RoomName::new(&format!("r{n}")).unwrap());
     let is_theirs = |room: &RoomName| {
@@ -199,6 +202,7 @@ impl Wake for Hears {
 #[test]
 fn after_a_late_join_the_session_may_join_again_at_once() {
     let (router, clock) = doubtful();
+    let router = Arc::new(router);
     let room = room_elsewhere(&router);
     let alice = session(&router, &user_of(&router));
     let mut joined = join_of_program(&router, &alice, &room).unwrap();
@@ -223,6 +227,7 @@ fn after_a_late_join_the_session_may_join_again_at_once() {
 #[test]
 fn joins_that_wait_together_end_at_the_deadline_of_the_first_one() {
     let (router, clock) = doubtful();
+    let router = Arc::new(router);
     let room = room_elsewhere(&router);
     let alice = session(&router, &user_of(&router));
     let join = || join_of_program(&router, &alice, &room).unwrap();
