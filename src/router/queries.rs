@@ -149,7 +149,7 @@ impl Router {
     }
 
     /// Asks the owner of a user or room for a task, which awaits the outcome and the answer.
-    pub(crate) fn ask_of_task(
+    pub(crate) fn ask_and_wait(
         &self,
         name: &str,
         question: Question,
@@ -199,7 +199,7 @@ impl Router {
     }
 
     /// Sends a request to another node and waits for the answer. Without an answer from the node, the outcome is `Unreachable` or `Unknown`.
-    pub(crate) fn request_of_task(
+    pub(crate) fn request_and_wait(
         &self,
         node: &NodeId,
         request: Request,

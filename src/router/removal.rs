@@ -21,7 +21,7 @@ const SEARCH_TIME: Duration = Duration::from_millis(1);
 
 impl Router {
     /// Like [`Self::remove_here`], for a task of this node, which awaits the outcome and the answer.
-    pub(crate) fn remove_of_task(
+    pub(crate) fn remove_and_wait(
         &self,
         removal: &Removal,
         from: u32,

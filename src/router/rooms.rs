@@ -45,7 +45,7 @@ impl Router {
     }
 
     /// Like [`Self::begin_join`], for the program and one room. The receiver gets the outcome; the client is not told.
-    pub(crate) fn begin_join_of_program(
+    pub(crate) fn begin_join_for_handler(
         &self,
         session: &Arc<Session>,
         room: &RoomName,

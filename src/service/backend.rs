@@ -101,7 +101,7 @@ impl BackendService {
     async fn ask_owner_of(&self, name: &str, question: Question) -> Result<Answer, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
-            let answer = self.router.ask_of_task(name, question.clone(), deadline);
+            let answer = self.router.ask_and_wait(name, question.clone(), deadline);
             if let Ok((Outcome::Done, answer)) = answer.await {
                 return Ok(answer);
             }
@@ -121,7 +121,10 @@ impl BackendService {
         let (user, begun_by_ms) = (user.clone(), None);
         let request = Request::Disconnect { user, begun_by_ms };
         loop {
-            let ask = |node| self.router.request_of_task(node, request.clone(), deadline);
+            let ask = |node| {
+                self.router
+                    .request_and_wait(node, request.clone(), deadline)
+            };
             let mut answers = join_all(members.iter().map(ask)).await.into_iter();
             members.retain(|node| match answers.next() {
                 Some(Ok((Outcome::Done, Answer::Closed(sessions)))) => {
@@ -169,14 +172,14 @@ impl BackendService {
         let (mut removed, mut is_done, mut from) = (0, true, 0);
         loop {
             let answer = if node == self.router.me() {
-                let answer = self.router.remove_of_task(removal, from);
+                let answer = self.router.remove_and_wait(removal, from);
                 tokio::task::yield_now().await;
                 answer
             } else {
                 let removal = removal.clone();
                 let request = Request::Remove { removal, from };
                 self.router
-                    .request_of_task(node, request, self.router.deadline())
+                    .request_and_wait(node, request, self.router.deadline())
             };
             let Ok((outcome, Answer::Removed { messages, next })) = answer.await else {
                 return (removed, false);

@@ -58,12 +58,12 @@ impl Rights {
 
     /// Adds a session to a room on the program's authority, which no rule or token ends. The client is not told. Fails if
     /// the session would be in too many rooms.
-    pub fn join_of_program(
+    pub fn join_for_handler(
         &self,
         session: &Arc<Session>,
         room: &RoomName,
     ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
-        let (mut joining, joined) = self.router.begin_join_of_program(session, room)?;
+        let (mut joining, joined) = self.router.begin_join_for_handler(session, room)?;
         let lease = Lease::new(Basis::Program, None);
         self.set_lease(session, &Leased::Room(room.clone()), lease);
         self.router.join_next(&mut joining);

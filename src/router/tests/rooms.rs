@@ -23,12 +23,12 @@ use crate::util::lock::locked;
 /// More time than another thread needs to wait for the lock of a shard.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-fn join_of_program(
+fn join_for_handler(
     router: &Arc<Router>,
     session: &Arc<Session>,
     room: &RoomName,
 ) -> Result<oneshot::Receiver<Result<(), ErrorCode>>, ErrorCode> {
-    Rights::new(Arc::clone(router)).join_of_program(session, room)
+    Rights::new(Arc::clone(router)).join_for_handler(session, room)
 }
 
 fn lobby() -> RoomName {
@@ -75,7 +75,7 @@ fn a_leave_during_a_join_wins() {
     let (router, _) = doubtful();
     let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
-    let join = || join_of_program(&router, &alice, &room).unwrap();
+    let join = || join_for_handler(&router, &alice, &room).unwrap();
     let mut joined = held_up(&router, (&alice, &room), join, true, || {
         assert!(alice.leave(&room));
     });
@@ -88,7 +88,7 @@ fn a_join_during_a_leave_wins() {
     let (router, _) = doubtful();
     let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
-    let _joined = join_of_program(&router, &alice, &room).unwrap();
+    let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let leave = || router.leave(&alice, &room);
     let was_there = held_up(&router, (&alice, &room), leave, false, || {
         assert!(alice.enter(&[lobby()], 1));
@@ -104,14 +104,14 @@ fn a_session_that_ends_is_not_a_member_even_if_it_joins_meanwhile() {
     let (router, _) = doubtful();
     let router = Arc::new(router);
     let (alice, room) = (session(&router, &user_of(&router)), lobby());
-    let _joined = join_of_program(&router, &alice, &room).unwrap();
+    let _joined = join_for_handler(&router, &alice, &room).unwrap();
     let close = || router.close(&alice);
     held_up(&router, (&alice, &room), close, false, || {
         // A handler may do this. It has no effect.
         alice.enter(&[lobby()], 1);
     });
     assert_eq!(members(&router, &room), []);
-    assert!(join_of_program(&router, &alice, &room).is_ok());
+    assert!(join_for_handler(&router, &alice, &room).is_ok());
     assert_eq!(members(&router, &room), []);
 }
 
@@ -127,7 +127,7 @@ fn a_node_that_no_longer_holds_a_room_forgets_its_own_users_in_it() {
     };
     let room = rooms.find(is_theirs).unwrap();
     let alice = session(&router, &user_of(&router));
-    let _joined = join_of_program(&router, &alice, &room).unwrap();
+    let _joined = join_for_handler(&router, &alice, &room).unwrap();
     router.apply_view(all);
     assert!(router.leave(&alice, &room));
     let report = router.room_reports().remove(&room).unwrap_or_default();
@@ -205,7 +205,7 @@ fn after_a_late_join_the_session_may_join_again_at_once() {
     let router = Arc::new(router);
     let room = room_elsewhere(&router);
     let alice = session(&router, &user_of(&router));
-    let mut joined = join_of_program(&router, &alice, &room).unwrap();
+    let mut joined = join_for_handler(&router, &alice, &room).unwrap();
     let hears = Arc::new(Hears {
         session: Arc::clone(&alice),
         room: room.clone(),
@@ -220,7 +220,7 @@ fn after_a_late_join_the_session_may_join_again_at_once() {
     assert_eq!(Pin::new(&mut joined).poll(&mut cx), late);
     assert!(hears.has_left.load(Ordering::SeqCst));
     assert_eq!(members(&router, &room), []);
-    let _again = join_of_program(&router, &alice, &room).unwrap();
+    let _again = join_for_handler(&router, &alice, &room).unwrap();
     assert_eq!(members(&router, &room), [alice.id()]);
 }
 
@@ -230,7 +230,7 @@ fn joins_that_wait_together_end_at_the_deadline_of_the_first_one() {
     let router = Arc::new(router);
     let room = room_elsewhere(&router);
     let alice = session(&router, &user_of(&router));
-    let join = || join_of_program(&router, &alice, &room).unwrap();
+    let join = || join_for_handler(&router, &alice, &room).unwrap();
     let timeout = router.config.node.limits.request_timeout;
     let mut joined = vec![join()];
     *locked(&clock.1) += timeout / 2;
