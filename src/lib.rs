@@ -114,6 +114,10 @@ pub mod util;
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod websocket;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod wire;
 
 #[cfg(feature = "server")]
 pub use async_trait::async_trait;

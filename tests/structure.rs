@@ -25,6 +25,7 @@ const LAYERS: &[&[&str]] = &[
     &["auth"],
     &["limits"],
     &["events"],
+    &["wire"],
     &["link"],
     &["protocol"],
     &["websocket"],

@@ -1,4 +1,4 @@
-//! What nodes ask of each other, and what they answer. [`super::wire`] converts these types to and from protobuf.
+//! What nodes ask of each other, and what they answer. [`crate::wire`] converts these types to and from protobuf.
 
 use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};

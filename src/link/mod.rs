@@ -1,6 +1,6 @@
 //! The link to another node: the queue of requests to it, and the bookkeeping of their replies.
 //!
-//! `messages` has the requests and replies, and [`wire`] their protobuf form. A link repeats nothing: `send_queue` repeats
+//! `messages` has the requests and replies, and [`crate::wire`] their protobuf form. A link repeats nothing: `send_queue` repeats
 //! stored messages until they have an outcome, and `missed` remembers the orders that a lost member did not get.
 //!
 //! A link has two lines. Messages of clients wait while the window is full. All other requests (replication,
@@ -17,7 +17,6 @@
 mod messages;
 pub(crate) mod missed;
 mod send_queue;
-pub mod wire;
 
 use std::collections::VecDeque;
 use std::time::Instant;

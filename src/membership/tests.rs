@@ -3,7 +3,7 @@
 use foca::Identity as _;
 
 use super::*;
-use crate::link::wire::GossipCodec;
+use crate::wire::GossipCodec;
 
 const NOW: Duration = Duration::from_secs(1);
 
@@ -257,7 +257,7 @@ fn the_last_generation_cannot_be_exceeded() {
             members: Vec::new(),
         },
     );
-    let wire = crate::link::wire::proto::MemberList::from(answer);
+    let wire = crate::wire::proto::MemberList::from(answer);
     assert!(
         Exchange::try_from(wire).is_ok(),
         "other nodes can decode the answer"

@@ -37,7 +37,6 @@ use crate::events::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::Generation;
 use crate::limits::admission::Admission;
-use crate::link::wire::GossipCodec;
 use crate::membership::{Identity, Input, Membership};
 use crate::peer::{self, Command, Driver, Gate};
 use crate::ring::view::{Member, MemberState, View};
@@ -48,6 +47,7 @@ use crate::runtime::tasks::Tasks;
 use crate::session::SessionContext;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
+use crate::wire::GossipCodec;
 use crate::{frontend, storage};
 
 pub use self::addresses::Ready;

@@ -20,9 +20,6 @@ use super::connection::Connector;
 use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
 use crate::error::RunError;
 use crate::id::NodeId;
-use crate::link::wire::GossipCodec;
-use crate::link::wire::proto::peer_client::PeerClient;
-use crate::link::wire::proto::{GossipPacket, MemberList};
 use crate::membership::seeds::Failure;
 use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
 use crate::ring::view::{MemberState, View};
@@ -30,6 +27,9 @@ use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::service::Readiness;
 use crate::util::lock::locked;
+use crate::wire::GossipCodec;
+use crate::wire::proto::peer_client::PeerClient;
+use crate::wire::proto::{GossipPacket, MemberList};
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for a node that ends to send its last packets.

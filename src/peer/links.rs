@@ -25,9 +25,6 @@ use super::{Gate, MESSAGE_BYTES_MAX, REASON_CHARS_MAX, endpoint};
 use crate::auth::login::TicketKey;
 use crate::error::Outcome;
 use crate::id::{NodeId, Shown};
-use crate::link::wire::proto::links_client::LinksClient;
-use crate::link::wire::proto::{Caller, ReplyBatch, RequestBatch};
-use crate::link::wire::{Replies, Requests, Wire};
 use crate::link::{Answer, PeerId, Reply};
 use crate::router::{PeerLink, ReplyQueue, Topology};
 use crate::runtime::log_throttle::LogThrottle;
@@ -35,6 +32,9 @@ use crate::runtime::tasks::Tasks;
 use crate::util::backoff::Backoff;
 use crate::util::lock::locked;
 use crate::util::span;
+use crate::wire::proto::links_client::LinksClient;
+use crate::wire::proto::{Caller, ReplyBatch, RequestBatch};
+use crate::wire::{Replies, Requests, Wire};
 
 /// Metadata of the call: the calling node.
 const CALLER: &str = "caller-bin";

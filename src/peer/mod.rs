@@ -32,12 +32,12 @@ use crate::config::Config;
 use crate::credentials::PeerTls;
 use crate::id::{Generation, NodeId, Shown};
 use crate::link::PeerId;
-use crate::link::wire::proto::Caller;
-use crate::link::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS};
 use crate::ring::Partitions;
 use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
+use crate::wire::proto::Caller;
+use crate::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS};
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;

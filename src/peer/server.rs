@@ -22,11 +22,11 @@ use super::{
     CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, Gate, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
     KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, STREAM_WINDOW, links,
 };
-use crate::link::wire::proto::links_server::{Links, LinksServer};
-use crate::link::wire::proto::peer_server::{Peer, PeerServer};
-use crate::link::wire::proto::{GossipEnd, GossipPacket, MemberList, RequestBatch};
 use crate::membership::Input;
 use crate::runtime::tasks::Tasks;
+use crate::wire::proto::links_server::{Links, LinksServer};
+use crate::wire::proto::peer_server::{Peer, PeerServer};
+use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RequestBatch};
 
 /// Most calls on one connection at the same time.
 const CALLS_MAX: u32 = 256;

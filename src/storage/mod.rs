@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::config::{Config, DiskSync};
-use crate::link::wire::Wire as _;
 use crate::router::{JournalHandle, Router};
 use crate::runtime::supervisor::{message_of, propagate_panic};
 use crate::store::{Changes, Journal, Replay};
 use crate::util::lock::locked;
+use crate::wire::Wire as _;
 
 /// The name of the database in the data directory.
 const FILE: &str = "ringpost.redb";

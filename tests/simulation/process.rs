@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use ringpost::config::GossipConfig;
 use ringpost::id::{Generation, NodeId};
-use ringpost::link::wire::GossipCodec;
 use ringpost::membership::{Identity, Membership, Output};
 use ringpost::ring::view::{Member, MemberState, View};
+use ringpost::wire::GossipCodec;
 
 /// One node from its start to its end.
 pub struct Process {

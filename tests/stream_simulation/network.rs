@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::link::PeerId;
-use ringpost::link::wire::{Replies, Requests, Wire as _};
 use ringpost::router::{PeerLink, ReplyQueue, Router};
+use ringpost::wire::{Replies, Requests, Wire as _};
 
 use super::gossip::node_id;
 use super::scenario::{MS, SECOND};

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use ringpost::auth::login::Principal;
 use ringpost::config::{Config, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
-use ringpost::link::wire::{Replies, Requests, Wire as _};
 use ringpost::link::{PeerId, Request};
 use ringpost::partition::PartitionConfig;
 use ringpost::protocol::json::{encode, parse};
@@ -19,6 +18,7 @@ use ringpost::ring::{Partitions, Seed};
 use ringpost::router::{PeerLink, ReplyQueue, Router, RouterConfig, Session, SessionConfig};
 use ringpost::runtime::clock::Clock;
 use ringpost::store::{Eviction, Resume, StreamLimits};
+use ringpost::wire::{Replies, Requests, Wire as _};
 
 const OUTBOUND_BYTES_MAX: usize = 64 * 1024;
 /// Fewer than a node has, so that each input is quick.

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use ringpost::id::{Generation, NodeId};
-use ringpost::link::wire::proto::peer_client::PeerClient;
-use ringpost::link::wire::{PROTOCOL_VERSION, proto};
 use ringpost::membership::{Exchange, Identity, Record};
 use ringpost::ring::Partitions;
 use ringpost::ring::view::{Member, MemberState};
+use ringpost::wire::proto::peer_client::PeerClient;
+use ringpost::wire::{PROTOCOL_VERSION, proto};
 use tokio::runtime::Runtime;
 use tonic::Code;
 use tonic::transport::Channel;
