@@ -27,7 +27,11 @@ fn main() {
 #[cfg(feature = "server")]
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile([PEER, JOURNAL, "centrifuge.proto", API], ["proto"])?;
+    tonic_prost_build::configure()
+        .codec_path("crate::wire::BoundedCodec")
+        .bytes(".ringpost")
+        .compile_fds(protox::compile([PEER, JOURNAL], ["proto"])?)?;
+    let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;
     tonic_prost_build::configure()
         .type_attribute(CENTRIFUGE, JSON_TYPE)
         .field_attribute(CENTRIFUGE, JSON_FIELD)

@@ -1,9 +1,10 @@
 //! Converts between the types that a node works with and the protobuf messages that it sends and writes to disk.
 //!
 //! The messages are declared in `proto/ringpost/{peer,store,disk}/v1`, and prost generates [`proto`] from them. Each file
-//! here has the conversions of one file there. Protobuf only knows the types of fields, so [`Wire::from_proto`] checks all
+//! there has its conversions in one file here. Protobuf only knows the types of fields, so [`Wire::from_proto`] checks all
 //! else that the rest of the node relies on: required fields, names, bounds and orders.
 
+mod codec;
 #[cfg(test)]
 mod examples;
 mod field;
@@ -20,6 +21,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use prost::Message as _;
 
+pub(crate) use self::codec::BoundedCodec;
 pub use self::gossip::GossipCodec;
 pub use self::link::{Batch, Replies, Requests};
 
