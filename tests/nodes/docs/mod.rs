@@ -47,10 +47,7 @@ fn every_block_is_tested_or_marked_as_no_test() {
     );
     let library = std::fs::read_to_string(root().join("src/lib.rs")).expect("src/lib.rs exists");
     let compiled = |block: &Block| {
-        let named = format!(
-            "#[cfg(doctest)]\n#[doc = include_str!(\"../{}\")]",
-            block.document
-        );
+        let named = format!("#[doc = include_str!(\"../{}\")]", block.document);
         library.contains(&named) && !block.has("ignore") && !block.has("no-test")
     };
     for block in documents.iter().flat_map(|document| &document.blocks) {
