@@ -4,7 +4,7 @@
 all:
     .ci/run
 
-# Installs the tools of the other steps: ip and nft (as root), Python packages, helm, a browser.
+# Installs the tools of the other steps: ip and nft (as root), Python packages, helm, proxies, a browser.
 tools:
     .ci/run tools
 
@@ -15,6 +15,10 @@ fmt:
 # Runs clippy; warnings are errors.
 clippy:
     .ci/run clippy
+
+# Checks that the Rust client and a node each build without the other.
+features:
+    .ci/run features
 
 # Builds the documentation; warnings are errors.
 doc:
@@ -32,25 +36,25 @@ msrv:
 package:
     .ci/run package
 
-# Runs all tests; none may be skipped.
+# Runs `cargo test`; no test may be skipped.
 test:
     .ci/run tools test
 
+# Runs the long tests with real processes, proxies and clients of others, in an optimised build.
+long:
+    .ci/run tools long
+
 # Tests the JavaScript client.
 js:
-    .ci/run tools js
+    .ci/run tools optimised js
 
 # Tests the web pages in a browser.
 pages:
-    .ci/run tools pages
+    .ci/run tools optimised pages
 
 # Runs every fuzz target for a short time.
 fuzz seconds="60":
     RINGPOST_FUZZ_SECONDS={{seconds}} .ci/run fuzz
-
-# Runs only the tests with network namespaces and third-party clients.
-faults:
-    .ci/run tools faults
 
 # Runs the simulations with many seeds, in an optimised build.
 simulation runs="1000":

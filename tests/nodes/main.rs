@@ -1,34 +1,15 @@
-//! Tests with real processes.
+//! Tests with real processes: the areas that `cargo test` runs. `long.rs` has the others.
 //!
-//! All folders are one program, because this builds faster than a program for each folder and runs all tests in
-//! parallel. `cargo test --test nodes rooms::` runs one folder.
+//! Many folders are one program, because this builds faster than a program for each folder.
+//! `cargo test --test nodes api::` runs one folder.
 
 mod api;
-mod centrifugo;
-mod cli;
-mod clients;
 mod compression;
 mod dashboard;
-mod demo;
-mod deploy;
-mod disk;
-mod docs;
-mod handlers;
 mod handshake;
-mod inbox;
-mod leaks;
 mod lifecycle;
-mod limits;
-mod log_spans;
 mod messages;
-mod metrics;
-mod peer_trust;
 mod presence;
-mod rooms;
-mod rust_client;
 #[path = "../support/mod.rs"]
 mod support;
-mod tls;
-mod tokens;
-mod webhooks;
 mod ws_conformance;

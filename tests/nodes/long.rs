@@ -1,0 +1,25 @@
+//! Tests with real processes: the areas that take too long for `cargo test`, or need other programs.
+//!
+//! `.ci/run tools long` runs all of them, and `cargo test --test nodes_long rooms::` one folder.
+
+mod centrifugo;
+mod cli;
+mod clients;
+mod demo;
+mod deploy;
+mod disk;
+mod docs;
+mod handlers;
+mod inbox;
+mod leaks;
+mod limits;
+mod log_spans;
+mod metrics;
+mod peer_trust;
+mod rooms;
+mod rust_client;
+#[path = "../support/mod.rs"]
+mod support;
+mod tls;
+mod tokens;
+mod webhooks;
