@@ -5,8 +5,9 @@ use std::path::{Component, Path, PathBuf};
 use super::markdown::{Document, documents, read, root};
 
 /// Documents with links, in addition to [`documents`].
-const OTHERS: [&str; 4] = [
+const OTHERS: [&str; 5] = [
     "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
     "SECURITY.md",
     "CHANGELOG.md",
     "clients/js/README.md",
