@@ -382,10 +382,10 @@ impl Machine {
         match input {
             // The Close that follows an error repeats its message, and tells whether to retry.
             Input::Heard | Input::Text(Ok(ServerMessage::Error { .. }), _) => {
-                self.trial = Some(trial)
+                self.trial = Some(trial);
             }
             Input::Text(Ok(ServerMessage::Welcome(welcome)), _) => {
-                self.welcome(now, trial, welcome)
+                self.welcome(now, trial, welcome);
             }
             Input::Text(Ok(ServerMessage::Redirect(redirect)), _) => {
                 self.follow(now, &trial.node, redirects, &redirect);
