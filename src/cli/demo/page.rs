@@ -328,7 +328,7 @@ mod tests {
             .map(|from| match from.strip_prefix("./") {
                 Some(name) => format!("{folder}/{name}"),
                 // Browsers replace a path above the root by the root.
-                None => from.trim_start_matches("../..").to_owned(),
+                None => from.trim_start_matches("../../..").to_owned(),
             })
             .collect()
     }
