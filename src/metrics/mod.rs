@@ -9,3 +9,4 @@ pub(crate) mod exposition;
 pub(crate) mod gauges;
 pub(crate) mod histogram;
 pub(crate) mod readings;
+pub(crate) mod timings;

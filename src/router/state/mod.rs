@@ -43,7 +43,7 @@ use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::Request;
 use crate::link::missed::Missed;
 use crate::metrics::counters::Counters;
-use crate::metrics::histogram::Timings;
+use crate::metrics::timings::Timings;
 use crate::partition::{Owners, Partition, PartitionSet};
 use crate::ring::PartitionId;
 use crate::ring::view::View;
