@@ -1,4 +1,4 @@
-# The steps of .ci/run, one recipe each. `just` without a recipe runs all steps.
+# Recipes for the steps of .ci/run. `just` without a recipe runs all steps.
 
 # Runs all checks of CI.
 all:

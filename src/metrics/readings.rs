@@ -45,7 +45,7 @@ readings! {
         gauge streams_held: usize,
         /// Streams that this node owns.
         gauge streams_owned: usize,
-        /// Bytes of kept messages on this node, copies included, as of seconds ago.
+        /// Bytes of stored messages on this node, copies included, as of seconds ago.
         gauge inbox_bytes: usize,
         /// The part of ringpost_inbox_bytes that cannot be evicted: unread messages, remembered ids.
         gauge promised_bytes: usize,

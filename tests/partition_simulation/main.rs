@@ -7,7 +7,7 @@
 //! - If two owners of a partition reach each other, one of them stops soon.
 //! - Soon after the last fault, every partition is on the nodes that the ring wants.
 //!
-//! `RINGPOST_SIM_RUNS=10000 cargo test --release --test partition_simulation` runs more seeds. `RINGPOST_SIM_SEED=7`
+//! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test partition_simulation` runs more seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its history. The script `planted` checks that the simulation finds known bugs.
 
 mod checks;

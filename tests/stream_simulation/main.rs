@@ -2,7 +2,7 @@
 //! membership, all from one seed. No accepted message may be lost, repeated or reordered, and in the end all nodes must
 //! agree.
 //!
-//! `RINGPOST_SIM_RUNS=10000 cargo test --release --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
+//! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its events.
 
 mod client;

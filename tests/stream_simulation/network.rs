@@ -1,4 +1,4 @@
-//! Streams between nodes, like those in `rpc`. A stream carries requests in one direction and their replies back, both
+//! Streams between nodes, like those in `peer`. A stream carries requests in one direction and their replies back, both
 //! in order.
 
 use std::collections::VecDeque;
@@ -13,7 +13,7 @@ use super::gossip::node_id;
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
-/// Maximum number of requests and bytes in a batch, as in `rpc::links`.
+/// Maximum number of requests and bytes in a batch, as in `peer::links`.
 const BATCH_REQUESTS: usize = 256;
 const BATCH_BYTES: usize = 256 * 1024;
 /// Time limit for the first reply on a stream.

@@ -15,6 +15,7 @@ pub fn body_bytes_max(message_bytes_max: usize) -> usize {
     message_bytes_max.max(4 * 1024 * 1024)
 }
 
+/// Why a request is refused: the HTTP status, and the code and the text of the error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub status: u16,

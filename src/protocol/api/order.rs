@@ -9,6 +9,7 @@ use crate::protocol::json::{BackendMessage, parse_of_backend};
 use crate::protocol::message::Recipient;
 use crate::protocol::request::SendRequest;
 
+/// The messages in one request, each valid or refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order<'a> {
     /// A single message. The response is its receipt, with the matching HTTP status.
@@ -17,6 +18,7 @@ pub enum Order<'a> {
     Many(Vec<Result<Item<'a>, Refused>>),
 }
 
+/// A valid message, and the user in whose name it is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item<'a> {
     pub from: UserId,
