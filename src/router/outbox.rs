@@ -22,7 +22,7 @@ const UNSORTED_BYTES_MAX: usize = 16 * 1024;
 /// much more memory than its JSON, and others can fill an outbox with them.
 const TRANSIENT_ENTRY_BYTES: usize = 160;
 
-/// The queue to one session, bounded for each [`Kind`] in the bytes of [`Outgoing::size`]. What others send never closes a
+/// The queue to one session, bounded for each `Kind` in the bytes of [`Outgoing::size`]. What others send never closes a
 /// session here: it is dropped, or waits at its source. If the replies overflow, the queue is dropped and the session is
 /// closed with 4413. Everything is held back until [`Self::open`].
 #[derive(Debug, Default)]
@@ -119,7 +119,7 @@ impl Outbox {
         self.lock().wake();
     }
 
-    /// Queues an entry. [`Kind`] says what happens if more than `bytes_max` of its kind would wait.
+    /// Queues an entry. `Kind` says what happens if more than `bytes_max` of its kind would wait.
     pub(super) fn queue(&self, outgoing: Outgoing, kind: Kind, bytes_max: usize) -> Queued {
         let entry = Entry::from(outgoing);
         let mut inner = self.lock();
