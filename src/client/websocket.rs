@@ -67,6 +67,8 @@ pub(super) enum ReadError {
     Masked,
     #[error("it broke the WebSocket protocol: control frame over 125 bytes")]
     LongControl,
+    #[error("it broke the WebSocket protocol: reserved opcode")]
+    ReservedOpcode,
     #[error("it broke the WebSocket protocol: {0}")]
     Protocol(WebSocketError),
 }
@@ -78,7 +80,9 @@ impl ReadError {
             Self::Ended | Self::Io(_) => None,
             Self::TooLarge => Some(CloseCode::TooBig),
             Self::Protocol(WebSocketError::InvalidUTF8) => Some(CloseCode::InvalidUtf8),
-            Self::Masked | Self::LongControl | Self::Protocol(_) => Some(CloseCode::Protocol),
+            Self::Masked | Self::LongControl | Self::ReservedOpcode | Self::Protocol(_) => {
+                Some(CloseCode::Protocol)
+            }
         }
     }
 }
@@ -89,6 +93,7 @@ impl From<WebSocketError> for ReadError {
             WebSocketError::UnexpectedEOF => Self::Ended,
             WebSocketError::IoError(error) => Self::Io(error),
             WebSocketError::FrameTooLarge => Self::TooLarge,
+            WebSocketError::InvalidValue => Self::ReservedOpcode,
             error => Self::Protocol(error),
         }
     }

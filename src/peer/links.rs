@@ -123,7 +123,15 @@ impl Carrier {
         // Fails only if the call has ended, which the replies report.
         let _ = start_sending.send(());
         let Err(ended) = self.receive(replies).await;
-        let reason = Shown::up_to(REASON_CHARS_MAX, ended.message());
+        // tonic calls every broken connection a protocol error of h2. Only a status that the peer has sent has no source.
+        let is_broken = std::error::Error::source(&ended).is_some();
+        tracing::debug!(error = %super::short(&ended), "the call of a link has ended");
+        let reason = if is_broken {
+            "the connection has ended"
+        } else {
+            ended.message()
+        };
+        let reason = Shown::up_to(REASON_CHARS_MAX, reason);
         tracing::info!(%reason, "link is down");
         Ok(())
     }
