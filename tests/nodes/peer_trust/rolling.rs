@@ -6,10 +6,17 @@ use std::time::Duration;
 use super::assert_apart;
 use super::files::{Ca, give_certificate, give_secrets, peer_file, secret, secret_file, write};
 use super::talk::Talk;
-use crate::support::{Cluster, Node, PATIENCE, wait_until};
+use crate::support::{Cluster, Node, PATIENCE, promised, wait_until};
 
-/// Maximum time for a message while nodes reconnect their links, which may take several attempts.
-const RECONNECT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 10 } else { 3 });
+/// Returns the maximum time for a message while nodes reconnect their links, which may take several attempts.
+fn reconnect_time() -> Duration {
+    let slow = Duration::from_secs(10);
+    if cfg!(debug_assertions) {
+        slow
+    } else {
+        promised(Duration::from_secs(3)).min(slow)
+    }
+}
 
 /// Changes a file of a running node, and waits until the node has loaded or refused it.
 #[track_caller]
@@ -28,7 +35,7 @@ fn change(node: &Node, file: &Path, text: &str) {
 fn assert_whole(cluster: &Cluster) {
     cluster.wait_agreed(PATIENCE);
     let what = "every node has both links";
-    wait_until(RECONNECT, what, || {
+    wait_until(reconnect_time(), what, || {
         cluster
             .running()
             .all(|node| node.metric("ringpost_links_connected") == 2)
@@ -51,7 +58,7 @@ fn assert_nobody_noticed(cluster: &Cluster, talk: Talk) {
     talk.goes_on();
     let (sent, longest) = talk.end();
     assert!(sent > 100, "{sent}");
-    assert!(longest < RECONNECT, "a message took {longest:?}");
+    assert!(longest < reconnect_time(), "a message took {longest:?}");
 }
 
 #[test]
