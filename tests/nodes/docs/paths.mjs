@@ -1,7 +1,9 @@
 // paths.mjs TOKEN PATHS URL…: uses each of the paths below each URL as a client does. Fails if one does not work.
+// STREAM_ATTEMPTS says how often it opens an HTTP stream that the proxy cuts off.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { setTimeout } from "node:timers/promises";
 import WebSocket from "ws";
 
 const [token, paths, ...urls] = process.argv.slice(2);
@@ -17,6 +19,9 @@ async function firstMessage(url, request) {
   return JSON.parse(text);
 }
 
+/** A response has ended before the expected reply. */
+class Ended extends Error {}
+
 /** Returns a function that waits for the reply with an id, in a response that does not end. */
 function repliesOf(response) {
   assert.equal(response.status, 200);
@@ -28,30 +33,46 @@ function repliesOf(response) {
       const reply = lines.map((line) => JSON.parse(line.replace(/^data: /, ""))).find((it) => it.id === id);
       if (reply) return reply;
       const { value, done } = await reader.read();
-      assert.ok(!done, text);
+      if (done) throw new Ended(text);
       text += value;
     }
   };
 }
 
-const openStream = (url) => fetch(url, { method: "POST", body: connect });
+/** Caddy ends a response that it cuts off, and Traefik closes the connection. */
+const isCutOff = (error) => error instanceof Ended || error?.cause?.code === "UND_ERR_SOCKET";
+
+/** Opens an HTTP stream and uses its replies. Like a real client, it begins anew if the stream is cut off. */
+async function withStream(url, use) {
+  for (let left = Number(process.env.STREAM_ATTEMPTS); ; left--) {
+    let reply;
+    try {
+      reply = repliesOf(await fetch(url, { method: "POST", body: connect }));
+      return await use(reply);
+    } catch (error) {
+      // A command may be refused because its stream has just been cut off. Waiting for a reply that never comes shows that.
+      const ofStream = reply && (await Promise.race([reply(-1).catch((it) => it), setTimeout(2000)]));
+      if (left <= 1 || !(isCutOff(error) || isCutOff(ofStream))) throw error;
+    }
+  }
+}
 
 const uses = {
   "/ws": async (url) => assert.equal((await firstMessage(`${url}?redirect=never`)).type, "welcome"),
   "/locate": async (url) => assert.ok((await (await fetch(url, { headers })).json()).node),
   "/connection/websocket": async (url) => assert.ok((await firstMessage(url, connect)).connect),
-  "/connection/http_stream": async (url) => assert.ok((await repliesOf(await openStream(url))(1)).connect),
+  "/connection/http_stream": (url) => withStream(url, async (reply) => assert.ok((await reply(1)).connect)),
   "/connection/sse": async (url) => {
     const reply = repliesOf(await fetch(`${url}?cf_connect=${encodeURIComponent(connect)}`));
     assert.ok((await reply(1)).connect);
   },
-  "/emulation": async (url) => {
-    const reply = repliesOf(await openStream(url.replace(/emulation$/, "connection/http_stream")));
-    const { session, node } = (await reply(1)).connect;
-    const data = JSON.stringify({ id: 2, publish: { channel: "#nobody", data: 1 } });
-    assert.equal((await fetch(url, { method: "POST", body: JSON.stringify({ session, node, data }) })).status, 204);
-    assert.ok((await reply(2)).publish);
-  },
+  "/emulation": (url) =>
+    withStream(url.replace(/emulation$/, "connection/http_stream"), async (reply) => {
+      const { session, node } = (await reply(1)).connect;
+      const data = JSON.stringify({ id: 2, publish: { channel: "#nobody", data: 1 } });
+      assert.equal((await fetch(url, { method: "POST", body: JSON.stringify({ session, node, data }) })).status, 204);
+      assert.ok((await reply(2)).publish);
+    }),
 };
 
 for (const url of urls) {

@@ -83,6 +83,16 @@ impl Proxy {
         }
     }
 
+    /// Returns how often a client may have to open an HTTP stream. Go's reverse proxy closes the body of a request when the
+    /// response begins. If it has not read the end of that body yet, it closes its connection to the node. On a busy machine
+    /// that cuts off a few streams in a hundred.
+    const fn stream_attempts(self) -> u32 {
+        match self {
+            Self::Caddy | Self::Traefik => 6,
+            Self::Nginx | Self::Haproxy | Self::HaproxyForTcp => 1,
+        }
+    }
+
     /// Returns the arguments of the proxy, and the files that it needs in addition to those of the document.
     const fn arguments(self) -> (&'static str, &'static [(&'static str, &'static str)]) {
         match self {
@@ -209,13 +219,16 @@ impl Scene {
 
     /// Asserts that every path of clients works below each of these prefixes. The replies in responses without an end are
     /// short, so they do not arrive if the proxy buffers them.
-    fn assert_passes_all_paths(&mut self, prefixes: &[&str]) {
+    fn assert_passes_all_paths(&mut self, proxy: Proxy, prefixes: &[&str]) {
         self.sandbox.write("paths.mjs", include_str!("paths.mjs"));
         let token = signed(json!({"sub": "walker", "users": {"*": "w"}}));
         let url = self.url.replace("wss:", "https:");
         let urls = prefixes.iter().map(|prefix| format!("{url}{prefix}"));
         let (paths, urls) = (client_paths().join(","), urls.collect::<Vec<_>>().join(" "));
-        let command = format!("NODE_EXTRA_CA_CERTS=ca.pem node paths.mjs {token} {paths} {urls}");
+        let attempts = proxy.stream_attempts();
+        let command = format!(
+            "STREAM_ATTEMPTS={attempts} NODE_EXTRA_CA_CERTS=ca.pem node paths.mjs {token} {paths} {urls}"
+        );
         let mut running = self.sandbox.start(&command);
         let has_ended = within(3 * PATIENCE, || running.status().is_some());
         let works = has_ended.is_some() && running.status().is_some_and(|it| it.success());
@@ -294,7 +307,7 @@ fn serves(proxy: Proxy) {
         clients.wait_home(&scene.sandbox);
     }
     clients.finish(&scene.sandbox, break_max());
-    scene.assert_passes_all_paths(if with_paths { &["", "/n2"] } else { &[""] });
+    scene.assert_passes_all_paths(proxy, if with_paths { &["", "/n2"] } else { &[""] });
     if cfg!(target_os = "linux") {
         scene.assert_names_clients();
     }
