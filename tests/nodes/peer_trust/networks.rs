@@ -138,7 +138,7 @@ fn a_node_with_another_number_of_partitions_is_refused_with_both_numbers() {
         .caller
         .as_mut()
         .expect("the exchange has a caller")
-        .partitions = 4096;
+        .partitions = 8192;
     let refused = peer::runtime().block_on(async {
         let mut client = peer::plain(node).await.expect("the node listens");
         client
@@ -148,9 +148,9 @@ fn a_node_with_another_number_of_partitions_is_refused_with_both_numbers() {
     });
     assert_eq!(refused.code(), Code::FailedPrecondition);
     let count = Partitions::DEFAULT.count();
-    let said = format!("node \"n9\" has 4096 partitions, this node {count}");
+    let said = format!("node \"n9\" has 8192 partitions, this node {count}");
     assert_eq!(refused.message(), said);
     wait_until(PATIENCE, "the node logs the refusal", || {
-        node.log_text().contains("4096")
+        node.log_text().contains("8192")
     });
 }
