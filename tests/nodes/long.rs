@@ -12,10 +12,12 @@ mod docs;
 mod handlers;
 mod inbox;
 mod leaks;
+mod lifecycle;
 mod limits;
 mod log_spans;
 mod metrics;
 mod peer_trust;
+mod presence;
 mod rooms;
 mod rust_client;
 #[path = "../support/mod.rs"]

@@ -7,9 +7,7 @@ mod api;
 mod compression;
 mod dashboard;
 mod handshake;
-mod lifecycle;
 mod messages;
-mod presence;
 #[path = "../support/mod.rs"]
 mod support;
 mod ws_conformance;
