@@ -126,6 +126,9 @@ impl Config {
             let wanted = "1ms to 720h, which is 30 days";
             bounded(key, time, MOMENT..=30 * DAY, wanted)?;
         }
+        let absences = Duration::from_secs(1)..=365 * DAY;
+        let wanted = "1s to 8760h, which is a year";
+        bounded("max-absence", self.max_absence, absences, wanted)?;
         let leeway_max = Duration::from_secs(300);
         bounded("jwt-leeway", self.users.leeway, ..=leeway_max, "at most 5m")?;
 

@@ -220,6 +220,13 @@ pub struct Config {
     #[arg(value_name = "N", value_parser = number::<u8>, default_value_t = 1, help_heading = "Stored messages")]
     pub min_copies: u8,
 
+    /// How long a node may be absent and still count as a part of the cluster, 1s to 8760h. Default: 720h
+    ///
+    /// Marks of removal are kept for this long, so that a node that comes back does not bring back what was removed.
+    /// Time in which the whole cluster was stopped does not count.
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "720h", help_heading = "Stored messages")]
+    pub max_absence: Duration,
+
     /// A directory where this node also keeps its messages. Default: none, messages are in memory only
     ///
     /// Then they survive a restart of all nodes. Each node needs a directory of its own, and keeps it. A node that has

@@ -20,6 +20,8 @@ pub struct PartitionConfig {
     pub rooms: StreamLimits,
     /// Time for which repeats of a message are recognised.
     pub ids_ms: Millis,
+    /// Time for which a node may be absent and still count as a part of the cluster.
+    pub absence_ms: Millis,
     /// Memory for all partitions of the node, in bytes. See [`crate::store::Budget`].
     pub node_bytes_max: usize,
     /// Shares of these limits that the messages of one user may fill.

@@ -60,6 +60,7 @@ impl RouterConfig {
                 when_full: WhenFull::Refuse,
             },
             ids_ms: millis(inbox.dedupe_window),
+            absence_ms: millis(config.max_absence),
             node_bytes_max: inbox.node_bytes_max,
             shares: inbox.shares,
         };

@@ -98,6 +98,7 @@ fn config(scenario: &Scenario) -> RouterConfig {
             ..LIMITS
         },
         ids_ms: 600_000,
+        absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 1 << 32,
         shares: Shares {
             user_of_node: 100,

@@ -70,6 +70,7 @@ impl World {
                 inboxes: LIMITS,
                 rooms: LIMITS,
                 ids_ms: 40_000,
+                absence_ms: 30 * 24 * 3_600_000,
                 node_bytes_max: 1 << 20,
                 shares: Shares {
                     user_of_node: 100,

@@ -112,6 +112,7 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
         inboxes: LIMITS,
         rooms: LIMITS,
         ids_ms: 600_000,
+        absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 1 << 24,
         shares: Shares {
             user_of_node: 100,
