@@ -51,8 +51,12 @@ pub struct Client {
     pub connection: Option<usize>,
     /// Time when the client reconnects.
     pub back_at: u64,
-    /// The client may miss all messages below this number, because the server has said so.
-    pub excused: usize,
+    /// The node sent `position` after this time.
+    pub position_at: u64,
+    /// The last time when the client began anew in a stream: it was told of a gap, or came without a position.
+    pub began_anew: BTreeMap<Target, u64>,
+    /// Number of messages when the client was last told of a gap in its inbox.
+    pub gap_before: usize,
     /// Time of the last connection without a position, and the number of messages at that time. The client may miss
     /// those of them that other clients of its user have acked.
     pub fresh: (u64, usize),
@@ -60,11 +64,11 @@ pub struct Client {
 }
 
 impl Client {
-    /// Returns whether the client may miss this message to its user.
+    /// Returns whether the client may miss this message to its user, because another device has acked it.
     pub fn may_miss(&self, number: usize, message: &Sent) -> bool {
         let (at, before) = self.fresh;
         let acked = message.acked_at.is_some_and(|acked| acked < at + CAUGHT_UP);
-        number < self.excused || number < before && acked
+        number < self.gap_before && message.acked_at.is_some() || number < before && acked
     }
 }
 
@@ -142,7 +146,9 @@ impl World {
                     pending: VecDeque::new(),
                     connection: None,
                     back_at: 0,
-                    excused: 0,
+                    position_at: 0,
+                    began_anew: BTreeMap::new(),
+                    gap_before: 0,
                     fresh: (0, 0),
                     said_last: false,
                 };
@@ -221,7 +227,7 @@ impl World {
     pub fn send_new(&mut self, client: usize, id: usize, to: Target) {
         let notify = matches!(to, Target::User(_)) && self.rng.random_bool(0.2);
         let from = self.clients[client].user;
-        let number = self.ledger.make(client, from, to, notify);
+        let number = self.ledger.make(client, from, to, notify, self.now);
         if matches!(to, Target::Room(_)) {
             self.ledger.messages[number].echo = self.rng.random_bool(0.8);
         }

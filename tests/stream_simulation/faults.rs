@@ -90,7 +90,7 @@ impl World {
         if self.scenario.careful {
             if self.is_whole() {
                 self.budget = self.scenario.replicas - 1;
-            } else if self.scenario.may_fork() {
+            } else if self.scenario.splits || self.scenario.slander {
                 // Messages accepted since then may have fewer copies, as their receipts say.
                 self.budget = 0;
             }
@@ -105,7 +105,7 @@ impl World {
         }
         self.trace.say(format_args!("== {fault}"));
         self.wounded = true;
-        self.ledger.torn |= self.scenario.may_fork() && !self.is_whole();
+        self.note_crash(pid, self.scenario.slander && !self.is_whole());
         self.ledger.acks_are_lost(pid, self.now);
         self.end_process(pid, silent);
         let noticed = self.rng.random_range(1500 * MS..3500 * MS);
@@ -166,6 +166,7 @@ impl World {
     }
 
     pub fn unblock(&mut self, ways: &[(usize, usize)]) {
+        self.look_for_harm();
         self.blocked.retain(|way| !ways.contains(way));
     }
 

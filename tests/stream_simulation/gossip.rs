@@ -6,9 +6,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::id::{Generation, NodeId};
+use ringpost::id::{Generation, NodeId, StreamKey};
 use ringpost::ring::view::{Member, MemberState, View};
-use ringpost::ring::{Partitions, Seed};
+use ringpost::ring::{PartitionId, Partitions, Seed};
 
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
@@ -69,6 +69,12 @@ pub fn node_id(machine: usize) -> NodeId {
 }
 
 impl Rings {
+    /// Returns the partition of a stream. It is the same on all rings, and a node must have started.
+    pub fn partition(&self, key: &StreamKey) -> PartitionId {
+        let view = self.views.values().next().expect("a node has started");
+        view.partition(key.as_str())
+    }
+
     pub fn view(&mut self, me: usize, known: &Known, accepted: bool) -> Arc<View> {
         let replicas = u8::try_from(self.replicas).expect("few replicas");
         let members = known.iter().map(|(machine, record)| Member {
@@ -158,6 +164,13 @@ impl World {
         {
             return;
         }
+        if process.known.get(&machine).is_none_or(|known| known.down) {
+            // This news may end a division that began after the last look.
+            self.look_for_harm();
+        }
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
         process.known.insert(machine, record);
         process.heard_at.insert(machine, now);
         self.publish(pid);

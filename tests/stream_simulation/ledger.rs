@@ -1,8 +1,12 @@
 //! Records of all messages: what their senders were told, and which clients have received them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use ringpost::id::StreamKey;
+
+use super::rooms::room_name;
 use super::scenario::SECOND;
+use super::server::user_id;
 use super::world::Pid;
 
 /// After this time, all replicas have an ack, or copies are missing. Acks are replicated with the next tick.
@@ -13,6 +17,16 @@ const ACK_COPIED: u64 = 5 * SECOND;
 pub enum Target {
     User(usize),
     Room(usize),
+}
+
+impl Target {
+    /// Returns the recipient's stream.
+    pub fn key(self) -> StreamKey {
+        match self {
+            Self::User(user) => StreamKey::Inbox(user_id(user)),
+            Self::Room(room) => StreamKey::Room(room_name(room)),
+        }
+    }
 }
 
 /// One message with all its attempts.
@@ -27,6 +41,10 @@ pub struct Sent {
     pub notify: bool,
     /// The sending session wants to get its own message to a room.
     pub echo: bool,
+    /// Time of the first attempt.
+    pub made_at: u64,
+    /// The last copy has died, in a scenario that does not wait for copies.
+    pub lost: bool,
     pub attempts: u32,
     pub accepted: bool,
     /// Only one node had the message when it was accepted.
@@ -35,8 +53,8 @@ pub struct Sent {
     pub refused: bool,
     /// The message was repeated after an `unknown` outcome. So it may be stored after later messages.
     pub unordered: bool,
-    /// Clients that have received the message.
-    pub received: BTreeSet<usize>,
+    /// Clients that have received the message, each with the last time.
+    pub received: BTreeMap<usize, u64>,
     /// Time of the first ack from a client.
     pub acked_at: Option<u64>,
     /// The owner whose copy first showed the ack, and the time.
@@ -48,9 +66,6 @@ pub struct Sent {
 pub struct Ledger {
     pub messages: Vec<Sent>,
     by_id: BTreeMap<String, usize>,
-    /// A node crashed while a live node may have been reported as down. If these two had all copies of a stream,
-    /// another owner begins with an empty stream, as after a split. Then the order is kept on each side only.
-    pub torn: bool,
     /// The first violation.
     pub wrong: Option<String>,
 }
@@ -65,7 +80,14 @@ impl Ledger {
     }
 
     /// Creates a message of a client and returns its number.
-    pub fn make(&mut self, client: usize, from: usize, to: Target, notify: bool) -> usize {
+    pub fn make(
+        &mut self,
+        client: usize,
+        from: usize,
+        to: Target,
+        notify: bool,
+        now: u64,
+    ) -> usize {
         let number = self.messages.len();
         let id = format!("c{client}-{number}");
         self.by_id.insert(id.clone(), number);
@@ -76,12 +98,14 @@ impl Ledger {
             to,
             notify,
             echo: true,
+            made_at: now,
+            lost: false,
             attempts: 0,
             accepted: false,
             alone: false,
             refused: false,
             unordered: false,
-            received: BTreeSet::new(),
+            received: BTreeMap::new(),
             acked_at: None,
             ack_taken: None,
             delivered: 0,
@@ -117,8 +141,22 @@ impl Ledger {
         }
     }
 
-    /// Records that a client has received a message. Returns `false` if the client already had it.
-    pub fn is_received(&mut self, number: usize, client: usize, user: usize, body: usize) -> bool {
+    /// Records that the last copy of a message has died.
+    pub fn is_lost(&mut self, id: &str) {
+        if let Some(number) = self.find(id) {
+            self.messages[number].lost = true;
+        }
+    }
+
+    /// Records that a client has received a message. Returns the time when it last got it before, if it did.
+    pub fn is_received(
+        &mut self,
+        number: usize,
+        client: usize,
+        user: usize,
+        body: usize,
+        now: u64,
+    ) -> Option<u64> {
         let message = &mut self.messages[number];
         let meant = match message.to {
             Target::User(to) => to == user,
@@ -128,14 +166,14 @@ impl Ledger {
         if !meant || body != number || message.attempts == 0 {
             let text = format!("client {client} must not have {}: {message:?}", message.id);
             self.fail(text);
-            return false;
+            return None;
         }
         if message.refused {
             let text = format!("{} arrived although it was refused", message.id);
             self.fail(text);
-            return false;
+            return None;
         }
-        message.received.insert(client)
+        message.received.insert(client, now)
     }
 
     /// Records that the owner's copy shows the ack.

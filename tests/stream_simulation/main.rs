@@ -1,6 +1,6 @@
 //! Simulates whole clusters in one thread: the real router of every node, with simulated links, clients, clocks and
 //! membership, all from one seed. No accepted message may be lost, repeated or reordered, and in the end all nodes must
-//! agree.
+//! agree. `excuses` has every exception, and a run prints how often each was used.
 //!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its events.
@@ -10,6 +10,7 @@ mod clock;
 mod copies;
 #[path = "../support/difference.rs"]
 mod difference;
+mod excuses;
 mod faults;
 mod gossip;
 mod ledger;
@@ -29,7 +30,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use run::run;
+use run::{Run, run};
 
 /// Number of seeds in a normal run, which takes a few seconds.
 const RUNS: u64 = if cfg!(debug_assertions) { 8 } else { 100 };
@@ -39,10 +40,10 @@ fn number(name: &str) -> Option<u64> {
     value.map(|value| value.parse().expect("a number"))
 }
 
-/// Runs all seeds, several at a time. Returns the number of messages, the number of accepted ones and the failed seeds.
-fn run_all(seeds: Range<u64>, shown: bool) -> (usize, usize, Vec<u64>) {
+/// Runs all seeds, several at a time. Returns the sums of their results, and the failed seeds.
+fn run_all(seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>) {
     let next = AtomicU64::new(seeds.start);
-    let all = Mutex::new((0, 0, Vec::new()));
+    let all = Mutex::new((Run::default(), Vec::new()));
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -52,13 +53,10 @@ fn run_all(seeds: Range<u64>, shown: bool) -> (usize, usize, Vec<u64>) {
             let run = run(seed, shown);
             let mut all = all.lock().expect("no thread has panicked");
             match run {
-                Ok(run) => {
-                    all.0 += run.messages;
-                    all.1 += run.accepted;
-                }
+                Ok(run) => all.0.add(run),
                 Err(wrong) => {
                     println!("{wrong}");
-                    all.2.push(seed);
+                    all.1.push(seed);
                 }
             }
         }
@@ -75,17 +73,22 @@ fn run_all(seeds: Range<u64>, shown: bool) -> (usize, usize, Vec<u64>) {
 #[test]
 fn accepted_messages_arrive_despite_faults() {
     let shown = number("RINGPOST_SIM_SEED");
+    let first = number("RINGPOST_SIM_FIRST").unwrap_or(1);
     let seeds = match shown {
         Some(seed) => seed..seed + 1,
-        None => 1..1 + number("RINGPOST_SIM_RUNS").unwrap_or(RUNS),
+        None => first..first + number("RINGPOST_SIM_RUNS").unwrap_or(RUNS),
     };
     let count = seeds.end - seeds.start;
-    let (messages, accepted, failed) = run_all(seeds, shown.is_some());
+    let (sum, failed) = run_all(seeds, shown.is_some());
+    println!(
+        "{count} seeds: {} messages, {} of them accepted",
+        sum.messages, sum.accepted
+    );
+    println!("excuses: {:#?}", sum.excuses);
     assert!(
         failed.is_empty(),
         "of {count} seeds these failed: {failed:?}"
     );
-    println!("{count} seeds: {messages} messages, {accepted} of them accepted");
 }
 
 #[test]

@@ -73,9 +73,9 @@ impl Process {
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 1000,
-    waiting_bytes_max: 4 * 1024 * 1024,
+    waiting_bytes_max: 64 * 1024 * 1024,
     read_max: 1000,
-    read_bytes_max: 4 * 1024 * 1024,
+    read_bytes_max: 64 * 1024 * 1024,
     age_max_ms: 3_600_000,
     ids_max: 100_000,
     when_full: ringpost::store::WhenFull::Refuse,
@@ -88,7 +88,7 @@ fn config(scenario: &Scenario) -> RouterConfig {
     config.streams = PartitionConfig {
         min_copies: 1,
         rooms: StreamLimits {
-            waiting_max: if scenario.rooms_forget() { 30 } else { 1000 },
+            waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
             read_max: scenario.room_max,
             ..LIMITS
         },
@@ -99,7 +99,7 @@ fn config(scenario: &Scenario) -> RouterConfig {
         },
         ids_ms: 600_000,
         absence_ms: 30 * 24 * 3_600_000,
-        node_bytes_max: 1 << 32,
+        node_bytes_max: scenario.memory,
         shares: Shares {
             user_of_node: 100,
             user_of_inbox: 100,
@@ -299,6 +299,7 @@ impl World {
 
     /// Ends a pause. All deferred events happen now, with the ticks either first or last.
     pub fn resume(&mut self, pid: Pid) {
+        self.look_for_harm();
         let Some(process) = self.process_mut(pid) else {
             return;
         };

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use serde_json::Value;
 
+use super::excuses::{Excuse, Harm};
 use super::ledger::Target;
 use super::world::World;
 
@@ -84,16 +85,17 @@ impl World {
         if position.is_none() || recovered.is_some() != came_with.is_some() {
             self.wrong(id, "an invalid welcome", value);
         }
+        let inbox = Target::User(self.clients[client].user);
         if recovered == Some(false) {
-            // After a split, the other side may not know the position. Then no message is lost: the merge brings all of
-            // them back.
-            let excused = !self.scenario.careful || self.scenario.inbox_max < 1000;
-            if excused {
-                self.clients[client].excused = self.ledger.messages.len();
-            } else if !self.scenario.may_fork() {
-                self.wrong(id, "accepted messages are lost", value);
+            if !self.may_have_gap(inbox, self.clients[client].position_at) {
+                self.wrong(id, "a needless recovered:false", value);
             }
+            self.clients[client].gap_before = self.ledger.messages.len();
         }
+        if recovered != Some(true) {
+            self.clients[client].began_anew.insert(inbox, self.now);
+        }
+        self.clients[client].position_at = self.connections[id].made_at;
         if came_with.is_none() {
             // A client without a position does not get messages that other clients of its user have acked.
             self.clients[client].fresh = (self.now, self.ledger.messages.len());
@@ -128,38 +130,75 @@ impl World {
         if let Target::Room(room) = self.ledger.messages[number].to {
             return self.receive_in_room(id, (room, number), (epoch, offset), value);
         }
-        let news = self.ledger.is_received(number, client, user, body);
-        // After a split, a session may get repeats from before its position.
+        let before = (self.ledger).is_received(number, client, user, body, self.now);
+        // A repeat may come from before the session's position. `check_repeat` decides whether it may come at all.
         if let Some((last_epoch, last)) = &self.connections[id].last
             && *last_epoch == epoch
             && *last >= offset
-            && (news || !self.scenario.may_fork())
+            && (before.is_none() || !self.is_of_division(number))
         {
             return self.wrong(id, "an offset that does not grow", value);
         }
         self.clients[client].seen.insert(number);
-        if news {
-            self.check_order(id, number, value);
-        } else if self.scenario.careful && !self.scenario.may_fork() && self.clients[client].resumes
-        {
-            self.wrong(id, "a repeat", value);
+        match before {
+            None => self.check_order(id, number, value),
+            Some(before) => self.check_repeat(id, number, before, value),
         }
+        self.clients[client].position_at = self.connections[id].since;
         self.check_acked(id, number, value);
         self.connections[id].last = Some((epoch.clone(), offset));
         self.clients[client].position = Some((epoch, offset));
     }
 
+    /// Returns whether the partition of a message has been divided since the message was first sent.
+    fn is_of_division(&mut self, number: usize) -> bool {
+        let message = &self.ledger.messages[number];
+        self.is_harmed(message.to, Harm::Divided, message.made_at)
+    }
+
+    /// Checks that there is a reason why a client gets a message that it last got at the time `before`.
+    pub fn check_repeat(&mut self, id: usize, number: usize, before: u64, value: &Value) {
+        let client = &self.clients[self.connections[id].client];
+        let began_anew = client.began_anew.get(&self.ledger.messages[number].to) >= Some(&before);
+        if self.excuse(Excuse::RepeatAfterGap, began_anew) {
+            return;
+        }
+        let is_divided = self.is_of_division(number);
+        if !self.excuse(Excuse::RepeatAfterDivision, is_divided) {
+            self.wrong(id, "a repeat", value);
+        }
+    }
+
     /// Checks that a session without a position gets no message that was acked before.
     fn check_acked(&mut self, id: usize, number: usize, value: &Value) {
-        let connection = &self.connections[id];
-        let taken = self.ledger.messages[number].ack_taken;
-        if connection.came_with.is_none()
-            && taken.is_some_and(|(_, at)| at < connection.made_at)
-            && self.scenario.careful
-            && !self.scenario.may_fork()
-        {
-            self.wrong(id, "acked before the client connected", value);
+        let (connection, message) = (&self.connections[id], &self.ledger.messages[number]);
+        let (to, taken) = (message.to, message.ack_taken);
+        let Some((_, at)) = taken.filter(|(_, at)| *at < connection.made_at) else {
+            return;
+        };
+        if connection.came_with.is_none() {
+            let is_harmed =
+                self.is_harmed(to, Harm::Divided, at) || self.is_harmed(to, Harm::Lost, at);
+            if !self.excuse(Excuse::AckReturns, is_harmed) {
+                self.wrong(id, "acked before the client connected", value);
+            }
         }
+    }
+
+    /// Returns whether a message may arrive after a later one of its sender.
+    fn may_be_overtaken(&mut self, number: usize) -> bool {
+        let message = &self.ledger.messages[number];
+        let (to, made_at, alone) = (message.to, message.made_at, message.alone);
+        let is_unknown = message.unordered;
+        let may_refuse = self.scenario.may_fill() || self.scenario.rooms_forget();
+        let is_refused = may_refuse && message.attempts > 1;
+        // Without a split, an owner that others take for dead can only accept messages alone.
+        let has_two_sides =
+            self.scenario.splits || alone || self.is_harmed(to, Harm::Torn, made_at);
+        let is_divided = has_two_sides && self.is_of_division(number);
+        self.excuse(Excuse::OrderAfterUnknown, is_unknown)
+            || self.excuse(Excuse::OrderAfterDivision, is_divided)
+            || self.excuse(Excuse::OrderAfterRefusal, is_refused)
     }
 
     /// Checks that the messages of one client to one user or room arrive in order.
@@ -168,20 +207,9 @@ impl World {
         let sender = self.ledger.messages[number].client;
         let pair = (sender, self.ledger.messages[number].to);
         let last = self.clients[client].last_of.get(&pair).copied();
-        let message = &self.ledger.messages[number];
-        // A full inbox may refuse a message and accept the next one. If the sender misses the refusal, it repeats the
-        // first message after the second one.
-        let full = self.scenario.may_fill() || self.scenario.rooms_forget();
-        let refused_unheard = full && message.attempts > 1;
-        // An owner that others take for dead accepts messages alone, like one side of a split.
-        let of_other_side = self.scenario.slander && message.alone;
         if let Some(last) = last
             && last > number
-            && !self.scenario.splits
-            && !self.ledger.torn
-            && !message.unordered
-            && !refused_unheard
-            && !of_other_side
+            && !self.may_be_overtaken(number)
         {
             let before = self.ledger.messages[last].id.clone();
             return self.wrong(id, &format!("arrived after {before}"), value);

@@ -11,6 +11,7 @@ use ringpost::store::Resume;
 use serde_json::Value;
 
 use super::client::{Client, Say, Wanted};
+use super::excuses::{Excuse, Harm};
 use super::gossip::node_id;
 use super::ledger::Target;
 use super::reader::position_of;
@@ -30,6 +31,8 @@ const HASTY: u64 = 4 * SECOND;
 pub struct Membership {
     /// Position from which the client resumes, or `None` for new messages only.
     pub position: Option<(String, u64)>,
+    /// The node sent `position` after this time.
+    pub position_at: u64,
     /// Number of the first message that the client has to get.
     pub from: usize,
 }
@@ -74,6 +77,7 @@ impl World {
                 let all = new && self.clients[client].catches_up && self.rng.random_bool(0.4);
                 let membership = Membership {
                     position: all.then(|| ("0".to_owned(), 0)),
+                    position_at: 0,
                     from: if all { 0 } else { usize::MAX },
                 };
                 self.clients[client].rooms.insert(room, membership);
@@ -202,28 +206,36 @@ impl World {
         };
         self.connections[id].places.insert(room, place);
         let next = self.ledger.messages.len();
+        if recovered == Some(false) {
+            self.misses(id, room, value);
+        }
+        if since.is_none() {
+            (self.clients[client].began_anew).insert(Target::Room(room), self.now);
+        }
         if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
             membership.position = Some(position);
+            membership.position_at = membership.position_at.max(self.connections[id].made_at);
             if since.is_none() {
                 membership.from = next;
             }
-        }
-        if recovered == Some(false) {
-            self.misses(id, room, value);
         }
     }
 
     /// Handles the news that a client may miss messages of a room.
     fn misses(&mut self, id: usize, room: usize, value: &Value) {
         let client = self.connections[id].client;
-        if !self.scenario.careful || self.scenario.rooms_forget() {
+        let membership = self.clients[client].rooms.get(&room);
+        let since = membership.map_or(0, |membership| membership.position_at);
+        if !self.may_have_gap(Target::Room(room), since) {
+            self.wrong(id, "needless news of a gap in a room", value);
+        }
+        (self.clients[client].began_anew).insert(Target::Room(room), self.now);
+        // After a division the merge brings all messages, so only those that were dropped may be missed.
+        if self.has_dropped(Target::Room(room)) {
             let next = self.ledger.messages.len();
             if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
                 membership.from = membership.from.max(next);
             }
-        } else if !self.scenario.may_fork() {
-            // After a split, the merge brings the messages back.
-            self.wrong(id, "accepted messages of a room are lost", value);
         }
         // All stored messages follow, including those that the client already has.
         let last_of = &mut self.clients[client].last_of;
@@ -274,15 +286,9 @@ impl World {
         let user = self.clients[client].user;
         let body = value["body"]["n"].as_u64().unwrap_or(u64::MAX);
         let body = usize::try_from(body).unwrap_or(usize::MAX);
-        let news = self.ledger.is_received(number, client, user, body);
-        if news {
-            self.check_order(id, number, value);
-        } else if self.scenario.careful
-            && !self.scenario.may_fork()
-            && self.clients[client].catches_up
-            && !self.clients[client].has_left.contains_key(&room)
-        {
-            self.wrong(id, "a repeat in a room", value);
+        match (self.ledger).is_received(number, client, user, body, self.now) {
+            None => self.check_order(id, number, value),
+            Some(before) => self.check_repeat(id, number, before, value),
         }
         if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
             membership.position = Some(position);
@@ -310,12 +316,20 @@ impl World {
             let left = client.has_left.get(&room).filter(|_| client.user == user);
             left.is_some_and(|at| at + HASTY > self.now)
         };
-        if !joined
-            && !self.clients.iter().any(leaves)
-            && self.scenario.careful
-            && !self.scenario.may_fork()
-            && self.clients.iter().any(there)
-        {
+        if joined || self.clients.iter().any(leaves) {
+            return;
+        }
+        let since = self.now.saturating_sub(SURELY_THERE);
+        let present = self.clients.iter().filter(|client| there(client));
+        let nodes: Vec<_> = present
+            .filter_map(|it| Some(self.connections[it.connection?].pid))
+            .collect();
+        if nodes.is_empty() {
+            return;
+        }
+        let is_harmed = nodes.iter().all(|pid| self.was_estranged(*pid, since))
+            || self.is_harmed(Target::Room(room), Harm::Divided, since);
+        if !self.excuse(Excuse::GoneAfterDivision, is_harmed) {
             self.wrong(id, "a present user reported as gone", value);
         }
     }
@@ -327,7 +341,7 @@ impl World {
         let missing = clients.find(|(id, client)| {
             let wants = client.rooms.get(&room).is_some_and(|m| m.from <= number);
             let own = *id == message.client && !message.echo;
-            wants && !own && !message.received.contains(id)
+            wants && !own && !message.received.contains_key(id)
         });
         missing.map(|(id, client)| format!("client {id}, whose membership is {:?}", client.rooms))
     }

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
+use super::excuses::Excuses;
 use super::scenario::{SECOND, Scenario};
 use super::trace::Trace;
 use super::world::World;
@@ -17,11 +18,23 @@ const QUIET: u64 = 8 * SECOND;
 const LAST_WORDS: u64 = 3 * SECOND;
 
 /// The result of a run.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Run {
     pub hash: u64,
     pub messages: usize,
     pub accepted: usize,
+    pub excuses: Excuses,
+}
+
+impl Run {
+    /// Adds the counts of another run.
+    pub fn add(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.accepted += other.accepted;
+        for (excuse, count) in other.excuses {
+            *self.excuses.entry(excuse).or_default() += count;
+        }
+    }
 }
 
 /// Runs one seed.
@@ -60,6 +73,7 @@ fn simulate(scenario: Scenario, seed: u64, shown: bool) -> Result<Run, String> {
             world.check_last_words();
             world.check_received();
             world.check_copies_are_equal();
+            world.check_memory();
         }),
     ];
     for (at, step) in steps {
@@ -76,5 +90,6 @@ fn simulate(scenario: Scenario, seed: u64, shown: bool) -> Result<Run, String> {
         hash: world.trace.hash(),
         accepted: accepted.count(),
         messages: world.ledger.messages.len(),
+        excuses: world.excuses,
     })
 }

@@ -131,6 +131,12 @@ pub struct Scenario {
     pub rooms: usize,
     /// Maximum number of messages in a room.
     pub room_max: usize,
+    /// Memory of each node for its copies, in bytes.
+    pub memory: usize,
+    /// One in this many messages is large.
+    pub large_one_in: usize,
+    /// Size of a large body, in bytes.
+    pub large_bytes: usize,
     /// Time limit for the outcome of a message.
     pub request_timeout: u64,
     /// A node crashes only when no message is lost with it.
@@ -149,16 +155,25 @@ pub struct Scenario {
 const INBOX_SMALL: usize = 8;
 /// Room size with which messages are dropped soon.
 const ROOM_SMALL: usize = 8;
+/// Size of a body that nearly fills a chunk, in bytes.
+const BODY_LARGE: usize = 60_000;
+/// Memory that is never short, in bytes.
+const MEMORY_AMPLE: usize = 1 << 32;
 
 impl Scenario {
-    /// Returns whether inboxes may be full.
+    /// Returns whether inboxes may be full, and may drop acked messages.
     pub fn may_fill(&self) -> bool {
-        self.inbox_max == INBOX_SMALL
+        self.inbox_max == INBOX_SMALL || self.memory < MEMORY_AMPLE
+    }
+
+    /// Returns whether so many bodies are large that a copy takes many chunks.
+    pub fn has_large_bodies(&self) -> bool {
+        self.large_bytes == BODY_LARGE
     }
 
     /// Returns whether rooms may drop messages that a client still wants.
     pub fn rooms_forget(&self) -> bool {
-        self.room_max == ROOM_SMALL
+        self.room_max == ROOM_SMALL || self.memory < MEMORY_AMPLE
     }
 }
 
@@ -167,7 +182,7 @@ impl fmt::Display for Scenario {
         write!(
             f,
             "{} nodes, {} replicas, {} users, inboxes of {}, {} rooms of {}, careful: {}, splits: {}, \
-             slander: {}",
+             slander: {}, {} bytes of memory, one in {} bodies of {} bytes",
             self.nodes,
             self.replicas,
             self.users,
@@ -176,7 +191,10 @@ impl fmt::Display for Scenario {
             self.room_max,
             self.careful,
             self.splits,
-            self.slander
+            self.slander,
+            self.memory,
+            self.large_one_in,
+            self.large_bytes
         )?;
         for (at, fault) in &self.faults {
             write!(f, "\n    {:>6} ms: {fault}", at / MS)?;
@@ -186,13 +204,6 @@ impl fmt::Display for Scenario {
 }
 
 impl Scenario {
-    /// Returns whether a stream may have two owners. An owner that is reported as down commits nothing more, but does
-    /// not know that. When it is back, its messages come first, and clients may get again what the other owner has
-    /// committed meanwhile.
-    pub fn may_fork(&self) -> bool {
-        self.splits || self.slander
-    }
-
     /// Returns a random scenario.
     pub fn random(rng: &mut StdRng) -> Self {
         let nodes = rng.random_range(3..=7);
@@ -212,6 +223,9 @@ impl Scenario {
             },
             rooms: 0,
             room_max: 10_000,
+            memory: MEMORY_AMPLE,
+            large_one_in: 50,
+            large_bytes: 20_000,
             request_timeout: *[15, 15, 5].choose(rng).unwrap_or(&15) * SECOND,
             careful,
             splits,
@@ -260,6 +274,11 @@ impl Scenario {
             if rng.random_bool(0.25) {
                 scenario.room_max = ROOM_SMALL;
             }
+        }
+        match rng.random_range(0..10) {
+            0 | 1 => scenario.memory = rng.random_range(150_000..600_000),
+            2 => (scenario.large_one_in, scenario.large_bytes) = (12, BODY_LARGE),
+            _ => {}
         }
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario.faults.retain(|(at, _)| *at < end);

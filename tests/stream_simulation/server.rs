@@ -15,7 +15,6 @@ use ringpost::store::{PartitionLog, Resume};
 use ringpost::websocket::frame;
 
 use super::client::Say;
-use super::ledger::Target;
 use super::rooms::room_name;
 use super::scenario::MS;
 use super::world::{Event, Pid, World};
@@ -81,18 +80,15 @@ impl World {
         let (mut batches, mut next) = (Batches::default(), Some(first));
         while let Some(number) = next {
             let message = &self.ledger.messages[number];
-            let padding = if number.is_multiple_of(50) {
-                20_000
+            let padding = if number.is_multiple_of(self.scenario.large_one_in) {
+                self.scenario.large_bytes
             } else {
                 number % 40
             };
             let body = format!("{{\"n\":{number},\"pad\":\"{}\"}}", "x".repeat(padding));
             let send = SendRequest {
                 id: Cow::Borrowed(&message.id),
-                to: Recipient::Stream(match message.to {
-                    Target::User(user) => StreamKey::Inbox(user_id(user)),
-                    Target::Room(room) => StreamKey::Room(room_name(room)),
-                }),
+                to: Recipient::Stream(message.to.key()),
                 body: body.as_str().into(),
                 qos: Qos::AtLeastOnce,
                 notify: message.notify,
@@ -205,7 +201,9 @@ impl World {
                 return;
             };
             let reads_every = self.clients[connection.client].reads_every;
-            connection.next_read = self.now + reads_every;
+            // A slow client cannot read many large messages in the time that is left at the end, so it hurries then.
+            let hurries = self.quiet && self.scenario.has_large_bodies();
+            connection.next_read = self.now + if hurries { 0 } else { reads_every };
             let is_last = taken.is_last;
             let queued = session.outbox().written(taken.bytes);
             let pid = connection.pid;

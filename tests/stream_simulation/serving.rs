@@ -27,10 +27,14 @@ impl World {
         let Looks {
             looked, published, ..
         } = self.looks;
-        if self.now < looked + LOOK_EVERY || self.now > published + LOOK_FOR {
+        if self.now < looked + LOOK_EVERY {
             return;
         }
         self.looks.looked = self.now;
+        self.look_for_harm();
+        if self.now > published + LOOK_FOR {
+            return;
+        }
         // Two owners that reach each other resolve their conflict within a second.
         let rivals = self.served_twice();
         let since = self
@@ -66,7 +70,7 @@ impl World {
     }
 
     /// Returns whether both nodes see each other alive and can exchange messages.
-    fn can_talk(&self, one: Pid, other: Pid) -> bool {
+    pub fn can_talk(&self, one: Pid, other: Pid) -> bool {
         let ways = [(one, other), (other, one)];
         ways.iter().all(|&(from, to)| {
             let is_cut = self.blocked.contains(&(from.machine, to.machine));

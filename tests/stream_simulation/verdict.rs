@@ -2,6 +2,7 @@
 
 use ringpost::store::PartitionLog;
 
+use super::excuses::Excuse;
 use super::gossip::node_id;
 use super::ledger::Target;
 use super::server::user_id;
@@ -27,11 +28,19 @@ impl World {
         for pid in self.pids() {
             let router = &self.process(pid)?.router;
             digests.push(router.topology().view.ring.digest);
+            // A message that waits for a full stream cannot be told from others here. `check_received` looks at each.
+            let mut open = self
+                .ledger
+                .messages
+                .iter()
+                .filter(|it| !it.accepted && !it.refused);
+            let pending = router.pending_sends();
+            let may_wait = pending > 0 && open.any(|message| self.is_full(message.to));
             let counts = [
                 ("under-replicated streams", router.under_replicated()),
                 (
                     "unresolved messages",
-                    self.overdue(router.pending_sends()) as u64,
+                    if may_wait { 0 } else { pending as u64 },
                 ),
             ];
             for (what, count) in counts {
@@ -47,14 +56,26 @@ impl World {
         self.lost_guests().or_else(|| self.wrong_rooms())
     }
 
-    /// Returns how many of the `unresolved` messages should have an outcome. With small inboxes, none: a message may be
-    /// in a lost copy and find the inbox full ever since. Then it waits for its deadline.
-    fn overdue(&self, unresolved: usize) -> usize {
-        if self.scenario.inbox_max > 1000 {
-            unresolved
-        } else {
-            0
+    /// Checks that history has given way on every node whose memory is short.
+    pub fn check_memory(&mut self) {
+        let limit = self.scenario.memory;
+        for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
+            let usage = process.router.memory();
+            // The last messages may have come after the last eviction.
+            if usage.total() > limit && usage.history > limit / 8 {
+                let text = format!(
+                    "{:?} keeps history beyond its memory: {usage:?}",
+                    process.pid
+                );
+                return self.ledger.fail(text);
+            }
         }
+    }
+
+    /// Returns whether a message may still lack its outcome at the end.
+    fn may_wait(&mut self, number: usize) -> bool {
+        let is_full = self.is_full(self.ledger.messages[number].to);
+        self.excuse(Excuse::WaitsWhileFull, is_full)
     }
 
     /// Compares the guests with those that the owners know. Describes a difference.
@@ -119,36 +140,42 @@ impl World {
             let Some(connection) = client.connection else {
                 return self.ledger.fail(format!("client {id} is not connected"));
             };
-            let waiting = &self.connections[connection].waiting;
-            let waiting = waiting.iter().find(|(_, count)| **count > 0);
-            if let Some((name, _)) = waiting.filter(|_| self.overdue(1) > 0) {
-                return self.ledger.fail(format!("{name} has no receipt"));
+            for (name, count) in self.connections[connection].waiting.clone() {
+                if count > 0
+                    && !self
+                        .ledger
+                        .find(&name)
+                        .is_some_and(|number| self.may_wait(number))
+                {
+                    return self.ledger.fail(format!("{name} has no receipt"));
+                }
             }
         }
-        if !self.scenario.careful {
-            return;
-        }
-        for (number, message) in self.ledger.messages.iter().enumerate() {
+        for number in 0..self.ledger.messages.len() {
+            let message = &self.ledger.messages[number];
             if !message.accepted {
                 continue;
             }
-            let devices = self.clients.iter().enumerate();
-            let to = match message.to {
-                Target::User(user) => user,
-                Target::Room(room) => {
-                    if let Some(missing) = self.who_misses(room, number) {
-                        let text = format!("accepted, but not received by {missing}: {message:?}");
-                        return self.ledger.fail(text);
-                    }
-                    continue;
+            let (missing, is_acked) = match message.to {
+                Target::Room(room) => (self.who_misses(room, number), false),
+                Target::User(user) => {
+                    let devices = self.clients.iter().enumerate();
+                    let mut lacking = devices
+                        .filter(|(id, it)| it.user == user && !message.received.contains_key(id));
+                    let is_lacking = lacking.clone().next().is_some();
+                    let missing = lacking.find(|(_, it)| !it.may_miss(number, message));
+                    (missing.map(|(id, _)| format!("client {id}")), is_lacking)
                 }
             };
-            let devices: Vec<_> = devices.filter(|(_, c)| c.user == to).collect();
-            let missing = (devices.iter())
-                .find(|(id, c)| !c.may_miss(number, message) && !message.received.contains(id));
-            if let Some((missing, _)) = missing {
-                let text = format!("accepted, but not received by client {missing}: {message:?}");
-                return self.ledger.fail(text);
+            let is_lost = message.lost;
+            match missing {
+                None => _ = self.excuse(Excuse::MissedAcked, is_acked),
+                Some(_) if self.excuse(Excuse::MissedLost, is_lost) => {}
+                Some(missing) => {
+                    let message = &self.ledger.messages[number];
+                    let text = format!("accepted, but not received by {missing}: {message:?}");
+                    return self.ledger.fail(text);
+                }
             }
         }
     }
@@ -170,14 +197,15 @@ impl World {
     }
 
     pub fn check_last_words(&mut self) {
-        for (id, client) in self.clients.iter().enumerate() {
-            if !client.said_last {
+        for id in 0..self.clients.len() {
+            if !self.clients[id].said_last {
                 return self
                     .ledger
                     .fail(format!("client {id} could not send at the end"));
             }
-            if self.scenario.inbox_max > 1000 && !client.pending.is_empty() {
-                let text = format!("client {id} still waits for {:?}", client.pending);
+            let pending = self.clients[id].pending.clone();
+            if !pending.iter().all(|number| self.may_wait(*number)) {
+                let text = format!("client {id} still waits for {pending:?}");
                 return self.ledger.fail(text);
             }
         }

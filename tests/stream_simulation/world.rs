@@ -11,6 +11,7 @@ use ringpost::router::PeerLink;
 
 use super::client::{Client, Connection};
 use super::clock::VirtualClock;
+use super::excuses::{Excuses, Harms};
 use super::gossip::{Record, Rings};
 use super::ledger::Ledger;
 use super::network::Stream;
@@ -117,6 +118,8 @@ pub struct World {
     pub connections: Vec<Connection>,
     pub ledger: Ledger,
     pub looks: Looks,
+    pub harms: Harms,
+    pub excuses: Excuses,
     /// Number of nodes that may still crash before new copies have to be made.
     pub budget: usize,
     /// True from a crash until all copies have been made again.
@@ -151,6 +154,8 @@ impl World {
             connections: Vec::new(),
             ledger: Ledger::default(),
             looks: Looks::default(),
+            harms: Harms::default(),
+            excuses: Excuses::new(),
             budget: 0,
             wounded: false,
             calm: false,
