@@ -52,6 +52,7 @@ fn view(last: MemberState) -> Arc<View> {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: if number + 1 == NODES {
             last
         } else {

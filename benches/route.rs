@@ -32,6 +32,7 @@ fn view() -> View {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     });
     let me = NodeId::new("node-0").expect("a valid id");

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::{Config, ConfigError, InboxConfig, PeerTrust, Redirect, UserTrust, address};
+use super::{Config, ConfigError, InboxConfig, MinCopies, PeerTrust, Redirect, UserTrust, address};
 use crate::util::networks::permits;
 
 const MOMENT: Duration = Duration::from_millis(1);
@@ -55,9 +55,10 @@ impl Config {
         ] {
             bounded(key, value, least..=most, format!("{least} to {most}"))?;
         }
-        let (copies, most) = (self.min_copies, self.replicas);
-        let wanted = format!("1 to --replicas, {most}");
-        bounded("min-copies", copies, 1..=most, wanted)?;
+        if let MinCopies::Fixed(copies) = self.min_copies {
+            let wanted = format!("auto, or 1 to --replicas, {}", self.replicas);
+            bounded("min-copies", copies, 1..=self.replicas, wanted)?;
+        }
         let per_address = limits.connections_per_address_max;
         let events_min = usize::from(self.webhook.url.is_some());
         for (key, value, least) in [

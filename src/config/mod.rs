@@ -13,7 +13,7 @@ use clap::builder::{BoolishValueParser, StyledStr};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _, ValueEnum};
 use ipnet::IpNet;
 
-use self::values::{list, networks, node_id, number, socket_address, sync};
+use self::values::{list, min_copies, networks, node_id, number, socket_address, sync};
 use crate::id::NodeId;
 
 pub(crate) mod address;
@@ -22,7 +22,7 @@ mod secret;
 mod values;
 mod warnings;
 
-pub use self::values::{DiskSync, WebhookEvent};
+pub use self::values::{DiskSync, MinCopies, WebhookEvent};
 pub(crate) use self::values::{FileError, millis, read_file};
 #[doc(hidden)]
 pub use self::values::{ValueError, parse_duration, parts};
@@ -217,8 +217,8 @@ pub struct Config {
     ///
     /// Matters when fewer nodes than `--replicas` are alive. With 1 the last node still accepts messages, and receipts
     /// say copies 1. With more, senders get unreachable.
-    #[arg(value_name = "N", value_parser = number::<u8>, default_value_t = 1, help_heading = "Stored messages")]
-    pub min_copies: u8,
+    #[arg(value_name = "N", value_parser = min_copies, default_value = "1", help_heading = "Stored messages")]
+    pub min_copies: MinCopies,
 
     /// How long a node may be absent and still count as a part of the cluster, 1s to 8760h. Default: 720h
     ///

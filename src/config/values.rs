@@ -20,6 +20,27 @@ pub enum DiskSync {
     Within(Duration),
 }
 
+/// How many nodes must store a message before it is accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MinCopies {
+    /// Two in a cluster of three or more nodes, else one.
+    Auto,
+    /// This number, whatever the size of the cluster.
+    Fixed(u8),
+}
+
+impl MinCopies {
+    /// Returns the number for a cluster of `known` nodes, live or absent, that wants `replicas` copies.
+    pub fn in_force(self, known: usize, replicas: usize) -> usize {
+        match self {
+            // One of two nodes must be able to go on alone.
+            Self::Auto if known < 3 => 1,
+            Self::Auto => replicas.min(2),
+            Self::Fixed(copies) => copies.into(),
+        }
+    }
+}
+
 /// An event that webhooks report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum WebhookEvent {
@@ -67,6 +88,9 @@ pub enum ValueError {
     /// Not a value of `--sync`.
     #[error("it must be always, or a time of 10ms to 60s")]
     Sync,
+    /// Not a value of `--min-copies`.
+    #[error("it must be auto, or a number from 1 to --replicas")]
+    MinCopies,
     /// Not a whole number.
     #[error("it must be a whole number, 0 or more")]
     Number,
@@ -139,6 +163,15 @@ pub(super) fn sync(text: &str) -> Result<DiskSync, ValueError> {
         _ if text == "always" => Ok(DiskSync::Always),
         Ok(time) if (10..=60_000).contains(&millis(time)) => Ok(DiskSync::Within(time)),
         _ => Err(ValueError::Sync),
+    }
+}
+
+/// Reads the value of `--min-copies`: `auto`, or a number.
+pub(super) fn min_copies(text: &str) -> Result<MinCopies, ValueError> {
+    match text.parse() {
+        _ if text == "auto" => Ok(MinCopies::Auto),
+        Ok(copies) => Ok(MinCopies::Fixed(copies)),
+        Err(_) => Err(ValueError::MinCopies),
     }
 }
 

@@ -19,6 +19,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     })
 }

@@ -481,6 +481,7 @@ fn membership(config: &Config, ready: &Ready, generation: Generation) -> Members
         replicas: config.replicas,
         draining: false,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     });
     let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());

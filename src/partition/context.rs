@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::placement::{Owners, Placement};
-use crate::config::Shares;
+use super::step::LocalDisk;
+use crate::config::{MinCopies, Shares};
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, View};
@@ -12,8 +13,8 @@ use crate::store::{LimitRules, Millis, Process, RetentionPolicy, StreamLimits};
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
 pub struct PartitionConfig {
-    /// Number of copies below which new messages are refused.
-    pub min_copies: usize,
+    /// Number of copies below which new messages are refused. [`Context::min_copies`] has the number in force.
+    pub min_copies: MinCopies,
     /// Limits of an inbox.
     pub inboxes: StreamLimits,
     /// Limits of a room. Its unread messages are those on their way to a node with members.
@@ -41,9 +42,20 @@ pub struct Context<'a> {
     pub config: &'a PartitionConfig,
     /// The operator's rules, which give some streams other limits.
     pub rules: &'a dyn LimitRules,
+    pub disk: LocalDisk<'a>,
 }
 
 impl<'a> Context<'a> {
+    /// Returns the number of copies that a message needs now.
+    pub fn min_copies(&self) -> usize {
+        (self.placement).min_copies(self.view, self.config.min_copies)
+    }
+
+    /// Returns the number of nodes that belong to the cluster and are not live.
+    pub fn absent(&self) -> usize {
+        self.view.census.absent
+    }
+
     /// Returns the partition that a stream belongs to.
     pub fn partition(&self, key: &StreamKey) -> PartitionId {
         self.view.partition(key.as_str())

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 use super::owner::{Owner, Waiter};
 use super::snapshot::{IncomingSnapshot, OutgoingSnapshot};
-use super::step::{Members, Output, Step};
+use super::step::{LocalDisk, Members, Output, Step};
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
@@ -82,6 +82,8 @@ pub struct Partition<T> {
     copy: Option<Box<PartitionLog>>,
     /// Earlier copies of this node, with other histories. They are deleted when `copy` is complete.
     aside: Vec<PartitionLog>,
+    /// The owner no longer needs the copies. They stay only for the disk of this node, which drains.
+    is_released: bool,
     /// Round of the last `Follow` that this node accepted.
     attempt: u32,
     role: Role<T>,
@@ -108,6 +110,7 @@ impl<T> Partition<T> {
             passed: None,
             copy: None,
             aside: Vec::new(),
+            is_released: false,
             attempt: 0,
             role: Role::Follower,
             incoming: BTreeMap::new(),
@@ -259,10 +262,15 @@ impl<T> Partition<T> {
     pub fn is_at_home(&self, members: &Members<'_>) -> bool {
         let mut wanted = members.wanted().iter();
         match wanted.position(|node| *node == self.me) {
-            None => self.copy().is_none(),
+            None => self.copy().is_none() || self.is_released,
             Some(0) => self.is_owner(),
             Some(_) => self.copy().is_some_and(PartitionLog::is_complete),
         }
+    }
+
+    /// Returns true if this node owns the partition, or has a copy that others may need.
+    pub fn is_needed(&self) -> bool {
+        self.is_owner() || (!self.is_released && self.all_copies().any(|copy| !copy.is_empty()))
     }
 
     // ---- clients -------------------------------------------------------------------------------
@@ -465,8 +473,11 @@ impl<T> Partition<T> {
             }
             ReplicaMessage::Remove { ballot, known } => {
                 if self.promise(ballot) && !self.has_news_for(&known) {
-                    self.copy = None;
-                    self.aside.clear();
+                    self.is_released = self.lacks_disks(step);
+                    if !self.is_released {
+                        self.copy = None;
+                        self.aside.clear();
+                    }
                     self.incoming.clear();
                     self.outgoing.clear();
                 } else {
@@ -475,6 +486,16 @@ impl<T> Partition<T> {
             }
         }
         self.advance(step);
+    }
+
+    /// Returns true if this node drains, and fewer other disks than wanted have the partition.
+    fn lacks_disks(&self, members: &Members<'_>) -> bool {
+        let LocalDisk::Draining { disks } = members.disk else {
+            return false;
+        };
+        let others = disks.iter().filter(|node| **node != self.me);
+        let holders = others.filter(|node| self.newest.iter().any(|it| it.is_complete_at(**node)));
+        holders.count() < members.replicas
     }
 
     /// Returns the copy if this owner may write to it under this attempt.
@@ -540,6 +561,7 @@ impl<T> Partition<T> {
         let copy = self.copy.as_mut().expect("made above");
         copy.follow(ballot.owner, history.clone(), whole);
         self.attempt = ballot.round;
+        self.is_released = false;
         self.incoming.clear();
         self.outgoing.clear();
         true
@@ -882,8 +904,9 @@ impl<T> Partition<T> {
     }
 
     /// Returns true if the copies here together have everything that a member of the newest configuration had, so that no
-    /// message is lost. `None` if neither this node nor a member that has reported knows a configuration.
-    fn has_newest(&self) -> Option<bool> {
+    /// message is lost. `None` if neither this node nor a member that has reported knows a configuration. A copy
+    /// from a disk proves nothing if absent nodes may have gone on without it.
+    fn has_newest(&self, members: &Members<'_>) -> Option<bool> {
         let reports = match &self.role {
             Role::Candidate(candidate) => Some(&candidate.reports),
             _ => None,
@@ -897,13 +920,15 @@ impl<T> Partition<T> {
         let reported = reports.filter_map(|(node, report)| Some((*node, report.branch.as_ref()?)));
         let mut branches = own.into_iter().chain(reported);
         Some(branches.any(|(node, branch)| {
-            newest.covers(node, branch) && branch.history.is_in(&known, 0, Offset::MAX)
+            let is_member =
+                newest.includes(node) || (!members.may_lack && newest.covers(node, branch));
+            is_member && branch.history.is_in(&known, 0, Offset::MAX)
         }))
     }
 
     /// Becomes the owner with the best copy, and merges the other copies into it. `promised` is the epoch's ballot.
     fn open(&mut self, step: &mut Step<'_, T>) {
-        let has_newest = self.has_newest();
+        let has_newest = self.has_newest(step);
         let is_handed_over = matches!(self.role, Role::Follower);
         let candidate = match std::mem::replace(&mut self.role, Role::Follower) {
             Role::Candidate(candidate) => *candidate,
@@ -912,6 +937,7 @@ impl<T> Partition<T> {
         let own = self.copy.take().map(|copy| *copy);
         let mut copies: Vec<PartitionLog> = own.into_iter().chain(self.aside.drain(..)).collect();
         copies.extend(candidate.copies);
+        self.is_released = false;
         self.outgoing.clear();
         let lossy = !has_newest.unwrap_or_else(|| {
             // After a restart of all nodes nobody knows a configuration.
@@ -921,7 +947,7 @@ impl<T> Partition<T> {
                 .cloned()
                 .collect();
             let mut histories = copies.iter().map(PartitionLog::history);
-            histories.all(|history| history.is_in(&known, 0, Offset::MAX))
+            !step.may_lack && histories.all(|history| history.is_in(&known, 0, Offset::MAX))
         });
         let mut copy = match best_copy(&copies) {
             Some(place) if copies[place].is_complete() => copies.swap_remove(place),
@@ -1012,7 +1038,7 @@ impl<T> Partition<T> {
             let waited = step.now.saturating_sub(candidate.since);
             let is_late = !is_waiting
                 && (waited >= CAMPAIGN_MAX_MS
-                    || (waited >= CAMPAIGN_MS && self.has_newest() == Some(true)));
+                    || (waited >= CAMPAIGN_MS && self.has_newest(step) == Some(true)));
             if self.newest.as_ref().map(|newest| newest.ballot) >= Some(self.promised) {
                 self.campaign(step);
             } else if has_all || is_late {

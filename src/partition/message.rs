@@ -29,6 +29,12 @@ impl Configuration {
         self.ballot.owner == node || self.replicas.iter().any(|replica| replica.node == node)
     }
 
+    /// Returns true if `node` is the owner or a complete replica.
+    pub(super) fn is_complete_at(&self, node: Process) -> bool {
+        let mut replicas = self.replicas.iter();
+        self.ballot.owner == node || replicas.any(|it| it.node == node && it.is_complete)
+    }
+
     /// Like [`Self::includes`], also for a process that has brought back the copy of an earlier one from its disk.
     pub(super) fn covers(&self, node: Process, branch: &Branch) -> bool {
         let last = branch.history.0.last();

@@ -28,4 +28,4 @@ pub use self::message::{Configuration, Replica, ReplicaMessage, Report, Snapshot
 pub(crate) use self::placement::{Owners, Placement};
 pub use self::set::StreamCounts;
 pub(crate) use self::set::{Effect, PartitionSet};
-pub use self::step::{Members, Output, Step};
+pub use self::step::{LocalDisk, Members, Output, Step};

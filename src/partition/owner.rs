@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::message::{Configuration, Replica, ReplicaMessage, Report};
-use super::step::{Members, Output, Step};
+use super::step::{LocalDisk, Members, Output, Step};
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::store::{
@@ -524,7 +524,9 @@ impl<T> Owner<T> {
             return;
         }
         let (is_first, was_serving) = (self.committed.is_none(), self.is_serving());
-        let disk = self.disk.iter().filter(|disk| disk.is_strict);
+        // An owner whose disk has failed commits on the disks of its replicas alone. Else it could not hand over.
+        let is_holder = step.disk != LocalDisk::Refusing || self.counted().next().is_none();
+        let disk = self.disk.iter().filter(|disk| disk.is_strict && is_holder);
         let acked = self.counted().chain(disk.map(|disk| disk.written));
         let acked = acked.min().unwrap_or(self.copy.end());
         let committed = acked.max(self.committed.unwrap_or_default());
@@ -544,7 +546,7 @@ impl<T> Owner<T> {
         while self.waiters.front().is_some_and(is_done) {
             let waiter = self.waiters.pop_front().expect("there is one");
             let replicas = |offset| self.following().filter(move |(_, p)| p.holds(offset));
-            let holders = |offset| 1 + replicas(offset).count();
+            let holders = |offset| usize::from(is_holder) + replicas(offset).count();
             (step.out).push(waiter.settle(step.min_copies, step.replicas, holders));
         }
         if self.waiters.is_empty() {

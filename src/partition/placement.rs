@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::ring::view::{Member, MemberState, View};
+use crate::config::MinCopies;
+use crate::ring::view::{DiskState, Member, MemberState, View};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::Process;
 
@@ -49,6 +50,10 @@ pub struct Placement {
     pub(super) live: Vec<Process>,
     /// Live members that are about to stop, and still keep their copies.
     pub(super) draining: Vec<Process>,
+    /// Live members with a data directory that works.
+    pub(crate) disks: Vec<Process>,
+    /// Number of live members that can store a message: those that do not refuse copies.
+    pub(crate) storing: usize,
     /// Number of nodes that should hold a partition, its owner included.
     pub(super) replicas: usize,
     /// Fingerprints of live processes with their indexes among the members.
@@ -72,12 +77,29 @@ impl Placement {
             all.sorted.push((fingerprint(process), place));
             // While nodes are restarted with another number, the highest one counts.
             all.replicas = all.replicas.max(member.replicas.into());
+            if (member.disk).is_some_and(|disk| disk.state == DiskState::Working) {
+                all.disks.push(process);
+            }
+            if member.refuses_copies() {
+                continue;
+            }
+            all.storing += 1;
             if member.draining && !member.leaving {
                 all.draining.push(process);
             }
         }
         all.sorted.sort_unstable();
         all
+    }
+
+    /// Returns the number of copies that a message needs under this setting.
+    pub fn min_copies(&self, view: &View, setting: MinCopies) -> usize {
+        setting.in_force(view.census.known, self.replicas)
+    }
+
+    /// Returns true if members are absent, and too few are live to accept a message.
+    pub fn is_cut_off(&self, view: &View, setting: MinCopies) -> bool {
+        view.census.absent > 0 && self.live.len() < self.min_copies(view, setting)
     }
 
     /// Returns the member that is this process, or `None` if the view has no such member or another generation of it.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::context::Context;
 use super::machine::Partition;
 use super::message::ReplicaMessage;
-use super::step::{Members, Output, Step};
+use super::step::{LocalDisk, Members, Output, Step};
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
@@ -510,13 +510,12 @@ impl<T> PartitionSet<T> {
         mut previous: Option<MessageKey>,
         sender: T,
     ) {
-        let lacks_disk = self.journal.iter().any(|journal| journal.refuses());
         let mut displaced_count = 0;
         self.change(ctx, ctx.partition(stream), |machine, step| {
             let mut outcomes = Vec::with_capacity(messages.len());
             for message in messages {
                 let key = message.key(stream);
-                let checked = check(ctx, machine, lacks_disk, stream, key, &message, previous);
+                let checked = check(ctx, machine, stream, key, &message, previous);
                 outcomes.push(match checked {
                     Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
                     Ok(Admission::New { displaced: offsets }) => {
@@ -637,7 +636,14 @@ impl<T> PartitionSet<T> {
         is_reader: bool,
     ) -> Result<Resumed, Outcome> {
         let partition = ctx.partition(key);
-        let resumed = self.of(partition).subscribe(key, resume, is_reader);
+        let mut resumed = self.of(partition).subscribe(key, resume, is_reader);
+        if let Ok(resumed) = &mut resumed
+            && !is_reader
+            && (ctx.placement).is_cut_off(ctx.view, ctx.config.min_copies)
+        {
+            // The others may have gone on without this node. A reader that stays gets their messages after the merge.
+            resumed.recovered = resumed.recovered.map(|_| false);
+        }
         resumed.map_err(|outcome| match outcome {
             Outcome::NotOwner => refusal(ctx, partition),
             outcome => outcome,
@@ -748,10 +754,7 @@ impl<T> PartitionSet<T> {
 
     /// Returns true if this node owns a partition or has a copy that others may need.
     pub fn has_any(&self) -> bool {
-        let needed = |partition: &Partition<T>| {
-            partition.is_owner() || partition.all_copies().any(|copy| !copy.is_empty())
-        };
-        self.all.iter().any(needed)
+        self.all.iter().any(Partition::is_needed)
     }
 }
 
@@ -765,7 +768,10 @@ fn members<'a>(
         live: &ctx.placement.live,
         preference,
         replicas: ctx.placement.replicas,
-        min_copies: ctx.config.min_copies,
+        min_copies: ctx.min_copies(),
+        absent: ctx.absent(),
+        may_lack: ctx.view.census.may_lack,
+        disk: ctx.disk,
         chunk_bytes: CHUNK_BYTES,
         delays,
     }
@@ -783,7 +789,6 @@ enum Admission {
 fn check<T>(
     ctx: &Context<'_>,
     machine: &Partition<T>,
-    lacks_disk: bool,
     stream: &StreamKey,
     key: MessageKey,
     message: &Message,
@@ -796,8 +801,12 @@ fn check<T>(
     }
     // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
     // and not only the first one. A refused message breaks no order.
-    if lacks_disk || copies < ctx.config.min_copies {
+    if ctx.placement.storing < ctx.min_copies() {
         return Err(Outcome::Unreachable);
+    }
+    if copies - usize::from(ctx.disk == LocalDisk::Refusing) < ctx.min_copies() {
+        // Another member is about to become a replica, so the send queue tries again.
+        return Err(Outcome::Busy);
     }
     copy.budget.takes(message.charge())?;
     let (mut displaced, shares) = (Vec::new(), ctx.config.shares);

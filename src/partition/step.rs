@@ -8,6 +8,19 @@ use crate::store::{Millis, Process};
 /// Maximum additional time for members that answer slowly, because they or the network have a lot to do.
 const SLOW_MAX_MS: Millis = 6000;
 
+/// What the state of this node's disk means for its partitions.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum LocalDisk<'a> {
+    /// Nothing special, or the node has no disk.
+    #[default]
+    Usual,
+    /// The disk has failed under `--sync always`, so this node's copies do not count.
+    Refusing,
+    /// The node drains, and its disk outlasts it. It keeps a copy unless enough of `disks`, the live members with a disk
+    /// that works, have the partition.
+    Draining { disks: &'a [Process] },
+}
+
 /// The members and the ring's order for one partition, at one moment.
 #[derive(Debug, Clone, Copy)]
 pub struct Members<'a> {
@@ -21,6 +34,12 @@ pub struct Members<'a> {
     pub replicas: usize,
     /// Number of copies that a message needs before its sender gets a receipt.
     pub min_copies: usize,
+    /// Number of nodes that belong to the cluster and are not live.
+    pub absent: usize,
+    /// True if absent nodes may have accepted messages that no live node has on its disk.
+    pub may_lack: bool,
+    /// The state of this node's disk.
+    pub disk: LocalDisk<'a>,
     /// Size of one chunk of a copy, in bytes. One large stream may exceed it.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.

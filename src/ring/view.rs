@@ -28,7 +28,48 @@ pub struct Member {
     pub draining: bool,
     /// The node's clients have moved, so it gives its copies away.
     pub leaving: bool,
+    /// The node's data directory, if it has one.
+    pub disk: Option<Disk>,
     pub state: MemberState,
+}
+
+impl Member {
+    /// Returns true if the node can confirm no message, because its disk has failed under `--sync always`.
+    pub fn refuses_copies(&self) -> bool {
+        (self.disk).is_some_and(|disk| disk.state == DiskState::Refusing)
+    }
+}
+
+/// The data directory of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Disk {
+    /// A random number that lasts as long as the directory's content. So others notice a node that has lost it.
+    pub id: u64,
+    pub state: DiskState,
+}
+
+/// Whether a member can write to its data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskState {
+    Working,
+    /// Writes fail. The node keeps its copies in memory.
+    Failed,
+    /// Writes fail under `--sync always`. The node holds no copies, and only serves sessions.
+    Refusing,
+}
+
+/// What a node knows about all members of its cluster, also those that gossip has forgotten.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Census {
+    /// Number of nodes that belong to the cluster, this one included. Those that have left by a drain or have been
+    /// absent for `--max-absence` do not.
+    pub known: usize,
+    /// Number of those that are not live.
+    pub absent: usize,
+    /// True if nodes that are not live may have accepted messages which no live node has on its disk.
+    pub may_lack: bool,
+    /// This node has left by a drain, and another one has confirmed that.
+    pub has_departed: bool,
 }
 
 /// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the publisher of a view
@@ -42,6 +83,7 @@ pub struct View {
     pub members: Vec<Member>,
     /// This node has received the member list of another node. Until then `members` may be incomplete.
     pub accepted: bool,
+    pub census: Census,
     pub seed: Seed,
     pub partitions: Partitions,
     pub ring: Arc<LazyRing>,
@@ -55,12 +97,19 @@ pub struct View {
 
 impl View {
     /// Creates the view of the node `me`. The ring has the members that are neither down nor draining, whose ids must
-    /// differ.
+    /// differ. It leaves out those that refuse copies, unless all of them do. The census has only the live members.
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut places, mut nodes) = (Vec::new(), Vec::new());
+        let live = || members.iter().filter(|it| it.state != MemberState::Down);
+        let census = Census {
+            known: live().count(),
+            ..Census::default()
+        };
+        let all_refuse = live().all(|it| it.draining || it.refuses_copies());
         for (place, member) in members.iter().enumerate() {
-            if member.state != MemberState::Down && !member.draining {
+            let takes_copies = !member.draining && (all_refuse || !member.refuses_copies());
+            if member.state != MemberState::Down && takes_copies {
                 places.push(place);
                 let (id, weight) = (member.id.clone(), member.weight);
                 nodes.push(RingNode { id, weight });
@@ -76,6 +125,7 @@ impl View {
             entrances: entrances.collect(),
             members,
             accepted: false,
+            census,
             seed,
             partitions,
             ring: Arc::new(LazyLock::new(Box::new(build))),

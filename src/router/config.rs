@@ -40,7 +40,7 @@ impl RouterConfig {
     pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
         let (inbox, room) = (&config.inbox, &config.room);
         let streams = PartitionConfig {
-            min_copies: usize::from(config.min_copies),
+            min_copies: config.min_copies,
             inboxes: StreamLimits {
                 waiting_max: inbox.messages_max,
                 waiting_bytes_max: inbox.bytes_max,

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use super::state::Router;
 use super::state::journal::JournalHandle;
+use super::state::topology::Topology;
 use crate::config::millis;
+use crate::partition::LocalDisk;
 use crate::ring::PartitionId;
 use crate::store::{Journal, PartitionLog, Replay};
 use crate::util::lock::locked;
@@ -47,6 +49,17 @@ impl Router {
         self.with_locked(self.mutex_of(id), |shard, ctx, _| {
             shard.streams.record_again(ctx, id);
         });
+    }
+
+    /// Returns what the state of this node's disk means for its partitions.
+    pub(super) fn local_disk<'a>(&self, topology: &'a Topology) -> LocalDisk<'a> {
+        match &self.journal {
+            Some(handle) if handle.journal.refuses() => LocalDisk::Refusing,
+            Some(_) if self.is_draining() => LocalDisk::Draining {
+                disks: &topology.placement.disks,
+            },
+            _ => LocalDisk::Usual,
+        }
     }
 
     /// Returns whether this node can accept no messages because they cannot be written.

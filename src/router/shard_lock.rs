@@ -49,6 +49,7 @@ impl Router {
             owners: &self.owners,
             config: &self.config.streams,
             rules: &access.rules,
+            disk: self.local_disk(&topology),
         };
         let result = f(&mut shard, &ctx, &topology);
         self.carry_out(&mut shard, &ctx, &topology);

@@ -12,7 +12,7 @@ use super::{Wire, WireError, proto};
 use crate::config::Config;
 use crate::id::{Generation, NodeId};
 use crate::membership::{Exchange, Identity, Record};
-use crate::ring::view::{Member, MemberState};
+use crate::ring::view::{Disk, DiskState, Member, MemberState};
 
 /// Longest `host:port` or URL of a member, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
@@ -109,6 +109,7 @@ impl Wire for Identity {
             replicas: self.replicas.into(),
             draining: self.draining,
             leaving: self.leaving,
+            disk: self.disk.map(Disk::into_proto),
         }
     }
 
@@ -123,6 +124,7 @@ impl Wire for Identity {
             replicas: number(proto.replicas)?,
             draining: proto.draining,
             leaving: proto.leaving,
+            disk: proto.disk.map(Disk::from_proto).transpose()?,
             state: MemberState::Alive,
         };
         ensure((1..=Config::WEIGHT_MAX).contains(&member.weight), "weight")?;
@@ -131,6 +133,30 @@ impl Wire for Identity {
             "number of replicas",
         )?;
         Ok(Self::new(member))
+    }
+}
+
+impl Wire for Disk {
+    type Proto = proto::Disk;
+
+    fn into_proto(self) -> Self::Proto {
+        let state = i32::from(match self.state {
+            DiskState::Working => proto::DiskState::Working,
+            DiskState::Failed => proto::DiskState::Failed,
+            DiskState::Refusing => proto::DiskState::Refusing,
+        });
+        proto::Disk { id: self.id, state }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let state = match proto.state() {
+            proto::DiskState::Working => DiskState::Working,
+            proto::DiskState::Refusing => DiskState::Refusing,
+            // A state that a later version adds must not cost the member its record.
+            proto::DiskState::Failed | proto::DiskState::Unspecified => DiskState::Failed,
+        };
+        let id = proto.id;
+        Ok(Self { id, state })
     }
 }
 

@@ -362,6 +362,7 @@ fn node(id: &str) -> Member {
         replicas: 2,
         draining: true,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     }
 }

@@ -157,6 +157,9 @@ impl Process {
                 .map_or(&[], Vec::as_slice),
             replicas: self.view.replicas.max(1),
             min_copies: self.min_copies,
+            absent: 0,
+            may_lack: false,
+            disk: ringpost::partition::LocalDisk::Usual,
             chunk_bytes: self.chunk_bytes,
         }
     }

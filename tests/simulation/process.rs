@@ -45,6 +45,7 @@ impl Process {
             replicas: 2,
             draining: false,
             leaving: false,
+            disk: None,
             state: MemberState::Alive,
         });
         let config = GossipConfig::default();

@@ -87,6 +87,7 @@ impl Rings {
             replicas,
             draining: record.draining,
             leaving: record.leaving,
+            disk: None,
             state: if record.down {
                 MemberState::Down
             } else {

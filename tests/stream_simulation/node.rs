@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost::config::{Config, Shares};
+use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::partition::PartitionConfig;
 use ringpost::router::{PeerLink, Router, RouterConfig, TICK};
 use ringpost::store::StreamLimits;
@@ -86,7 +86,7 @@ fn config(scenario: &Scenario) -> RouterConfig {
     settings.limits.request_timeout = Duration::from_micros(scenario.request_timeout);
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
-        min_copies: 1,
+        min_copies: MinCopies::Fixed(1),
         rooms: StreamLimits {
             waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
             read_max: scenario.room_max,

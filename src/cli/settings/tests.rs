@@ -57,7 +57,8 @@ fn settings_of_inboxes_come_from_flags_and_the_file() {
          max_user_node_share = 1\nmax_user_inbox_share = 2",
     )
     .unwrap();
-    assert_eq!((config.replicas, config.min_copies), (3, 2));
+    assert_eq!(config.replicas, 3);
+    assert_eq!(config.min_copies, ringpost::config::MinCopies::Fixed(2));
     let inbox = InboxConfig {
         messages_max: 7,
         bytes_max: 70_000,

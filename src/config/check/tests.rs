@@ -148,16 +148,20 @@ fn min_members_is_bounded() {
 fn the_number_of_copies_is_bounded() {
     refused("replicas", "1 to 5", |c| c.replicas = 0);
     refused("replicas", "1 to 5", |c| c.replicas = 6);
-    refused("min-copies", "1 to --replicas, 2", |c| c.min_copies = 0);
-    refused("min-copies", "1 to --replicas, 2", |c| c.min_copies = 3);
+    refused("min-copies", "1 to --replicas, 2", |c| {
+        c.min_copies = MinCopies::Fixed(0)
+    });
+    refused("min-copies", "1 to --replicas, 2", |c| {
+        c.min_copies = MinCopies::Fixed(3)
+    });
     refused("min-copies", "--replicas, 1", |c| {
         c.replicas = 1;
-        c.min_copies = 2;
+        c.min_copies = MinCopies::Fixed(2);
     });
-    accepted(|c| c.min_copies = 2);
+    accepted(|c| c.min_copies = MinCopies::Fixed(2));
     accepted(|c| {
         c.replicas = Config::REPLICAS_MAX;
-        c.min_copies = Config::REPLICAS_MAX;
+        c.min_copies = MinCopies::Fixed(Config::REPLICAS_MAX);
     });
 }
 

@@ -95,6 +95,9 @@ impl Cluster {
             preference: &self.views[&id],
             replicas: 2,
             min_copies: self.min_copies,
+            absent: 0,
+            may_lack: false,
+            disk: LocalDisk::Usual,
             chunk_bytes: self.chunk_bytes,
         };
         let (mut step, mut chunks) = (Step::new(members), Step::new(members));

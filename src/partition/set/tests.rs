@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::auth::access::Rules;
-use crate::config::Shares;
+use crate::config::{MinCopies, Shares};
 use crate::id::{Generation, NodeId};
 use crate::partition::context::PartitionConfig;
 use crate::partition::placement::{Owners, Placement};
@@ -34,6 +34,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: *state,
     });
     View::new(
@@ -66,7 +67,7 @@ impl World {
             view,
             budget: Arc::new(Budget::new(1 << 20, 100)),
             config: PartitionConfig {
-                min_copies: 1,
+                min_copies: MinCopies::Fixed(1),
                 inboxes: LIMITS,
                 rooms: LIMITS,
                 ids_ms: 40_000,
@@ -96,6 +97,7 @@ impl World {
             owners: &self.owners,
             config: &self.config,
             rules: &self.rules,
+            disk: LocalDisk::Usual,
         }
     }
 }

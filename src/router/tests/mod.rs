@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use super::{Router, RouterConfig, Session, SessionConfig};
 use crate::auth::login::Principal;
-use crate::config::{Config, Shares};
+use crate::config::{Config, MinCopies, Shares};
 use crate::id::{Generation, NodeId, UserId};
 use crate::partition::PartitionConfig;
 use crate::protocol::json;
@@ -53,6 +53,7 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     });
     let me = NodeId::new(me).unwrap();
@@ -108,7 +109,7 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
     settings.limits.sessions_per_user_max = 1;
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
-        min_copies: 1,
+        min_copies: MinCopies::Fixed(1),
         inboxes: LIMITS,
         rooms: LIMITS,
         ids_ms: 600_000,

@@ -105,6 +105,7 @@ fn identity(id: &str) -> Identity {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     })
 }

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use ringpost::auth::login::Principal;
-use ringpost::config::{Config, Shares};
+use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::link::{PeerId, Request};
 use ringpost::partition::PartitionConfig;
@@ -271,7 +271,7 @@ fn config() -> RouterConfig {
     settings.limits.outbound_bytes_max = OUTBOUND_BYTES_MAX;
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
-        min_copies: 1,
+        min_copies: MinCopies::Fixed(1),
         inboxes: LIMITS,
         rooms: LIMITS,
         ids_ms: 60_000,
@@ -297,6 +297,7 @@ fn view(count: usize) -> Arc<View> {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     };
     let members = (1..=count).map(member).collect();

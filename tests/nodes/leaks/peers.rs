@@ -44,6 +44,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         replicas: 2,
         draining: false,
         leaving: false,
+        disk: None,
         state: MemberState::Alive,
     });
     proto::MemberList {

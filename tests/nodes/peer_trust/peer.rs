@@ -166,6 +166,7 @@ impl Caller {
             replicas: 2,
             draining: false,
             leaving: false,
+            disk: None,
             state: MemberState::Alive,
         }
     }
