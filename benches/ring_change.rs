@@ -49,6 +49,7 @@ fn view(last: MemberState) -> Arc<View> {
         peer: Arc::from("127.0.0.1:7101"),
         url: format!("ws://node-{number}:7001").into(),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

@@ -37,6 +37,7 @@ fn nodes(count: u16) -> Vec<RingNode> {
         .map(|i| RingNode {
             id: id(i),
             weight: 1,
+            zone: None,
         })
         .collect()
 }

@@ -29,6 +29,7 @@ fn view() -> View {
         peer: Arc::from("127.0.0.1:7101"),
         url: Arc::from("ws://127.0.0.1:7001"),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

@@ -1,4 +1,4 @@
-//! Names: nodes, users, rooms, sessions and generations, each a type of its own.
+//! Names: nodes, zones, users, rooms, sessions and generations, each a type of its own.
 //!
 //! Names are cheap to clone and are compared byte by byte. Names of users and rooms need no allocation up to 23 bytes.
 //! Logs use `Shown`, so that a name cannot forge log lines.
@@ -38,6 +38,20 @@ impl NodeId {
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         check(name, NODE_ID_BYTES_MAX, allowed)?;
         Ok(Self(name.into()))
+    }
+}
+
+/// The name of a zone: a group of nodes that may fail together. It has the rules of node ids.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ZoneName(Arc<str>);
+
+impl ZoneName {
+    /// Checks and wraps a name.
+    ///
+    /// # Errors
+    /// See [`NodeId::new`].
+    pub fn new(zone: &str) -> Result<Self, InvalidId> {
+        NodeId::new(zone).map(|name| Self(name.0))
     }
 }
 
@@ -190,7 +204,7 @@ macro_rules! names {
         }
     )*};
 }
-names!(NodeId, UserId, RoomName);
+names!(NodeId, ZoneName, UserId, RoomName);
 
 impl fmt::Display for SessionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::{Admin, Answer, json};
 use crate::error::ErrorCode;
-use crate::id::UserId;
+use crate::id::{UserId, ZoneName};
 use crate::protocol::Receipt;
 use crate::protocol::api::order::{Item, Order, Refused, parse};
 use crate::protocol::api::user::Removal;
@@ -35,6 +35,8 @@ struct Cluster<'a> {
     members: Vec<Member<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     failed_seeds: Vec<FailedSeed>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -46,6 +48,8 @@ struct Member<'a> {
     url: &'a str,
     peer: &'a str,
     weight: u16,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    zone: Option<&'a str>,
     share: f64,
     under_replicated: u64,
 }
@@ -143,6 +147,7 @@ impl Admin {
             url: &member.url,
             peer: &member.peer,
             weight: member.weight,
+            zone: member.zone.as_ref().map(ZoneName::as_str),
             share: topology.view.share(&member.id),
             under_replicated: router.under_replicated_at(&member.id),
         });
@@ -156,6 +161,7 @@ impl Admin {
             })
             .collect();
         let (sessions, guests) = (router.session_count(), router.guest_count());
+        let uneven_zones = topology.view.uneven_zones();
         to_vec(&Cluster {
             node: topology.view.me.as_str(),
             digest: topology.view.ring.digest.to_string(),
@@ -163,6 +169,7 @@ impl Admin {
             guests,
             members: members.collect(),
             failed_seeds,
+            warnings: uneven_zones.iter().map(ToString::to_string).collect(),
         })
     }
 

@@ -146,8 +146,8 @@ pub struct LocateArgs {
 /// Show a cluster as one node sees it.
 ///
 /// Prints a table of the members (id, state, whether draining, generation, weight, share of the users, URL for clients,
-/// address for peers), then the digest of the ring, which is the same on all nodes that agree, and the number of
-/// sessions.
+/// address for peers, zone), then the digest of the ring, which is the same on all nodes that agree, the number of
+/// sessions, and warnings.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:

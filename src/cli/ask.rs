@@ -103,8 +103,21 @@ fn text(field: &Value) -> String {
     (field.as_str()).map_or_else(|| field.to_string(), str::to_owned)
 }
 
+/// Returns a table with these fields of each member.
+fn members_table<const N: usize>(columns: [&str; N], members: &[Value]) -> String {
+    let cell = |column, value: &Value| match (column, value) {
+        ("draining", Value::Bool(true)) => "yes".to_owned(),
+        ("draining", _) => "no".to_owned(),
+        ("zone", Value::Null) => "-".to_owned(),
+        ("share", share) => format!("{:.1}%", 100.0 * share.as_f64().unwrap_or_default()),
+        _ => text(value),
+    };
+    let row = |member: &Value| columns.map(|column| cell(column, &member[column]));
+    table(columns, &members.iter().map(row).collect::<Vec<_>>())
+}
+
 fn shown(cluster: &Value) -> String {
-    const COLUMNS: [&str; 8] = [
+    const COLUMNS: [&str; 9] = [
         "id",
         "state",
         "draining",
@@ -113,24 +126,26 @@ fn shown(cluster: &Value) -> String {
         "share",
         "url",
         "peer",
+        "zone",
     ];
     let list = |name: &str| cluster[name].as_array().cloned().unwrap_or_default();
     let (members, failed_seeds) = (list("members"), list("failed_seeds"));
-    let cell = |column, value: &Value| match (column, value) {
-        ("draining", Value::Bool(true)) => "yes".to_owned(),
-        ("draining", _) => "no".to_owned(),
-        ("share", share) => format!("{:.1}%", 100.0 * share.as_f64().unwrap_or_default()),
-        _ => text(value),
+    let table = if members.iter().any(|member| member["zone"].is_string()) {
+        members_table(COLUMNS, &members)
+    } else {
+        let [without_zone @ .., _] = COLUMNS;
+        members_table(without_zone, &members)
     };
-    let row = |member: &Value| COLUMNS.map(|column| cell(column, &member[column]));
-    let rows: Vec<_> = members.iter().map(row).collect();
     let [node, digest, sessions] =
         ["node", "digest", "sessions"].map(|field| printable(&text(&cluster[field])));
     let summary = format!("seen by   {node}\ndigest    {digest}\nsessions  {sessions}");
-    let mut parts = vec![table(COLUMNS, &rows), summary];
+    let mut parts = vec![table, summary];
     for failed in &failed_seeds {
         let [seed, reason] = ["seed", "reason"].map(|field| printable(&text(&failed[field])));
         parts.push(format!("no answer {seed}: {reason}"));
+    }
+    for warning in &list("warnings") {
+        parts.push(format!("warning   {}", printable(&text(warning))));
     }
     let live = members.iter().filter(|member| member["state"] != "down");
     if !failed_seeds.is_empty() && live.count() == 1 {
@@ -214,26 +229,32 @@ mod tests {
                  "url":"ws://127.0.0.1:7001","peer":"127.0.0.1:7101","weight":1,"share":0.334,
                  "under_replicated":0},
                 {"id":"n22","generation":5,"state":"suspect","draining":true,
-                 "url":"ws://a","peer":"b:1","weight":2,"share":0.666}]}"#,
+                 "url":"ws://a","peer":"b:1","weight":2,"zone":"eu-1a","share":0.666}],
+                "warnings":["the zones are uneven"]}"#,
         )
         .unwrap();
         let text = shown(&cluster);
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(
             lines[0],
-            "ID   STATE    DRAINING  GENERATION     WEIGHT  SHARE  URL                  PEER"
+            "ID   STATE    DRAINING  GENERATION     WEIGHT  SHARE  URL                  PEER            ZONE"
         );
         assert_eq!(
             lines[1],
-            "n1   alive    no        1732350000123  1       33.4%  ws://127.0.0.1:7001  127.0.0.1:7101"
+            "n1   alive    no        1732350000123  1       33.4%  ws://127.0.0.1:7001  127.0.0.1:7101  -"
         );
         assert_eq!(
             lines[2],
-            "n22  suspect  yes       5              2       66.6%  ws://a               b:1"
+            "n22  suspect  yes       5              2       66.6%  ws://a               b:1             eu-1a"
         );
         assert_eq!(
             lines[4..],
-            ["seen by   n1", "digest    00ab", "sessions  7"]
+            [
+                "seen by   n1",
+                "digest    00ab",
+                "sessions  7",
+                "warning   the zones are uneven"
+            ]
         );
     }
 

@@ -13,8 +13,8 @@ use clap::builder::{BoolishValueParser, StyledStr};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches as _, ValueEnum};
 use ipnet::IpNet;
 
-use self::values::{list, min_copies, networks, node_id, number, socket_address, sync};
-use crate::id::NodeId;
+use self::values::{list, min_copies, networks, node_id, number, socket_address, sync, zone};
+use crate::id::{NodeId, ZoneName};
 
 pub(crate) mod address;
 mod check;
@@ -33,7 +33,7 @@ const MOVES: &str = "Redirects and restarts";
 ///
 /// The documentation of a field is also the help of its flag.
 // A heading holds for all fields up to the next one. clap takes a `Vec` for a flag that may be repeated, but not if it
-// is written as `std::vec::Vec`.
+// is written as `std::vec::Vec`. In the same way a parser may return a `std::option::Option`.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "The node and its addresses", mut_args(settings()))]
 pub struct Config {
@@ -91,6 +91,13 @@ pub struct Config {
     /// This node's share of the users, relative to other nodes, 1 to 64. Default: 1
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub weight: u16,
+
+    /// The zone of this node, such as a rack or an availability zone: up to 64 of A-Z a-z 0-9 . _ - Default: none
+    ///
+    /// The copies of a message go to different zones, so that it survives the failure of a whole zone. Give every node a
+    /// zone, and every zone the same weight. An empty name means none.
+    #[arg(value_name = "NAME", value_parser = zone, default_value = "")]
+    pub zone: std::option::Option<ZoneName>,
 
     /// Threads that serve clients and the links to other nodes, 1 to 1024. Default: half of the processors
     ///

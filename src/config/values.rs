@@ -9,7 +9,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use ipnet::IpNet;
 
-use crate::id::{InvalidId, NodeId};
+use crate::id::{InvalidId, NodeId, ZoneName};
 
 /// When changes are written to disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub enum ValueError {
     /// A number that does not fit into so many bits.
     #[error("it is too large; at most 2^{0} - 1 would fit")]
     TooLarge(usize),
-    /// Not the name of a node.
+    /// Not the name of a node or of a zone.
     #[error("{0}; use 1 to 64 of A-Z a-z 0-9 . _ -")]
     NodeId(InvalidId),
     /// Not an IP address with a port.
@@ -185,6 +185,12 @@ pub(super) fn number<T: TryFrom<u64>>(text: &str) -> Result<T, ValueError> {
 /// Reads the name of a node.
 pub(super) fn node_id(text: &str) -> Result<NodeId, ValueError> {
     NodeId::new(text).map_err(ValueError::NodeId)
+}
+
+/// Reads the name of a zone. An empty text means none: Kubernetes gives that for a label which a pod does not have.
+pub(super) fn zone(text: &str) -> Result<Option<ZoneName>, ValueError> {
+    let zone = (!text.is_empty()).then(|| ZoneName::new(text));
+    zone.transpose().map_err(ValueError::NodeId)
 }
 
 /// Reads `IP:PORT`. Names are not resolved.

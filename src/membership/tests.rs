@@ -16,6 +16,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
         peer: format!("{id}:7101").into(),
         url: format!("ws://{id}:7001").into(),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

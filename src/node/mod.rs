@@ -478,6 +478,7 @@ fn membership(config: &Config, ready: &Ready, generation: Generation) -> Members
         peer: ready.peer.as_str().into(),
         url: ready.url.as_str().into(),
         weight: config.weight,
+        zone: config.zone.clone(),
         replicas: config.replicas,
         draining: false,
         leaving: false,

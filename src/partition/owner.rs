@@ -442,8 +442,7 @@ impl<T> Owner<T> {
         let is_out = |peer: &&Peer| now < peer.retry_at || is_silent(peer, SILENT_MS);
         let silent = self.peers.iter().filter(is_out);
         let silent: Vec<Process> = silent.map(|peer| peer.node).collect();
-        let home = step.preference.iter().filter(|node| !silent.contains(node));
-        let home: Vec<Process> = home.take(step.replicas).copied().collect();
+        let home = step.wanted_without(&silent);
         let wanted: Vec<Process> = home.iter().copied().filter(|&node| node != me).collect();
         for &node in &wanted {
             self.follow(step, node);

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::config::MinCopies;
+use crate::id::ZoneName;
 use crate::ring::view::{DiskState, Member, MemberState, View};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::Process;
@@ -54,6 +55,8 @@ pub struct Placement {
     pub(crate) disks: Vec<Process>,
     /// Number of live members that can store a message: those that do not refuse copies.
     pub(crate) storing: usize,
+    /// The zones of the live members that have one.
+    pub(super) zones: Vec<(Process, ZoneName)>,
     /// Number of nodes that should hold a partition, its owner included.
     pub(super) replicas: usize,
     /// Fingerprints of live processes with their indexes among the members.
@@ -74,6 +77,7 @@ impl Placement {
                 continue;
             }
             all.live.push(process);
+            (all.zones).extend(member.zone.clone().map(|zone| (process, zone)));
             all.sorted.push((fingerprint(process), place));
             // While nodes are restarted with another number, the highest one counts.
             all.replicas = all.replicas.max(member.replicas.into());

@@ -767,6 +767,7 @@ fn members<'a>(
         now: millis(ctx.now),
         live: &ctx.placement.live,
         preference,
+        zones: &ctx.placement.zones,
         replicas: ctx.placement.replicas,
         min_copies: ctx.min_copies(),
         absent: ctx.absent(),

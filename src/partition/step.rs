@@ -2,7 +2,8 @@
 
 use super::message::ReplicaMessage;
 use crate::error::Outcome;
-use crate::id::StreamKey;
+use crate::id::{StreamKey, ZoneName};
+use crate::ring::zones::spread;
 use crate::store::{Millis, Process};
 
 /// Maximum additional time for members that answer slowly, because they or the network have a lot to do.
@@ -30,6 +31,8 @@ pub struct Members<'a> {
     pub live: &'a [Process],
     /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end.
     pub preference: &'a [Process],
+    /// The zones of the members that have one. `preference` is already spread over them.
+    pub zones: &'a [(Process, ZoneName)],
     /// Number of copies that a partition should have, the owner's included.
     pub replicas: usize,
     /// Number of copies that a message needs before its sender gets a receipt.
@@ -50,6 +53,20 @@ impl<'a> Members<'a> {
     /// Returns the nodes that should hold the partition.
     pub(super) fn wanted(&self) -> &'a [Process] {
         &self.preference[..self.replicas.min(self.preference.len())]
+    }
+
+    /// Returns the nodes that should hold the partition while some members are silent. The stand-in for a silent node is
+    /// the next one in a zone that has the fewest copies.
+    pub(super) fn wanted_without(&self, silent: &[Process]) -> Vec<Process> {
+        let answers = |node: &Process| !silent.contains(node);
+        let mut order: Vec<Process> = self.preference.iter().copied().filter(answers).collect();
+        let kept = self.wanted().iter().copied().filter(answers).count();
+        if kept < self.wanted().len() {
+            let zone_of = |node: &Process| self.zones.iter().find(|(member, _)| member == node);
+            spread(&mut order, kept, |node| zone_of(node).map(|(_, zone)| zone));
+        }
+        order.truncate(self.replicas);
+        order
     }
 
     /// Returns true if a member has owed an answer since `since` for longer than `time` and twice the time of its last

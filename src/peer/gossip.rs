@@ -23,6 +23,7 @@ use crate::id::NodeId;
 use crate::membership::seeds::Failure;
 use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
 use crate::ring::view::{MemberState, View};
+use crate::ring::zones::UnevenZones;
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::log_throttle::LogThrottle;
 use crate::service::Readiness;
@@ -43,6 +44,8 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 const SILENCE_STEP: Duration = Duration::from_millis(100);
 /// Connections that were not used for this time are closed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Uneven zones are logged when they have lasted for this time. They are uneven for a moment while a cluster starts.
+const UNEVEN_PATIENCE: Duration = Duration::from_secs(3);
 
 /// A message to the [`Driver`].
 pub(crate) enum Command {
@@ -68,6 +71,7 @@ pub(crate) struct Driver {
     pub ended: watch::Sender<Option<RunError>>,
     /// Limits how often the log names other processes with this node's id.
     namesakes: LogThrottle,
+    zone_log: ZoneLog,
 }
 
 impl Driver {
@@ -93,6 +97,7 @@ impl Driver {
             queue,
             ended: watch::Sender::default(),
             namesakes: LogThrottle::default(),
+            zone_log: ZoneLog::default(),
         }
     }
 
@@ -101,6 +106,7 @@ impl Driver {
         let started = Instant::now();
         loop {
             self.carry_out();
+            self.zone_log.write_if_due(self.pool.gate.router.me());
             if self.pool.readiness.liveness().why_not_healthy().is_some() {
                 self.keep_silent(started).await;
                 continue;
@@ -188,6 +194,7 @@ impl Driver {
                     LazyLock::force(&view.ring);
                     let before = self.views.send_replace(Arc::clone(&view));
                     log_changes(&before, &view);
+                    self.zone_log.note(view.uneven_zones());
                 }
                 Output::Replaced { by, peer } => {
                     let (id, peer) = (gate.router.me().clone(), peer.to_string());
@@ -270,6 +277,36 @@ fn log_changes(before: &View, now: &View) {
             (Some(_), false) if is_new => info!(%node, peer, "{id} was started again"),
             (None, false) => info!(%node, peer, "{id} is a member"),
             _ => {}
+        }
+    }
+}
+
+/// Logs when the zones have become uneven, and when they are even again.
+#[derive(Default)]
+struct ZoneLog {
+    present: Option<UnevenZones>,
+    logged: Option<UnevenZones>,
+    /// The time at which `present` is logged.
+    due: Option<Instant>,
+}
+
+impl ZoneLog {
+    fn note(&mut self, uneven: Option<UnevenZones>) {
+        if uneven != self.present {
+            self.due = (uneven != self.logged).then(|| Instant::now() + UNEVEN_PATIENCE);
+            self.present = uneven;
+        }
+    }
+
+    fn write_if_due(&mut self, node: &NodeId) {
+        if self.due.take_if(|due| *due <= Instant::now()).is_none() {
+            return;
+        }
+        self.logged.clone_from(&self.present);
+        if let Some(uneven) = &self.present {
+            tracing::warn!(%node, "{uneven}");
+        } else {
+            tracing::info!(%node, "the zones are even again");
         }
     }
 }

@@ -2,16 +2,21 @@
 //!
 //! Hashes are positions on a circle, which is divided into equal arcs, the partitions. Each node has 1,024 points per
 //! weight on the circle, and `hashring` gives a partition to the first point clockwise from its middle.
-//! Nodes that have their share of partitions are skipped. A ring never changes: another set of nodes is another ring.
+//! Nodes that have their share of partitions are skipped. The successors of an owner are spread over [`zones`].
+//! A ring never changes: another set of nodes is another ring.
 //!
-//! *Invariant:* the ring depends only on the seed, the number of partitions and the set of (id, weight). Two nodes with
-//! equal digests agree about every key.
+//! *Invariant:* the ring depends only on the seed, the number of partitions and the set of (id, weight, zone). Two nodes
+//! with equal digests agree about every key.
+//!
+//! *Invariant:* zones never change an owner.
 
 pub mod view;
+pub mod zones;
 
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hasher};
 
@@ -19,7 +24,7 @@ use hashring::HashRing;
 use sha1::{Digest as _, Sha1};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::id::NodeId;
+use crate::id::{NodeId, ZoneName};
 
 /// Points on the ring for each unit of a node's weight.
 pub const POINTS_PER_WEIGHT: usize = 1024;
@@ -43,6 +48,8 @@ pub struct RingNode {
     pub id: NodeId,
     /// Share of the ring, relative to other nodes. A node of weight 0 owns nothing.
     pub weight: u16,
+    /// `None`: the node shares its zone with no other node.
+    pub zone: Option<ZoneName>,
 }
 
 /// The number of partitions of a ring, equal on all nodes of a cluster: 2 to the power of this value, which is 1 to 15.
@@ -123,7 +130,7 @@ pub struct Ring {
     pub nodes: Vec<RingNode>,
     /// Equal on two nodes if their rings are equal.
     pub digest: Digest,
-    /// The list of each partition, one after the other: the owner, then the next distinct nodes clockwise.
+    /// The list of each partition, one after the other: the owner, then the next distinct nodes clockwise, spread over zones.
     lists: Vec<NodeIndex>,
     /// Length of each list: the number of nodes with points, at most [`PREFERENCE_MAX`].
     len: usize,
@@ -135,22 +142,23 @@ impl Ring {
     /// Builds the ring of these nodes, in milliseconds. If a node is named twice, its larger weight counts. Panics with
     /// too many nodes or points. The code that admits members bounds both.
     pub fn build(seed: Seed, partitions: Partitions, mut nodes: Vec<RingNode>) -> Self {
-        nodes.sort_unstable_by(|a, b| a.id.cmp(&b.id).then(b.weight.cmp(&a.weight)));
+        nodes.sort_unstable_by(|a, b| (&a.id, b.weight, &a.zone).cmp(&(&b.id, a.weight, &b.zone)));
         nodes.dedup_by(|next, kept| next.id == kept.id);
         assert!(nodes.len() <= 1 << 16, "a ring has at most 65,536 nodes");
         let len = nodes.iter().filter(|node| node.weight > 0).count();
         let len = len.min(PREFERENCE_MAX);
-        let mut ring = Self {
+        let zones = ZoneTable::new(&nodes);
+        let mut lists = candidates(partitions, &points(seed, &nodes), &zones, len);
+        let owned = place_copies(partitions, &nodes, &zones, &mut lists, len);
+        Self {
             seed,
             partitions,
             digest: digest_of(seed, partitions, &nodes),
-            lists: preferences(partitions, &points(seed, &nodes), len),
+            lists: (lists.iter().flat_map(|list| &list[..len]).copied()).collect(),
             len,
-            owned: vec![0; nodes.len()],
+            owned,
             nodes,
-        };
-        ring.bound_loads();
-        ring
+        }
     }
 
     /// The position of a key on the circle, equal on all rings with the same seed.
@@ -207,6 +215,14 @@ fn digest_of(seed: Seed, partitions: Partitions, nodes: &[RingNode]) -> Digest {
         hash.update(id);
         hash.update(node.weight.to_le_bytes());
     }
+    for (index, node) in (0_u64..).zip(nodes) {
+        if let Some(zone) = &node.zone {
+            // No id has this length, so a zone is never taken for a node.
+            hash.update((!index).to_le_bytes());
+            hash.update((zone.as_str().len() as u64).to_le_bytes());
+            hash.update(zone.as_str());
+        }
+    }
     let hash = hash.finalize();
     let first = hash.first_chunk().expect("20 bytes begin with 8");
     Digest(u64::from_le_bytes(*first))
@@ -214,35 +230,82 @@ fn digest_of(seed: Seed, partitions: Partitions, nodes: &[RingNode]) -> Digest {
 
 // ---- placement ----------------------------------------------------------------------------------
 
-impl Ring {
-    /// Skips nodes that have [`LOAD_MAX_PERCENT`] of their share, first among the owners, then among their successors.
-    /// If all nodes of a list are full, the first one takes the partition.
-    ///
-    /// Partitions choose in the order of their mirrored bits, so that the changed lists are spread over the circle.
-    fn bound_loads(&mut self) {
-        let (partitions, nodes) = (self.partitions, &self.nodes);
-        let weights: u64 = nodes.iter().map(|node| u64::from(node.weight)).sum();
-        let mut held = vec![0_u32; nodes.len()];
-        for place in 0..self.len.min(COPIES_BOUNDED) {
-            let copies = u64::from(partitions.count()) * (place as u64 + 1);
-            let most = |node: &RingNode| {
-                (copies * u64::from(node.weight) * LOAD_MAX_PERCENT).div_ceil(weights * 100)
+/// The zones of a ring's nodes as numbers. A node without a zone has a number of its own.
+struct ZoneTable {
+    /// For each node, the index of the first node in its zone.
+    of_node: Vec<usize>,
+    /// For each zone, the number of its nodes that have points.
+    sizes: Vec<usize>,
+}
+
+impl ZoneTable {
+    fn new(nodes: &[RingNode]) -> Self {
+        let mut numbers = BTreeMap::new();
+        let (mut of_node, mut sizes) = (Vec::new(), vec![0; nodes.len()]);
+        for (index, node) in nodes.iter().enumerate() {
+            let zone = node.zone.as_ref();
+            let zone = zone.map_or(index, |zone| *numbers.entry(zone).or_insert(index));
+            of_node.push(zone);
+            sizes[zone] += usize::from(node.weight > 0);
+        }
+        Self { of_node, sizes }
+    }
+
+    fn zone(&self, node: NodeIndex) -> usize {
+        self.of_node[usize::from(node)]
+    }
+
+    /// Returns the zone of a node, unless the node is alone in it.
+    fn shared_zone(&self, node: NodeIndex) -> Option<usize> {
+        Some(self.zone(node)).filter(|zone| self.sizes[*zone] > 1)
+    }
+
+    /// Returns the number of nodes that all zones have together, if each gives at most `per_zone`.
+    fn supply(&self, per_zone: usize) -> usize {
+        self.sizes.iter().map(|size| per_zone.min(*size)).sum()
+    }
+}
+
+/// Puts the first `len` nodes of each partition's list in their final order. Returns the number of partitions that each
+/// node owns.
+///
+/// Skips nodes that have [`LOAD_MAX_PERCENT`] of their share, first among the owners, then among their successors. If all
+/// are full, the first one takes the partition. For successors, the zone counts more than the load.
+///
+/// Partitions choose in the order of their mirrored bits, so that the changed lists are spread over the circle.
+fn place_copies(
+    partitions: Partitions,
+    nodes: &[RingNode],
+    zones: &ZoneTable,
+    lists: &mut [Vec<NodeIndex>],
+    len: usize,
+) -> Vec<u32> {
+    let weights: u64 = nodes.iter().map(|node| u64::from(node.weight)).sum();
+    let zone_of = |node: &NodeIndex| zones.shared_zone(*node);
+    let mut held = vec![0_u32; nodes.len()];
+    let mut owned = held.clone();
+    for place in 0..len {
+        let copies = u64::from(partitions.count()) * (place as u64 + 1);
+        let most = |node: &RingNode| {
+            (copies * u64::from(node.weight) * LOAD_MAX_PERCENT).div_ceil(weights * 100)
+        };
+        let most: Vec<u64> = nodes.iter().map(most).collect();
+        for number in 0..partitions.count() {
+            let list = &mut lists[partitions.at(u64::from(number).reverse_bits()).get()];
+            // The later nodes are in the list only because of their zones.
+            let end = if place == 0 { len } else { list.len() };
+            let is_full = |node: &NodeIndex| {
+                let node = usize::from(*node);
+                place < COPIES_BOUNDED && u64::from(held[node]) >= most[node]
             };
-            let most: Vec<u64> = nodes.iter().map(most).collect();
-            for number in 0..partitions.count() {
-                let partition = partitions.at(u64::from(number).reverse_bits());
-                let list = &mut self.lists[partition.get() * self.len..][place..self.len];
-                let has_room = |node: usize| u64::from(held[node]) < most[node];
-                let chosen = list.iter().position(|&node| has_room(usize::from(node)));
-                let chosen = chosen.unwrap_or(0);
-                list[..=chosen].rotate_right(1);
-                held[usize::from(list[0])] += 1;
-            }
-            if place == 0 {
-                self.owned.clone_from(&held);
-            }
+            zones::choose(&mut list[..end], place, zone_of, is_full);
+            held[usize::from(list[place])] += 1;
+        }
+        if place == 0 {
+            owned.clone_from(&held);
         }
     }
+    owned
 }
 
 /// A position of a node on the circle.
@@ -301,26 +364,44 @@ fn points_of(node: &RingNode) -> usize {
     usize::from(node.weight) * POINTS_PER_WEIGHT
 }
 
-/// Returns for each partition the first `len` distinct nodes clockwise from its middle. `points` are sorted.
-fn preferences(partitions: Partitions, points: &[Point], len: usize) -> Vec<NodeIndex> {
+/// Returns for each partition the first `len` distinct nodes clockwise from its middle, and after them those that a list of
+/// this length needs from other zones. `points` are sorted.
+fn candidates(
+    partitions: Partitions,
+    points: &[Point],
+    zones: &ZoneTable,
+    len: usize,
+) -> Vec<Vec<NodeIndex>> {
     let mut ring = HashRing::with_hasher(BuildHasherDefault::<Identity>::default());
     let hashes = points.iter().map(|point| point.hash);
     ring.batch_add(hashes.zip(0_usize..).collect());
     let middle = 1 << (partitions.shift() - 1);
-    let mut lists = Vec::with_capacity(usize::from(partitions.count()) * len);
-    for PartitionId(number) in partitions.all() {
+    // A list goes round the zones. It has all nodes of the complete rounds, and the first ones of the last round.
+    let is_complete = |rounds: &usize| zones.supply(*rounds) < len;
+    let rounds = (1..len).take_while(is_complete).count();
+    let in_rounds = zones.supply(rounds);
+    let list_of = |PartitionId(number)| {
         let key = (u64::from(number) << partitions.shift()) + middle;
         let first = ring.get(&key).map_or(0, |(_, index)| *index);
         let mut clockwise = points[first..].iter().chain(&points[..first]);
-        let start = lists.len();
+        let mut list: Vec<NodeIndex> = Vec::with_capacity(len);
+        let (mut of_rounds, mut of_last_round) = (0, 0);
         // Points of light nodes are far apart, but all partitions together take only about ten steps for each point.
-        while lists.len() < start + len
-            && let Some(point) = clockwise.next()
+        while (of_rounds < in_rounds || of_rounds + of_last_round < len)
+            && let Some(&Point { node, .. }) = clockwise.next()
         {
-            if !lists[start..].contains(&point.node) {
-                lists.push(point.node);
+            if list.contains(&node) {
+                continue;
+            }
+            let is_neighbour = |other: &&NodeIndex| zones.zone(**other) == zones.zone(node);
+            let round = list.iter().filter(is_neighbour).count();
+            if round <= rounds || list.len() < len {
+                list.push(node);
+                of_rounds += usize::from(round < rounds);
+                of_last_round += usize::from(round == rounds);
             }
         }
-    }
-    lists
+        list
+    };
+    partitions.all().map(list_of).collect()
 }

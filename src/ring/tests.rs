@@ -12,7 +12,22 @@ fn node(id: &str, weight: u16) -> RingNode {
     RingNode {
         id: NodeId::new(id).unwrap(),
         weight,
+        zone: None,
     }
+}
+
+/// Puts nodes into the zones with these numbers.
+fn in_zones(nodes: &[RingNode], zones: impl IntoIterator<Item = Option<usize>>) -> Vec<RingNode> {
+    let nodes = nodes.iter().zip(zones).map(|(node, zone)| RingNode {
+        zone: zone.map(|zone| ZoneName::new(&format!("z{zone}")).unwrap()),
+        ..node.clone()
+    });
+    nodes.collect()
+}
+
+/// Returns nodes that take turns in this number of zones.
+fn in_even_zones(count: usize, zones: usize) -> Vec<RingNode> {
+    in_zones(&named(count), (0..zones).cycle().map(Some))
 }
 
 fn named(count: usize) -> Vec<RingNode> {
@@ -270,7 +285,7 @@ fn a_digest_is_16_lower_case_hex_digits() {
 }
 
 #[test]
-fn a_digest_depends_on_seed_ids_weights_and_number_of_partitions() {
+fn a_digest_depends_on_seed_ids_weights_zones_and_number_of_partitions() {
     let seed = Seed::of_cluster(CLUSTER);
     let large = Partitions(15);
     let digests = [
@@ -280,6 +295,10 @@ fn a_digest_depends_on_seed_ids_weights_and_number_of_partitions() {
         digest_of(seed, large, &[node("a", 1), node("b", 1)]),
         digest_of(Seed::of_cluster("other"), large, &[node("ab", 1)]),
         digest_of(seed, Partitions(12), &[node("ab", 1)]),
+        digest_of(seed, large, &named(2)),
+        digest_of(seed, large, &in_zones(&named(2), [Some(1), None])),
+        digest_of(seed, large, &in_zones(&named(2), [None, Some(1)])),
+        digest_of(seed, large, &in_zones(&named(2), [None, Some(2)])),
     ];
     for (i, digest) in digests.iter().enumerate() {
         assert!(!digests[..i].contains(digest), "{i}");
@@ -352,8 +371,68 @@ fn weights_give_proportional_shares() {
     }
 }
 
+#[test]
+fn even_zones_keep_the_load_even_and_a_join_small() {
+    for (count, zones) in [(6, 3), (6, 2), (30, 3)] {
+        let ring = small_ring_of(&in_even_zones(count, zones));
+        let peaks = [1, 2, 3].map(|copies| peak(&ring, copies));
+        assert!(peaks.iter().all(|peak| *peak < 1.15), "{count}: {peaks:?}");
+        let larger = small_ring_of(&in_even_zones(count + 1, zones));
+        let (moved, taken) = (moved(&ring, &larger, 2), loads(&larger, 2));
+        let most = taken.iter().max().unwrap();
+        assert!(moved < most * 3 / 2, "{count}: {moved} of {taken:?}");
+    }
+}
+
+#[test]
+fn a_small_zone_is_found_far_behind_the_first_nodes_of_the_ring() {
+    let zones = std::iter::once(Some(0)).chain(std::iter::repeat(Some(1)));
+    let ring = small_ring_of(&in_zones(&named(40), zones));
+    let has_it = |partition| ids(&ring, partition)[..2].contains(&"n1");
+    assert!(ring.partitions.all().all(has_it));
+}
+
+#[test]
+fn nodes_that_are_alone_in_their_zones_move_no_copy() {
+    let plain = small_ring_of(&named(12));
+    let zones = [Some(0), Some(1)]
+        .into_iter()
+        .chain(std::iter::repeat(None));
+    assert_eq!(
+        small_ring_of(&in_zones(&named(12), zones)).lists,
+        plain.lists
+    );
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 16, ..ProptestConfig::default() })]
+
+    #[test]
+    fn zones_keep_all_owners_and_get_a_further_copy_only_when_no_other_zone_has_fewer(
+        zones in (1_usize..12).prop_flat_map(|count| {
+            prop::collection::vec(prop::option::weighted(0.9, 0..count), 1..24)
+        }),
+    ) {
+        let nodes = named(zones.len());
+        let build = |nodes| Ring::build(Seed::of_cluster(CLUSTER), Partitions(8), nodes);
+        let (ring, plain) = (build(in_zones(&nodes, zones)), build(nodes));
+        let zone = |node: NodeIndex| ring.nodes[usize::from(node)].zone.as_ref();
+        for partition in ring.partitions.all() {
+            prop_assert_eq!(ring.owner(partition), plain.owner(partition));
+            let list = ring.preference(partition);
+            prop_assert_eq!(list.len(), ring.nodes.len().min(PREFERENCE_MAX));
+            for place in 0..list.len() {
+                let earlier = &list[..place];
+                let copies = |node: NodeIndex| {
+                    let is_near = |other: &&NodeIndex| zone(node).is_some() && zone(**other) == zone(node);
+                    earlier.iter().filter(is_near).count()
+                };
+                let others = (0..).take(ring.nodes.len()).filter(|node| !earlier.contains(node));
+                prop_assert!(!earlier.contains(&list[place]));
+                prop_assert_eq!(Some(copies(list[place])), others.map(copies).min());
+            }
+        }
+    }
 
     #[test]
     fn the_order_of_nodes_never_changes_an_owner(

@@ -2,9 +2,10 @@
 
 use std::sync::{Arc, LazyLock};
 
+use super::zones::UnevenZones;
 use super::{PartitionId, Partitions, Ring, RingNode, Seed};
 use crate::config::address;
-use crate::id::{Generation, NodeId};
+use crate::id::{Generation, NodeId, ZoneName};
 
 /// The state of a member as this node knows it. A suspect stays on the ring, and has some time to deny that it is down.
 pub use foca::State as MemberState;
@@ -22,6 +23,8 @@ pub struct Member {
     pub url: Arc<str>,
     /// Share of the ring, relative to other members.
     pub weight: u16,
+    /// The node's `--zone`.
+    pub zone: Option<ZoneName>,
     /// The node's `--replicas`. The highest value of all live members counts.
     pub replicas: u8,
     /// The node is about to stop: alive, but not on the ring.
@@ -111,8 +114,11 @@ impl View {
             let takes_copies = !member.draining && (all_refuse || !member.refuses_copies());
             if member.state != MemberState::Down && takes_copies {
                 places.push(place);
-                let (id, weight) = (member.id.clone(), member.weight);
-                nodes.push(RingNode { id, weight });
+                nodes.push(RingNode {
+                    id: member.id.clone(),
+                    weight: member.weight,
+                    zone: member.zone.clone(),
+                });
             }
         }
         let distinct = nodes.windows(2).all(|pair| pair[0].id != pair[1].id);
@@ -188,6 +194,11 @@ impl View {
     /// This node; `None` once it has left.
     pub fn me(&self) -> Option<&Member> {
         self.member(&self.me)
+    }
+
+    /// Returns what is wrong with the zones of the ring's nodes, if anything.
+    pub fn uneven_zones(&self) -> Option<UnevenZones> {
+        UnevenZones::among(&self.nodes)
     }
 
     /// The share of all users that a member should own, 0 to 1.

@@ -10,7 +10,7 @@ use super::field::{ensure, number, required};
 use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{Wire, WireError, proto};
 use crate::config::Config;
-use crate::id::{Generation, NodeId};
+use crate::id::{Generation, NodeId, ZoneName};
 use crate::membership::{Exchange, Identity, Record};
 use crate::ring::view::{Disk, DiskState, Member, MemberState};
 
@@ -106,6 +106,7 @@ impl Wire for Identity {
             peer: self.peer.to_string(),
             url: self.url.to_string(),
             weight: self.weight.into(),
+            zone: self.zone.as_ref().map_or("", ZoneName::as_str).to_owned(),
             replicas: self.replicas.into(),
             draining: self.draining,
             leaving: self.leaving,
@@ -114,6 +115,8 @@ impl Wire for Identity {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let zone = ZoneName::new(&proto.zone).ok();
+        ensure(zone.is_some() || proto.zone.is_empty(), "zone")?;
         let member = Member {
             id: NodeId::from_proto(proto.id)?,
             generation: Generation(number(proto.generation)?),
@@ -121,6 +124,7 @@ impl Wire for Identity {
             peer: address(proto.peer)?,
             url: address(proto.url)?,
             weight: number(proto.weight)?,
+            zone,
             replicas: number(proto.replicas)?,
             draining: proto.draining,
             leaving: proto.leaving,

@@ -359,6 +359,7 @@ fn node(id: &str) -> Member {
         peer: "127.0.0.1:7101".into(),
         url: "ws://127.0.0.1:7001".into(),
         weight: 3,
+        zone: None,
         replicas: 2,
         draining: true,
         leaving: false,
@@ -452,6 +453,9 @@ fn invalid_members_are_refused() {
     assert!(with(|it| it.url = "x".repeat(1025).into()).is_err());
     assert!(with(|it| it.url = "ws://n1\r\nSet-Cookie: a=b".into()).is_err());
     assert!(with(|it| it.peer = "n1:7101\u{1b}[2J".into()).is_err());
+    let in_zone = with(|it| it.zone = crate::id::ZoneName::new("eu-1a").ok()).unwrap();
+    assert_eq!(in_zone.zone.as_ref().unwrap().as_str(), "eu-1a");
+    assert!(forged(in_zone, |it| it.zone = "eu\n1a".into()).is_err());
     assert!(forged(record(), |it| it.liveness = 0).is_err());
     assert!(forged(record(), |it| it.incarnation = 1 << 16).is_err());
     assert!(GossipCodec.decode_header(&b"\xff\xff\xff\x7f"[..]).is_err());

@@ -148,6 +148,7 @@ impl Process {
     pub fn members(&self, now: Micros, partition: usize) -> Members<'_> {
         Members {
             delays: &[],
+            zones: &[],
             now: now / 1000,
             live: &self.view.live,
             preference: self

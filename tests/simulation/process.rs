@@ -42,6 +42,7 @@ impl Process {
             peer: peer(birth.machine).into(),
             url: format!("ws://m{}:7001", birth.machine).into(),
             weight: 1,
+            zone: None,
             replicas: 2,
             draining: false,
             leaving: false,

@@ -84,6 +84,7 @@ impl Rings {
             peer: format!("m{machine}:1").into(),
             url: format!("ws://m{machine}:2").into(),
             weight: 1,
+            zone: None,
             replicas,
             draining: record.draining,
             leaving: record.leaving,

@@ -5,7 +5,7 @@ import { byId, count, make, percent, point, svg, tint, write } from "./dom.js";
 /**
  * @typedef {{
  *   id: string, generation: number, state: string, draining: boolean, url: string, peer: string, weight: number, share: number,
- *   under_replicated: number,
+ *   zone?: string, under_replicated: number,
  * }} Member
  */
 
@@ -115,9 +115,9 @@ const stateOf = ({ state, draining }) => (state === "alive" && draining ? "drain
 /** @param {Member[]} members */
 function drawMembers(members) {
   const lines = members.map((member) => {
-    const { id, share, under_replicated, weight, generation, url, peer } = member;
+    const { id, share, under_replicated, weight, zone = "–", generation, url, peer } = member;
     const started = new Date(generation).toLocaleString("en-GB");
-    const cells = [stateOf(member), percent(share), count(under_replicated), String(weight), started, url, peer];
+    const cells = [stateOf(member), percent(share), count(under_replicated), String(weight), zone, started, url, peer];
     const heading = make("th", "", id);
     heading.scope = "row";
     const line = make("tr", "", heading, ...cells.map((text) => make("td", "", text)));

@@ -69,6 +69,7 @@ mod tests {
         let nodes = nodes.iter().map(|number| RingNode {
             id: NodeId::new(&format!("n{number}")).unwrap(),
             weight: 1,
+            zone: None,
         });
         let nodes = nodes.collect();
         let ring = Ring::build(Seed::of_cluster(cluster), Partitions::DEFAULT, nodes);

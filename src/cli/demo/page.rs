@@ -14,7 +14,7 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use percent_encoding::percent_decode_str;
 use ringpost::client::{Target, http};
-use ringpost::id::NodeId;
+use ringpost::id::{NodeId, ZoneName};
 use ringpost::ring::{Partitions, Ring, RingNode, Seed};
 use ringpost::websocket::handshake::origin::Origin;
 use serde_json::{Value, json};
@@ -174,7 +174,10 @@ fn ring_of(cluster: &Value, query: &str) -> Option<Value> {
     let nodes = owners.map(|member| {
         let id = NodeId::new(member["id"].as_str()?).ok()?;
         let weight = member["weight"].as_u64()?.try_into().ok()?;
-        Some(RingNode { id, weight })
+        let zone = member["zone"]
+            .as_str()
+            .and_then(|it| ZoneName::new(it).ok());
+        Some(RingNode { id, weight, zone })
     });
     let nodes = nodes.collect::<Option<Vec<_>>>()?;
     let ring = Ring::build(Seed::of_cluster(CLUSTER), Partitions::DEFAULT, nodes);

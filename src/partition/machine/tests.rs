@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::id::UserId;
+use crate::id::{UserId, ZoneName};
 use crate::store::Message;
 
 /// Number by which a sender identifies a message.
@@ -14,6 +14,7 @@ struct Cluster {
     nodes: BTreeMap<u32, (Process, Partition<Id>)>,
     /// Live members that each node sees. The ring prefers the nodes in the order of their ids.
     views: BTreeMap<u32, Vec<Process>>,
+    zones: Vec<(Process, ZoneName)>,
     under_way: VecDeque<(Process, Process, ReplicaMessage)>,
     blocked: BTreeSet<(u32, u32)>,
     /// True if chunks of copies are lost.
@@ -35,6 +36,7 @@ impl Cluster {
             now: 0,
             nodes: BTreeMap::new(),
             views: BTreeMap::new(),
+            zones: Vec::new(),
             under_way: VecDeque::new(),
             blocked: BTreeSet::new(),
             copies_nothing: false,
@@ -90,6 +92,7 @@ impl Cluster {
         };
         let members = Members {
             delays: &[],
+            zones: &self.zones,
             now: self.now,
             live: &self.views[&id],
             preference: &self.views[&id],
@@ -704,4 +707,24 @@ fn outbids_after(news: impl Fn(Configuration) -> ReplicaMessage) {
     cluster.run(50);
     assert!(ballot(&cluster, 5) > rival.ballot);
     assert_eq!(cluster.owners(), [1]);
+}
+
+#[test]
+fn the_stand_in_for_a_silent_replica_is_in_another_zone_than_the_owner() {
+    let mut cluster = Cluster::new(4);
+    let zones = ["a", "b", "a", "b"].map(|zone| ZoneName::new(zone).unwrap());
+    cluster.zones = cluster.views[&1].iter().copied().zip(zones).collect();
+    cluster.block(1, 2);
+    cluster.send(1);
+    cluster.run(3000);
+    // The whole zone of the owner fails.
+    cluster.blocked.clear();
+    cluster.kill(1);
+    cluster.kill(3);
+    cluster.run(10_000);
+    assert_eq!(cluster.accepted.len(), 1);
+    assert_eq!(
+        cluster.copy(2).stream(&inbox()).map(|it| it.last > 0),
+        Some(true)
+    );
 }

@@ -31,6 +31,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
         peer: Arc::from("127.0.0.1:1"),
         url: Arc::from("ws://127.0.0.1:2"),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

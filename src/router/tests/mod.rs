@@ -50,6 +50,7 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         peer: "127.0.0.1:1".into(),
         url: format!("ws://{name}:2").into(),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

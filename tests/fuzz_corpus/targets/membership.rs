@@ -102,6 +102,7 @@ fn identity(id: &str) -> Identity {
         peer: "127.0.0.1:7101".into(),
         url: "ws://127.0.0.1:7001".into(),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

@@ -294,6 +294,7 @@ fn view(count: usize) -> Arc<View> {
         peer: format!("n{number}:1").into(),
         url: format!("ws://n{number}:2").into(),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

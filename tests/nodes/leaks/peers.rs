@@ -41,6 +41,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         peer: peer.into(),
         url: url.into(),
         weight: 1,
+        zone: None,
         replicas: 2,
         draining: false,
         leaving: false,

@@ -163,6 +163,7 @@ impl Caller {
             peer: "127.0.0.1:1".into(),
             url: "ws://127.0.0.1:1".into(),
             weight: 1,
+            zone: None,
             replicas: 2,
             draining: false,
             leaving: false,
