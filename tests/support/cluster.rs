@@ -115,7 +115,7 @@ impl Cluster {
             .collect();
         let times = ready
             .iter()
-            .map(|(index, lines)| self.nodes[*index].take_ready(lines));
+            .map(|(index, lines)| self.nodes[*index].take_ready(lines, PATIENCE));
         times.max().expect("at least one node")
     }
 

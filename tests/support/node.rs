@@ -99,8 +99,14 @@ impl Node {
     /// If the process prints no valid ready line within [`PATIENCE`].
     #[track_caller]
     pub fn start(&mut self) -> Instant {
+        self.start_within(PATIENCE)
+    }
+
+    /// Like [`Self::start`], for a node that has much to read from its disk.
+    #[track_caller]
+    pub fn start_within(&mut self, deadline: Duration) -> Instant {
         let ready = self.spawn();
-        self.take_ready(&ready)
+        self.take_ready(&ready, deadline)
     }
 
     /// Starts the process. The channel returns its lines, beginning with the ready line.
@@ -123,8 +129,12 @@ impl Node {
     }
 
     #[track_caller]
-    pub(super) fn take_ready(&mut self, lines: &mpsc::Receiver<(Instant, String)>) -> Instant {
-        let Ok((when, line)) = lines.recv_timeout(PATIENCE) else {
+    pub(super) fn take_ready(
+        &mut self,
+        lines: &mpsc::Receiver<(Instant, String)>,
+        deadline: Duration,
+    ) -> Instant {
+        let Ok((when, line)) = lines.recv_timeout(deadline) else {
             panic!("{} printed no ready line:\n{}", self.id, self.log_text());
         };
         let ready: Value = serde_json::from_str(&line)

@@ -1,0 +1,174 @@
+//! The soak: three real nodes with default settings and data directories, under a steady load of stored messages, with
+//! removals and with a fault at regular intervals. `just soak` runs it. It needs Linux, and no root.
+//!
+//! It fails if an accepted message is lost, a removed one returns, a request is refused outside a fault, or if memory, disk
+//! or the cost of a fault grow. It writes `soak.svg` and `soak.md` in any case.
+//!
+//! | variable | default | |
+//! | --- | --- | --- |
+//! | `RINGPOST_SOAK_MINUTES` | 60 | duration of the load |
+//! | `RINGPOST_SOAK_RATE` | 3000 | messages of 1 KB a second, and the number of users |
+//! | `RINGPOST_SOAK_FAULT_SECONDS` | 120 | time from the start of one fault to the start of the next |
+//! | `RINGPOST_SOAK_FLAGS` | none | more flags for the nodes, such as a smaller `--max-node-inbox-bytes` |
+//! | `RINGPOST_SOAK_OUT` | `target/tmp/soak` | directory for the plot and the table |
+
+mod faults;
+mod growth;
+mod ledger;
+mod load;
+mod network;
+mod plot;
+mod removals;
+mod report;
+mod samples;
+#[path = "../support/mod.rs"]
+mod support;
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use self::faults::{Fault, Kind};
+use self::ledger::SharedLedger;
+use self::load::Load;
+use self::network::Network;
+use self::removals::Remover;
+use self::report::Report;
+use self::samples::Sampler;
+use self::support::{Cluster, promised, within};
+
+/// Number of nodes.
+const NODES: usize = 3;
+/// Time after the load in which all users come back and get what waits for them.
+const DELIVERY_TIME: Duration = Duration::from_secs(60);
+
+/// The parameters of a run.
+#[derive(Debug, Clone)]
+struct Settings {
+    duration: Duration,
+    /// Messages a second.
+    rate: u32,
+    fault_interval: Duration,
+    /// More flags for the nodes.
+    flags: String,
+    out: PathBuf,
+}
+
+impl Settings {
+    fn from_environment() -> Self {
+        let out = Path::new(env!("CARGO_TARGET_TMPDIR")).join("soak");
+        Self {
+            duration: Duration::from_secs_f64(60.0 * variable("RINGPOST_SOAK_MINUTES", 60.0)),
+            rate: variable("RINGPOST_SOAK_RATE", 3000),
+            fault_interval: Duration::from_secs(variable("RINGPOST_SOAK_FAULT_SECONDS", 120)),
+            flags: variable("RINGPOST_SOAK_FLAGS", String::new()),
+            out: variable("RINGPOST_SOAK_OUT", out),
+        }
+    }
+}
+
+fn variable<T: FromStr>(name: &str, default: T) -> T {
+    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name}={text}"));
+    env::var(name).map_or(default, parse)
+}
+
+/// Starts nodes that reach each other only through `network`.
+fn start_cluster(settings: &Settings) -> (Cluster, Network) {
+    let flags: Vec<&str> = settings.flags.split_whitespace().collect();
+    let mut cluster = Cluster::reserve(NODES).with(&flags);
+    let network = Network::between(cluster.nodes.iter().map(|node| node.peer).collect());
+    let seeds: Vec<String> = network.addresses.iter().map(ToString::to_string).collect();
+    for (node, address) in cluster.nodes.iter_mut().zip(&seeds) {
+        let directory = cluster.directory.join(&node.id).display().to_string();
+        let flags = ["--data-dir", &directory, "--advertise-peer", address];
+        node.args.extend(flags.map(String::from));
+        node.seeds = seeds.join(",");
+        // Other tests raise these limits.
+        let runner = "env -u RINGPOST_MESSAGE_RATE -u RINGPOST_MESSAGE_BURST";
+        node.runner = runner.split(' ').map(String::from).collect();
+    }
+    (cluster.started(), network)
+}
+
+/// Sets a flag when it is dropped, so that other threads end after a panic, too.
+struct SetOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+fn sleep_until(time: Instant) {
+    thread::sleep(time.saturating_duration_since(Instant::now()));
+}
+
+#[test]
+fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
+    if !cfg!(target_os = "linux") {
+        return support::skipped("the soak reads /proc");
+    }
+    let settings = Settings::from_environment();
+    rlimit::increase_nofile_limit(u64::MAX).expect("the limit of open files can be read");
+    let (mut cluster, network) = start_cluster(&settings);
+    let load = Load::connect(&cluster, settings.rate);
+    let ledger: &SharedLedger = &load.ledger;
+    let remover = Remover::new(&cluster, &load);
+    let began = Instant::now();
+    let sampler = Sampler::new(&cluster, ledger, began);
+    let (is_over, mut faults) = (AtomicBool::new(false), Vec::<Fault>::new());
+    load.send_for(settings.duration);
+
+    let (samples, ran) = thread::scope(|scope| {
+        let samples = scope.spawn(|| sampler.run(&is_over));
+        scope.spawn(|| remover.run(&is_over));
+        let ran = catch_unwind(AssertUnwindSafe(|| {
+            let _over = SetOnDrop(&is_over);
+            let interval = settings.fault_interval;
+            for number in 0u32.. {
+                let due = began + interval * number + interval / 4;
+                // Even after a fault that took too long there is a time in which nothing may be refused.
+                let due = due.max(Instant::now() + interval / 8);
+                if due + interval / 2 > began + settings.duration {
+                    break;
+                }
+                sleep_until(due);
+                // Each kind hits each node in turn.
+                let number = number as usize;
+                let kind = Kind::ALL[number % Kind::ALL.len()];
+                let victim = (number + number / Kind::ALL.len()) % NODES;
+                let usual_mib = faults::usual_traffic(&network);
+                ledger.lock().begin_fault(victim, Instant::now());
+                let fault = faults::cause(&mut cluster, &network, (kind, victim), usual_mib, began);
+                ledger.lock().end_fault(Instant::now());
+                println!("{fault}");
+                faults.push(fault);
+                remover.audit_recent();
+            }
+            sleep_until(began + settings.duration);
+        }));
+        (samples.join().expect("sampling does not panic"), ran)
+    });
+
+    if ran.is_ok() {
+        load.call_all_back();
+        within(promised(DELIVERY_TIME), || ledger.lock().is_balanced());
+        ledger.lock().close_all();
+        remover.audit_all();
+    }
+    let findings = ledger.lock().findings.clone();
+    let report = Report::new(&settings, &findings, &samples, &faults, ran.is_ok());
+    fs::create_dir_all(&settings.out).expect("the directory can be created");
+    let svg = plot::draw(&samples, &faults, settings.duration);
+    fs::write(settings.out.join("soak.svg"), svg).expect("the plot can be written");
+    fs::write(settings.out.join("soak.md"), &report.text).expect("the table can be written");
+    let out = settings.out.display();
+    println!("\n{}\nsoak.svg and soak.md are in {out}", report.text);
+    if let Err(panic) = ran {
+        resume_unwind(panic);
+    }
+    assert!(report.failures.is_empty(), "{}", report.failures.join("\n"));
+}
