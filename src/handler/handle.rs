@@ -152,11 +152,10 @@ impl Handle {
     }
 
     /// Removes all stored messages from a user's inbox, and returns their number. Clients that have not received them are
-    /// told that messages may be missing. The messages can come back from a node that misses the removal: after a network
-    /// split, or from an old data directory.
+    /// told that messages may be missing. A node that misses the removal loses them when it meets one that has it.
     ///
     /// # Errors
-    /// [`ErrorCode::Unknown`] if a node has not answered in time. The messages on the other nodes are removed.
+    /// [`ErrorCode::Unreachable`] if too few nodes have stored the removal in time. It may have happened all the same.
     pub async fn clear_inbox(&self, user: &UserId) -> Result<u64, ErrorCode> {
         self.remove(&Removal::AllIn(user.into())).await
     }
@@ -165,7 +164,7 @@ impl Handle {
     /// messages that backends sent in the user's name.
     ///
     /// # Errors
-    /// See [`Self::clear_inbox`].
+    /// See [`Self::clear_inbox`]. [`ErrorCode::Unknown`] if a node has not finished its search in time.
     pub async fn remove_sent_by(&self, user: &UserId) -> Result<u64, ErrorCode> {
         self.remove(&Removal::SentBy(user.clone())).await
     }

@@ -4,12 +4,14 @@ use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::partition::ReplicaMessage;
 use crate::protocol::Page;
-use crate::protocol::api::user::{Removal, UserReport};
+use crate::protocol::api::user::UserReport;
 use crate::protocol::room::RosterPage;
 use crate::protocol::{RequestId, Shared, TransientMessages};
 use crate::ring::view::Member;
 use crate::ring::{Digest, PartitionId};
-use crate::store::{Eviction, Message, MessageKey, Offset, Position, Resume, StreamHistory};
+use crate::store::{
+    Eviction, Key, Message, MessageKey, Offset, Position, Resume, SentMark, StreamHistory, Version,
+};
 use crate::util::trace::TraceContext;
 
 /// Maximum number of steps between nodes for one envelope. Two are enough while all views agree.
@@ -229,11 +231,9 @@ pub enum Request {
     Broadcast(Shared<TransientMessages>),
     /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no reply.
     Replace(UserId, SessionId),
-    Remove {
-        removal: Removal,
-        /// Place of the partition where the search for the messages of one sender starts.
-        from: u32,
-    },
+    Remove(Remove),
+    /// Adds marks to the receiver's index; see [`crate::store::SentMarks`]. Gets no reply.
+    SentMarks(Vec<SentMark>),
     /// Closes the receiver's sessions of a user, whichever node owns the user.
     Disconnect {
         user: UserId,
@@ -243,6 +243,20 @@ pub enum Request {
     },
     /// Gives a command to the receiver's session with this secret name, whose client has no WebSocket.
     Command([u8; 16], Box<[u8]>),
+}
+
+/// Removes stored messages. The answer is [`Answer::Removed`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remove {
+    /// Sets a mark in a stream that the receiver owns.
+    Mark { stream: StreamKey, key: Key },
+    /// Removes the messages of one sender from all streams that the receiver owns.
+    Search {
+        /// The mark in the sender's inbox.
+        mark: SentMark,
+        /// Place of the partition where the search starts.
+        from: u32,
+    },
 }
 
 impl Request {
@@ -267,6 +281,7 @@ impl Request {
             Self::Command(_, command) => command.len(),
             Self::Replica(_, message) => message.size(),
             Self::Deliver(it) => it.messages.iter().map(|(_, it)| size(it)).sum(),
+            Self::SentMarks(marks) => FIXED * marks.len(),
             Self::Members { users, .. } => NAME * users.len(),
             Self::Ask(Question::Online(users)) => NAME * users.len(),
             _ => 0,
@@ -300,6 +315,8 @@ pub enum Answer {
         messages: u64,
         /// Place of the partition where the search has to go on, or 0 after the last one.
         next: u32,
+        /// Highest version of the marks that were set.
+        version: Version,
     },
     History(Box<StreamHistory>),
     Roster(RosterPage),

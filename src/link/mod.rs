@@ -22,8 +22,8 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 pub use self::messages::{
-    Answer, Append, Contents, Delivery, Envelope, HOPS_MAX, PeerId, Question, Registration, Reply,
-    Request, Standing, Traced,
+    Answer, Append, Contents, Delivery, Envelope, HOPS_MAX, PeerId, Question, Registration, Remove,
+    Reply, Request, Standing, Traced,
 };
 pub(crate) use self::send_queue::SendQueues;
 pub use self::send_queue::{Item, Source, Ticket};
@@ -148,7 +148,7 @@ impl<T> Link<T> {
         } else {
             &mut self.others
         };
-        let is_bounded = !matches!(request, Request::Replica(..));
+        let is_bounded = !matches!(request, Request::Replica(..) | Request::SentMarks(_));
         let full = is_bounded && line.bytes > 0 && line.bytes + bytes > self.queue_bytes_max;
         if full || self.retired {
             return Err(context);
@@ -164,7 +164,7 @@ impl<T> Link<T> {
     }
 
     /// Starts to use a new connection, with request numbers from 1. Drops waiting requests that are made anew on each
-    /// connection: registrations of readers, members of rooms, and replication. Returns their contexts.
+    /// connection: registrations of readers, members of rooms, replication, and marks. Returns their contexts.
     pub fn connected(&mut self) -> Vec<T> {
         assert!(self.sent.is_empty(), "a link has one connection at a time");
         self.connected = true;
@@ -175,6 +175,7 @@ impl<T> Link<T> {
                 Request::Register(_)
                     | Request::Unregister(..)
                     | Request::Replica(..)
+                    | Request::SentMarks(_)
                     | Request::Members { .. }
             )
         })

@@ -85,6 +85,8 @@ counters! {
     sessions_replaced,
     /// Replicas replaced because they did not acknowledge.
     holders_passed_over,
+    /// Messages and keyed entries that were not used, because their copy had missed removals that are forgotten.
+    outdated_set_aside,
     /// Times that the data directory could not be written.
     disk_errors,
     /// Messages to users without a session.

@@ -8,7 +8,9 @@ use crate::config::{MinCopies, Shares};
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, View};
-use crate::store::{LimitRules, Millis, Process, RetentionPolicy, StreamLimits};
+use crate::store::{
+    LimitRules, Millis, Process, RetentionPolicy, SentMarks, StreamLimits, Version,
+};
 
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +36,10 @@ pub struct PartitionConfig {
 pub struct Context<'a> {
     /// Time of the node's own clock.
     pub now: Duration,
+    /// The wall clock, in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
+    /// The node's index of the marks that remove all messages of a sender.
+    pub sent: &'a SentMarks,
     /// The members and the ring.
     pub view: &'a View,
     /// The processes of `view`.
@@ -80,13 +86,30 @@ impl<'a> Context<'a> {
         self.rules.limits(key, defaults)
     }
 
-    /// Returns how long the partitions remember ids and floors.
+    /// Returns the lowest version for new messages and keyed entries.
+    pub(super) fn clock(&self) -> Version {
+        Version::at_ms(self.unix_ms).max(self.sent.newest().next())
+    }
+
+    /// Returns the time after which the messages of every stream have expired.
+    pub(super) fn age_max_ms(&self) -> Millis {
+        let (inboxes, rooms) = (self.config.inboxes, self.config.rooms);
+        (inboxes.age_max_ms.max(rooms.age_max_ms)).max(self.rules.longest_age_ms())
+    }
+
+    /// Returns how long the partitions remember what is not a message.
     pub(super) fn retention_policy(&self) -> RetentionPolicy {
         let config = self.config;
         let (inbox_ms, room_ms) = (config.inboxes.age_max_ms, config.rooms.age_max_ms);
         RetentionPolicy {
             ids_ms: config.ids_ms,
-            shortest_ms: config.ids_ms.min(inbox_ms).min(room_ms),
+            shortest_ms: config
+                .ids_ms
+                .min(inbox_ms)
+                .min(room_ms)
+                .min(config.absence_ms),
+            marks_ms: config.absence_ms,
+            longest_ms: self.age_max_ms(),
             floors_ms: inbox_ms.max(room_ms),
             node_bytes_max: config.node_bytes_max,
             partitions: self.view.partitions.count().into(),

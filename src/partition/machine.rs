@@ -12,8 +12,8 @@ use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::store::{
-    Ballot, Branch, Budget, Journal, Millis, Offset, Operation, PartitionLog, Position, Process,
-    Resume, Resumed,
+    Ballot, Branch, Budget, Journal, Key, MayForget, Millis, Offset, Operation, PartitionLog,
+    Position, Process, Resume, Resumed, Value, Version, Versioned,
 };
 
 /// Time that a candidate waits for silent members before it opens the partition, if it needs nothing from them.
@@ -329,6 +329,48 @@ impl<T> Partition<T> {
         }
     }
 
+    /// Changes a keyed entry under a new version. A mark also removes the committed messages that it is about. Returns the
+    /// offset of the operation and the version, or `None` if this node does not serve the partition.
+    pub fn put(
+        &mut self,
+        step: &mut Step<'_, T>,
+        stream: &StreamKey,
+        key: Key,
+        value: Value,
+    ) -> Option<(Offset, Version)> {
+        let (copy, committed) = self.served()?;
+        let version = copy.next_version(step.clock);
+        let new = Versioned { version, value };
+        let before = copy.keyed(stream, &key);
+        let operation = Operation::Put {
+            stream: stream.clone(),
+            key,
+            state: before.unwrap_or(&new).merge(&new),
+            through: committed,
+        };
+        Some((self.append(step, &operation)?, version))
+    }
+
+    /// Tells `to` one outcome: [`Outcome::Done`] once the operation at `offset` is committed and on the disks of
+    /// [`Members::min_copies`] nodes, or [`Outcome::Unknown`] after 5 s. A node without a disk counts as having it there.
+    pub fn wait_for_disks(&mut self, step: &mut Step<'_, T>, to: T, offset: Offset) {
+        if let Some(owner) = self.as_owner_mut() {
+            owner.flushes.add(step.now, to, offset);
+            owner.commit(step);
+        } else {
+            self.wait(step, to, vec![(offset, Outcome::Unknown)]);
+        }
+    }
+
+    /// Returns what this node, as the owner, may forget now if it is old enough.
+    pub fn may_forget(&self, members: &Members<'_>) -> MayForget {
+        let owner = self.as_owner().filter(|it| it.are_replicas_complete());
+        MayForget {
+            marks: owner.is_some(),
+            epochs: members.absent == 0 && owner.is_some_and(|it| it.has_merged_all(members)),
+        }
+    }
+
     /// Records that every node with members of this room has its messages up to `through`. Returns true if this is new.
     pub fn mark_delivered(&mut self, room: &StreamKey, through: Offset) -> bool {
         let owner = self.as_owner_mut();
@@ -433,6 +475,22 @@ impl<T> Partition<T> {
                     return owner.commit(step);
                 }
             }
+            ReplicaMessage::Flush { attempt, offset } => {
+                let copy = self.followed(from, attempt);
+                if copy.is_some_and(|copy| copy.end() >= offset) {
+                    let to = from;
+                    step.out.push(Output::Flush {
+                        to,
+                        attempt,
+                        offset,
+                    });
+                }
+            }
+            ReplicaMessage::Flushed { attempt, offset } => {
+                if let Some(owner) = self.as_owner_mut() {
+                    owner.flushes.flushed(from, attempt, offset);
+                }
+            }
             ReplicaMessage::Fetch { id, known } => {
                 return self.send_snapshot(step, from, id, &known);
             }
@@ -459,8 +517,9 @@ impl<T> Partition<T> {
                 known,
                 whole,
                 at_once,
+                forgotten,
             } => {
-                if self.promise(ballot) && self.follow(step.now, ballot, &known, whole) {
+                if self.promise(ballot) && self.follow(step, ballot, &known, whole, forgotten) {
                     let is_complete = self.copy().is_some_and(PartitionLog::is_complete);
                     self.acknowledge(step, from, is_complete);
                     self.fetch_missing(step);
@@ -536,7 +595,14 @@ impl<T> Partition<T> {
     }
 
     /// Begins to follow an owner. Refuses if this node has operations that the owner lacks, or not all up to `whole`.
-    fn follow(&mut self, now: Millis, ballot: Ballot, known: &[Branch], whole: Offset) -> bool {
+    fn follow(
+        &mut self,
+        step: &mut Step<'_, T>,
+        ballot: Ballot,
+        known: &[Branch],
+        whole: Offset,
+        forgotten: Offset,
+    ) -> bool {
         let is_open = |branch: &&Branch| !branch.history.0.is_empty();
         let first = known.first().filter(is_open);
         let Some(Branch { history, .. }) = first.filter(|_| !self.has_news_for(known)) else {
@@ -545,6 +611,16 @@ impl<T> Partition<T> {
         let is_continued = |copy: &PartitionLog| {
             copy.branch.is_continued_by(history) && whole <= copy.branch.whole
         };
+        // No mark would remove from such a copy what was removed meanwhile. The owner has had everything in it.
+        let is_outdated = |copy: &mut Box<PartitionLog>| {
+            is_continued(copy) && copy.branch.whole.max(copy.forgotten.offset) < forgotten
+        };
+        if let Some(old) = self.copy.take_if(is_outdated) {
+            let messages = old.streams().map(|(_, stream)| stream.after(0).count());
+            let count = messages.sum::<usize>() + old.keyed_entries(None).count();
+            step.out
+                .extend((count > 0).then_some(Output::SetAside(count)));
+        }
         if !self.copy().is_some_and(is_continued) {
             if whole > 0 {
                 // The owner may have chosen `whole` before it removed this copy.
@@ -553,7 +629,7 @@ impl<T> Partition<T> {
             // Keep the old copy until the new one is complete: some messages may exist nowhere else.
             let mut new = Box::new(PartitionLog::new(ballot.owner, &self.budget));
             if let Some((journal, id)) = &self.journal {
-                new.record(now, journal, *id);
+                new.record(step.now, journal, *id);
             }
             let old = self.copy.replace(new).filter(|old| !old.is_empty());
             self.aside.extend(old.map(|old| *old));
@@ -637,7 +713,7 @@ impl<T> Partition<T> {
             let Some(copy) = copy.filter(fits) else {
                 return;
             };
-            copy.add(step.now, chunk.streams, chunk.meta, chunk.is_last);
+            copy.add(step.now, chunk.content, chunk.is_last);
             if chunk.is_last {
                 copy.fill();
                 return self.acknowledge(step, from, true);
@@ -653,7 +729,7 @@ impl<T> Partition<T> {
                     // The member's copy has changed since the first chunk.
                     return self.request_report(step, from);
                 }
-                copy.add(step.now, chunk.streams, chunk.meta, true);
+                copy.add(step.now, chunk.content, true);
             }
         }
         // The member still sends its copies, so the wait starts again.
@@ -772,6 +848,7 @@ impl<T> Partition<T> {
                 self.copy = Some(Box::new(owner.copy));
                 let waiters = owner.waiters.into_iter();
                 (step.out).extend(waiters.map(Waiter::abandon));
+                step.out.extend(owner.flushes.abandon());
             }
         }
         self.incoming.clear();

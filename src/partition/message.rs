@@ -1,8 +1,6 @@
 //! The messages that nodes exchange about one partition, and the configuration that they agree on.
 
-use crate::store::{
-    Ballot, Branch, Offset, Operation, Process, SnapshotMeta, StreamState, chunk_size,
-};
+use crate::store::{Ballot, Branch, Chunk, Offset, Operation, Process};
 
 /// A node that follows the owner, and whose acknowledgements count for commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +102,8 @@ pub enum ReplicaMessage {
         whole: Offset,
         /// True if so little is missing that the replica fetches it without waiting for other partitions.
         at_once: bool,
+        /// A copy without the operations up to here has missed marks that the owner has forgotten.
+        forgotten: Offset,
     },
     /// Replicates the next operations.
     Append {
@@ -122,6 +122,10 @@ pub enum ReplicaMessage {
         /// True if the copy has just become complete.
         is_complete: bool,
     },
+    /// Asks a replica to write its copy to disk now, because the operation at `offset` must survive a power failure.
+    Flush { attempt: u32, offset: Offset },
+    /// Answers `Flush`, with its fields.
+    Flushed { attempt: u32, offset: Offset },
     /// Tells the receiver to delete its copy, unless it has operations that the owner lacks.
     Remove { ballot: Ballot, known: Vec<Branch> },
 }
@@ -132,7 +136,7 @@ impl ReplicaMessage {
         const FIXED: usize = 64;
         let content = match self {
             Self::Append { operations, .. } => operations.iter().map(Operation::size).sum(),
-            Self::Snapshot(chunk) => chunk_size(&chunk.streams, chunk.meta.as_ref()),
+            Self::Snapshot(chunk) => chunk.content.size(),
             _ => 0,
         };
         FIXED + content
@@ -148,10 +152,8 @@ pub struct SnapshotChunk {
     pub branch: Option<Branch>,
     /// Last operation of the copy at this moment.
     pub end: Offset,
-    /// The next streams that the receiver lacks, each with all its messages.
-    pub streams: Vec<StreamState>,
-    /// Everything except the streams, in the copy's first and its last chunk. Only the last one has the ids.
-    pub meta: Option<SnapshotMeta>,
+    /// The next keyed entries and streams that the receiver lacks. Only the copy's last chunk has the ids.
+    pub content: Chunk,
     /// True if this chunk ends the last of the copies.
     pub is_last: bool,
 }

@@ -8,11 +8,12 @@
 //! | --- | --- |
 //! | `message`, `step` | what nodes send each other; the input and output of the state machine |
 //! | `machine` | [`Partition`], the state machine: the roles of follower, candidate and owner, and the election |
-//! | `owner`, `snapshot` | the owner's work; transfers of copies |
+//! | `owner`, `flush`, `snapshot` | the owner's work; its wait for disks; transfers of copies |
 //! | `set` | the partitions of one shard, as the router uses them |
 //! | `placement`, `context` | which node owns which partition; the settings and the state of the node |
 
 mod context;
+mod flush;
 mod machine;
 mod message;
 mod owner;

@@ -2,12 +2,13 @@
 
 use std::collections::VecDeque;
 
+use super::flush::Flushes;
 use super::message::{Configuration, Replica, ReplicaMessage, Report};
 use super::step::{LocalDisk, Members, Output, Step};
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::store::{
-    Ballot, Branch, History, Millis, Offset, Operation, PartitionLog, Position, Process,
+    Ballot, Branch, History, Merge, Millis, Offset, Operation, PartitionLog, Position, Process,
 };
 
 /// A replica is left out if it owes an acknowledgement for longer than this.
@@ -80,9 +81,14 @@ struct Progress {
 }
 
 impl Progress {
+    /// Returns true if the replica has the operation at this offset, or gets it before any later message.
+    fn gets(&self, offset: Offset) -> bool {
+        self.is_complete || offset <= self.whole || offset > self.start
+    }
+
     /// Returns true if the replica has the operation at this offset.
     fn holds(&self, offset: Offset) -> bool {
-        let is_copied = self.is_complete || offset <= self.whole || offset > self.start;
+        let is_copied = self.gets(offset);
         is_copied && self.acked >= Some(offset)
     }
 }
@@ -154,6 +160,8 @@ pub(super) struct Owner<T> {
     pub(super) has_heard_all: bool,
     /// Senders whose messages are not committed yet, in the order of their arrival.
     pub(super) waiters: VecDeque<Waiter<T>>,
+    /// Those who wait until their operations are also on enough disks.
+    pub(super) flushes: Flushes<T>,
     /// Uncommitted operations with their streams, whose readers are woken by the commit.
     changed: VecDeque<(Offset, StreamKey)>,
     /// Number of replicas that an operation waits for.
@@ -191,6 +199,7 @@ impl<T> Owner<T> {
             peers: Vec::new(),
             has_heard_all: false,
             waiters: VecDeque::new(),
+            flushes: Flushes::default(),
             changed: VecDeque::new(),
             wanted: usize::MAX,
             short_since: None,
@@ -318,15 +327,26 @@ impl<T> Owner<T> {
 
     /// Appends everything that other copies have and the owner's lacks.
     pub(super) fn merge(&mut self, step: &mut Step<'_, T>, others: &[PartitionLog]) {
-        let known: Vec<Branch> = self.copy.known().cloned().collect();
-        for operation in self.copy.missing_messages(others) {
-            self.merged = self.append(step, &operation);
-        }
-        for other in others {
-            for operation in self.copy.missing_meta(&known, other) {
+        let mut merge = Merge::new(&self.copy, others, step.now, step.age_max_ms);
+        while let Some(operations) = merge.next_stage(&self.copy) {
+            for operation in operations {
                 self.merged = self.append(step, &operation);
             }
         }
+        if merge.set_aside > 0 {
+            step.out.push(Output::SetAside(merge.set_aside));
+        }
+    }
+
+    /// Returns true if no replica has a gap.
+    pub(super) fn are_replicas_complete(&self) -> bool {
+        self.following().all(|(_, progress)| progress.is_complete)
+    }
+
+    /// Returns true if every live member has reported its copies, and they are merged.
+    pub(super) fn has_merged_all(&self, members: &Members<'_>) -> bool {
+        let is_heard = |peer: &Peer| !matches!(peer.state, PeerState::Unheard { .. });
+        self.peers.len() + 1 == members.live.len() && self.peers.iter().all(is_heard)
     }
 
     /// Handles the report of a member that has no more than this owner.
@@ -386,7 +406,10 @@ impl<T> Owner<T> {
         // A replica with operations of its own starts from zero, because they may have changed any stream.
         let history = self.copy.history();
         let continued = branch.as_ref().filter(|b| b.is_continued_by(history));
-        let whole = continued.map_or(0, |branch| branch.whole);
+        // So does one that has missed marks which are forgotten now.
+        let forgotten = self.copy.forgotten.offset;
+        let whole = continued.map(|branch| branch.whole);
+        let whole = whole.filter(|whole| *whole >= forgotten).unwrap_or(0);
         let changed = self.copy.streams().filter(|(_, s)| s.last > whole);
         let bytes: usize = changed.map(|(_, stream)| stream.taken()).sum();
         let Ballot { round, owner } = self.config.ballot;
@@ -404,6 +427,7 @@ impl<T> Owner<T> {
             known: self.copy.known().cloned().collect(),
             whole,
             at_once: bytes <= AT_ONCE_BYTES,
+            forgotten,
         };
         step.send(node, message);
     }
@@ -488,6 +512,7 @@ impl<T> Owner<T> {
             is_right && members.now >= peer.retry_at && members.live.contains(&peer.node)
         };
         self.committed == end
+            && self.flushes.is_empty()
             && home.first().is_none_or(|first| *first == self.me())
             && self.peers.len() + 1 == members.live.len()
             && self.peers.iter().all(is_settled)
@@ -516,6 +541,18 @@ impl<T> Owner<T> {
 
     /// Commits operations that all replicas have acknowledged, and answers their senders.
     pub(super) fn commit(&mut self, step: &mut Step<'_, T>) {
+        self.commit_acknowledged(step);
+        if !self.flushes.is_empty() {
+            let mut flushes = std::mem::take(&mut self.flushes);
+            flushes.advance(step, self.me(), self.committed, |offset| {
+                let replicas = self.following().filter(|(_, it)| it.gets(offset));
+                replicas.map(|(node, it)| (node, it.attempt)).collect()
+            });
+            self.flushes = flushes;
+        }
+    }
+
+    fn commit_acknowledged(&mut self, step: &mut Step<'_, T>) {
         let now = step.now;
         if self.counted().count() >= self.wanted {
             self.short_since = None;
@@ -566,16 +603,8 @@ impl<T> Owner<T> {
         if left.is_empty() {
             return;
         }
-        let Some(barrier) = self.barrier else {
-            self.barrier = Some(self.append(step, &Operation::Barrier));
-            return;
-        };
-        let has_passed = |(node, progress): (Process, &Progress)| {
-            !wanted.contains(&node) || progress.acked >= Some(barrier)
-        };
-        // A node that loses its memory with its power must not have had the only copy.
-        let is_on_disk = self.disk.iter().all(|disk| disk.written >= barrier);
-        if !is_on_disk || !self.following().all(has_passed) {
+        // An empty copy has nothing to lose, and an epoch without operations is forgotten sooner.
+        if !self.copy.is_empty() && !self.has_passed_barrier(step, wanted) {
             return;
         }
         self.barrier = None;
@@ -593,6 +622,20 @@ impl<T> Owner<T> {
         }
     }
 
+    /// Returns true once the wanted replicas have proved that they live, by an operation that this appends first.
+    fn has_passed_barrier(&mut self, step: &mut Step<'_, T>, wanted: &[Process]) -> bool {
+        let Some(barrier) = self.barrier else {
+            self.barrier = Some(self.append(step, &Operation::Barrier));
+            return false;
+        };
+        let has_passed = |(node, progress): (Process, &Progress)| {
+            !wanted.contains(&node) || progress.acked >= Some(barrier)
+        };
+        // A node that loses its memory with its power must not have had the only copy.
+        let is_on_disk = self.disk.iter().all(|disk| disk.written >= barrier);
+        is_on_disk && self.following().all(has_passed)
+    }
+
     /// Hands over to `to`, if there is one. Stops accepting messages. Returns `to` when all replicas have everything.
     fn hand_over(&mut self, now: Millis, to: Option<Process>) -> Option<Process> {
         let Some(to) = to else {
@@ -602,7 +645,9 @@ impl<T> Owner<T> {
         };
         let start = *self.ready_since.get_or_insert(now) + SETTLED_MS;
         let end = self.copy.end();
-        let has_all = self.committed == Some(end) && self.counted().all(|acked| acked == end);
+        let has_all = self.committed == Some(end)
+            && self.counted().all(|acked| acked == end)
+            && self.flushes.is_empty();
         if !has_all && now > start + HAND_OVER_MS {
             // The replicas are too slow. Messages are accepted again for a while.
             self.ready_since = None;

@@ -14,8 +14,9 @@ use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::{
-    Budget, Eviction, Journal, Message, MessageKey, Millis, Offset, Operation, PartitionLog,
-    Position, Process, Resume, Resumed, Retention, Served, StreamHistory, Sweep, next_messages,
+    Budget, Eviction, Journal, Key, Message, MessageKey, Millis, Offset, Operation, PartitionLog,
+    Position, Process, Resume, Resumed, Retention, SentMark, Served, StreamHistory, Sweep, Value,
+    Version, Versioned, next_messages, size_of_entry,
 };
 
 /// Each partition has its turn in every fifth tick, so every 250 ms.
@@ -58,6 +59,10 @@ pub enum Effect<T> {
     Displaced(usize),
     /// Report a replica that was left out because it does not acknowledge.
     Silent(PartitionId, Process),
+    /// Report messages and keyed entries that were set aside; see [`Output::SetAside`].
+    SetAside(PartitionId, usize),
+    /// Pass on these marks, which a partition has brought into the node's index, and apply them to all partitions.
+    SentMarks(Vec<SentMark>),
 }
 
 /// Transfers from one node to this shard. Only one chunk is under way at a time, so that copying does not delay messages.
@@ -74,6 +79,8 @@ enum Unwritten<T> {
     Output(Output<T>),
     /// An owner that commits up to this position.
     Own(Position),
+    /// The answer to a node, perhaps this one, that wants an operation on disk; see [`Output::Flush`].
+    Flushed(Process, ReplicaMessage),
 }
 
 /// The partitions of one shard of a node, and what they share: the queues of transfers, the wait for the disk, and the
@@ -209,7 +216,7 @@ impl<T> PartitionSet<T> {
         } else {
             self.active.remove(&partition);
         }
-        if machine.served().is_some_and(|(copy, _)| !copy.is_empty()) {
+        if machine.served().is_some_and(|(copy, _)| can_age(copy)) {
             self.retention.entry(partition).or_default();
         }
         if let (Some(journal), Some(position)) = (&self.journal, machine.next_awaited()) {
@@ -251,10 +258,45 @@ impl<T> PartitionSet<T> {
             match waiting {
                 Unwritten::Output(output) => self.take_output(ctx, partition, output),
                 Unwritten::Own(position) => _ = owned.insert(partition, position),
+                Unwritten::Flushed(..) if self.journal.iter().any(|it| it.has_failed()) => {}
+                Unwritten::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
             }
         }
         for (partition, through) in owned {
             self.change(ctx, partition, |it, step| it.written(step, through));
+        }
+    }
+
+    /// Handles [`Output::Flush`].
+    fn flush(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        to: Process,
+        answer: ReplicaMessage,
+    ) {
+        match &self.journal {
+            Some(journal) if journal.has_failed() => {}
+            Some(journal) if journal.count() > journal.written() => {
+                journal.hurry();
+                let waiting = Unwritten::Flushed(to, answer);
+                (self.unwritten).push_back((journal.count(), partition, waiting));
+            }
+            _ => self.confirm_flush(ctx, partition, to, answer),
+        }
+    }
+
+    fn confirm_flush(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        to: Process,
+        message: ReplicaMessage,
+    ) {
+        if to == self.me {
+            self.change(ctx, partition, |it, step| it.receive(step, to, message));
+        } else {
+            self.take_output(ctx, partition, Output::Send { to, message });
         }
     }
 
@@ -318,8 +360,23 @@ impl<T> PartitionSet<T> {
             Output::Committed(stream) => Effect::Committed(stream),
             Output::Serving => {
                 self.opened.insert(partition);
-                return;
+                // The copy may have come from a node that has missed a removal, or has been the only one to know it.
+                self.index_sent_marks(ctx, partition);
+                return self.remove_sent_from(ctx, partition);
             }
+            Output::Flush {
+                to,
+                attempt,
+                offset,
+            } => {
+                return self.flush(
+                    ctx,
+                    partition,
+                    to,
+                    ReplicaMessage::Flushed { attempt, offset },
+                );
+            }
+            Output::SetAside(count) => Effect::SetAside(partition, count),
             Output::Silent(node) => Effect::Silent(partition, node),
         };
         self.effects.push_back(effect);
@@ -443,10 +500,12 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Drops messages, ids and floors that are too old.
+    /// Drops what is too old.
     fn sweep(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let served = self.all[self.place(partition)].served();
-        let Some((copy, committed)) = served.filter(|(copy, _)| !copy.is_empty()) else {
+        let machine = &self.all[self.place(partition)];
+        let may_forget = machine.may_forget(&members(ctx, &[], &[]));
+        let served = machine.served();
+        let Some((copy, committed)) = served.filter(|(copy, _)| can_age(copy)) else {
             self.retention.remove(&partition);
             return;
         };
@@ -455,7 +514,9 @@ impl<T> PartitionSet<T> {
         let Sweep {
             operations,
             expired,
-        } = retention.sweep(now, copy, committed, &policy, |key| ctx.limits(key));
+        } = retention.sweep(now, copy, committed, &policy, may_forget, |key| {
+            ctx.limits(key)
+        });
         self.apply(ctx, partition, operations);
         if expired > 0 {
             self.effects.push_back(Effect::Expired(expired));
@@ -518,7 +579,10 @@ impl<T> PartitionSet<T> {
                 let checked = check(ctx, machine, stream, key, &message, previous);
                 outcomes.push(match checked {
                     Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
-                    Ok(Admission::New { displaced: offsets }) => {
+                    Ok(Admission::New {
+                        version,
+                        displaced: offsets,
+                    }) => {
                         if !offsets.is_empty() {
                             displaced_count += offsets.len();
                             let stream = stream.clone();
@@ -528,6 +592,7 @@ impl<T> PartitionSet<T> {
                             stream: stream.clone(),
                             key,
                             message,
+                            version,
                             earlier: Vec::new(),
                         };
                         let offset = machine.append(step, &operation);
@@ -587,44 +652,83 @@ impl<T> PartitionSet<T> {
         if let Some(through) = stream.and_then(|stream| stream.surplus(&ctx.limits(key))) {
             let operation = Operation::Drop {
                 stream: key.clone(),
-                from: None,
                 through,
             };
             self.apply(ctx, partition, vec![operation]);
         }
     }
 
-    /// Removes all committed messages from a stream, or only those of one user. If there are any, `waiter` gets their
-    /// number, and the sender that it returns is answered once all replicas have removed them. An error removes none.
-    pub fn remove_messages(
+    /// Sets a mark of removal, and removes the committed messages of the stream that it is about. `waiter` gets their
+    /// number and the mark's version. The sender that it returns is answered once enough disks have the mark.
+    ///
+    /// # Errors
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the stream now, [`Outcome::Unreachable`] if
+    /// too few replicas follow, and [`Outcome::NodeFull`] if the mark frees nothing and has no space. Nothing is removed then.
+    pub fn remove(
         &mut self,
         ctx: &Context<'_>,
-        key: &StreamKey,
-        from: Option<&UserId>,
-        waiter: impl FnOnce(u64) -> T,
+        stream: &StreamKey,
+        key: Key,
+        waiter: impl FnOnce(u64, Version) -> T,
     ) -> Result<(), Outcome> {
-        let partition = ctx.partition(key);
-        let served = self.of(partition).served();
-        let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
-        let stream = copy.stream(key).into_iter();
-        let entries = stream.flat_map(|stream| stream.after(0));
-        // Uncommitted messages stay. No reader has seen them, so their removal would be a gap for all readers.
-        let committed_ones = entries.take_while(|entry| entry.offset <= committed);
-        let theirs =
-            committed_ones.filter(|e| from.is_none_or(|from| e.message.from() == from.as_str()));
-        let count = theirs.count() as u64;
-        if count > 0 {
-            let operation = Operation::Drop {
-                stream: key.clone(),
-                from: from.cloned(),
-                through: committed,
-            };
-            self.change(ctx, partition, |machine, step| {
-                let offset = machine.append(step, &operation).unwrap_or_default();
-                machine.wait(step, waiter(count), vec![(offset, Outcome::Done)]);
-            });
+        let partition = ctx.partition(stream);
+        self.change(ctx, partition, |machine, step| {
+            let serving = machine.served().zip(machine.accepting());
+            let ((copy, committed), (_, copies)) =
+                serving.ok_or_else(|| refusal(ctx, partition))?;
+            if copies < step.min_copies {
+                return Err(Outcome::Unreachable);
+            }
+            let messages = copy
+                .messages(stream)
+                .take_while(|it| it.offset <= committed);
+            let count = messages.filter(|it| key.is_about(&it.message)).count();
+            let is_new = count == 0 && copy.keyed(stream, &key).is_none();
+            let bytes = copy.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
+            if is_new && bytes > ctx.config.node_bytes_max {
+                return Err(Outcome::NodeFull);
+            }
+            let put = machine.put(step, stream, key, Value::Removed);
+            let (offset, version) = put.ok_or(Outcome::Busy)?;
+            machine.wait_for_disks(step, waiter(count as u64, version), offset);
+            Ok(())
+        })
+    }
+
+    /// Adds the marks about senders in a partition's inboxes to the node's index.
+    fn index_sent_marks(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        let copy = self.of(partition).copy().into_iter();
+        let entries = copy.flat_map(|copy| copy.keyed_entries(None));
+        let marks = entries.filter_map(|entry| match (entry.stream, entry.key) {
+            (StreamKey::Inbox(sender), Key::Sent) => Some(SentMark {
+                sender,
+                version: entry.state.version,
+                left_ms: ctx.config.absence_ms,
+            }),
+            _ => None,
+        });
+        let new: Vec<SentMark> = marks
+            .filter(|it| ctx.sent.add(millis(ctx.now), it))
+            .collect();
+        if !new.is_empty() {
+            self.effects.push_back(Effect::SentMarks(new));
         }
-        Ok(())
+    }
+
+    /// Removes the messages that the node's index of marks covers from all partitions that this node serves.
+    pub fn remove_sent(&mut self, ctx: &Context<'_>) {
+        self.ids().for_each(|id| self.remove_sent_from(ctx, id));
+    }
+
+    fn remove_sent_from(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        let Some((copy, _)) = self.of(partition).served() else {
+            return;
+        };
+        let needed = ctx.sent.needed_by(copy).into_iter();
+        let mark =
+            |((stream, key), version)| copy.merging(stream, key, &Versioned::removed(version));
+        let operations = needed.filter_map(mark).collect();
+        self.apply(ctx, partition, operations);
     }
 
     /// Returns the place from which a reader of this stream starts; see [`PartitionLog::resume`].
@@ -765,6 +869,8 @@ fn members<'a>(
 ) -> Members<'a> {
     Members {
         now: millis(ctx.now),
+        clock: ctx.clock(),
+        age_max_ms: ctx.age_max_ms(),
         live: &ctx.placement.live,
         preference,
         zones: &ctx.placement.zones,
@@ -778,12 +884,20 @@ fn members<'a>(
     }
 }
 
+/// Returns true if a copy has something that can become too old.
+fn can_age(copy: &PartitionLog) -> bool {
+    !copy.is_empty() || copy.has_past()
+}
+
 /// The way in which a message is accepted.
 enum Admission {
     /// The message was accepted before, at this offset.
     Repeat(Offset),
     /// The message is stored in place of the unread ones at these offsets, which are mostly none.
-    New { displaced: Vec<Offset> },
+    New {
+        version: Version,
+        displaced: Vec<Offset>,
+    },
 }
 
 /// Checks whether a message can be accepted.
@@ -822,7 +936,8 @@ fn check<T>(
     if previous.is_some_and(|previous| copy.accepted(&previous).is_none()) {
         return Err(Outcome::OutOfOrder);
     }
-    Ok(Admission::New { displaced })
+    let version = copy.next_version(ctx.clock());
+    Ok(Admission::New { version, displaced })
 }
 
 /// Returns the outcome of a request that this node does not serve now.

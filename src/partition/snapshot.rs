@@ -3,7 +3,7 @@
 use super::message::SnapshotChunk;
 use super::step::Members;
 use crate::id::StreamKey;
-use crate::store::{Branch, Millis, Offset, PartitionLog};
+use crate::store::{Branch, Key, Millis, Offset, PartitionLog};
 
 /// A transfer of another node's copies to this one. A replica adds them to its own copy; a candidate or owner merges them.
 #[derive(Debug, Default)]
@@ -23,6 +23,8 @@ pub(super) struct OutgoingSnapshot {
     left: Vec<(usize, Offset)>,
     /// Remaining streams of the last of these copies. `None` before its first chunk.
     streams: Option<Vec<StreamKey>>,
+    /// The last keyed entry of this copy that was sent.
+    keyed: Option<(StreamKey, Key)>,
 }
 
 impl OutgoingSnapshot {
@@ -37,6 +39,7 @@ impl OutgoingSnapshot {
         Self {
             left: left.collect(),
             streams: None,
+            keyed: None,
         }
     }
 
@@ -59,6 +62,16 @@ impl OutgoingSnapshot {
                 .streams
                 .get_or_insert_with(|| copy.changed_after(since));
             let mut bytes = 0;
+            // Marks go first, so that a copy which gets only a part has them.
+            let entries = copy.keyed_entries(self.keyed.as_ref());
+            for entry in entries.filter(|entry| entry.offset > since) {
+                if bytes >= members.chunk_bytes {
+                    break;
+                }
+                bytes += entry.size();
+                self.keyed = Some((entry.stream.clone(), entry.key.clone()));
+                chunk.content.keyed.push(entry);
+            }
             keys.retain(|key| {
                 if bytes >= members.chunk_bytes {
                     return true;
@@ -68,16 +81,16 @@ impl OutgoingSnapshot {
                     return true;
                 };
                 bytes += state.size();
-                chunk.streams.push(state);
+                chunk.content.streams.push(state);
                 false
             });
             let is_done = bytes < members.chunk_bytes;
             let ids_after = if is_done { since } else { Offset::MAX };
             chunk.branch = is_first.then(|| copy.branch.clone());
-            chunk.meta = (is_first || is_done).then(|| copy.snapshot_meta(ids_after));
+            chunk.content.meta = (is_first || is_done).then(|| copy.snapshot_meta(ids_after));
             chunk.end = copy.end();
             if is_done {
-                self.streams = None;
+                (self.streams, self.keyed) = (None, None);
             } else {
                 self.left.push((place, since));
             }

@@ -4,7 +4,7 @@ use super::message::ReplicaMessage;
 use crate::error::Outcome;
 use crate::id::{StreamKey, ZoneName};
 use crate::ring::zones::spread;
-use crate::store::{Millis, Process};
+use crate::store::{Millis, Offset, Process, Version};
 
 /// Maximum additional time for members that answer slowly, because they or the network have a lot to do.
 const SLOW_MAX_MS: Millis = 6000;
@@ -27,6 +27,10 @@ pub enum LocalDisk<'a> {
 pub struct Members<'a> {
     /// Time of the node's own clock.
     pub now: Millis,
+    /// The node's wall clock, as the lowest version for new messages and keyed entries.
+    pub clock: Version,
+    /// Time after which the messages of every stream have expired.
+    pub age_max_ms: Millis,
     /// All live members, this node included.
     pub live: &'a [Process],
     /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end.
@@ -124,6 +128,15 @@ pub enum Output<T> {
         copies: usize,
         outcomes: Vec<Outcome>,
     },
+    /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at once if the node has no
+    /// disk, and never if it has failed. If `to` is this node, give the message to [`super::Partition::receive`].
+    Flush {
+        to: Process,
+        attempt: u32,
+        offset: Offset,
+    },
+    /// Report that so many messages and keyed entries were set aside, because their copy had missed forgotten marks.
+    SetAside(usize),
     /// Wake the readers of this stream: more of it is committed.
     Committed(StreamKey),
     /// Begin to serve readers. All readers of the partition subscribe anew.

@@ -41,6 +41,7 @@ impl Router {
         let outdated = link.lock().connected();
         drop(outdated);
         self.repeat_missed(link);
+        self.send_sent_marks(link);
         self.register_again(link.node());
     }
 
@@ -140,9 +141,8 @@ impl Router {
                     self.append(shard, ctx, append, Waiter::ReplyTo(reply_to()));
                 });
             }
-            Request::Remove { removal, from } => {
-                return self.remove_here(&removal, from, reply_to());
-            }
+            Request::Remove(remove) => return self.remove_here(remove, reply_to()),
+            Request::SentMarks(marks) => self.take_sent_marks(&marks),
             Request::Replica(..) => unreachable!("`peer_requests` handles these"),
             Request::Register(registration) => {
                 let key = registration.key.clone();

@@ -1,4 +1,4 @@
-//! Removes stored messages from the streams that this node owns.
+//! Removes stored messages from the streams that this node owns, and spreads the marks about senders.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,52 +7,61 @@ use tokio::sync::oneshot;
 
 use super::state::Router;
 use super::state::origin::Waiter;
+use super::state::peer_link::PeerLink;
 use super::state::removal::RemovalPart;
 use super::state::replies::ReplyTo;
+use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::Answer;
+use crate::link::{Answer, Remove, Request};
 use crate::partition::Partition;
-use crate::protocol::api::user::Removal;
-use crate::store;
+use crate::store::{Key, SentMark, Version};
+use crate::util::lock::locked;
 
 /// Maximum time of one search for the messages of one sender. Sessions on the same thread wait for so long.
 const SEARCH_TIME: Duration = Duration::from_millis(1);
+/// Maximum number of marks in one request to another node. They take up to 150 KB.
+const MARKS_MAX: usize = 512;
 
 impl Router {
     /// Like [`Self::remove_here`], for a task of this node, which awaits the outcome and the answer.
-    pub(crate) fn remove_and_wait(
-        &self,
-        removal: &Removal,
-        from: u32,
-    ) -> oneshot::Receiver<(Outcome, Answer)> {
+    pub fn remove_and_wait(&self, remove: Remove) -> oneshot::Receiver<(Outcome, Answer)> {
         let (reply_to, answer) = oneshot::channel();
-        self.remove_here(removal, from, ReplyTo::Task(reply_to));
+        self.remove_here(remove, ReplyTo::Task(reply_to));
         answer
     }
 
-    /// Removes messages from the streams that this node owns. A search for a user's messages may cover millions of
-    /// streams. It starts at the partition `from`, and the answer says where to go on.
-    pub(super) fn remove_here(&self, removal: &Removal, from: u32, reply_to: ReplyTo) {
+    /// Removes messages from the streams that this node owns.
+    pub(super) fn remove_here(&self, remove: Remove, reply_to: ReplyTo) {
         let part = RemovalPart::first(reply_to);
-        let user = match removal {
-            Removal::AllIn(key) => {
-                let outcome = self.remove_from(key, None, &part);
-                return part.settle(outcome);
-            }
-            Removal::SentBy(user) => user,
+        let outcome = match remove {
+            Remove::Mark { stream, key } => self.remove_from(&stream, key, &part),
+            Remove::Search { mark, from } => self.search(&mark, from, &part),
         };
-        let until = self.clock.now() + SEARCH_TIME;
+        part.settle(outcome);
+    }
+
+    /// Removes a sender's messages from some partitions, beginning at the place `from`. A search may cover millions of
+    /// streams, so the answer says where to go on.
+    fn search(&self, mark: &SentMark, from: u32, part: &RemovalPart) -> Outcome {
+        // From now on, a partition that this node begins to serve loses these messages by itself.
+        self.sent.add(millis(self.clock.since_start()), mark);
+        let key = Key::MessagesFrom(mark.sender.clone());
+        let streams = |partition: &Partition<Waiter>| -> Vec<StreamKey> {
+            let streams = partition.copy().into_iter().flat_map(|copy| copy.streams());
+            let theirs = streams.filter(|(_, it)| it.after(0).any(|it| key.is_about(&it.message)));
+            let mut keys: Vec<StreamKey> = theirs.map(|(key, _)| key.clone()).collect();
+            // The order must not depend on the hash map: simulations with the same seed have to run alike.
+            keys.sort_unstable();
+            keys
+        };
+        let (until, mut outcome) = (self.clock.now() + SEARCH_TIME, Outcome::Done);
         for (next, partition) in (1u32..).zip(self.partitions()).skip(from as usize) {
-            let keys = |it: &Partition<Waiter>| -> Vec<StreamKey> {
-                let streams = it.copy().into_iter().flat_map(store::PartitionLog::streams);
-                streams.map(|(key, _)| key.clone()).collect()
-            };
-            for key in self.look_at(partition, keys) {
-                // Ignore streams of other owners, because these nodes are asked as well.
-                if self.remove_from(&key, Some(user), &part) == Outcome::Busy {
-                    // A part that is not settled has failed.
-                    drop(part.another(0));
+            for stream in self.look_at(partition, streams) {
+                match self.remove_from(&stream, key.clone(), part) {
+                    // The other owners are asked as well.
+                    Outcome::Done | Outcome::NotOwner => {}
+                    failure => outcome = failure,
                 }
             }
             if self.clock.now() >= until && next < u32::from(self.owners.partitions.count()) {
@@ -60,14 +69,65 @@ impl Router {
                 break;
             }
         }
-        part.settle(Outcome::Done);
+        outcome
     }
 
-    fn remove_from(&self, key: &StreamKey, from: Option<&UserId>, part: &RemovalPart) -> Outcome {
-        let waiter = |messages| Waiter::Removal(part.another(messages));
-        let removed = self.with_shard(key, |shard, ctx, _| {
-            shard.streams.remove_messages(ctx, key, from, waiter)
+    fn remove_from(&self, stream: &StreamKey, key: Key, part: &RemovalPart) -> Outcome {
+        let waiter = |messages, version| Waiter::Removal(part.another(messages, version));
+        let removed = self.with_shard(stream, |shard, ctx, _| {
+            shard.streams.remove(ctx, stream, key, waiter)
         });
         removed.err().unwrap_or(Outcome::Done)
+    }
+
+    /// Returns the mark for all nodes about a sender whose inbox has just stored it under this version.
+    pub fn sent_mark(&self, sender: UserId, version: Version) -> SentMark {
+        let left_ms = self.config.streams.absence_ms;
+        SentMark {
+            sender,
+            version,
+            left_ms,
+        }
+    }
+
+    /// Sends this node's index of marks to a node that may have missed some. It has to precede the replication messages
+    /// of a new connection: an owner serves when it has heard from all members, and must know their marks by then.
+    pub(super) fn send_sent_marks(&self, link: &PeerLink) {
+        let all = self.sent.all(millis(self.clock.since_start()));
+        self.push_sent_marks(link, &all);
+    }
+
+    fn push_sent_marks(&self, link: &PeerLink, marks: &[SentMark]) {
+        for some in marks.chunks(MARKS_MAX) {
+            // It fails only for a member that is gone.
+            let _ = link.push(
+                Request::SentMarks(some.to_vec()),
+                None,
+                self.replica_deadline(),
+            );
+        }
+    }
+
+    /// Handles marks from another node.
+    pub(super) fn take_sent_marks(&self, marks: &[SentMark]) {
+        let now = millis(self.clock.since_start());
+        if marks.iter().filter(|mark| self.sent.add(now, mark)).count() > 0 {
+            self.with_each_shard(|shard, ctx, _| shard.streams.remove_sent(ctx));
+        }
+    }
+
+    /// Passes on and applies the marks that partitions have brought into the index, and forgets old ones.
+    pub(super) fn tick_sent_marks(&self) {
+        let mut new = Vec::new();
+        for shard in &self.shards {
+            new.append(&mut locked(shard).new_sent_marks);
+        }
+        if !new.is_empty() {
+            for link in self.topology.load().links() {
+                self.push_sent_marks(link, &new);
+            }
+            self.with_each_shard(|shard, ctx, _| shard.streams.remove_sent(ctx));
+        }
+        self.sent.expire(millis(self.clock.since_start()));
     }
 }

@@ -1,6 +1,6 @@
 //! Runs work under the lock of a shard, and carries out its effects before the lock is released.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::state::Router;
 use super::state::shard::{Locked, Shard, TimedAppend};
@@ -9,6 +9,7 @@ use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::link::{Answer, Contents, Envelope, Request};
 use crate::partition::{Context, Effect, ReplicaMessage};
+use crate::ring::PartitionId;
 use crate::util::lock::locked;
 use crate::util::span;
 
@@ -44,6 +45,8 @@ impl Router {
         let access = self.config.access.load();
         let ctx = Context {
             now: self.clock.since_start(),
+            unix_ms: self.clock.unix_ms(),
+            sent: &self.sent,
             view: &topology.view,
             placement: &topology.placement,
             owners: &self.owners,
@@ -62,6 +65,25 @@ impl Router {
             self.route(notice, None);
         }
         result
+    }
+
+    /// Returns the time until which a message about copies may wait in a link's queue.
+    pub(super) fn replica_deadline(&self) -> Instant {
+        self.clock.now() + REPLICA_TIMEOUT
+    }
+
+    /// Reports data of a partition that was set aside, because it may have been removed long ago.
+    fn report_set_aside(&self, partition: PartitionId, count: usize) {
+        self.counters.outdated_set_aside.add_many(count as u64);
+        if let Some(copies) = locked(&self.set_aside_warnings).allow() {
+            let _span = span::partition(&self.me, partition.0).entered();
+            tracing::warn!(
+                copies,
+                messages_and_entries = count,
+                "an outdated copy is set aside: it was away for longer than --max-absence, and has missed removals that are \
+                 forgotten by now; its data from before these removals is not used"
+            );
+        }
     }
 
     /// Carries out the effects of the streams, and sends the messages of the send queues, until nothing is left.
@@ -117,6 +139,8 @@ impl Router {
                 Effect::Expired(count) => self.counters.expired.add_many(count as u64),
                 Effect::Evicted(count) => self.counters.history_evicted.add_many(count as u64),
                 Effect::Displaced(count) => self.counters.unread_dropped.add_many(count as u64),
+                Effect::SetAside(partition, count) => self.report_set_aside(partition, count),
+                Effect::SentMarks(mut marks) => shard.new_sent_marks.append(&mut marks),
                 Effect::Silent(partition, process) => {
                     self.counters.holders_passed_over.add();
                     let replica = ctx.placement.member(ctx.view, process);

@@ -28,6 +28,7 @@ impl Router {
         self.tick_catch_ups();
         self.route_held();
         self.evict_history();
+        self.tick_sent_marks();
         // The count takes longer than the rest while many partitions move.
         let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
         if ticks.is_multiple_of(REPORT_TICKS) {

@@ -9,11 +9,12 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::error::{ErrorCode, Outcome};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::link::{Answer, Question, Request};
+use crate::link::{Answer, Question, Remove, Request};
 use crate::protocol::api::user::{Removal, UserReport};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Messages, Page, Receipt, SendRequest};
 use crate::router::{PeerLink, PendingReceipt, Router};
+use crate::store::{Key, SentMark};
 use crate::util::trace::TraceContext;
 
 /// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
@@ -140,24 +141,50 @@ impl BackendService {
         }
     }
 
-    /// Removes stored messages on all nodes and returns their number. The copies of all members are removed by then. A repeat of a
-    /// removed message within the dedupe window does not bring it back. Fails with [`ErrorCode::Unknown`] if a node has
-    /// not answered in time. The other nodes have removed their messages.
+    /// Removes stored messages and returns their number. A mark of the removal is on the disks of `--min-copies` nodes by
+    /// then, and removes the messages from every copy that meets it later.
+    ///
+    /// Fails with [`ErrorCode::Unreachable`] if the mark has too few copies, and with [`ErrorCode::Unknown`] if a member has
+    /// not finished its search for a sender's messages in time. Some or all messages may be removed all the same.
     pub async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
-        let (deadline, mut removed) = (self.router.deadline(), 0);
+        let deadline = self.router.deadline();
+        let (stream, key) = match removal {
+            Removal::AllIn(stream) => (stream.clone(), Key::Messages),
+            Removal::SentBy(sender) => (sender.into(), Key::Sent),
+        };
+        let mut removed = 0;
+        let version = loop {
+            let owner = self.router.topology().owner(stream.as_str());
+            let (stream, key) = (stream.clone(), key.clone());
+            let answer = self.remove_at(&owner, Remove::Mark { stream, key }, deadline);
+            if let Some((
+                outcome,
+                Answer::Removed {
+                    messages, version, ..
+                },
+            )) = answer.await
+            {
+                removed += messages;
+                if outcome == Outcome::Done {
+                    break version;
+                }
+            }
+            self.pause(deadline, ErrorCode::Unreachable).await?;
+        };
+        let Removal::SentBy(sender) = removal else {
+            return Ok(removed);
+        };
+        let mark = self.router.sent_mark(sender.clone(), version);
         loop {
             let topology = Arc::clone(&self.router.topology());
-            let nodes: Vec<NodeId> = match removal {
-                Removal::AllIn(key) => vec![topology.owner(key.as_str())],
-                Removal::SentBy(_) => {
-                    let others = topology.links().map(|link| link.node());
-                    others.chain([self.router.me()]).cloned().collect()
-                }
-            };
+            let nodes = topology.links().map(|link| link.node());
+            let searches = nodes
+                .chain([self.router.me()])
+                .map(|node| self.search_at(node, &mark));
             let mut is_done = true;
-            for answer in join_all(nodes.iter().map(|node| self.remove_at(node, removal))).await {
-                removed += answer.0;
-                is_done &= answer.1;
+            for (messages, has_searched_all) in join_all(searches).await {
+                removed += messages;
+                is_done &= has_searched_all;
             }
             // A new view may have changed the owners of streams.
             if is_done && Arc::ptr_eq(&self.router.topology(), &topology) {
@@ -167,21 +194,14 @@ impl BackendService {
         }
     }
 
-    /// Removes the messages in a node's streams. Returns their number, and whether the node has searched all streams.
-    async fn remove_at(&self, node: &NodeId, removal: &Removal) -> (u64, bool) {
+    /// Removes a sender's messages in a node's streams. Returns their number, and whether the node has searched all streams.
+    async fn search_at(&self, node: &NodeId, mark: &SentMark) -> (u64, bool) {
         let (mut removed, mut is_done, mut from) = (0, true, 0);
         loop {
-            let answer = if node == self.router.me() {
-                let answer = self.router.remove_and_wait(removal, from);
-                tokio::task::yield_now().await;
-                answer
-            } else {
-                let removal = removal.clone();
-                let request = Request::Remove { removal, from };
-                self.router
-                    .request_and_wait(node, request, self.router.deadline())
-            };
-            let Ok((outcome, Answer::Removed { messages, next })) = answer.await else {
+            let mark = mark.clone();
+            let answer =
+                self.remove_at(node, Remove::Search { mark, from }, self.router.deadline());
+            let Some((outcome, Answer::Removed { messages, next, .. })) = answer.await else {
                 return (removed, false);
             };
             removed += messages;
@@ -192,6 +212,22 @@ impl BackendService {
             }
             from = next;
         }
+    }
+
+    async fn remove_at(
+        &self,
+        node: &NodeId,
+        remove: Remove,
+        deadline: Instant,
+    ) -> Option<(Outcome, Answer)> {
+        let answer = if node == self.router.me() {
+            let answer = self.router.remove_and_wait(remove);
+            tokio::task::yield_now().await;
+            answer
+        } else {
+            (self.router).request_and_wait(node, Request::Remove(remove), deadline)
+        };
+        answer.await.ok()
     }
 
     /// Waits before the next try. Fails with `late` if the deadline is too close.

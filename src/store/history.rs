@@ -1,6 +1,7 @@
 //! The history of a partition: the epochs of its owners, and positions in them.
 
 use std::fmt;
+use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -12,6 +13,9 @@ pub type Offset = u64;
 
 /// Maximum number of epochs in a history. Clients that were away for more changes of owner get `recovered:false`.
 const EPOCHS_MAX: usize = 256;
+/// Maximum number of epochs without operations in a history. Nothing that is stored refers to them, but the position of a
+/// client may. A restart of all nodes, one after the other, changes the owner of a partition up to four times.
+const EMPTY_EPOCHS_MAX: usize = 16;
 
 /// A run of a node, from its start to its end. A restarted node is a new process. Older processes sort first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -138,6 +142,10 @@ pub struct Epoch {
 }
 
 impl Epoch {
+    fn is_empty(&self) -> bool {
+        self.last < self.first
+    }
+
     fn has(&self, offset: Offset) -> bool {
         (self.first..=self.last).contains(&offset)
     }
@@ -169,17 +177,43 @@ impl History {
     /// Adds an epoch without operations.
     pub fn open(&mut self, id: Ballot, lossy: bool) {
         let last = self.end();
-        if self.0.len() >= EPOCHS_MAX {
-            // The root must stay, because it decides between two owners.
-            let removed = self.0.remove(1);
-            self.0[1].lossy |= removed.lossy;
-        }
         self.0.push(Epoch {
             id,
             first: last + 1,
             last,
             lossy,
         });
+        let empty = || (1..self.0.len()).filter(|index| self.0[*index].is_empty());
+        if let Some(oldest) = empty()
+            .next()
+            .filter(|_| empty().count() > EMPTY_EPOCHS_MAX)
+        {
+            self.remove(oldest..oldest + 1);
+        } else if self.0.len() > EPOCHS_MAX {
+            self.remove(1..2);
+        }
+    }
+
+    /// Removes some epochs, but not the last one. A loss in them stays known.
+    fn remove(&mut self, range: Range<usize>) {
+        let next = range.start;
+        let was_lossy = self.0.drain(range).any(|epoch| epoch.lossy);
+        self.0[next].lossy |= was_lossy;
+    }
+
+    /// Returns the epochs that are between the root and the present one, the oldest first. The root always stays, because
+    /// it decides between two owners.
+    pub fn past(&self) -> &[Epoch] {
+        let end = self.0.len().saturating_sub(1);
+        self.0.get(1..end).unwrap_or_default()
+    }
+
+    /// Forgets the epochs of the past that ended up to this offset.
+    pub(super) fn forget(&mut self, through: Offset) {
+        let count = self.past().partition_point(|epoch| epoch.last <= through);
+        if count > 0 {
+            self.remove(1..count + 1);
+        }
     }
 
     fn epoch(&self, id: Ballot) -> Option<&Epoch> {
@@ -218,10 +252,36 @@ impl History {
 
     /// Returns true if these branches together have all operations of this history from `first` to `last`.
     pub fn is_in(&self, known: &[Branch], first: Offset, last: Offset) -> bool {
+        let first = first.max(self.covered_by(known) + 1);
         self.0.iter().all(|epoch| {
             let (first, last) = (epoch.first.max(first), epoch.last.min(last));
             covers(known, epoch.id, first, last)
         })
+    }
+
+    /// Returns the offset up to which one of these branches has this history. An operation stands for all before it, so
+    /// that also holds for epochs which the branch has forgotten.
+    pub fn covered_by(&self, known: &[Branch]) -> Offset {
+        let covered = |branch: &Branch| self.common(&branch.history).min(branch.whole);
+        known.iter().map(covered).max().unwrap_or(0)
+    }
+
+    /// Returns this history with the epochs that [`Branch::without_shared`] has left out, as far as `known` has them.
+    pub(super) fn with_shared(&self, known: &[Branch]) -> Self {
+        let mut epochs = self.0.clone();
+        // Each branch can give one part.
+        for _ in known {
+            let before = |branch: &'_ Branch| {
+                let (all, first) = (&branch.history.0, epochs.first()?.id);
+                let place = all.iter().position(|epoch| epoch.id == first)?;
+                (place > 0).then(|| all[..place].to_vec())
+            };
+            let Some(before) = known.iter().find_map(before) else {
+                break;
+            };
+            epochs.splice(..0, before);
+        }
+        Self(epochs)
     }
 
     /// Returns the last offset up to which both histories have the same operations.
@@ -278,6 +338,18 @@ impl Branch {
         self.history.common(history) == self.history.end()
     }
 
+    /// Returns this branch from the epoch on in which it leaves the branches `known`. Else each merge would store, and each
+    /// announcement would carry, the whole history once more.
+    #[must_use]
+    pub(super) fn without_shared(&self, known: &[Self]) -> Self {
+        let covered = self.history.covered_by(known).min(self.whole);
+        let is_known = |id| known.iter().any(|it| it.history.epoch(id).is_some());
+        let is_shared = |it: &Epoch| !it.is_empty() && it.first <= covered && is_known(it.id);
+        let first = self.history.0.iter().rposition(is_shared).unwrap_or(0);
+        let history = History(self.history.0[first..].to_vec());
+        Self { history, ..*self }
+    }
+
     /// Closes the gap, because the copy has all operations now.
     pub fn fill(&mut self) {
         self.whole = self.history.end();
@@ -293,6 +365,15 @@ impl Branch {
         }
         self.tail = 0;
     }
+}
+
+/// Another branch, of which a copy has the messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Fork {
+    /// Its history may begin with the last epoch that it shares with other branches of the copy.
+    pub branch: Branch,
+    /// The copy's operation by which it was merged.
+    pub merged: Offset,
 }
 
 /// Returns true if these branches together have every operation of this epoch from `first` to `last`.

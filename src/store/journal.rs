@@ -3,10 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::history::{Branch, Process};
+use super::history::{Branch, Fork, Process};
 use super::limits::Millis;
 use super::operation::Operation;
-use super::snapshot::{SnapshotMeta, StreamState, chunk_size};
+use super::snapshot::Chunk;
 use crate::ring::PartitionId;
 use crate::util::lock::locked;
 
@@ -22,7 +22,7 @@ pub enum Change {
     Head {
         owner: Process,
         branch: Branch,
-        forks: Vec<Branch>,
+        forks: Vec<Fork>,
     },
     /// The copy has applied an operation at this time.
     Apply(Millis, Operation),
@@ -30,9 +30,7 @@ pub enum Change {
     Add {
         /// Time when the chunk arrived.
         now: Millis,
-        streams: Vec<StreamState>,
-        /// Everything except the streams, in the first and the last chunk.
-        meta: Option<SnapshotMeta>,
+        chunk: Chunk,
         /// True if ids and merged branches belong to the chunk.
         has_all: bool,
     },
@@ -54,7 +52,7 @@ impl Change {
         const FIXED: usize = 64;
         let content = match self {
             Self::Apply(_, operation) => operation.size(),
-            Self::Add { streams, meta, .. } => chunk_size(streams, meta.as_ref()),
+            Self::Add { chunk, .. } => chunk.size(),
             _ => 0,
         };
         FIXED + content
@@ -148,6 +146,11 @@ impl Journal {
     /// Records whether the disk has failed; see [`Self::refuses`].
     pub fn set_failed(&self, has_failed: bool) {
         self.has_failed.store(has_failed, Ordering::Release);
+    }
+
+    /// Returns true if the disk has failed, so that [`Self::written`] proves nothing.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
     }
 
     /// Returns true if no message can be accepted, because the disk has failed.

@@ -18,6 +18,8 @@ pub const STREAM_BYTES: usize = 300;
 pub const ENTRY_BYTES: usize = 180;
 /// Memory of an id by which a repeat is recognised, in bytes.
 pub const ID_BYTES: usize = 60;
+/// Memory of a keyed entry without its names and its data, in bytes.
+pub const KEYED_BYTES: usize = 220;
 /// Memory of the floor of an empty inbox or room, in bytes.
 pub const FLOOR_BYTES: usize = 28;
 
@@ -144,6 +146,9 @@ impl StreamLimits {
 pub trait LimitRules {
     /// Returns the limits of a stream. `defaults` are those of all inboxes, or of all rooms.
     fn limits(&self, key: &StreamKey, defaults: StreamLimits) -> StreamLimits;
+
+    /// Returns the highest [`StreamLimits::age_max_ms`] that a rule gives, or 0.
+    fn longest_age_ms(&self) -> Millis;
 }
 
 /// Number of periods in which recent messages are counted. The oldest one is forgotten when another one starts.

@@ -4,15 +4,21 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::budget::{Budget, Usage};
-use super::history::{Ballot, Branch, History, Offset, Process};
+use super::history::{Ballot, Branch, Fork, History, Offset, Process};
 use super::journal::{Change, Journal, Recorder};
+use super::keyed::{Forgotten, Key, KeyedEntries, KeyedEntry, Versioned};
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::Operation;
-use super::snapshot::{SnapshotMeta, StreamState};
+use super::snapshot::{Chunk, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
-use crate::id::{StreamKey, UserId};
+use super::timeline::Timeline;
+use super::version::Version;
+use crate::id::StreamKey;
 use crate::ring::PartitionId;
+
+/// Maximum number of merged branches. Beyond it the oldest ones go early, and their clients get `recovered:false`.
+const FORKS_MAX: usize = 64;
 
 /// Memory of an id by which a repeat is recognised.
 const ID: Usage = Usage::promised(ID_BYTES);
@@ -49,7 +55,7 @@ pub struct PartitionLog {
     /// The history of this copy, and the part of it that the copy has.
     pub branch: Branch,
     /// Other branches of which this copy has the messages: merged ones, and what it had before it followed its owner.
-    pub(super) forks: Vec<Branch>,
+    pub(super) forks: Vec<Fork>,
     /// The streams that have messages.
     pub(super) streams: Streams,
     /// Floors of empty streams, by the hash of the stream's name.
@@ -59,6 +65,13 @@ pub struct PartitionLog {
     /// Offsets and authors of accepted messages. Nobody can choose many keys that collide, because the hash function is
     /// random and the keys are digests.
     pub(super) ids: HashMap<MessageKey, Accepted, foldhash::fast::RandomState>,
+    /// What the streams store beside their messages.
+    pub(super) keyed: KeyedEntries,
+    /// The marks that are no longer in `keyed`.
+    pub(crate) forgotten: Forgotten,
+    /// The highest version of all messages and keyed entries so far.
+    clock: Version,
+    pub(super) timeline: Timeline,
     /// The memory of the node, which all its copies share.
     pub(crate) budget: Arc<Budget>,
     /// `None` if the copy is not stored on disk.
@@ -76,6 +89,10 @@ impl PartitionLog {
             floors: HashMap::new(),
             horizon: 0,
             ids: HashMap::default(),
+            keyed: KeyedEntries::default(),
+            forgotten: Forgotten::default(),
+            clock: Version::default(),
+            timeline: Timeline::default(),
             budget: Arc::clone(budget),
             recorder: None,
         }
@@ -93,7 +110,7 @@ impl PartitionLog {
 
     /// Returns the branches of which this copy has every message that was not dropped.
     pub fn known(&self) -> impl Iterator<Item = &Branch> {
-        std::iter::once(&self.branch).chain(&self.forks)
+        std::iter::once(&self.branch).chain(self.forks.iter().map(|fork| &fork.branch))
     }
 
     /// Returns true if the copy has everything that its owner has.
@@ -109,6 +126,42 @@ impl PartitionLog {
     /// Returns all streams that have messages, in an order that differs from run to run.
     pub fn streams(&self) -> impl ExactSizeIterator<Item = (&StreamKey, &Stream)> {
         self.streams.iter()
+    }
+
+    /// Returns the messages of a stream, the oldest first.
+    pub fn messages(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
+        let stream = self.stream(key).into_iter();
+        stream.flat_map(|stream| stream.after(0))
+    }
+
+    /// Returns the state of a keyed entry, which may be a mark.
+    pub fn keyed(&self, stream: &StreamKey, key: &Key) -> Option<&Versioned> {
+        self.keyed.get(stream, key)
+    }
+
+    /// Returns the keyed entries by stream and key, from the first one or from the one that follows `after`.
+    pub fn keyed_entries(
+        &self,
+        after: Option<&(StreamKey, Key)>,
+    ) -> impl Iterator<Item = KeyedEntry> + use<'_> {
+        self.keyed.after(after)
+    }
+
+    /// Returns the version for a new change, when the node's clock says `clock`.
+    pub fn next_version(&self, clock: Version) -> Version {
+        self.clock.next().max(clock)
+    }
+
+    /// Returns the operation that merges `state` into a keyed entry, or `None` if that would change nothing.
+    pub fn merging(&self, stream: StreamKey, key: Key, state: &Versioned) -> Option<Operation> {
+        let before = self.keyed(&stream, &key);
+        let state = before.map_or_else(|| state.clone(), |before| before.merge(state));
+        (before != Some(&state)).then(|| Operation::Put {
+            stream,
+            key,
+            state,
+            through: self.end(),
+        })
     }
 
     /// Returns the last dropped message of this stream, or 0 if the copy remembers none.
@@ -139,7 +192,15 @@ impl PartitionLog {
 
     /// Returns true if nothing is lost when this copy is deleted.
     pub fn is_empty(&self) -> bool {
-        self.streams().len() == 0 && self.floors.is_empty() && self.ids.is_empty()
+        self.streams().len() == 0
+            && self.floors.is_empty()
+            && self.ids.is_empty()
+            && self.keyed.is_empty()
+    }
+
+    /// Returns true if the copy has epochs or merged branches that it can forget in time.
+    pub fn has_past(&self) -> bool {
+        !self.forks.is_empty() || !self.history().past().is_empty()
     }
 
     /// Returns the offset of an accepted message, as long as its id is remembered.
@@ -153,8 +214,11 @@ impl PartitionLog {
         let streams = streams.filter_map(|key| self.state_of(now, key)).collect();
         let content = Change::Add {
             now,
-            streams,
-            meta: Some(self.snapshot_meta(0)),
+            chunk: Chunk {
+                streams,
+                keyed: self.keyed_entries(None).collect(),
+                meta: Some(self.snapshot_meta(0)),
+            },
             has_all: true,
         };
         let state = [self.head(), content];
@@ -209,13 +273,19 @@ impl PartitionLog {
             tail: if whole < end { end + 1 } else { 0 },
         };
         let old = std::mem::replace(&mut self.branch, branch);
-        // A long history has forgotten early epochs, which a fork may still have.
         let known: Vec<Branch> = self.known().cloned().collect();
         if !old.is_covered_by(&known) {
-            self.forks.push(old);
+            self.add_fork(old, end);
         }
         self.owner = owner;
         self.record_change(|| self.head());
+    }
+
+    fn add_fork(&mut self, branch: Branch, merged: Offset) {
+        if self.forks.len() >= FORKS_MAX {
+            self.forks.remove(0);
+        }
+        self.forks.push(Fork { branch, merged });
     }
 
     /// Applies the next operation of the last epoch, and returns its offset. The copy must have an epoch.
@@ -234,20 +304,14 @@ impl PartitionLog {
                 stream,
                 key,
                 message,
+                version,
                 earlier,
             } => {
                 self.remember(*key, at, message.author);
-                let append = |it: &mut Stream, budget: &Budget| {
-                    let entry = Entry::new(at, now, message.clone(), earlier);
-                    let (author, usage) = entry.charge(it.history_end(stream));
-                    budget.charge(author, Usage::NONE, usage);
-                    it.append(entry);
-                };
-                if self.change(stream, at, append).is_none() {
-                    let floor = self.take_floor(stream);
-                    self.insert(stream.clone(), Stream::new(floor, self.horizon));
-                    self.change(stream, at, append);
-                }
+                self.append(
+                    stream,
+                    Entry::new(at, now, message.clone(), *version, earlier),
+                );
             }
             Operation::Earlier {
                 stream,
@@ -270,14 +334,21 @@ impl PartitionLog {
                     it.mark_read(*through);
                 });
             }
-            Operation::Drop {
+            Operation::Drop { stream, through } => self.remove(stream, at, *through, |_| true),
+            Operation::Put {
                 stream,
-                from,
+                key,
+                state,
                 through,
             } => {
-                let from = from.as_ref().map(UserId::as_str);
-                let goes = |it: &Entry| from.is_none_or(|from| it.message.from() == from);
-                self.remove(stream, at, *through, goes);
+                let entry = KeyedEntry {
+                    stream: stream.clone(),
+                    key: key.clone(),
+                    state: state.clone(),
+                    offset: at,
+                };
+                self.remove_covered(&entry, *through);
+                self.set_keyed(entry);
             }
             Operation::Evict { stream, offsets } => {
                 let through = offsets.last().copied().unwrap_or_default();
@@ -288,12 +359,20 @@ impl PartitionLog {
                 branches,
                 missing,
                 ids,
+                forgotten,
             } => {
                 self.raise_floors(missing, at);
                 // An incomplete copy may lack messages of these branches that the owner already had, and an id without
                 // its message would keep the message from being merged. `SnapshotMeta` brings both.
                 if is_complete {
-                    self.forks.extend(branches.iter().cloned());
+                    branches.iter().for_each(|it| self.add_fork(it.clone(), at));
+                    if let Some(version) = *forgotten {
+                        self.adopt_forgotten(Forgotten {
+                            through: 0,
+                            offset: at,
+                            version,
+                        });
+                    }
                     for id in ids {
                         self.remember(*id, at, Author::UNKNOWN);
                     }
@@ -312,9 +391,69 @@ impl PartitionLog {
                 shrink(&mut self.floors);
                 self.horizon = self.horizon.max(*through);
             }
+            Operation::ForgetMarks(through) => {
+                if let Some(marks) = self.keyed.marks_through(*through) {
+                    self.change_keyed(|keyed| keyed.forget_marks(*through));
+                    self.adopt_forgotten(marks);
+                }
+            }
+            Operation::ForgetEpochs(through) => {
+                self.branch.history.forget(*through);
+                self.forks.retain(|fork| fork.merged > *through);
+            }
+            Operation::Age { by_ms, longest_ms } => self.timeline.advance(*by_ms, *longest_ms, at),
             Operation::Barrier => {}
         }
         at
+    }
+
+    fn append(&mut self, key: &StreamKey, entry: Entry) {
+        self.clock = self.clock.max(entry.version);
+        if self.streams.get(key).is_none() {
+            let floor = self.take_floor(key);
+            self.insert(key.clone(), Stream::new(floor, self.horizon));
+        }
+        self.change(key, entry.offset, |stream, budget| {
+            let (author, usage) = entry.charge(stream.history_end(key));
+            budget.charge(author, Usage::NONE, usage);
+            stream.append(entry);
+        });
+    }
+
+    /// Removes the messages that a new mark covers; see [`Operation::Put`].
+    fn remove_covered(&mut self, mark: &KeyedEntry, through: Offset) {
+        let Versioned { version, value } = &mark.state;
+        let is_covered = |it: &Entry| mark.key.is_about(&it.message) && it.version <= *version;
+        if !value.is_mark() || !self.messages(&mark.stream).any(is_covered) {
+            return;
+        }
+        self.remove(&mark.stream, mark.offset, through, is_covered);
+        self.change(&mark.stream, mark.offset, |stream, _| {
+            for entry in stream.entries.iter_mut().filter(|it| is_covered(it)) {
+                entry.version = version.next();
+            }
+        });
+    }
+
+    fn set_keyed(&mut self, entry: KeyedEntry) {
+        // Messages that a mark has spared have the version after it.
+        self.clock = self.clock.max(entry.state.version.next());
+        self.change_keyed(|keyed| keyed.set(entry));
+    }
+
+    /// Changes the keyed entries, and updates the node's memory count.
+    fn change_keyed(&mut self, change: impl FnOnce(&mut KeyedEntries)) {
+        let before = Usage::promised(self.keyed.bytes());
+        change(&mut self.keyed);
+        self.budget
+            .replace(before, Usage::promised(self.keyed.bytes()));
+    }
+
+    fn adopt_forgotten(&mut self, marks: Forgotten) {
+        self.forgotten.through = self.forgotten.through.max(marks.through);
+        self.forgotten.offset = self.forgotten.offset.max(marks.offset);
+        self.forgotten.version = self.forgotten.version.max(marks.version);
+        self.clock = self.clock.max(marks.version);
     }
 
     fn take_floor(&mut self, key: &StreamKey) -> Option<Offset> {
@@ -326,15 +465,12 @@ impl PartitionLog {
         Some(floor)
     }
 
-    /// Changes a stream and updates the node's memory count; `change` updates the accounts of authors. Returns `None` if
+    /// Changes a stream and updates the node's memory count; `change` updates the accounts of authors. Does nothing if
     /// the stream has no messages.
-    fn change(
-        &mut self,
-        key: &StreamKey,
-        at: Offset,
-        change: impl FnOnce(&mut Stream, &Budget),
-    ) -> Option<()> {
-        let stream = self.streams.get_mut(key)?;
+    fn change(&mut self, key: &StreamKey, at: Offset, change: impl FnOnce(&mut Stream, &Budget)) {
+        let Some(stream) = self.streams.get_mut(key) else {
+            return;
+        };
         let before = stream.usage(key);
         stream.last = at;
         change(stream, &self.budget);
@@ -342,7 +478,6 @@ impl PartitionLog {
         if stream.entries.is_empty() {
             self.take_out(key);
         }
-        Some(())
     }
 
     /// Removes messages by the operation at `at`; see [`Stream::remove`].
@@ -445,7 +580,7 @@ impl PartitionLog {
         })
     }
 
-    /// Returns everything except the streams. Ids are included only if their messages came after `since`.
+    /// Returns everything except streams and keyed entries. Ids are included only if their messages came after `since`.
     pub fn snapshot_meta(&self, since: Offset) -> SnapshotMeta {
         let ids = self.ids.iter().filter(|(_, accepted)| accepted.at > since);
         let floors = self.floors.iter().map(|(hash, floor)| (*hash, *floor));
@@ -455,6 +590,9 @@ impl PartitionLog {
             horizon: self.horizon,
             ids: ids.map(|(key, accepted)| (*key, accepted.at)).collect(),
             forks: self.forks.clone(),
+            clock: self.clock,
+            forgotten: self.forgotten,
+            timeline: self.timeline.clone(),
         };
         meta.streams.sort_unstable();
         meta.ids.sort_unstable();
@@ -465,19 +603,18 @@ impl PartitionLog {
     /// Adds a chunk of another node's copy. `meta` removes streams that the other node does not have. It comes with the
     /// first chunk, so that both copies treat new streams alike from then on, and again with the last one.
     /// Ids and forks are taken over only if `has_all`, because messages may be missing before.
-    pub(crate) fn add(
-        &mut self,
-        now: Millis,
-        streams: Vec<StreamState>,
-        meta: Option<SnapshotMeta>,
-        has_all: bool,
-    ) {
+    pub(crate) fn add(&mut self, now: Millis, chunk: Chunk, has_all: bool) {
         self.record_change(|| Change::Add {
             now,
-            streams: streams.clone(),
-            meta: meta.clone(),
+            chunk: chunk.clone(),
             has_all,
         });
+        let Chunk {
+            streams,
+            keyed,
+            meta,
+        } = chunk;
+        keyed.into_iter().for_each(|entry| self.set_keyed(entry));
         for state in streams {
             let mut stream = Stream::new(None, state.floor);
             (stream.read, stream.last) = (state.read, state.last);
@@ -506,6 +643,12 @@ impl PartitionLog {
         self.floors.extend(meta.floors);
         (self.budget).replace(floors(before), floors(self.floors.len()));
         self.horizon = meta.horizon;
+        self.clock = self.clock.max(meta.clock);
+        self.timeline = meta.timeline;
+        if meta.forgotten != self.forgotten {
+            self.change_keyed(|keyed| keyed.forget_marks(meta.forgotten.through));
+            self.forgotten = meta.forgotten;
+        }
         if !has_all {
             return;
         }
@@ -540,6 +683,14 @@ impl PartitionLog {
                 copy.insert(key.clone(), before);
             }
         }
+        let keyed = self.keyed_entries(None).filter(|entry| entry.offset <= end);
+        keyed.for_each(|entry| copy.set_keyed(entry));
+        copy.clock = self.clock;
+        if self.forgotten.offset <= end {
+            copy.forgotten = self.forgotten;
+        }
+        let points = self.timeline.0.iter().filter(|point| point.offset <= end);
+        copy.timeline = Timeline(points.copied().collect());
         let ids = self.ids.iter().filter(|(_, accepted)| accepted.at <= end);
         ids.for_each(|(key, &Accepted { at, author })| copy.remember(*key, at, author));
         copy
@@ -559,6 +710,7 @@ impl Drop for PartitionLog {
         self.streams().for_each(|(key, it)| self.release(key, it));
         self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
+        self.change_keyed(|keyed| *keyed = KeyedEntries::default());
         self.record_change(|| Change::End);
     }
 }

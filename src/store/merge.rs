@@ -2,15 +2,18 @@
 //!
 //! A merge changes nothing itself. It yields operations, which the owner applies and replicates like any others.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use indexmap::IndexMap;
 
 use super::history::{Branch, Offset, Position, covers};
+use super::keyed::Versioned;
+use super::limits::Millis;
 use super::log::{Accepted, PartitionLog};
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::Operation;
 use super::stream::Entry;
+use super::version::Version;
 use crate::id::StreamKey;
 
 impl PartitionLog {
@@ -20,57 +23,228 @@ impl PartitionLog {
         let main = known.first()?;
         let mut branches = self.known();
         let has_news = main.has_gap() || branches.any(|branch| !branch.is_covered_by(known));
-        has_news.then(|| main.history.common(self.history()).min(main.whole))
+        has_news.then(|| match self.outdates(known) {
+            // Only the whole copy shows what was removed.
+            Some(_) => 0,
+            None => main.history.common(self.history()).min(main.whole),
+        })
     }
 
-    /// Returns the operations that add the messages which `others` have and this copy lacks, in their old order.
-    pub(crate) fn missing_messages(&self, others: &[Self]) -> Vec<Operation> {
-        let known: Vec<Branch> = self.known().cloned().collect();
-        let is_known = |at: &Position| covers(&known, at.epoch, at.offset, at.offset);
-        let mut found: Vec<(Position, &StreamKey, &Entry)> = Vec::new();
-        for other in others {
-            let Some(common) = other.new_after(&known) else {
-                continue;
+    /// Returns the highest version of the marks that this copy has forgotten, if a copy with the branches `known` has not
+    /// received all of them. The data of that copy up to this version may have been removed.
+    fn outdates(&self, known: &[Branch]) -> Option<Version> {
+        let forgotten = self.forgotten;
+        let has_missed = || self.history().covered_by(known) < forgotten.offset;
+        (forgotten.offset <= self.branch.whole && has_missed()).then_some(forgotten.version)
+    }
+}
+
+/// A copy that is merged into the owner's.
+#[derive(Debug)]
+struct Source<'a> {
+    copy: &'a PartitionLog,
+    /// Streams and keyed entries that have not changed after this offset are not new.
+    since: Offset,
+    /// The owner has all operations of the copy's history up to here.
+    covered: Offset,
+    /// The copy's data up to this version is set aside; see [`PartitionLog::outdates`].
+    outdated: Option<Version>,
+    /// The owner's data up to this version is set aside, unless this copy has it.
+    outdates: Option<Version>,
+}
+
+/// A message of the sources. Several of them may have the same one.
+#[derive(Debug)]
+struct Found<'a> {
+    stream: &'a StreamKey,
+    entry: &'a Entry,
+    version: Version,
+    earlier: Vec<Position>,
+    /// The owner has had the message at one of these positions. If it is gone there, it was dropped.
+    was_here: bool,
+    /// The owner does not know one of these positions.
+    has_new_position: bool,
+    /// One of the sources that have it is not outdated.
+    is_current: bool,
+}
+
+/// The merge of some copies into the owner's, in stages. Each stage has to see the operations of those before it.
+#[derive(Debug)]
+pub(crate) struct Merge<'a> {
+    /// Branches that the owner's copy had before.
+    known: Vec<Branch>,
+    sources: Vec<Source<'a>>,
+    /// Messages up to this time have expired, whatever their stream is.
+    expired_ms: Option<Millis>,
+    stage: usize,
+    /// Streams with messages that the owner never had and does not take.
+    missing: BTreeSet<StreamHash>,
+    /// Number of messages and keyed entries that were set aside as outdated.
+    pub set_aside: usize,
+}
+
+impl<'a> Merge<'a> {
+    /// Begins to merge `others` into `copy`. No stream keeps a message for longer than `age_max_ms`.
+    pub fn new(
+        copy: &PartitionLog,
+        others: &'a [PartitionLog],
+        now: Millis,
+        age_max_ms: Millis,
+    ) -> Self {
+        let known: Vec<Branch> = copy.known().cloned().collect();
+        let source = |other: &'a PartitionLog| {
+            let since = other.new_after(&known)?;
+            let theirs: Vec<Branch> = other.known().cloned().collect();
+            let all = others.iter().chain([copy]);
+            Some(Source {
+                copy: other,
+                since,
+                covered: other.history().covered_by(&known),
+                outdated: all.filter_map(|any| any.outdates(&theirs)).max(),
+                outdates: other.outdates(&known),
+            })
+        };
+        Self {
+            sources: others.iter().filter_map(source).collect(),
+            known,
+            expired_ms: now.checked_sub(age_max_ms),
+            stage: 0,
+            missing: BTreeSet::new(),
+            set_aside: 0,
+        }
+    }
+
+    /// Returns the operations of the next stage, or `None` after the last one. Apply them to `copy` before the next call.
+    pub fn next_stage(&mut self, copy: &PartitionLog) -> Option<Vec<Operation>> {
+        let (stage, count) = (self.stage, self.sources.len());
+        self.stage += 1;
+        if stage < count {
+            let mut operations = self.set_own_data_aside(copy, stage);
+            operations.extend(self.keyed_entries(copy, stage));
+            Some(operations)
+        } else if stage == count {
+            // After the marks, so that no removed message is sent to the replicas.
+            Some(self.messages(copy))
+        } else {
+            (stage <= 2 * count).then(|| self.rest(copy, stage - count - 1))
+        }
+    }
+
+    /// Removes what the owner has from the time of a source's forgotten marks, unless the source has it too.
+    fn set_own_data_aside(&mut self, copy: &PartitionLog, source: usize) -> Vec<Operation> {
+        let source = &self.sources[source];
+        let Some(version) = source.outdates else {
+            return Vec::new();
+        };
+        let mut operations = Vec::new();
+        for stream in copy.changed_after(0) {
+            let there = offsets_by_key(source.copy, &stream);
+            let is_outdated = |entry: &&Entry| {
+                entry.version <= version && !there.contains_key(&entry.message.key(&stream))
             };
-            let changed = other.streams().filter(|(_, stream)| stream.last > common);
-            for (key, entry) in changed.flat_map(|(key, s)| s.after(0).map(move |e| (key, e))) {
-                let at = other.history().operation(entry.offset);
-                found.extend(at.map(|at| (at, key, entry)));
+            let outdated = copy.messages(&stream).filter(is_outdated);
+            let offsets: Vec<Offset> = outdated.map(|entry| entry.offset).collect();
+            if !offsets.is_empty() {
+                self.set_aside += offsets.len();
+                operations.push(Operation::Evict { stream, offsets });
             }
         }
-        found.sort_by_key(|(at, ..)| *at);
-        // Several copies may have the same message.
-        let mut messages: IndexMap<MessageKey, (&StreamKey, &Entry, Vec<Position>)> =
-            IndexMap::new();
-        for (at, stream, entry) in found {
-            let message = messages.entry(entry.message.key(stream));
-            let (.., earlier) = message.or_insert_with(|| (stream, entry, Vec::new()));
-            earlier.push(at);
-            earlier.extend(entry.earlier());
+        for entry in copy.keyed_entries(None) {
+            let is_old = entry.state.version <= version && !entry.state.value.is_mark();
+            if is_old && source.copy.keyed(&entry.stream, &entry.key).is_none() {
+                self.set_aside += 1;
+                let mark = Versioned::removed(version);
+                operations.extend(copy.merging(entry.stream, entry.key, &mark));
+            }
         }
+        operations
+    }
+
+    fn keyed_entries(&mut self, copy: &PartitionLog, source: usize) -> Vec<Operation> {
+        let source = &self.sources[source];
+        let changed = source.copy.keyed_entries(None);
+        let mut operations = Vec::new();
+        for entry in changed.filter(|entry| entry.offset > source.since) {
+            let is_outdated = Some(entry.state.version) <= source.outdated
+                && !entry.state.value.is_mark()
+                && copy.keyed(&entry.stream, &entry.key).is_none();
+            if is_outdated {
+                self.set_aside += 1;
+            } else {
+                operations.extend(copy.merging(entry.stream, entry.key, &entry.state));
+            }
+        }
+        operations
+    }
+
+    /// Returns the messages in the changed streams of all sources, in their old order.
+    fn find_messages(&self) -> IndexMap<MessageKey, Found<'a>> {
+        let mut all = Vec::new();
+        for source in &self.sources {
+            let other: &'a PartitionLog = source.copy;
+            for (key, stream) in other.streams().filter(|(_, it)| it.last > source.since) {
+                let at = |entry: &Entry| other.history().operation(entry.offset);
+                all.extend(stream.after(0).map(|it| (at(it), source, key, it)));
+            }
+        }
+        // A message without a position is in a forgotten epoch, so it is older than the others.
+        all.sort_by_key(|(at, .., entry)| (*at, entry.offset));
+        let is_known = |at: &Position| covers(&self.known, at.epoch, at.offset, at.offset);
+        let mut messages = IndexMap::new();
+        for (at, source, stream, entry) in all {
+            let found = messages.entry(entry.message.key(stream));
+            let found = found.or_insert_with(|| Found {
+                stream,
+                entry,
+                version: entry.version,
+                earlier: Vec::new(),
+                was_here: false,
+                has_new_position: false,
+                is_current: false,
+            });
+            let is_covered = entry.offset <= source.covered;
+            let own = is_covered || at.as_ref().is_some_and(is_known);
+            found.was_here |= own || entry.earlier().iter().any(is_known);
+            found.has_new_position |= !own || !(is_covered || entry.earlier().iter().all(is_known));
+            found.is_current |= Some(entry.version) > source.outdated;
+            found.version = found.version.max(entry.version);
+            found.earlier.extend(at.iter().chain(entry.earlier()));
+        }
+        messages
+    }
+
+    /// Adds the messages that the owner lacks, unless they were removed or have expired.
+    fn messages(&mut self, copy: &PartitionLog) -> Vec<Operation> {
         let mut operations = Vec::new();
         let mut here: HashMap<&StreamKey, HashMap<MessageKey, Offset>> = HashMap::new();
-        for (key, (stream, entry, earlier)) in messages {
-            if earlier.iter().all(is_known) {
+        for (key, found) in self.find_messages() {
+            if !found.has_new_position {
                 continue;
             }
-            let here = here.entry(stream).or_insert_with(|| {
-                let entries = self.stream(stream).into_iter().flat_map(|s| s.after(0));
-                entries.map(|e| (e.message.key(stream), e.offset)).collect()
-            });
-            let stream = stream.clone();
+            let (stream, entry, earlier) = (found.stream, found.entry, found.earlier);
+            let here = here.entry(stream);
+            let here = here.or_insert_with(|| offsets_by_key(copy, stream));
             if let Some(offset) = here.get(&key).copied() {
                 // Both sides of a split accepted this message, and readers of either side may have seen it.
                 operations.push(Operation::Earlier {
-                    stream,
+                    stream: stream.clone(),
                     offset,
                     earlier,
                 });
-            } else if !earlier.iter().any(is_known) && !self.ids.contains_key(&key) {
+            } else if found.was_here || copy.ids.contains_key(&key) {
+                // The owner has dropped it.
+            } else if !found.is_current
+                || Some(entry.at_ms) <= self.expired_ms
+                || copy.keyed.removes(stream, &entry.message, found.version)
+            {
+                self.set_aside += usize::from(!found.is_current);
+                self.missing.insert(stream_hash(stream));
+            } else {
                 operations.push(Operation::Append {
-                    stream,
+                    stream: stream.clone(),
                     key,
                     message: entry.message.clone(),
+                    version: found.version,
                     earlier,
                 });
             }
@@ -78,23 +252,21 @@ impl PartitionLog {
         operations
     }
 
-    /// Returns the operations that complete the merge of `other`, after its messages: read positions, floors, ids and
-    /// branches. `known` are the branches that this copy had before the merge.
-    pub(crate) fn missing_meta(&self, known: &[Branch], other: &Self) -> Vec<Operation> {
-        let Some(common) = other.new_after(known) else {
-            return Vec::new();
-        };
-        let (mut operations, mut missing) = (Vec::new(), Vec::new());
+    /// Completes the merge of a source, after its messages: read positions, floors, ids and branches.
+    fn rest(&mut self, copy: &PartitionLog, source: usize) -> Vec<Operation> {
+        let source = &self.sources[source];
+        let (other, common) = (source.copy, source.since);
+        let (mut operations, mut missing) = (Vec::new(), std::mem::take(&mut self.missing));
         for (key, stream) in other.streams().filter(|(_, stream)| stream.last > common) {
             if stream.floor > common {
-                missing.push(stream_hash(key));
+                missing.insert(stream_hash(key));
             }
             // Only inboxes have acknowledgements. One that is new may be for an old message.
-            let Some(here) = self.stream(key).filter(|_| !key.is_room()) else {
+            let Some(here) = copy.stream(key).filter(|_| !key.is_room()) else {
                 continue;
             };
             let is_read = |entry: &&Entry| {
-                let own = self.history().operation(entry.offset);
+                let own = copy.history().operation(entry.offset);
                 let mut places = own.iter().chain(entry.earlier());
                 let read_there =
                     |at: &Position| at.offset <= stream.read && other.history().has(*at);
@@ -107,30 +279,52 @@ impl PartitionLog {
                 operations.push(Operation::Read { stream, through });
             }
         }
+        // The order must not depend on the hash map: simulations with the same seed have to run alike.
+        operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         let floors = other.floors.iter().filter(|(_, floor)| **floor > common);
         missing.extend(floors.map(|(hash, _)| *hash));
         // Below a common floor, any other stream may have dropped messages.
         if other.horizon > common {
             let there = other.streams().map(|(key, _)| stream_hash(key));
             let there: HashSet<StreamHash> = there.chain(other.floors.keys().copied()).collect();
-            let here = self.streams().map(|(key, _)| stream_hash(key));
-            let here = here.chain(self.floors.keys().copied());
+            let here = copy.streams().map(|(key, _)| stream_hash(key));
+            let here = here.chain(copy.floors.keys().copied());
             missing.extend(here.filter(|hash| !there.contains(hash)));
-            let next = self.end() + operations.len() as Offset + 1;
+            let next = copy.end() + operations.len() as Offset + 1;
             operations.push(Operation::ForgetFloors(next));
         }
         let is_new = |(key, accepted): &(&MessageKey, &Accepted)| {
-            accepted.at > common && !self.ids.contains_key(*key)
+            accepted.at > common && !copy.ids.contains_key(*key)
         };
         let ids = other.ids.iter().filter(is_new).map(|(key, _)| *key);
         let mut ids: Vec<MessageKey> = ids.collect();
         ids.sort_unstable();
-        let branches = other.known().filter(|branch| !branch.is_covered_by(known));
         operations.push(Operation::Merged {
-            branches: branches.cloned().collect(),
-            missing,
+            branches: new_branches(copy, other),
+            missing: missing.into_iter().collect(),
             ids,
+            forgotten: source.outdates,
         });
         operations
     }
 }
+
+/// Returns the branches of `other` that have news for `copy`, each without the epochs that it shares.
+fn new_branches(copy: &PartitionLog, other: &PartitionLog) -> Vec<Branch> {
+    let mut known: Vec<Branch> = copy.known().cloned().collect();
+    let before = known.len();
+    for branch in other.known() {
+        if !branch.is_covered_by(&known) {
+            known.push(branch.without_shared(&known));
+        }
+    }
+    known.split_off(before)
+}
+
+fn offsets_by_key(copy: &PartitionLog, stream: &StreamKey) -> HashMap<MessageKey, Offset> {
+    let entries = copy.messages(stream);
+    (entries.map(|entry| (entry.message.key(stream), entry.offset))).collect()
+}
+
+#[cfg(test)]
+mod tests;

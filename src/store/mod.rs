@@ -7,17 +7,19 @@
 //! | | |
 //! | --- | --- |
 //! | `message`, `stream`, `operation`, `log` | the data, and how it changes |
+//! | `keyed`, `version`, `sent` | what streams store beside messages, such as marks of removal |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
 //! | `resume`, `read` | where a client goes on, and what it gets |
 //! | `snapshot`, `merge` | what one copy takes from another |
 //! | `limits`, `budget` | what a stream and a node may hold |
-//! | `retention`, `eviction` | what goes because it is old, or because memory is short |
+//! | `retention`, `timeline`, `eviction` | what goes because it is old, or because memory is short |
 //! | `journal`, `replay` | the changes for the disk, and the copies that they restore |
 
 mod budget;
 mod eviction;
 mod history;
 mod journal;
+mod keyed;
 mod limits;
 mod log;
 mod merge;
@@ -27,23 +29,31 @@ mod read;
 mod replay;
 mod resume;
 mod retention;
+mod sent;
 mod snapshot;
 mod stream;
+mod timeline;
+mod version;
 
 pub use self::budget::{Budget, Usage};
 pub use self::eviction::Eviction;
 pub(crate) use self::eviction::{Evictor, Plan};
-pub use self::history::{Ballot, Branch, Epoch, History, Offset, Position, Process};
+pub use self::history::{Ballot, Branch, Epoch, Fork, History, Offset, Position, Process};
 pub use self::journal::{Change, Changes, CopyId, Journal};
+pub(crate) use self::keyed::size_of_entry;
+pub use self::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
+pub(crate) use self::merge::Merge;
 pub use self::message::{Message, MessageKey, StreamHash};
 pub use self::operation::Operation;
 pub use self::read::StreamHistory;
 pub(crate) use self::read::{Served, next_messages};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
-pub(crate) use self::retention::{Retention, RetentionPolicy, Sweep};
-pub(crate) use self::snapshot::chunk_size;
-pub use self::snapshot::{SnapshotMeta, StreamState};
+pub use self::retention::{MayForget, Retention, RetentionPolicy, Sweep};
+pub use self::sent::{SentMark, SentMarks};
+pub use self::snapshot::{Chunk, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};
+pub use self::timeline::{Point, Timeline};
+pub use self::version::Version;

@@ -4,8 +4,11 @@
 //! alone decides about limits, ages and repeats.
 
 use super::history::{Branch, Offset, Position};
+use super::keyed::{Key, Versioned, size_of_entry};
+use super::limits::Millis;
 use super::message::{Message, MessageKey, StreamHash};
-use crate::id::{StreamKey, UserId};
+use super::version::Version;
+use crate::id::StreamKey;
 
 /// A change of a partition. Each operation takes the next offset.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -15,6 +18,7 @@ pub enum Operation {
         stream: StreamKey,
         key: MessageKey,
         message: Message,
+        version: Version,
         /// Positions that the message had in merged histories.
         earlier: Vec<Position>,
     },
@@ -26,11 +30,15 @@ pub enum Operation {
     },
     /// Marks everything up to `through` as read by the user.
     Read { stream: StreamKey, through: Offset },
-    /// Removes messages because they are too old or too many, or because a backend deletes them.
-    Drop {
+    /// Removes messages because they are too old or too many.
+    Drop { stream: StreamKey, through: Offset },
+    /// Sets a keyed entry. A mark also removes the messages that it covers.
+    Put {
         stream: StreamKey,
-        /// Limits the removal to messages of this sender.
-        from: Option<UserId>,
+        key: Key,
+        state: Versioned,
+        /// Messages after this offset stay, and get a version after the mark's. They are not committed, so no reader has
+        /// seen them, and their removal would be a gap for all readers.
         through: Offset,
     },
     /// Removes messages to make space for newer ones.
@@ -48,11 +56,23 @@ pub enum Operation {
         missing: Vec<StreamHash>,
         /// Ids that the other copy has accepted.
         ids: Vec<MessageKey>,
+        /// Highest version of the marks that the other copy had forgotten, if this copy never received them.
+        forgotten: Option<Version>,
     },
     /// Forgets the ids of messages up to this offset. Their repeats are not recognised any more.
     ForgetIds(Offset),
     /// Replaces the floors of empty streams up to this offset by one common floor.
     ForgetFloors(Offset),
+    /// Forgets the marks of removal that were set up to this offset.
+    ForgetMarks(Offset),
+    /// Forgets the epochs that ended, and the branches that were merged, up to this offset.
+    ForgetEpochs(Offset),
+    /// Records that time has passed; see [`super::Timeline`].
+    Age {
+        by_ms: Millis,
+        /// Ages above this one need not be told apart.
+        longest_ms: Millis,
+    },
     /// Changes nothing. Its acknowledgement proves that a replica lives.
     Barrier,
 }
@@ -65,6 +85,7 @@ impl Operation {
             | Self::Earlier { stream, .. }
             | Self::Read { stream, .. }
             | Self::Drop { stream, .. }
+            | Self::Put { stream, .. }
             | Self::Evict { stream, .. } => Some(stream),
             _ => None,
         }
@@ -80,6 +101,9 @@ impl Operation {
             Self::Evict { stream, offsets } => {
                 stream.as_str().len() + size_of_val(offsets.as_slice())
             }
+            Self::Put {
+                stream, key, state, ..
+            } => size_of_entry(stream, key, &state.value),
             Self::Merged { missing, ids, .. } => 8 * missing.len() + size_of_val(ids.as_slice()),
             _ => 0,
         };

@@ -57,10 +57,9 @@ impl Replay {
                 Change::Begin(_) | Change::Apply(..) => {}
                 Change::Add {
                     now: at,
-                    streams,
-                    meta,
+                    chunk,
                     has_all,
-                } => copy.add(now(at), streams, meta, has_all),
+                } => copy.add(now(at), chunk, has_all),
                 Change::End => _ = self.copies.remove(&id),
             }
         }

@@ -126,15 +126,16 @@ impl PartitionLog {
         }
         // Everything that the client has seen must be merged first. A new position would not cover the rest.
         let known: Vec<Branch> = self.known().cloned().collect();
-        let mut forks = self.forks.iter().map(|fork| &fork.history);
-        let fork =
-            forks.find(|fork| fork.knows(position) && fork.is_in(&known, 0, position.offset))?;
+        let forks = self.forks.iter().map(|fork| &fork.branch.history);
+        let forks = forks.filter(|fork| fork.knows(position));
+        let mut forks = forks.map(|fork| fork.with_shared(&known));
+        let fork = forks.find(|fork| fork.is_in(&known, 0, position.offset))?;
         // Offsets can be compared only where both histories are the same.
-        let shared = main.common(fork).min(position.offset);
+        let shared = main.common(&fork).min(position.offset);
         let last_shared = main.operation(shared).unwrap_or_default();
         let has_loss = main.has_loss_after(last_shared) || fork.has_loss_after(position);
         let is_whole = self.floor(key) <= shared && !has_loss;
-        let seen = Box::new((fork.clone(), position.offset));
+        let seen = Box::new((fork, position.offset));
         after(shared, Some(is_whole), Some(seen))
     }
 }

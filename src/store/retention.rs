@@ -1,4 +1,4 @@
-//! Finds the messages, ids and floors of a partition that are too old.
+//! Finds the messages, ids, floors, marks and epochs of a partition that are too old.
 
 use std::collections::VecDeque;
 
@@ -12,17 +12,26 @@ use crate::id::StreamKey;
 const SWEEP_MAX_MS: Millis = 30_000;
 /// Minimum interval between two searches for expired messages.
 const SWEEP_MIN_MS: Millis = 100;
+/// Maximum interval at which an owner records that time has passed. A change of owner loses up to this much, and an idle
+/// cluster has 7 such operations a second while all partitions have something to forget.
+const AGE_MAX_MS: Millis = 600_000;
+/// Minimum interval at which an owner records that time has passed.
+const AGE_MIN_MS: Millis = 250;
 /// Floors of empty streams may take this fraction of a node's memory, spread evenly over all partitions, once half of the
 /// memory is used. Each evicted stream leaves a floor, so they would otherwise fill the node in place of the history.
 const FLOORS_FRACTION: usize = 8;
 
 /// How long a node remembers what is not a message. The age of messages is a limit of each stream.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct RetentionPolicy {
+pub struct RetentionPolicy {
     /// Time for which repeats of a message are recognised.
     pub ids_ms: Millis,
     /// Time for which an empty stream has a floor of its own.
     pub floors_ms: Millis,
+    /// Time for which a mark of removal is kept.
+    pub marks_ms: Millis,
+    /// Time after which the messages of every stream have expired. Epochs and merged branches are kept for so long.
+    pub longest_ms: Millis,
     /// Shortest time after which anything expires. It sets the interval between two sweeps.
     pub shortest_ms: Millis,
     /// Memory for all partitions of the node, in bytes.
@@ -31,9 +40,18 @@ pub(crate) struct RetentionPolicy {
     pub partitions: usize,
 }
 
+/// What the state of replication allows an owner to forget at the moment.
+#[derive(Debug, Clone, Copy)]
+pub struct MayForget {
+    /// No replica still has to fetch marks.
+    pub marks: bool,
+    /// No node can have a copy that the owner has not seen, and which refers to old epochs.
+    pub epochs: bool,
+}
+
 /// The result of one search for what is too old.
 #[derive(Debug)]
-pub(crate) struct Sweep {
+pub struct Sweep {
     /// Operations for the owner to append, in this order.
     pub operations: Vec<Operation>,
     /// Number of messages in inboxes that these operations drop unread.
@@ -42,9 +60,10 @@ pub(crate) struct Sweep {
 
 /// What the owner of a partition remembers from one sweep to the next.
 #[derive(Debug, Default)]
-pub(crate) struct Retention {
-    ids: Marks,
-    floors: Marks,
+pub struct Retention {
+    ids: Times,
+    /// Time of this owner's last [`Operation::Age`], or of its first sweep.
+    aged: Option<Millis>,
     /// Time of the next sweep; 0 before the first one.
     due: Millis,
 }
@@ -55,19 +74,16 @@ impl Retention {
         now >= self.due
     }
 
-    /// Finds the messages, ids and floors in the owner's copy that are too old.
+    /// Finds what is too old in the owner's copy.
     pub fn sweep(
         &mut self,
         now: Millis,
         copy: &PartitionLog,
         committed: Offset,
         policy: &RetentionPolicy,
+        may_forget: MayForget,
         limits: impl Fn(&StreamKey) -> StreamLimits,
     ) -> Sweep {
-        if self.due == 0 {
-            // This is the first search. Another node may have owned the partition until now.
-            self.floors = Marks::of(copy, policy.floors_ms);
-        }
         self.due = now + (policy.shortest_ms / 16).clamp(SWEEP_MIN_MS, SWEEP_MAX_MS);
         let (mut operations, mut expired) = (Vec::new(), 0);
         for (key, stream) in copy.streams() {
@@ -76,43 +92,81 @@ impl Retention {
                 expired += if key.is_room() { 0 } else { unread.count() };
                 operations.push(Operation::Drop {
                     stream: key.clone(),
-                    from: None,
                     through,
                 });
             }
         }
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         let ids = self.ids.older_than(policy.ids_ms, now, committed);
+        // The operation also ends a period in which streams count their recent messages.
+        let ids = ids.filter(|_| !copy.ids.is_empty() || copy.streams().len() > 0);
         operations.extend(ids.map(Operation::ForgetIds));
-        let mut floors = self.floors.older_than(policy.floors_ms, now, committed);
-        if copy.budget.usage().total() > policy.node_bytes_max / 2 {
-            let floors_max = policy.node_bytes_max / FLOORS_FRACTION / FLOOR_BYTES;
-            let surplus = copy.surplus_floors(floors_max / policy.partitions);
-            floors = floors.max(surplus.map(|through| through.min(committed)));
-        }
-        operations.extend(floors.map(Operation::ForgetFloors));
+        operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
+        let marks = old_marks(copy, policy).filter(|_| may_forget.marks);
+        operations.extend(marks.map(Operation::ForgetMarks));
+        let epochs = old_epochs(copy, policy).filter(|_| may_forget.epochs);
+        operations.extend(epochs.map(Operation::ForgetEpochs));
+        operations.extend(self.age(now, policy));
         Sweep {
             operations,
             expired,
         }
     }
+
+    /// Returns the operation that records the time since the last one, if it is due.
+    fn age(&mut self, now: Millis, policy: &RetentionPolicy) -> Option<Operation> {
+        let interval = (policy.floors_ms.min(policy.marks_ms) / 4).clamp(AGE_MIN_MS, AGE_MAX_MS);
+        let by_ms = now.saturating_sub(*self.aged.get_or_insert(now));
+        (by_ms >= interval).then(|| {
+            self.aged = Some(now);
+            let longest_ms = policy.longest_ms.max(policy.marks_ms);
+            Operation::Age { by_ms, longest_ms }
+        })
+    }
 }
 
-/// Times of operations in an owned partition, to find the operations that are older than some age.
-#[derive(Debug, Default)]
-struct Marks(VecDeque<(Millis, Offset)>);
-
-impl Marks {
-    /// Returns the times of the messages in a copy that another node has owned so far.
-    fn of(copy: &PartitionLog, age: Millis) -> Self {
-        let entries = copy.streams().flat_map(|(_, stream)| stream.after(0));
-        let mut marks: Vec<_> = entries.map(|entry| (entry.offset, entry.at_ms)).collect();
-        marks.sort_unstable();
-        marks.dedup_by(|(_, next), (_, last)| *next < *last + age / 4);
-        Self(marks.into_iter().map(|(offset, at)| (at, offset)).collect())
+/// Returns the last floor of an empty stream to forget, because floors are too old or too many.
+fn old_floors(copy: &PartitionLog, committed: Offset, policy: &RetentionPolicy) -> Option<Offset> {
+    let through = copy.timeline.older_than(policy.floors_ms);
+    let floors = copy.floors.values().copied();
+    let old = floors.filter(|floor| Some(*floor) <= through).max();
+    if copy.budget.usage().total() <= policy.node_bytes_max / 2 {
+        return old;
     }
+    let floors_max = policy.node_bytes_max / FLOORS_FRACTION / FLOOR_BYTES;
+    let surplus = copy.surplus_floors(floors_max / policy.partitions);
+    old.max(surplus.map(|through| through.min(committed)))
+}
 
-    /// Returns the last operation older than `age`. Four marks for each age are exact enough.
+/// Returns the last mark of removal to forget.
+fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
+    let through = copy.timeline.older_than(policy.marks_ms);
+    let through = through.filter(|_| copy.keyed.has_marks())?;
+    copy.keyed.marks_through(through).map(|marks| marks.offset)
+}
+
+/// Returns the offset up to which epochs and merged branches can be forgotten, if there are any. All their messages have
+/// expired, in any copy, and no stream has a message for which a client could resume from a position in them.
+fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
+    let ends = copy.history().past().first().map(|epoch| epoch.last);
+    let merges = copy.forks.iter().map(|fork| fork.merged);
+    let oldest = merges.chain(ends).min()?;
+    let through = copy.timeline.older_than(policy.longest_ms);
+    let through = through.filter(|through| *through >= oldest)?;
+    let before = copy.streams().filter_map(|(_, stream)| {
+        let first = stream.entries.front()?.offset;
+        Some(stream.floor.min(first).saturating_sub(1))
+    });
+    before.chain([through]).min().filter(|it| *it >= oldest)
+}
+
+/// Times of operations at their owner, to find the operations that are older than a short age. Unlike the partition's
+/// [`super::Timeline`] they cost no operations, and begin anew with each owner.
+#[derive(Debug, Default)]
+struct Times(VecDeque<(Millis, Offset)>);
+
+impl Times {
+    /// Returns the last operation older than `age`. Four times for each age are exact enough.
     fn older_than(&mut self, age: Millis, now: Millis, end: Offset) -> Option<Offset> {
         let newest = self.0.back();
         if newest.is_none_or(|(at, last)| *at + age / 4 <= now && *last < end) {
@@ -124,55 +178,4 @@ impl Marks {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::id::UserId;
-    use crate::store::{Ballot, Message, Process, WhenFull};
-
-    #[test]
-    fn a_new_owner_knows_the_age_of_the_messages() {
-        let mut copy = PartitionLog::new(Process::default(), &Arc::default());
-        copy.open(Ballot::after(0, Process::default()), false);
-        let user = UserId::new("alice").unwrap();
-        let inbox = StreamKey::from(&user);
-        // The message at offset n is from second n.
-        for second in 1..=10 {
-            let message = Message::new(&user, &second.to_string(), "1", 0, false);
-            let append = Operation::Append {
-                stream: inbox.clone(),
-                key: message.key(&inbox),
-                message,
-                earlier: Vec::new(),
-            };
-            copy.apply(second * 1000, &append);
-        }
-        let end = copy.end();
-        assert_eq!(
-            Marks::of(&copy, 8000).older_than(8000, 11_500, end),
-            Some(3)
-        );
-
-        let policy = RetentionPolicy {
-            ids_ms: 40_000,
-            floors_ms: 20_000,
-            shortest_ms: 20_000,
-            node_bytes_max: usize::MAX,
-            partitions: 1,
-        };
-        let limits = |_: &StreamKey| StreamLimits {
-            waiting_max: 100,
-            waiting_bytes_max: 1 << 20,
-            read_max: 100,
-            read_bytes_max: 1 << 20,
-            age_max_ms: 100_000,
-            ids_max: 100,
-            when_full: WhenFull::Refuse,
-        };
-        let mut retention = Retention::default();
-        let mut sweep = |now| retention.sweep(now, &copy, end, &policy, limits).operations;
-        assert_eq!(sweep(10_000), []);
-        assert_eq!(sweep(21_500), [Operation::ForgetFloors(1)]);
-    }
-}
+mod tests;

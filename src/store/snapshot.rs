@@ -1,9 +1,12 @@
 //! The content of a copy as plain data, for another node or for the disk.
 
-use super::history::{Branch, Offset};
+use super::history::{Fork, Offset};
+use super::keyed::{Forgotten, KeyedEntry};
 use super::limits::Millis;
 use super::message::{MessageKey, StreamHash};
 use super::stream::Entry;
+use super::timeline::Timeline;
+use super::version::Version;
 use crate::id::StreamKey;
 
 /// The state of a [`super::Stream`], as sent to another node. Fields with equal names mean the same.
@@ -28,7 +31,7 @@ impl StreamState {
     }
 }
 
-/// Everything in a copy except its streams.
+/// Everything in a copy except its streams and keyed entries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SnapshotMeta {
     /// All streams that have messages, sorted. The receiver removes its others.
@@ -40,13 +43,32 @@ pub struct SnapshotMeta {
     /// Ids by which repeats are recognised, with the offsets of their messages.
     pub ids: Vec<(MessageKey, Offset)>,
     /// Branches that were merged into the copy.
-    pub forks: Vec<Branch>,
+    pub forks: Vec<Fork>,
+    /// The highest version that the copy has seen.
+    pub clock: Version,
+    pub forgotten: Forgotten,
+    pub timeline: Timeline,
 }
 
-/// Returns the approximate size of a chunk of a copy in memory and on the wire, in bytes.
-pub(crate) fn chunk_size(streams: &[StreamState], meta: Option<&SnapshotMeta>) -> usize {
-    let meta = meta.map_or(0, |meta| {
-        8 * meta.streams.len() + 16 * meta.floors.len() + 24 * meta.ids.len()
-    });
-    meta + streams.iter().map(StreamState::size).sum::<usize>()
+/// A part of a copy.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Chunk {
+    /// Streams, each with all its messages.
+    pub streams: Vec<StreamState>,
+    pub keyed: Vec<KeyedEntry>,
+    /// In the first and the last chunk of a copy.
+    pub meta: Option<SnapshotMeta>,
+}
+
+impl Chunk {
+    /// Returns the approximate size in memory and on the wire, in bytes.
+    pub fn size(&self) -> usize {
+        let meta = self.meta.as_ref().map_or(0, |meta| {
+            8 * meta.streams.len() + 16 * meta.floors.len() + 24 * meta.ids.len()
+        });
+        let streams = self.streams.iter().map(StreamState::size);
+        meta + streams
+            .chain(self.keyed.iter().map(KeyedEntry::size))
+            .sum::<usize>()
+    }
 }

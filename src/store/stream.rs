@@ -12,6 +12,7 @@ use super::limits::{
     WhenFull,
 };
 use super::message::Message;
+use super::version::Version;
 use crate::config::Shares;
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -24,6 +25,8 @@ pub struct Entry {
     /// Time when the message was accepted.
     pub at_ms: Millis,
     pub message: Message,
+    /// Given by the owner that accepted the message. A mark of removal covers the messages up to its own version.
+    pub version: Version,
     /// Positions that the message had in histories that were merged into this one. There are nearly always none.
     #[expect(clippy::box_collection, reason = "an entry needs only one pointer")]
     earlier: Option<Box<Vec<Position>>>,
@@ -31,11 +34,18 @@ pub struct Entry {
 
 impl Entry {
     /// Creates an entry. `earlier` are the positions that the message had in merged histories.
-    pub fn new(offset: Offset, at_ms: Millis, message: Message, earlier: &[Position]) -> Self {
+    pub fn new(
+        offset: Offset,
+        at_ms: Millis,
+        message: Message,
+        version: Version,
+        earlier: &[Position],
+    ) -> Self {
         let mut entry = Self {
             offset,
             at_ms,
             message,
+            version,
             earlier: None,
         };
         entry.add_earlier(earlier);

@@ -4,16 +4,18 @@ use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::Contents;
 use crate::link::{
-    Answer, Append, Delivery, Envelope, Question, Registration, Reply, Request, Standing, Traced,
+    Answer, Append, Delivery, Envelope, Question, Registration, Remove, Reply, Request, Standing,
+    Traced,
 };
 use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
-use crate::protocol::api::user::{InboxReport, Removal, UserReport, UserSession};
+use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Ballot, Branch, Change, Changes, Entry, Epoch, Eviction, History, Message, Offset, Operation,
-    Position, Process, Resume, SnapshotMeta, StreamHash, StreamHistory, StreamState,
+    Ballot, Branch, Change, Changes, Chunk, Entry, Epoch, Eviction, Forgotten, Fork, History, Key,
+    KeyedEntry, Message, Offset, Operation, Point, Position, Process, Resume, SentMark,
+    SnapshotMeta, StreamHash, StreamHistory, StreamState, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -108,10 +110,19 @@ pub fn requests() -> Vec<(&'static str, Request)> {
 }
 
 fn removals() -> Vec<(&'static str, Request)> {
-    let remove = |removal, from| Request::Remove { removal, from };
+    let mark = SentMark {
+        sender: user("bob"),
+        version: VERSION,
+        left_ms: 2_592_000_000,
+    };
+    let (stream, key) = (inbox("bob"), Key::Messages);
     vec![
-        ("remove all", remove(Removal::AllIn(inbox("bob")), 0)),
-        ("remove sent", remove(Removal::SentBy(user("bob")), 300)),
+        ("remove all", Request::Remove(Remove::Mark { stream, key })),
+        ("sent marks", Request::SentMarks(vec![mark.clone()])),
+        (
+            "remove sent",
+            Request::Remove(Remove::Search { mark, from: 300 }),
+        ),
     ]
 }
 
@@ -301,6 +312,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         (
             "removed",
             done(Answer::Removed {
+                version: VERSION,
                 messages: 300,
                 next: 1,
             }),
@@ -336,6 +348,46 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
     ]
 }
 
+pub const VERSION: Version = Version(1_732_350_000_123_004);
+
+fn fork() -> Fork {
+    Fork {
+        branch: branch(),
+        merged: 19,
+    }
+}
+
+/// Returns every kind of key and of value.
+fn keyed() -> Vec<KeyedEntry> {
+    let name = || Key::Named("name".into());
+    let all = [
+        (Key::Messages, Value::Removed),
+        (Key::MessagesFrom(user("alice")), Value::Removed),
+        (Key::Sent, Value::Removed),
+        (name(), Value::Data([1, 2].into())),
+        (name(), Value::Maximum(u64::MAX)),
+        (name(), Value::Deleted),
+    ];
+    let entry = |(key, value)| KeyedEntry {
+        stream: inbox("bob"),
+        key,
+        state: Versioned {
+            version: VERSION,
+            value,
+        },
+        offset: 19,
+    };
+    all.map(entry).into()
+}
+
+fn chunk() -> Chunk {
+    Chunk {
+        streams: vec![stream()],
+        keyed: keyed(),
+        meta: Some(meta()),
+    }
+}
+
 pub fn branch() -> Branch {
     let epoch = |round, first, last| Epoch {
         id: ballot(round),
@@ -364,7 +416,8 @@ pub fn config() -> Configuration {
 }
 
 pub fn stream() -> StreamState {
-    let entry = |offset, earlier: &[Position]| Entry::new(offset, 1500, message(), earlier);
+    let entry =
+        |offset, earlier: &[Position]| Entry::new(offset, 1500, message(), VERSION, earlier);
     StreamState {
         key: room("lobby"),
         now_ms: 2000,
@@ -383,7 +436,23 @@ pub fn meta() -> SnapshotMeta {
         floors: vec![(StreamHash(7), 16)],
         horizon: 15,
         ids: vec![(key, 18), (key, 20)],
-        forks: vec![branch()],
+        forks: vec![fork()],
+        clock: VERSION,
+        forgotten: Forgotten {
+            through: 3,
+            offset: 5,
+            version: VERSION,
+        },
+        timeline: Timeline(vec![
+            Point {
+                age_ms: 600_000,
+                offset: 9,
+            },
+            Point {
+                age_ms: 0,
+                offset: 19,
+            },
+        ]),
     }
 }
 
@@ -392,12 +461,11 @@ pub fn changes() -> Changes {
     let head = Change::Head {
         owner: ballot(7).owner,
         branch: branch(),
-        forks: vec![branch()],
+        forks: vec![fork()],
     };
     let add = Change::Add {
         now: 2000,
-        streams: vec![stream()],
-        meta: Some(meta()),
+        chunk: chunk(),
         has_all: true,
     };
     let apply = Change::Apply(2001, Operation::Barrier);
@@ -431,12 +499,8 @@ pub fn replicas() -> Vec<Request> {
         stream: stream.clone(),
         key,
         message: message(),
+        version: VERSION,
         earlier,
-    };
-    let drop = |from| Operation::Drop {
-        stream: stream.clone(),
-        from,
-        through: 20,
     };
     let mut messages = vec![append(new(Vec::new())), acked];
     let operations = [
@@ -450,20 +514,35 @@ pub fn replicas() -> Vec<Request> {
             stream: stream.clone(),
             through: 20,
         },
-        drop(None),
+        Operation::Drop {
+            stream: stream.clone(),
+            through: 20,
+        },
         Operation::Evict {
             stream: stream.clone(),
             offsets: vec![4, 20],
         },
-        drop(Some(user("alice"))),
+        Operation::Put {
+            stream: stream.clone(),
+            key: Key::Messages,
+            state: Versioned::removed(VERSION),
+            through: 20,
+        },
         Operation::Merged {
             branches: vec![branch()],
             missing: vec![StreamHash(1), StreamHash(u64::MAX)],
             ids: vec![key, key],
+            forgotten: Some(VERSION),
         },
         Operation::ForgetIds(20),
         Operation::ForgetFloors(20),
         Operation::Barrier,
+        Operation::ForgetMarks(20),
+        Operation::ForgetEpochs(20),
+        Operation::Age {
+            by_ms: 600_000,
+            longest_ms: 2_592_000_000,
+        },
     ];
     messages.extend(operations.map(append));
     messages.extend(control());
@@ -496,8 +575,7 @@ fn control() -> Vec<ReplicaMessage> {
             id: 3,
             branch: Some(branch()),
             end: 301,
-            streams: vec![stream()],
-            meta: Some(meta()),
+            content: chunk(),
             is_last: true,
         }),
         ReplicaMessage::Follow {
@@ -505,6 +583,15 @@ fn control() -> Vec<ReplicaMessage> {
             known: vec![branch()],
             whole: 8,
             at_once: true,
+            forgotten: 5,
+        },
+        ReplicaMessage::Flush {
+            attempt: 2,
+            offset: 300,
+        },
+        ReplicaMessage::Flushed {
+            attempt: 2,
+            offset: 300,
         },
         ReplicaMessage::Remove {
             ballot: ballot(7),

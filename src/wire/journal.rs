@@ -1,6 +1,6 @@
 //! The conversions of `journal.proto`: the changes of copies, as they are written to disk.
 
-use super::field::{list, number, optional, required};
+use super::field::{list, number, required};
 use super::proto::change::{self, Kind};
 use super::{Wire, WireError, proto};
 use crate::ring::PartitionId;
@@ -53,13 +53,11 @@ impl Wire for Change {
             }),
             Self::Add {
                 now,
-                streams,
-                meta,
+                chunk,
                 has_all,
             } => Kind::Add(change::Add {
                 now_ms: now,
-                streams: streams.into_proto(),
-                meta: meta.map(Wire::into_proto),
+                chunk: Some(chunk.into_proto()),
                 has_all,
             }),
             Self::End => Kind::End(proto::Empty {}),
@@ -77,8 +75,7 @@ impl Wire for Change {
             Kind::Apply(it) => Self::Apply(number(it.now_ms)?, required(it.operation)?),
             Kind::Add(it) => Self::Add {
                 now: number(it.now_ms)?,
-                streams: Vec::from_proto(it.streams)?,
-                meta: optional(it.meta)?,
+                chunk: required(it.chunk)?,
                 has_all: it.has_all,
             },
             Kind::End(_) => Self::End,

@@ -12,14 +12,15 @@ use crate::id::StreamKey;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::Contents;
 use crate::link::{
-    Answer, Append, Delivery, Envelope, Question, Registration, Reply, Request, Standing, Traced,
+    Answer, Append, Delivery, Envelope, Question, Registration, Remove, Reply, Request, Standing,
+    Traced,
 };
-use crate::protocol::api::user::{InboxReport, Removal, UserReport, UserSession};
+use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
 use crate::protocol::is_request_id;
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
-use crate::store::{Eviction, Message, Offset, Position, Resume, StreamHistory};
+use crate::store::{Eviction, Message, Offset, Position, Resume, SentMark, StreamHistory};
 use crate::util::trace::TraceContext;
 
 /// Maximum number of items in a received batch. Nodes send at most 256.
@@ -160,9 +161,9 @@ impl Wire for Request {
                 session: Bytes::copy_from_slice(&session),
                 command: command.into(),
             }),
-            Self::Remove { removal, from } => Kind::Remove(request::Remove {
-                removal: Some(removal.into_proto()),
-                from,
+            Self::Remove(remove) => Kind::Remove(remove.into_proto()),
+            Self::SentMarks(marks) => Kind::SentMarks(request::SentMarks {
+                marks: marks.into_proto(),
             }),
             Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
             Self::UnderReplicated(streams, ring) => {
@@ -218,10 +219,8 @@ impl Wire for Request {
                 let session = session.map_err(|_| WireError::Invalid("name of a session"))?;
                 Self::Command(session, it.command[..].into())
             }
-            Kind::Remove(it) => Self::Remove {
-                removal: required(it.removal)?,
-                from: it.from,
-            },
+            Kind::Remove(remove) => Self::Remove(Wire::from_proto(remove)?),
+            Kind::SentMarks(it) => Self::SentMarks(Vec::from_proto(it.marks)?),
             Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
             Kind::UnderReplicated(it) => {
                 Self::UnderReplicated(number(it.streams)?, Digest(it.ring))
@@ -576,20 +575,53 @@ impl Wire for Question {
     }
 }
 
-impl Wire for Removal {
-    type Proto = remove::Removal;
+impl Wire for Remove {
+    type Proto = request::Remove;
 
     fn into_proto(self) -> Self::Proto {
-        match self {
-            Self::AllIn(stream) => remove::Removal::AllIn(stream.into_proto()),
-            Self::SentBy(user) => remove::Removal::SentBy(user.into_proto()),
+        let kind = match self {
+            Self::Mark { stream, key } => remove::Kind::Mark(remove::Mark {
+                stream: Some(stream.into_proto()),
+                key: Some(key.into_proto()),
+            }),
+            Self::Search { mark, from } => remove::Kind::Search(remove::Search {
+                mark: Some(mark.into_proto()),
+                from,
+            }),
+        };
+        request::Remove { kind: Some(kind) }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(match proto.kind.ok_or(WireError::UnknownKind("removal"))? {
+            remove::Kind::Mark(it) => Self::Mark {
+                stream: required(it.stream)?,
+                key: required(it.key)?,
+            },
+            remove::Kind::Search(it) => Self::Search {
+                mark: required(it.mark)?,
+                from: it.from,
+            },
+        })
+    }
+}
+
+impl Wire for SentMark {
+    type Proto = request::SentMark;
+
+    fn into_proto(self) -> Self::Proto {
+        request::SentMark {
+            sender: self.sender.into_proto(),
+            version: self.version.into_proto(),
+            left_ms: self.left_ms,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(match proto {
-            remove::Removal::AllIn(stream) => Self::AllIn(Wire::from_proto(stream)?),
-            remove::Removal::SentBy(user) => Self::SentBy(UserId::from_proto(user)?),
+        Ok(Self {
+            sender: Wire::from_proto(proto.sender)?,
+            version: Wire::from_proto(proto.version)?,
+            left_ms: number(proto.left_ms)?,
         })
     }
 }
@@ -702,9 +734,15 @@ impl Wire for Answer {
             Self::Count(users) => reply::Answer::Count(users),
             Self::History(history) => reply::Answer::History(history.into_proto()),
             Self::Roster(page) => reply::Answer::Roster(page.into_proto()),
-            Self::Removed { messages, next } => {
-                reply::Answer::Removed(reply::Removed { messages, next })
-            }
+            Self::Removed {
+                messages,
+                next,
+                version,
+            } => reply::Answer::Removed(reply::Removed {
+                messages,
+                next,
+                version: version.into_proto(),
+            }),
         }
     }
 
@@ -728,6 +766,7 @@ impl Wire for Answer {
             reply::Answer::Removed(it) => Self::Removed {
                 messages: number(it.messages)?,
                 next: it.next,
+                version: Wire::from_proto(it.version)?,
             },
         })
     }

@@ -10,6 +10,7 @@ mod examples;
 mod field;
 mod gossip;
 mod journal;
+mod keyed;
 mod link;
 mod replication;
 mod store;

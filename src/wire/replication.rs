@@ -34,11 +34,13 @@ impl Wire for ReplicaMessage {
                 known,
                 whole,
                 at_once,
+                forgotten,
             } => Kind::Follow(replication::Follow {
                 ballot: Some(ballot.into_proto()),
                 known: known.into_proto(),
                 whole,
                 at_once,
+                forgotten,
             }),
             Self::Append {
                 attempt,
@@ -58,6 +60,10 @@ impl Wire for ReplicaMessage {
                 offset,
                 is_complete,
             }),
+            Self::Flush { attempt, offset } => Kind::Flush(replication::Flush { attempt, offset }),
+            Self::Flushed { attempt, offset } => {
+                Kind::Flushed(replication::Flush { attempt, offset })
+            }
             Self::Remove { ballot, known } => Kind::Remove(replication::Remove {
                 ballot: Some(ballot.into_proto()),
                 known: known.into_proto(),
@@ -87,6 +93,7 @@ impl Wire for ReplicaMessage {
                 known: Vec::from_proto(it.known)?,
                 whole: number(it.whole)?,
                 at_once: it.at_once,
+                forgotten: number(it.forgotten)?,
             },
             Kind::Append(it) => Self::Append {
                 attempt: it.attempt,
@@ -97,6 +104,14 @@ impl Wire for ReplicaMessage {
                 attempt: it.attempt,
                 offset: number(it.offset)?,
                 is_complete: it.is_complete,
+            },
+            Kind::Flush(it) => Self::Flush {
+                attempt: it.attempt,
+                offset: number(it.offset)?,
+            },
+            Kind::Flushed(it) => Self::Flushed {
+                attempt: it.attempt,
+                offset: number(it.offset)?,
             },
             Kind::Remove(it) => Self::Remove {
                 ballot: required(it.ballot)?,
@@ -138,8 +153,7 @@ impl Wire for SnapshotChunk {
             id: self.id,
             branch: self.branch.map(Wire::into_proto),
             end: self.end,
-            streams: self.streams.into_proto(),
-            meta: self.meta.map(Wire::into_proto),
+            content: Some(self.content.into_proto()),
             is_last: self.is_last,
         }
     }
@@ -149,8 +163,7 @@ impl Wire for SnapshotChunk {
             id: proto.id,
             branch: optional(proto.branch)?,
             end: number(proto.end)?,
-            streams: Vec::from_proto(proto.streams)?,
-            meta: optional(proto.meta)?,
+            content: required(proto.content)?,
             is_last: proto.is_last,
         })
     }

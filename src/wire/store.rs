@@ -10,8 +10,8 @@ use super::{Wire, WireError, proto};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    Ballot, Branch, Entry, Epoch, History, Message, MessageKey, Offset, Operation, Position,
-    Process, SnapshotMeta, StreamHash, StreamState,
+    Ballot, Branch, Chunk, Entry, Epoch, Forgotten, Fork, History, Message, MessageKey, Offset,
+    Operation, Point, Position, Process, SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 
 /// Returns true if these offsets rise, and are between 1 and `end`.
@@ -211,11 +211,13 @@ impl Wire for Operation {
                 stream,
                 key,
                 message,
+                version,
                 earlier,
             } => operation::Kind::Append(operation::Append {
                 stream: Some(stream.into_proto()),
                 key: Some(key.into_proto()),
                 message: Some(message.into_proto()),
+                version: version.into_proto(),
                 earlier: earlier.into_proto(),
             }),
             Self::Earlier {
@@ -231,13 +233,8 @@ impl Wire for Operation {
                 stream: Some(stream.into_proto()),
                 through,
             }),
-            Self::Drop {
-                stream,
-                from,
-                through,
-            } => operation::Kind::Drop(operation::Drop {
+            Self::Drop { stream, through } => operation::Kind::Drop(operation::Drop {
                 stream: Some(stream.into_proto()),
-                sender: from.map(Wire::into_proto),
                 through,
             }),
             Self::Evict { stream, offsets } => operation::Kind::Evict(operation::Evict {
@@ -248,13 +245,31 @@ impl Wire for Operation {
                 branches,
                 missing,
                 ids,
+                forgotten,
             } => operation::Kind::Merged(operation::Merged {
                 branches: branches.into_proto(),
                 missing: missing.into_proto(),
                 ids: ids.into_proto(),
+                forgotten: forgotten.map(Wire::into_proto),
             }),
             Self::ForgetIds(through) => operation::Kind::ForgetIds(through),
             Self::ForgetFloors(through) => operation::Kind::ForgetFloors(through),
+            Self::Put {
+                stream,
+                key,
+                state,
+                through,
+            } => operation::Kind::Put(operation::Put {
+                stream: Some(stream.into_proto()),
+                key: Some(key.into_proto()),
+                state: Some(state.into_proto()),
+                through,
+            }),
+            Self::ForgetMarks(through) => operation::Kind::ForgetMarks(through),
+            Self::ForgetEpochs(through) => operation::Kind::ForgetEpochs(through),
+            Self::Age { by_ms, longest_ms } => {
+                operation::Kind::Age(operation::Age { by_ms, longest_ms })
+            }
             Self::Barrier => operation::Kind::Barrier(proto::Empty {}),
         };
         proto::Operation { kind: Some(kind) }
@@ -267,6 +282,7 @@ impl Wire for Operation {
                     stream: required(it.stream)?,
                     key: required(it.key)?,
                     message: required(it.message)?,
+                    version: Wire::from_proto(it.version)?,
                     earlier: Vec::from_proto(it.earlier)?,
                 },
                 operation::Kind::Earlier(it) => Self::Earlier {
@@ -280,7 +296,6 @@ impl Wire for Operation {
                 },
                 operation::Kind::Drop(it) => Self::Drop {
                     stream: required(it.stream)?,
-                    from: optional(it.sender)?,
                     through: number(it.through)?,
                 },
                 operation::Kind::Evict(it) => Self::Evict {
@@ -291,9 +306,22 @@ impl Wire for Operation {
                     branches: Vec::from_proto(it.branches)?,
                     missing: Vec::from_proto(it.missing)?,
                     ids: Vec::from_proto(it.ids)?,
+                    forgotten: optional(it.forgotten)?,
                 },
                 operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
                 operation::Kind::ForgetFloors(through) => Self::ForgetFloors(number(through)?),
+                operation::Kind::Put(it) => Self::Put {
+                    stream: required(it.stream)?,
+                    key: required(it.key)?,
+                    state: required(it.state)?,
+                    through: number(it.through)?,
+                },
+                operation::Kind::ForgetMarks(through) => Self::ForgetMarks(number(through)?),
+                operation::Kind::ForgetEpochs(through) => Self::ForgetEpochs(number(through)?),
+                operation::Kind::Age(it) => Self::Age {
+                    by_ms: number(it.by_ms)?,
+                    longest_ms: number(it.longest_ms)?,
+                },
                 operation::Kind::Barrier(_) => Self::Barrier,
             },
         )
@@ -339,6 +367,7 @@ impl Wire for Entry {
         proto::Entry {
             offset: self.offset,
             at_ms: self.at_ms,
+            version: self.version.into_proto(),
             earlier: self.earlier().to_vec().into_proto(),
             message: Some(self.message.into_proto()),
         }
@@ -347,7 +376,8 @@ impl Wire for Entry {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let (offset, at_ms) = (number(proto.offset)?, number(proto.at_ms)?);
         let earlier = Vec::from_proto(proto.earlier)?;
-        Ok(Self::new(offset, at_ms, required(proto.message)?, &earlier))
+        let (message, version) = (required(proto.message)?, Wire::from_proto(proto.version)?);
+        Ok(Self::new(offset, at_ms, message, version, &earlier))
     }
 }
 
@@ -366,6 +396,9 @@ impl Wire for SnapshotMeta {
             horizon: self.horizon,
             ids: self.ids.into_iter().map(accepted).collect(),
             forks: self.forks.into_proto(),
+            clock: self.clock.into_proto(),
+            forgotten: Some(self.forgotten.into_proto()),
+            timeline: self.timeline.into_proto(),
         }
     }
 
@@ -378,6 +411,87 @@ impl Wire for SnapshotMeta {
             horizon: number(proto.horizon)?,
             ids: list(proto.ids, |it| Ok((required(it.key)?, number(it.offset)?)))?,
             forks: Vec::from_proto(proto.forks)?,
+            clock: Wire::from_proto(proto.clock)?,
+            forgotten: required(proto.forgotten)?,
+            timeline: Wire::from_proto(proto.timeline)?,
+        })
+    }
+}
+
+impl Wire for Fork {
+    type Proto = proto::Fork;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Fork {
+            branch: Some(self.branch.into_proto()),
+            merged: self.merged,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            branch: required(proto.branch)?,
+            merged: number(proto.merged)?,
+        })
+    }
+}
+
+impl Wire for Forgotten {
+    type Proto = snapshot_meta::Forgotten;
+
+    fn into_proto(self) -> Self::Proto {
+        snapshot_meta::Forgotten {
+            through: self.through,
+            offset: self.offset,
+            version: self.version.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            through: number(proto.through)?,
+            offset: number(proto.offset)?,
+            version: Wire::from_proto(proto.version)?,
+        })
+    }
+}
+
+impl Wire for Timeline {
+    type Proto = Vec<snapshot_meta::Point>;
+
+    fn into_proto(self) -> Self::Proto {
+        let point = |Point { age_ms, offset }| snapshot_meta::Point { age_ms, offset };
+        self.0.into_iter().map(point).collect()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let points = list(proto, |it| {
+            let (age_ms, offset) = (number(it.age_ms)?, number(it.offset)?);
+            Ok(Point { age_ms, offset })
+        })?;
+        let is_in_order =
+            points.is_sorted_by(|one, next| one.age_ms >= next.age_ms && one.offset < next.offset);
+        ensure(is_in_order, "order of the timeline")?;
+        Ok(Self(points))
+    }
+}
+
+impl Wire for Chunk {
+    type Proto = proto::Chunk;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Chunk {
+            streams: self.streams.into_proto(),
+            keyed: self.keyed.into_proto(),
+            meta: self.meta.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            streams: Vec::from_proto(proto.streams)?,
+            keyed: Vec::from_proto(proto.keyed)?,
+            meta: optional(proto.meta)?,
         })
     }
 }

@@ -162,7 +162,11 @@ fn bodies(request: &Request) -> Vec<&[u8]> {
                 messages.collect()
             }
             ReplicaMessage::Snapshot(chunk) => {
-                let entries = chunk.streams.iter().flat_map(|stream| &stream.entries);
+                let entries = chunk
+                    .content
+                    .streams
+                    .iter()
+                    .flat_map(|stream| &stream.entries);
                 entries
                     .map(|entry| entry.message.body().as_bytes())
                     .collect()
@@ -207,6 +211,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
         key: message.key(&stream),
         stream,
         message,
+        version: super::examples::VERSION,
         earlier: Vec::new(),
     };
     let message = ReplicaMessage::Append {
@@ -215,7 +220,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
         operations: vec![operation],
     };
     let bytes = encoded(&(0, Request::Replica(PartitionId(1000), Box::new(message)))).len();
-    assert!(bytes < 270, "{bytes} bytes");
+    assert!(bytes < 280, "{bytes} bytes");
 }
 
 #[test]
@@ -319,7 +324,10 @@ fn invalid_copies_are_refused() {
     );
     assert!(with(|it| it.entries.clear()).is_err());
     assert!(with(|it| it.entries.reverse()).is_err());
-    assert!(with(|it| it.entries[0] = Entry::new(0, 7, message(), &[])).is_err());
+    assert!(
+        with(|it| it.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, &[]))
+            .is_err()
+    );
 
     let with = |change: fn(&mut SnapshotMeta)| changed(meta(), change);
     assert!(with(|_| {}).is_ok());

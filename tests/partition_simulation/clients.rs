@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringpost::error::Outcome;
 use ringpost::id::{StreamKey, UserId};
 use ringpost::store::{
-    Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume,
+    Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume, Version,
 };
 
 use super::checks::is_unwritten;
@@ -145,12 +145,8 @@ impl World {
             && let Some(process) = self.processes.get(&node.id)
             && let Some((_, through)) = process.partitions[partition].served()
         {
-            let (stream, from) = (stream.clone(), None);
-            let operation = Operation::Drop {
-                stream,
-                from,
-                through,
-            };
+            let stream = stream.clone();
+            let operation = Operation::Drop { stream, through };
             self.after(0, Event::Enqueue(node, Item::Apply(partition, operation)));
         }
         self.change(node, partition, |machine, step| {
@@ -165,6 +161,7 @@ impl World {
                     stream,
                     key,
                     message: id.message(),
+                    version: Version::at_ms(step.now),
                     earlier: Vec::new(),
                 };
                 machine.append(step, &operation)
@@ -343,11 +340,7 @@ impl World {
                 stream,
                 offsets: (1..=through).step_by(2).collect(),
             },
-            _ => Operation::Drop {
-                stream,
-                from: None,
-                through,
-            },
+            _ => Operation::Drop { stream, through },
         }
     }
 }

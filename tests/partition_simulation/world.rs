@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use ringpost::partition::{Configuration, Members, Output, Partition, ReplicaMessage, Step};
 use ringpost::ring::PartitionId;
-use ringpost::store::{Budget, Changes, Journal, Operation, Position, Process as Id, Replay};
+use ringpost::store::{
+    Budget, Changes, Journal, Operation, Position, Process as Id, Replay, Version,
+};
 
 use super::clients::{Client, MessageId, Reader, Sent};
 
@@ -149,6 +151,8 @@ impl Process {
         Members {
             delays: &[],
             zones: &[],
+            clock: Version::at_ms(now / 1000),
+            age_max_ms: u64::MAX,
             now: now / 1000,
             live: &self.view.live,
             preference: self
@@ -752,7 +756,11 @@ impl World {
                     }
                     self.answer(id, to, is_accepted.then_some(copies));
                 }
-                Output::Committed(_) | Output::Serving | Output::Silent(_) => {}
+                Output::Committed(_)
+                | Output::Serving
+                | Output::Flush { .. }
+                | Output::SetAside(_)
+                | Output::Silent(_) => {}
             }
         }
     }

@@ -22,7 +22,7 @@ use crate::config::{InboxConfig, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::json::objects::{self, CheckedJson};
-use crate::store::{LimitRules, StreamLimits, WhenFull};
+use crate::store::{LimitRules, Millis, StreamLimits, WhenFull};
 use crate::util::json::Verbatim;
 use crate::util::map::Map;
 
@@ -455,6 +455,11 @@ impl LimitRules for Rules {
             }
         }
         limits
+    }
+
+    fn longest_age_ms(&self) -> Millis {
+        let ages = self.room.iter().filter_map(|rule| rule.age);
+        ages.max().map_or(0, millis)
     }
 }
 

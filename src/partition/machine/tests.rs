@@ -19,6 +19,10 @@ struct Cluster {
     blocked: BTreeSet<(u32, u32)>,
     /// True if chunks of copies are lost.
     copies_nothing: bool,
+    /// Nodes whose disks do not answer.
+    stalled: BTreeSet<u32>,
+    /// Amount of data that nodes have set aside as outdated.
+    set_aside: usize,
     min_copies: usize,
     chunk_bytes: usize,
     /// Accepted messages, each with the number of copies in its receipt and the time.
@@ -40,6 +44,8 @@ impl Cluster {
             under_way: VecDeque::new(),
             blocked: BTreeSet::new(),
             copies_nothing: false,
+            stalled: BTreeSet::new(),
+            set_aside: 0,
             min_copies: 1,
             chunk_bytes: 64 * 1024,
             accepted: Vec::new(),
@@ -93,6 +99,8 @@ impl Cluster {
         let members = Members {
             delays: &[],
             zones: &self.zones,
+            clock: Version::at_ms(self.now),
+            age_max_ms: Millis::MAX,
             now: self.now,
             live: &self.views[&id],
             preference: &self.views[&id],
@@ -119,6 +127,15 @@ impl Cluster {
                 } if outcomes == [Outcome::Done] => self.accepted.push((to, copies, self.now)),
                 Output::Send { message, .. }
                     if self.copies_nothing && matches!(message, ReplicaMessage::Snapshot(_)) => {}
+                Output::Flush {
+                    to,
+                    attempt,
+                    offset,
+                } if !self.stalled.contains(&id) => {
+                    let message = ReplicaMessage::Flushed { attempt, offset };
+                    self.under_way.push_back((*me, to, message));
+                }
+                Output::SetAside(count) => self.set_aside += count,
                 Output::Send { to, message } => self.under_way.push_back((*me, to, message)),
                 _ => {}
             }
@@ -167,11 +184,20 @@ impl Cluster {
             stream: inbox(),
             key: message.key(&inbox()),
             message,
+            version: Version::at_ms(self.now),
             earlier: Vec::new(),
         };
         self.change(owner, |partition, step| {
             let offset = partition.append(step, &operation).unwrap();
             partition.wait(step, id, vec![(offset, Outcome::Done)]);
+        });
+    }
+
+    /// Lets node 1 change a keyed entry. The change is accepted under `id` when it is on enough disks.
+    fn put(&mut self, id: Id, key: Key, value: Value) {
+        self.change(1, |partition, step| {
+            let (offset, _) = partition.put(step, &inbox(), key, value).unwrap();
+            partition.wait_for_disks(step, id, offset);
         });
     }
 
@@ -499,6 +525,7 @@ fn remove_and_follow(ballot: Ballot, known: Vec<Branch>, whole: Offset) -> [Repl
         known: known.clone(),
     };
     let follow = ReplicaMessage::Follow {
+        forgotten: 0,
         ballot,
         known,
         whole,
@@ -642,12 +669,8 @@ fn a_replica_becomes_complete_even_if_messages_are_replaced_meanwhile() {
         cluster.send(id);
         let through = cluster.copy(1).end() - 1;
         cluster.change(1, |partition, step| {
-            let (stream, from) = (inbox(), None);
-            let drop = Operation::Drop {
-                stream,
-                from,
-                through,
-            };
+            let stream = inbox();
+            let drop = Operation::Drop { stream, through };
             partition.append(step, &drop);
         });
         cluster.run(10);
@@ -726,5 +749,57 @@ fn the_stand_in_for_a_silent_replica_is_in_another_zone_than_the_owner() {
     assert_eq!(
         cluster.copy(2).stream(&inbox()).map(|it| it.last > 0),
         Some(true)
+    );
+}
+
+#[test]
+fn a_removal_is_answered_only_when_enough_disks_have_it() {
+    for (stalled, is_answered) in [(None, true), (Some(1), false), (Some(2), false)] {
+        let mut cluster = Cluster::new(2);
+        cluster.min_copies = 2;
+        cluster.stalled.extend(stalled);
+        cluster.put(7, Key::Messages, Value::Removed);
+        cluster.send(8);
+        cluster.run(6000);
+        let has = |id| cluster.accepted.iter().any(|(it, ..)| *it == id);
+        assert_eq!((has(7), has(8)), (is_answered, true), "{stalled:?}");
+    }
+}
+
+#[test]
+fn a_new_replica_gets_keyed_entries_in_many_chunks() {
+    let mut cluster = Cluster::new(2);
+    cluster.chunk_bytes = 500;
+    for number in 0..20 {
+        cluster.put(
+            number,
+            Key::Named(number.to_string().into()),
+            Value::Maximum(number),
+        );
+    }
+    cluster.start(2);
+    cluster.see_all();
+    cluster.run(2000);
+    let entries = |id| cluster.copy(id).keyed_entries(None).collect::<Vec<_>>();
+    assert_eq!((entries(2).len(), entries(2)), (20, entries(1)));
+}
+
+#[test]
+fn a_replica_that_has_missed_forgotten_marks_begins_anew() {
+    let mut cluster = Cluster::new(2);
+    let key = || Key::Named("member".into());
+    cluster.put(1, key(), Value::Maximum(1));
+    cluster.run(100);
+    cluster.block(1, 2);
+    cluster.put(2, key(), Value::Removed);
+    cluster.run(2000);
+    let forget = Operation::ForgetMarks(cluster.copy(1).end());
+    cluster.change(1, |partition, step| _ = partition.append(step, &forget));
+    cluster.blocked.clear();
+    cluster.run(12_000);
+    assert_eq!(cluster.copy(2).end(), cluster.copy(1).end());
+    assert_eq!(
+        (cluster.copy(2).keyed(&inbox(), &key()), cluster.set_aside),
+        (None, 1)
     );
 }

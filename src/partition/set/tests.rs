@@ -10,7 +10,7 @@ use crate::partition::{Report, SnapshotChunk};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
-use crate::store::{StreamLimits, WhenFull};
+use crate::store::{Chunk, SentMarks, StreamLimits, WhenFull};
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,
@@ -55,6 +55,7 @@ struct World {
     budget: Arc<Budget>,
     config: PartitionConfig,
     rules: Rules,
+    sent: SentMarks,
 }
 
 impl World {
@@ -80,6 +81,7 @@ impl World {
                 },
             },
             rules: Rules::default(),
+            sent: SentMarks::default(),
         }
     }
 
@@ -93,6 +95,8 @@ impl World {
     fn context(&self) -> Context<'_> {
         Context {
             now: self.now,
+            unix_ms: millis(self.now),
+            sent: &self.sent,
             view: &self.view,
             placement: &self.placement,
             owners: &self.owners,
@@ -220,8 +224,7 @@ fn only_one_transfer_at_a_time_runs_with_each_node() {
             id: 1,
             branch: None,
             end: 0,
-            streams: Vec::new(),
-            meta: None,
+            content: Chunk::default(),
             is_last: true,
         });
         partitions.receive(&world.context(), node, first[0], vec![chunk]);
@@ -263,4 +266,27 @@ fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
         assert!(owners.is_ready(partition));
         assert_eq!(owner(&without_n3, partition), first(&without_n3, partition));
     }
+}
+
+#[test]
+fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the_clock_says() {
+    let world = World::new(&["n1"]);
+    let (mut partitions, ctx) = (world.partitions(), world.context());
+    let (sender, inbox) = (
+        UserId::new("ann").unwrap(),
+        StreamKey::Inbox(UserId::new("bob").unwrap()),
+    );
+    let message = |id| vec![Message::new(&sender, id, "1", 0, false)];
+    partitions.append(&ctx, &inbox, message("earlier"), None, ());
+    let mark = SentMark {
+        sender: sender.clone(),
+        version: Version::at_ms(ctx.unix_ms + 60_000),
+        left_ms: 1000,
+    };
+    assert!(world.sent.add(0, &mark));
+    partitions.append(&ctx, &inbox, message("later"), None, ());
+    partitions.remove_sent(&ctx);
+    let copy = partitions.of(ctx.partition(&inbox)).copy().unwrap();
+    let ids: Vec<&str> = copy.messages(&inbox).map(|it| it.message.id()).collect();
+    assert_eq!(ids, ["later"]);
 }

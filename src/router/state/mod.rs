@@ -49,7 +49,7 @@ use crate::ring::PartitionId;
 use crate::ring::view::View;
 use crate::runtime::clock::{Clock, NodeClock};
 use crate::runtime::log_throttle::LogThrottle;
-use crate::store::{Budget, Evictor, Process};
+use crate::store::{Budget, Evictor, Process, SentMarks};
 use crate::util::lock::locked;
 use crate::util::span;
 use crate::util::trace::TraceContext;
@@ -71,6 +71,8 @@ pub struct Router {
     /// The memory of all copies.
     pub(super) budget: Arc<Budget>,
     pub(super) evictor: Mutex<Evictor>,
+    /// The marks that remove all messages of a sender.
+    pub(super) sent: SentMarks,
     /// `None` without `--data-dir`.
     pub(super) journal: Option<JournalHandle>,
 
@@ -101,6 +103,8 @@ pub struct Router {
     pub(super) share_warnings: Mutex<LogThrottle>,
     /// Limits how often the log says that members of a room have missed messages.
     pub(super) gap_warnings: Mutex<LogThrottle>,
+    /// Limits how often the log says that an outdated copy was set aside.
+    pub(super) set_aside_warnings: Mutex<LogThrottle>,
 }
 
 impl Router {
@@ -133,6 +137,7 @@ impl Router {
             hooks: Hooks::default(),
             shards: (0..Self::SHARDS).map(shard).collect(),
             evictor: Mutex::default(),
+            sent: SentMarks::default(),
             journal: None,
             topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
             views_in_progress: AtomicUsize::new(0),
@@ -150,6 +155,7 @@ impl Router {
             missed: Mutex::default(),
             share_warnings: Mutex::default(),
             gap_warnings: Mutex::default(),
+            set_aside_warnings: Mutex::default(),
             me,
             config,
             clock,

@@ -13,7 +13,7 @@ use crate::link::{Envelope, SendQueues};
 use crate::partition::PartitionSet;
 use crate::ring::PartitionId;
 use crate::router::session::{Session, Subscriptions};
-use crate::store::{Offset, Position, Process, Resume};
+use crate::store::{Offset, Position, Process, Resume, SentMark};
 use crate::subscriptions::directory::Directory;
 use crate::subscriptions::rooms::{Room, Rooms};
 use crate::subscriptions::roster::Rosters;
@@ -62,6 +62,8 @@ pub struct Shard {
     pub timed_append: Option<TimedAppend>,
     /// Notices for users of other shards, which are sent once the lock is released.
     pub notices: Vec<Envelope>,
+    /// Marks that partitions of this shard have brought into the node's index. The next tick passes them on.
+    pub new_sent_marks: Vec<SentMark>,
     pub user_budgets: UserBudgets,
 }
 
@@ -80,6 +82,7 @@ impl Shard {
             awaited: Map::default(),
             timed_append: None,
             notices: Vec::new(),
+            new_sent_marks: Vec::new(),
             user_budgets: UserBudgets::default(),
         }
     }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::{session, starting_with};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
-use crate::link::Answer;
+use crate::link::{Answer, Remove};
 use crate::protocol::api::user::Removal;
 use crate::protocol::{Qos, Recipient, SendRequest};
 use crate::router::state::removal::RemovalPart;
@@ -17,6 +17,7 @@ use crate::router::state::replies::ReplyTo;
 use crate::runtime::clock::NodeClock;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::service::BackendService;
+use crate::store::Version;
 
 /// A clock that advances by a millisecond with each call.
 #[derive(Debug)]
@@ -53,10 +54,11 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
         router.send(&sender, &send);
     }
     router.clock = NodeClock::start(Arc::new(Looked(SystemClock.now(), AtomicU64::new(0))));
+    let mark = router.sent_mark(spammer.clone(), Version(1));
     let removal = Removal::SentBy(spammer);
     let (reply_to, first) = oneshot::channel();
-    router.remove_here(&removal, 0, ReplyTo::Task(reply_to));
-    let Ok((Outcome::Done, Answer::Removed { messages, next })) = first.await else {
+    router.remove_here(Remove::Search { mark, from: 0 }, ReplyTo::Task(reply_to));
+    let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first.await else {
         panic!("the first step has failed");
     };
     assert!(messages < INBOXES && next > 0);
@@ -69,13 +71,20 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
 fn a_removal_with_an_unfinished_part_fails() {
     let (reply_to, mut answer) = oneshot::channel();
     let first = RemovalPart::first(ReplyTo::Task(reply_to));
-    first.another(3).settle(Outcome::Done);
-    drop(first.another(5));
+    first.another(3, Version(2)).settle(Outcome::Done);
+    drop(first.another(5, Version(1)));
     first.settle(Outcome::Done);
-    let (messages, next) = (3, 0);
+    let (messages, next, version) = (8, 0, Version(2));
     let answer = answer.try_recv();
     assert_eq!(
         answer,
-        Ok((Outcome::Busy, Answer::Removed { messages, next }))
+        Ok((
+            Outcome::Unknown,
+            Answer::Removed {
+                messages,
+                next,
+                version
+            }
+        ))
     );
 }

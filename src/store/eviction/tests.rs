@@ -9,6 +9,7 @@ use super::super::message::Message;
 use super::*;
 use crate::error::Outcome;
 use crate::id::RoomName;
+use crate::store::Version;
 
 const BUDGET: usize = 160_000;
 
@@ -49,6 +50,7 @@ impl Node {
             stream: stream.clone(),
             key: message.key(stream),
             message,
+            version: Version(1),
             earlier: Vec::new(),
         };
         self.apply(partition, &append)
@@ -260,7 +262,7 @@ proptest! {
                 }
                 3 => Operation::Read { stream, through },
                 4 => Operation::Evict { stream, offsets: vec![through / 2, through + 1] },
-                _ => Operation::Drop { stream, from: None, through: through / 4 },
+                _ => Operation::Drop { stream, through: through / 4 },
             };
             node.apply(0, &operation);
         }

@@ -1,16 +1,8 @@
 use super::*;
-use crate::id::RoomName;
+use crate::id::{RoomName, UserId};
 use crate::store::history::Position;
 use crate::store::message::Message;
 use crate::store::resume::Resume;
-
-fn message_from(from: &str) -> Message {
-    let mut message = Message::new(&UserId::new(from).unwrap(), "m", "1", 0, false);
-    if from == "backend" {
-        message.mark_of_backend();
-    }
-    message
-}
 
 #[test]
 fn the_oldest_floors_are_forgotten_if_there_are_too_many() {
@@ -42,6 +34,7 @@ fn append(copy: &mut PartitionLog, id: &str) -> Offset {
         stream: room("a"),
         key: message(id).key(&room("a")),
         message: message(id),
+        version: Version(1),
         earlier: Vec::new(),
     };
     copy.apply(0, &operation)
@@ -50,31 +43,9 @@ fn append(copy: &mut PartitionLog, id: &str) -> Offset {
 fn remove(copy: &mut PartitionLog, through: Offset) {
     let operation = Operation::Drop {
         stream: room("a"),
-        from: None,
         through,
     };
     copy.apply(0, &operation);
-}
-
-#[test]
-fn after_a_merge_readers_learn_of_messages_dropped_on_the_other_side() {
-    let split = |round| {
-        let mut copy = copy();
-        copy.open(Ballot::after(round, Process::default()), false);
-        copy
-    };
-    let (mut here, mut there) = (split(1), split(2));
-    let seen = Resume::After(here.history().position(2));
-    let through = append(&mut there, "3");
-    remove(&mut there, through);
-    there.apply(0, &Operation::ForgetFloors(through + 1));
-    remove(&mut here, 2);
-    let known: Vec<Branch> = here.known().cloned().collect();
-    for operation in here.missing_meta(&known, &there) {
-        here.apply(0, &operation);
-    }
-    let resumed = here.resume(&room("a"), seen, here.end(), false);
-    assert_eq!(resumed.unwrap().recovered, Some(false));
 }
 
 #[test]
@@ -146,6 +117,7 @@ fn copies_return_all_memory_to_the_budget() {
             stream: inbox.clone(),
             key: message.key(&inbox),
             message,
+            version: Version(1),
             earlier: Vec::new(),
         };
         copy.apply(0, &append);
@@ -160,7 +132,6 @@ fn copies_return_all_memory_to_the_budget() {
     let end = copy.end();
     let drop_all = Operation::Drop {
         stream: inbox,
-        from: None,
         through: end,
     };
     for operation in [
@@ -185,29 +156,4 @@ fn a_copy_that_follows_many_owners_keeps_few_old_branches() {
         copy.follow(ballot.owner, history.clone(), history.end());
     }
     assert!(copy.forks.len() < 5, "{} branches", copy.forks.len());
-}
-
-#[test]
-fn an_ack_after_a_split_for_a_message_from_before_it_is_merged() {
-    let user = UserId::new("bob").unwrap();
-    let (stream, message) = (StreamKey::from(&user), message_from("alice"));
-    let append = Operation::Append {
-        stream: stream.clone(),
-        key: message.key(&stream),
-        message,
-        earlier: Vec::new(),
-    };
-    let read = Operation::Read { stream, through: 1 };
-    let ballot = |round| Ballot::after(round, Process::default());
-    let side = |round| {
-        let mut copy = PartitionLog::new(Process::default(), &Arc::default());
-        copy.open(ballot(0), false);
-        copy.apply(0, &append);
-        copy.open(ballot(round), false);
-        copy
-    };
-    let (one, mut other) = (side(1), side(2));
-    other.apply(1, &read);
-    let operations = one.missing_meta(std::slice::from_ref(&one.branch), &other);
-    assert!(operations.contains(&read), "{operations:?}");
 }

@@ -32,6 +32,7 @@ fn append_to(stream: &mut Stream, from: &str) -> Offset {
         offset,
         at_ms: offset,
         message,
+        version: Version(1),
         earlier: None,
     };
     stream.append(entry);

@@ -1,0 +1,109 @@
+//! The owner's wait until an operation is on enough disks, whatever `--sync` says. Removals need that.
+
+use super::message::ReplicaMessage;
+use super::step::{Output, Step};
+use crate::error::Outcome;
+use crate::store::{Millis, Offset, Process};
+
+/// Time after which the outcome is unknown, because too few disks have answered.
+const FLUSH_MS: Millis = 5000;
+
+#[derive(Debug)]
+struct Waiting<T> {
+    offset: Offset,
+    to: T,
+    since: Millis,
+    /// The nodes that were asked, each with the attempt under which it follows. The owner's is 0.
+    asked: Vec<(Process, u32)>,
+    /// The nodes that have the operation on disk.
+    flushed: Vec<Process>,
+}
+
+impl<T> Waiting<T> {
+    fn settle(self, outcome: Outcome) -> Output<T> {
+        Output::Settled {
+            to: self.to,
+            copies: self.flushed.len().max(1),
+            outcomes: vec![outcome],
+        }
+    }
+}
+
+/// Those who wait for disks. Each waits for at most [`FLUSH_MS`], and holds up no message.
+#[derive(Debug)]
+pub(super) struct Flushes<T>(Vec<Waiting<T>>);
+
+impl<T> Default for Flushes<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T> Flushes<T> {
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Lets `to` wait for the operation at `offset`. [`Self::advance`] has to follow.
+    pub fn add(&mut self, now: Millis, to: T, offset: Offset) {
+        self.0.push(Waiting {
+            offset,
+            to,
+            since: now,
+            asked: Vec::new(),
+            flushed: Vec::new(),
+        });
+    }
+
+    /// Handles [`ReplicaMessage::Flushed`].
+    pub fn flushed(&mut self, from: Process, attempt: u32, offset: Offset) {
+        for waiting in self.0.iter_mut().filter(|it| it.offset == offset) {
+            if waiting.asked.contains(&(from, attempt)) && !waiting.flushed.contains(&from) {
+                waiting.flushed.push(from);
+            }
+        }
+    }
+
+    /// Asks the nodes that have not been asked, and answers those whose wait is over. `replicas` returns the replicas that
+    /// get an operation, with their attempts.
+    pub fn advance(
+        &mut self,
+        step: &mut Step<'_, T>,
+        me: Process,
+        committed: Option<Offset>,
+        replicas: impl Fn(Offset) -> Vec<(Process, u32)>,
+    ) {
+        for mut waiting in std::mem::take(&mut self.0) {
+            let offset = waiting.offset;
+            if Some(offset) <= committed && waiting.flushed.len() >= step.min_copies {
+                step.out.push(waiting.settle(Outcome::Done));
+                continue;
+            }
+            if step.now >= waiting.since + FLUSH_MS {
+                step.out.push(waiting.settle(Outcome::Unknown));
+                continue;
+            }
+            for (to, attempt) in replicas(offset).into_iter().chain([(me, 0)]) {
+                if waiting.asked.contains(&(to, attempt)) {
+                    continue;
+                }
+                waiting.asked.push((to, attempt));
+                if to == me {
+                    step.out.push(Output::Flush {
+                        to,
+                        attempt,
+                        offset,
+                    });
+                } else {
+                    step.send(to, ReplicaMessage::Flush { attempt, offset });
+                }
+            }
+            self.0.push(waiting);
+        }
+    }
+
+    /// Ends all waits with an unknown outcome, because the owner stops.
+    pub fn abandon(self) -> impl Iterator<Item = Output<T>> {
+        (self.0.into_iter()).map(|waiting| waiting.settle(Outcome::Unknown))
+    }
+}

@@ -1,0 +1,106 @@
+//! The marks that remove everything a user has sent, as one node knows them.
+//!
+//! Such a removal concerns all partitions, but a mark in each of them would cost thousands of entries. So it is stored
+//! once, as [`Key::Sent`] in the user's inbox, and each node keeps an index of all these marks in memory. Nodes pass their
+//! indexes to each other when they meet. An owner that finds a message which the index covers removes it by an ordinary
+//! mark in the message's stream.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::keyed::Key;
+use super::limits::{Millis, shrink};
+use super::log::PartitionLog;
+use super::version::Version;
+use crate::id::{StreamKey, UserId};
+use crate::util::lock::locked;
+
+/// Interval at which the index is searched for old marks.
+const EXPIRE_MS: Millis = 5000;
+
+/// Removes the messages of a sender in all streams, up to a version.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SentMark {
+    pub sender: UserId,
+    pub version: Version,
+    /// Time for which nodes still have to remember the mark.
+    pub left_ms: Millis,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Indexed {
+    version: Version,
+    until_ms: Millis,
+}
+
+/// A node's index of [`SentMark`]s. It has at most one for each mark that the budget of some node has paid for.
+#[derive(Debug, Default)]
+pub struct SentMarks {
+    by_sender: Mutex<HashMap<UserId, Indexed>>,
+    /// The highest version of all marks so far.
+    newest: AtomicU64,
+    /// Time before which [`Self::expire`] does not look at the marks again.
+    expires_ms: AtomicU64,
+}
+
+impl SentMarks {
+    /// Adds a mark. Returns false if the index has it already, or a later one.
+    pub fn add(&self, now: Millis, mark: &SentMark) -> bool {
+        let mut all = locked(&self.by_sender);
+        let is_new = (all.get(&mark.sender)).is_none_or(|known| known.version < mark.version);
+        if is_new {
+            let (version, until_ms) = (mark.version, now + mark.left_ms);
+            all.insert(mark.sender.clone(), Indexed { version, until_ms });
+            self.newest.fetch_max(version.0, Ordering::Relaxed);
+        }
+        is_new
+    }
+
+    /// Returns the highest version of all marks. New messages need a higher one, also at a node whose clock is behind.
+    pub fn newest(&self) -> Version {
+        Version(self.newest.load(Ordering::Relaxed))
+    }
+
+    /// Returns all marks, sorted by sender.
+    pub fn all(&self, now: Millis) -> Vec<SentMark> {
+        let mark = |(sender, known): (&UserId, &Indexed)| SentMark {
+            sender: sender.clone(),
+            version: known.version,
+            left_ms: known.until_ms.saturating_sub(now),
+        };
+        let mut all: Vec<SentMark> = locked(&self.by_sender).iter().map(mark).collect();
+        all.sort_unstable_by(|one, next| one.sender.cmp(&next.sender));
+        all
+    }
+
+    /// Forgets the marks whose time is over. Most calls cost nothing.
+    pub fn expire(&self, now: Millis) {
+        if now < self.expires_ms.load(Ordering::Relaxed) {
+            return;
+        }
+        self.expires_ms.store(now + EXPIRE_MS, Ordering::Relaxed);
+        let mut all = locked(&self.by_sender);
+        all.retain(|_, known| now < known.until_ms);
+        shrink(&mut all);
+    }
+
+    /// Returns the marks that the streams of a copy need, because they have messages which the index covers.
+    pub(crate) fn needed_by(&self, copy: &PartitionLog) -> BTreeMap<(StreamKey, Key), Version> {
+        let (all, newest) = (locked(&self.by_sender), self.newest());
+        let mut needed = BTreeMap::new();
+        if all.is_empty() {
+            return needed;
+        }
+        for (key, stream) in copy.streams() {
+            for entry in stream.after(0).filter(|entry| entry.version <= newest) {
+                let known = all.get(entry.message.from());
+                if let Some(known) = known.filter(|known| entry.version <= known.version) {
+                    let sender = Key::MessagesFrom(entry.message.sender());
+                    needed.insert((key.clone(), sender), known.version);
+                }
+            }
+        }
+        needed
+    }
+}

@@ -1,0 +1,70 @@
+//! The ages of a partition's operations, counted in the time in which the partition had an owner.
+
+use super::history::Offset;
+use super::limits::Millis;
+
+/// Neighbouring points are at most this fraction of their age apart, unless the owner has set them further apart.
+const PRECISION: Millis = 4;
+
+/// The operations up to `offset` are at least `age_ms` old.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Point {
+    pub age_ms: Millis,
+    pub offset: Offset,
+}
+
+/// Points in a partition's operations, the oldest first.
+///
+/// The ages grow only by operations. So all copies agree on them, they survive restarts and changes of owner, and no
+/// wall clock has a part in them. Old points are further apart than young ones, as in an exponential histogram (Datar et
+/// al., 2002): a month in steps of ten minutes takes fewer than 60.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Timeline(pub Vec<Point>);
+
+impl Timeline {
+    /// Lets time pass, and adds a point for the operations up to `offset`. Nobody asks for more than `longest_ms`.
+    pub(super) fn advance(&mut self, by_ms: Millis, longest_ms: Millis, offset: Offset) {
+        let points = &mut self.0;
+        for point in points.iter_mut() {
+            point.age_ms = point.age_ms.saturating_add(by_ms);
+        }
+        points.push(Point { age_ms: 0, offset });
+        let older = points.partition_point(|point| point.age_ms >= longest_ms);
+        points.drain(..older.saturating_sub(1));
+        let mut index = 1;
+        while let Some([before, _, after]) = points.get(index - 1..index + 2) {
+            if before.age_ms.saturating_sub(after.age_ms) <= after.age_ms / PRECISION {
+                points.remove(index);
+            } else {
+                index += 1;
+            }
+        }
+    }
+
+    /// Returns the last operation that is known to have this age.
+    pub fn older_than(&self, age_ms: Millis) -> Option<Offset> {
+        let old = self.0.iter().take_while(|point| point.age_ms >= age_ms);
+        old.last().map(|point| point.offset)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ages_are_never_too_high_and_at_most_a_quarter_too_low() {
+        const MONTH: u64 = 30 * 24 * 6;
+        let mut timeline = Timeline::default();
+        // The operation at offset n is from the time n.
+        for now in 1..=5 * MONTH {
+            timeline.advance(1, MONTH, now);
+            assert!(timeline.0.len() < 60, "{} points", timeline.0.len());
+            for age in [1, 7, 144, MONTH] {
+                let found = now - timeline.older_than(age).unwrap_or(0);
+                assert!(found >= age.min(now), "{found} for {age} at {now}");
+                assert!(found <= age + age / 4 + 1, "{found} for {age} at {now}");
+            }
+        }
+    }
+}

@@ -1,0 +1,22 @@
+//! Versions, which order changes that different owners have made.
+
+/// A reading of a hybrid logical clock (Kulkarni et al., *Logical Physical Clocks*, 2014), packed into one number:
+/// microseconds since the Unix epoch, and one more than the version before where the clock has not moved on.
+///
+/// A change that an owner makes has a higher version than everything in its copy, whatever its clock says. Changes on two
+/// sides of a split are ordered by the clocks of their owners.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Version(pub u64);
+
+impl Version {
+    /// Returns the first version of a millisecond since the Unix epoch.
+    pub const fn at_ms(unix_ms: u64) -> Self {
+        Self(unix_ms.saturating_mul(1000))
+    }
+
+    /// Returns the lowest version after this one.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
+}
