@@ -12,6 +12,7 @@ const API: &str = "ringpost/v1/api.proto";
 /// The calls between nodes and the format on disk. Both import what a partition stores.
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
+const MEMBERS: &str = "ringpost/disk/v1/members.proto";
 
 /// The protocol of Centrifugo's clients, which is also spoken in JSON. Fields with their default value are left out.
 const CENTRIFUGE: &str = ".ringpost.centrifuge";
@@ -30,7 +31,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .codec_path("crate::wire::BoundedCodec")
         .bytes(".ringpost")
-        .compile_fds(protox::compile([PEER, JOURNAL], ["proto"])?)?;
+        .compile_fds(protox::compile([PEER, JOURNAL, MEMBERS], ["proto"])?)?;
     let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;
     tonic_prost_build::configure()
         .type_attribute(CENTRIFUGE, JSON_TYPE)

@@ -21,7 +21,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} is not ready for clients"
-          description: "It has not found its cluster, has not taken over the users that it owns, or drains."
+          description: "It has not found its cluster, is cut off, has not taken over the users that it owns, or drains."
           runbook_url: docs/operations.md#alert-ringpostnotready
 
       - alert: RingpostViewsDiffer

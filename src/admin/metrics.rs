@@ -45,6 +45,8 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         members_alive: members(|it| it.state == MemberState::Alive),
         members_suspect: members(|it| it.state == MemberState::Suspect),
         members_draining: members(|it| it.draining && it.state != MemberState::Down),
+        members_absent: topology.view.census.absent,
+        min_copies: router.min_copies(),
         links_connected: topology.links().filter(|link| link.is_connected()).count(),
         link_waiting,
         link_unanswered,

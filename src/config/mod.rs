@@ -220,11 +220,12 @@ pub struct Config {
     #[arg(value_name = "N", value_parser = number::<u8>, default_value_t = 2, help_heading = "Stored messages")]
     pub replicas: u8,
 
-    /// Refuse messages that fewer nodes than this can store, 1 to `--replicas`. Default: 1
+    /// Refuse messages that fewer nodes than this can store: auto, or 1 to `--replicas`. Default: auto
     ///
-    /// Matters when fewer nodes than `--replicas` are alive. With 1 the last node still accepts messages, and receipts
-    /// say copies 1. With more, senders get unreachable.
-    #[arg(value_name = "N", value_parser = min_copies, default_value = "1", help_heading = "Stored messages")]
+    /// auto is 2 in a cluster that has had three or more nodes, without those that left by a drain or have been absent
+    /// for `--max-absence`; else 1; never more than `--replicas`. A node that reaches too few others is not ready, and
+    /// its senders get unreachable. With 1 the last node still accepts messages, and receipts say copies 1.
+    #[arg(value_name = "N", value_parser = min_copies, default_value = "auto", help_heading = "Stored messages")]
     pub min_copies: MinCopies,
 
     /// How long a node may be absent and still count as a part of the cluster, 1s to 8760h. Default: 720h

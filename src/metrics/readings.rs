@@ -63,6 +63,10 @@ readings! {
         gauge members_suspect: usize,
         /// Members that are stopping and own nothing any more.
         gauge members_draining: usize,
+        /// Nodes that belong to the cluster and are not live, until they have been absent for --max-absence.
+        gauge members_absent: usize,
+        /// Copies that a message needs now: --min-copies, or what auto stands for.
+        gauge min_copies: usize,
         /// Open links to peers.
         gauge links_connected: usize,
         /// Requests that wait for a peer.

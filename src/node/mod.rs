@@ -5,6 +5,7 @@
 //! makes a healthy node look dead. It also runs the [`watchdog`]. The [`Supervisor`] decides what a panic means.
 
 mod addresses;
+mod disk_watch;
 mod drain;
 mod error;
 mod parts;
@@ -16,7 +17,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{FutureExt as _, OptionFuture};
+use futures_util::future::{FutureExt as _, OptionFuture, join};
 use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
@@ -37,14 +38,17 @@ use crate::events::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
 use crate::id::Generation;
 use crate::limits::admission::Admission;
+use crate::membership::known::{KnownConfig, KnownMember, Remembered};
 use crate::membership::{Identity, Input, Membership};
 use crate::peer::{self, Command, Driver, Gate};
-use crate::ring::view::{Member, MemberState, View};
-use crate::router::TICK;
+use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
+use crate::ring::{Partitions, Seed};
+use crate::router::{Router, TICK};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
-use crate::runtime::tasks::Tasks;
+use crate::runtime::tasks::{Tasks, wait_until};
 use crate::session::SessionContext;
+use crate::storage::members::MembersFile;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::wire::GossipCodec;
@@ -149,9 +153,13 @@ impl Node {
         let (operators, admin) = bind("admin-listen", config.admin_listen, &control.handle).await?;
         let ready = Ready::new(&config, client, peer, admin);
 
-        let membership = membership(&config, &ready, generation);
-        let (parts, journal_writer) = Parts::new(&config, &trust, membership.view())?;
+        let me = own_member(&config, &ready, generation);
+        let (seed, partitions) = (Seed::of_cluster(&config.cluster), Partitions::DEFAULT);
+        let alone = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
+        let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(alone))?;
         let router = Arc::clone(&parts.router);
+        let (membership, members_file) = membership(&config, me, &router);
+        router.apply_view(membership.view());
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
             router.join();
@@ -190,7 +198,8 @@ impl Node {
             tasks,
         };
         let _inside = node.control.handle.enter();
-        node.spawn_background(trust.files, journal_writer);
+        node.spawn_background(trust.files);
+        node.spawn_writers(journal_writer.zip(members_file), driver.known.subscribe());
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
         node.serve_operators(operators, trust.api_keys, trust.admin_tls);
@@ -278,12 +287,8 @@ impl Node {
         }
     }
 
-    /// Follows the files, ends rights, sends the webhooks and writes the journal, on the present runtime.
-    fn spawn_background(
-        &self,
-        files: credentials::Files,
-        journal_writer: Option<storage::JournalWriter>,
-    ) {
+    /// Follows the files, ends rights and sends the webhooks, on the present runtime.
+    fn spawn_background(&self, files: credentials::Files) {
         let (tasks, router) = (&self.tasks, &self.parts.router);
         if let Err(error) = credentials::check_certificates(&router.config.node) {
             tracing::warn!(node = %self.ready.id, %error, "a certificate will not be accepted");
@@ -307,10 +312,20 @@ impl Node {
                 tasks.spawn_essential("webhooks", sending);
             }
         }
+    }
+
+    /// Writes the journal and the known members to the data directory, and watches its disk, on the present runtime.
+    fn spawn_writers(
+        &self,
+        writers: Option<(storage::JournalWriter, MembersFile)>,
+        known: watch::Receiver<Vec<KnownMember>>,
+    ) {
+        let (tasks, router) = (&self.tasks, Arc::clone(&self.parts.router));
+        tasks.spawn_essential("disk watch", disk_watch::run(router, self.commands.clone()));
         let (written, stop) = (self.written.clone(), tasks.stop.clone());
-        let writing =
-            OptionFuture::from(journal_writer.map(|journal_writer| journal_writer.run(stop)));
-        let writing = writing.map(move |_| written.cancel());
+        let writing = writers
+            .map(|(journal, members)| join(journal.run(stop.clone()), members.run(known, stop)));
+        let writing = OptionFuture::from(writing).map(move |_| written.cancel());
         // After a panic there is no last write: the journal must not count as complete.
         tasks.spawn_essential_until(self.supervisor.halt.clone(), "journal", writing);
     }
@@ -450,6 +465,11 @@ impl Node {
         drain.move_sessions(sessions_until).await;
         tell(Input::Drain { is_leaving: true }).await;
         drain.give_copies_away(sessions_until).await;
+        if drain.cluster_goes_on() {
+            tell(Input::Depart).await;
+            let has_departed = || router.topology().view.census.has_departed;
+            wait_until(Instant::now() + farewell, has_departed).await;
+        }
         if let Some(webhooks) = &self.parts.webhooks {
             webhooks.flush(Instant::now() + webhook_farewell).await;
         }
@@ -470,8 +490,9 @@ impl Node {
     }
 }
 
-fn membership(config: &Config, ready: &Ready, generation: Generation) -> Membership<GossipCodec> {
-    let identity = Identity::new(Member {
+/// Returns this node as a member, without its disk.
+fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member {
+    Member {
         id: config.id.clone(),
         generation,
         revision: 0,
@@ -484,10 +505,35 @@ fn membership(config: &Config, ready: &Ready, generation: Generation) -> Members
         leaving: false,
         disk: None,
         state: MemberState::Alive,
+    }
+}
+
+/// Creates the membership, with the members that the data directory names. `router` has read the copies from there.
+fn membership(
+    config: &Config,
+    mut me: Member,
+    router: &Router,
+) -> (Membership<GossipCodec>, Option<MembersFile>) {
+    let open = |path| MembersFile::open(path, config, router.has_copies(), router.counters());
+    let (file, members) = config.data_dir.as_deref().map(open).unzip();
+    let (state, unix_ms) = (DiskState::Working, SystemClock.unix_ms());
+    me.disk = (file.as_ref()).map(|file| Disk {
+        id: file.disk,
+        state,
     });
+    let known = KnownConfig {
+        min_copies: config.min_copies,
+        absence: config.max_absence,
+    };
+    let identity = Identity::new(me);
     let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());
-    Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
+    let membership = Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
         .with_networks(config.peer_networks())
+        .with_known(
+            known,
+            members.map(|members| Remembered { members, unix_ms }),
+        );
+    (membership, file)
 }
 
 /// Everything made of settings and files, which must be valid before the node starts.

@@ -53,8 +53,8 @@ pub struct Placement {
     pub(super) draining: Vec<Process>,
     /// Live members with a data directory that works.
     pub(crate) disks: Vec<Process>,
-    /// Number of live members that can store a message: those that do not refuse copies.
-    pub(crate) storing: usize,
+    /// Number of other live members that can store a message: those that do not refuse copies.
+    pub(super) others_storing: usize,
     /// The zones of the live members that have one.
     pub(super) zones: Vec<(Process, ZoneName)>,
     /// Number of nodes that should hold a partition, its owner included.
@@ -87,7 +87,7 @@ impl Placement {
             if member.refuses_copies() {
                 continue;
             }
-            all.storing += 1;
+            all.others_storing += usize::from(member.id != view.me);
             if member.draining && !member.leaving {
                 all.draining.push(process);
             }

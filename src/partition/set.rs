@@ -916,10 +916,11 @@ fn check<T>(
     }
     // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
     // and not only the first one. A refused message breaks no order.
-    if ctx.placement.storing < ctx.min_copies() {
+    let own = usize::from(ctx.disk != LocalDisk::Refusing);
+    if own + ctx.placement.others_storing < ctx.min_copies() {
         return Err(Outcome::Unreachable);
     }
-    if copies - usize::from(ctx.disk == LocalDisk::Refusing) < ctx.min_copies() {
+    if own + (copies - 1) < ctx.min_copies() {
         // Another member is about to become a replica, so the send queue tries again.
         return Err(Outcome::Busy);
     }

@@ -20,6 +20,7 @@ use super::connection::Connector;
 use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
 use crate::error::RunError;
 use crate::id::NodeId;
+use crate::membership::known::KnownMember;
 use crate::membership::seeds::Failure;
 use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
 use crate::ring::view::{MemberState, View};
@@ -67,6 +68,8 @@ pub(crate) struct Driver {
     queue: mpsc::Receiver<Command>,
     /// Has the newest view.
     pub views: watch::Sender<Arc<View>>,
+    /// Has the known members as the data directory should have them.
+    pub known: watch::Sender<Vec<KnownMember>>,
     /// The reason when the node must end.
     pub ended: watch::Sender<Option<RunError>>,
     /// Limits how often the log names other processes with this node's id.
@@ -95,6 +98,7 @@ impl Driver {
             }),
             commands,
             queue,
+            known: watch::Sender::default(),
             ended: watch::Sender::default(),
             namesakes: LogThrottle::default(),
             zone_log: ZoneLog::default(),
@@ -126,7 +130,10 @@ impl Driver {
     /// membership goes on as after a pause of the process. The node can still drain.
     async fn keep_silent(&mut self, started: Instant) {
         let command = timeout(SILENCE_STEP, self.queue.recv()).await;
-        if let Ok(Some(command @ Command::Input(Input::Drain { .. } | Input::Leave))) = command {
+        if let Ok(Some(
+            command @ Command::Input(Input::Drain { .. } | Input::Depart | Input::Leave),
+        )) = command
+        {
             self.take(started.elapsed(), command);
         }
     }
@@ -184,6 +191,9 @@ impl Driver {
         let gate = &self.pool.gate;
         if let Some(refused) = self.membership.take_refused() {
             gate.doubt(refused.count, refused.node, refused.reason);
+        }
+        if let Some(known) = self.membership.take_known() {
+            self.known.send_replace(known);
         }
         while let Some(output) = self.membership.poll_output() {
             match output {
@@ -254,10 +264,10 @@ impl Driver {
 
 /// Decodes the member list of a peer. Skips and counts members with invalid values.
 fn decode(gate: &Gate, list: MemberList) -> Result<Exchange, Status> {
-    let count = list.members.len();
+    let count = list.members.len() + list.known.len();
     let exchange = Exchange::try_from(list);
     let exchange = exchange.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let skipped = count - exchange.members.len();
+    let skipped = count - exchange.members.len() - exchange.known.len();
     if skipped > 0 {
         gate.doubt(skipped as u64, "?", "a value is out of bounds");
     }

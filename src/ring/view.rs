@@ -37,6 +37,11 @@ pub struct Member {
 }
 
 impl Member {
+    /// Returns true if the node lives, stays, and can store messages.
+    pub fn takes_copies(&self) -> bool {
+        self.state != MemberState::Down && !self.draining && !self.refuses_copies()
+    }
+
     /// Returns true if the node can confirm no message, because its disk has failed under `--sync always`.
     pub fn refuses_copies(&self) -> bool {
         (self.disk).is_some_and(|disk| disk.state == DiskState::Refusing)
@@ -104,15 +109,15 @@ impl View {
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut places, mut nodes) = (Vec::new(), Vec::new());
-        let live = || members.iter().filter(|it| it.state != MemberState::Down);
+        let live = members.iter().filter(|it| it.state != MemberState::Down);
         let census = Census {
-            known: live().count(),
+            known: live.count(),
             ..Census::default()
         };
-        let all_refuse = live().all(|it| it.draining || it.refuses_copies());
+        let all_refuse = !members.iter().any(Member::takes_copies);
         for (place, member) in members.iter().enumerate() {
-            let takes_copies = !member.draining && (all_refuse || !member.refuses_copies());
-            if member.state != MemberState::Down && takes_copies {
+            let stays = member.state != MemberState::Down && !member.draining;
+            if stays && (all_refuse || !member.refuses_copies()) {
                 places.push(place);
                 nodes.push(RingNode {
                     id: member.id.clone(),

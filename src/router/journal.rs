@@ -9,6 +9,7 @@ use super::state::topology::Topology;
 use crate::config::millis;
 use crate::partition::LocalDisk;
 use crate::ring::PartitionId;
+use crate::ring::view::DiskState;
 use crate::store::{Journal, PartitionLog, Replay};
 use crate::util::lock::locked;
 
@@ -35,7 +36,7 @@ impl Router {
             (locked(shard).streams).attach_journal(&handle.journal, &mut copies, has_loss);
         }
         self.journal = Some(handle);
-        self.takeover.defer();
+        self.takeover.defer_for_absent(self.clock.since_start());
         self
     }
 
@@ -62,8 +63,20 @@ impl Router {
         }
     }
 
-    /// Returns whether this node can accept no messages because they cannot be written.
-    pub(crate) fn lacks_disk(&self) -> bool {
-        self.journal.iter().any(|it| it.journal.refuses())
+    /// Returns the state of this node's disk, or `None` without a data directory.
+    pub(crate) fn disk_state(&self) -> Option<DiskState> {
+        let journal = &self.journal.as_ref()?.journal;
+        Some(if journal.refuses() {
+            DiskState::Refusing
+        } else if journal.has_failed() {
+            DiskState::Failed
+        } else {
+            DiskState::Working
+        })
+    }
+
+    /// Returns whether this node has a copy of any partition.
+    pub(crate) fn has_copies(&self) -> bool {
+        (self.partitions()).any(|id| self.look_at(id, |it| it.copy().is_some()))
     }
 }

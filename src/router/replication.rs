@@ -16,7 +16,10 @@ impl Router {
         // If other members serve messages, there is nothing to wait for.
         let has_owner = |id| self.look_at(id, |it| it.owner().is_some());
         let is_formed = || self.takeover.is_formed(self.clock.since_start());
-        let has_enough = || self.journal.is_none() || self.has_min_members();
+        let has_enough = || {
+            self.journal.is_none()
+                || (self.has_min_members() && !self.is_cut_off() && !self.waits_for_absent())
+        };
         self.has_joined()
             && self.takeover.is_deferred()
             && (is_formed() && has_enough() || self.partitions().any(has_owner))
@@ -34,6 +37,32 @@ impl Router {
         let members = topology.view.members.iter();
         let alive = members.filter(|member| member.state == MemberState::Alive);
         alive.count() >= self.config.node.min_members.into()
+    }
+
+    /// Returns whether this node has just started, and waits for members that its data directory names.
+    pub(crate) fn waits_for_absent(&self) -> bool {
+        self.takeover.is_deferred()
+            && self.topology.load().view.census.absent > 0
+            && self.takeover.waits_for_absent(self.clock.since_start())
+    }
+
+    /// Returns the number of copies that a message needs now.
+    pub(crate) fn min_copies(&self) -> usize {
+        let topology = self.topology.load();
+        (topology.placement).min_copies(&topology.view, self.config.streams.min_copies)
+    }
+
+    /// Returns whether members are absent, and too few are live to accept a message.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let topology = self.topology.load();
+        (topology.placement).is_cut_off(&topology.view, self.config.streams.min_copies)
+    }
+
+    /// Returns whether enough members that stay could store a message without this node.
+    pub(crate) fn others_can_store(&self) -> bool {
+        let topology = self.topology.load();
+        let others = topology.view.members.iter().filter(|it| it.id != self.me);
+        others.filter(|it| it.takes_copies()).count() >= self.min_copies()
     }
 
     /// Returns the number of streams here with too few copies, plus one while a partition lacks an owner or a copy.

@@ -9,7 +9,7 @@ use super::state::peer_link::PeerLink;
 use super::state::topology::Topology;
 use crate::error::Outcome;
 use crate::link::{Envelope, Link, Request};
-use crate::ring::view::{Member, MemberState, View};
+use crate::ring::view::{Census, Member, MemberState, View};
 use crate::util::lock::locked;
 
 impl Router {
@@ -32,7 +32,9 @@ impl Router {
             ..Topology::alone(view, &self.owners)
         });
         self.views_in_progress.fetch_add(1, Ordering::AcqRel);
+        let before = (self.min_copies(), self.is_cut_off());
         self.topology.store(Arc::clone(&new));
+        self.log_min_copies(before, &new.view);
         let has_joined = new.view.accepted && self.takeover.join();
         if has_joined {
             self.takeover.defer_while_forming(self.clock.since_start());
@@ -60,6 +62,19 @@ impl Router {
             }
         }
         new
+    }
+
+    /// Logs a change of the number of copies that a message needs, or of whether this node is cut off.
+    fn log_min_copies(&self, (copies_before, was_cut_off): (usize, bool), view: &View) {
+        let (node, min_copies) = (&self.me, self.min_copies());
+        let Census { known, absent, .. } = view.census;
+        if min_copies != copies_before {
+            tracing::info!(%node, min_copies, known, absent, "--min-copies auto has another value now");
+        }
+        if self.is_cut_off() && !was_cut_off && self.has_joined() {
+            tracing::warn!(%node, min_copies, known, absent,
+                "fewer members are alive than --min-copies: this node accepts no stored messages");
+        }
     }
 
     fn link_for(&self, old: &Topology, member: &Member) -> Option<Arc<PeerLink>> {

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::liveness::Liveness;
 use crate::membership::seeds::FailedSeeds;
+use crate::ring::view::DiskState;
 use crate::router::Router;
 use crate::util::lock::locked;
 
@@ -36,7 +37,8 @@ impl Readiness {
     }
 
     /// Returns the reason why the node is not ready for clients, or `None` if it is. Once the node has taken over its
-    /// partitions, it stays ready until it drains: trouble on other nodes is no reason to avoid this one.
+    /// partitions, it stays ready until it drains or can accept no message: trouble on some other nodes is no reason
+    /// to avoid this one.
     pub fn why_not_ready(&self) -> Option<&'static str> {
         let router = &self.router;
         if let Some(why) = self.liveness.why_not_healthy() {
@@ -47,12 +49,16 @@ impl Readiness {
             Some("the clocks of this node and of the other nodes differ by more than a day")
         } else if !router.has_joined() {
             Some("no other node has answered yet")
-        } else if router.lacks_disk() {
+        } else if router.disk_state() == Some(DiskState::Refusing) && !router.others_can_store() {
             Some("the data directory cannot be written")
+        } else if router.is_cut_off() {
+            Some("fewer members are alive than --min-copies")
         } else if router.has_taken_over() {
             None
         } else if !router.has_min_members() {
             Some("fewer members are alive than --min-members")
+        } else if router.waits_for_absent() {
+            Some("members that the data directory names are not back yet")
         } else {
             Some("streams are being taken over")
         }

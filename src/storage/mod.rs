@@ -4,6 +4,7 @@
 //! all copies are written again, and the older entries are deleted.
 
 mod data_dir;
+pub(crate) mod members;
 
 use std::error::Error;
 use std::ops::RangeBounds;

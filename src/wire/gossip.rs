@@ -11,6 +11,7 @@ use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{Wire, WireError, proto};
 use crate::config::Config;
 use crate::id::{Generation, NodeId, ZoneName};
+use crate::membership::known::{KnownMember, RECORDS_MAX};
 use crate::membership::{Exchange, Identity, Record};
 use crate::ring::view::{Disk, DiskState, Member, MemberState};
 
@@ -76,6 +77,7 @@ impl From<Exchange> for proto::MemberList {
             from: Some(exchange.from.into_proto()),
             digest: exchange.digest,
             members: exchange.members.into_proto(),
+            known: exchange.known.into_proto(),
             ..Self::default()
         }
     }
@@ -87,7 +89,9 @@ impl TryFrom<proto::MemberList> for Exchange {
 
     fn try_from(list: proto::MemberList) -> Result<Self, WireError> {
         let members = list.members.into_iter().map(Record::from_proto);
+        let known = list.known.into_iter().take(RECORDS_MAX);
         Ok(Self {
+            known: known.flat_map(KnownMember::from_proto).collect(),
             from: required(list.from)?,
             digest: list.digest,
             members: members.filter_map(Result::ok).collect(),

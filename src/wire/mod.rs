@@ -12,6 +12,7 @@ mod gossip;
 mod journal;
 mod keyed;
 mod link;
+mod members;
 mod replication;
 mod store;
 #[cfg(test)]

@@ -14,9 +14,10 @@ use crate::error::Outcome;
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::link::Contents;
 use crate::link::{Answer, Append, Delivery, Envelope, Registration, Reply, Request};
+use crate::membership::known::KnownMember;
 use crate::membership::{Identity, Record};
 use crate::partition::{Configuration, ReplicaMessage};
-use crate::ring::view::{Member, MemberState};
+use crate::ring::view::{Disk, DiskState, Member, MemberState};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
     Ballot, Branch, Changes, Entry, Message, Operation, Process, SnapshotMeta, StreamHash,
@@ -84,6 +85,8 @@ fn the_encoding_of_all_messages_is_unchanged() {
         .map(|header| ("gossip", encoded(&header)));
     let others = [
         ("record", encoded(&record())),
+        ("disk", encoded(&disk())),
+        ("known member", encoded(&known_member())),
         ("journal", encoded(&changes())),
     ];
     let lines = requests
@@ -374,6 +377,32 @@ fn node(id: &str) -> Member {
         disk: None,
         state: MemberState::Alive,
     }
+}
+
+fn disk() -> Disk {
+    let state = DiskState::Refusing;
+    Disk { id: 300, state }
+}
+
+fn known_member() -> KnownMember {
+    KnownMember {
+        id: NodeId::new("n1").unwrap(),
+        generation: Generation(7),
+        disk: Some(300),
+        seen_ms: 8,
+        absent_ms: 9,
+        min_copies: 2,
+        has_left: true,
+        is_blank: true,
+    }
+}
+
+#[test]
+fn disks_and_known_members_survive_encoding_unless_they_are_invalid() {
+    assert_eq!(decode(&encoded(&disk())), Ok(disk()));
+    assert_eq!(decode(&encoded(&known_member())), Ok(known_member()));
+    assert!(changed(known_member(), |it| it.min_copies = 0).is_err());
+    assert!(changed(known_member(), |it| it.absent_ms = u64::MAX).is_err());
 }
 
 fn record() -> Record {

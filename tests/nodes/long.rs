@@ -5,6 +5,7 @@
 mod centrifugo;
 mod cli;
 mod clients;
+mod copies;
 mod demo;
 mod deploy;
 mod disk;

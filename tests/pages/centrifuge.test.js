@@ -33,7 +33,8 @@ describe("Centrifugo's client in a browser", { skip: withoutBrowser }, () => {
   const address = ({ url }) => new URL(url).host;
 
   before(async () => {
-    cluster = await Cluster.start(3);
+    // Two nodes crash, and a message needs two copies.
+    cluster = await Cluster.start(4);
     gateway = await Gateway.start(() => cluster.nodes.map(address));
     await page.start(gateway.url);
     await page.until("the library is loaded", "'Centrifuge' in globalThis");

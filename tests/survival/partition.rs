@@ -47,6 +47,8 @@ fn messages_accepted_on_both_sides_of_a_partition_arrive() {
     let directory = log_directory();
     let mut nodes = network.nodes(&directory);
     for node in &mut nodes {
+        // By default a node that is alone accepts nothing.
+        node.args.extend(["--min-copies", "1"].map(str::to_owned));
         node.start();
     }
     wait_settled(&network, 3 * PATIENCE);

@@ -117,7 +117,8 @@ impl Drain {
         let peer = |member: &Member| Peer {
             is_live: member.state != MemberState::Down,
             was_live: self.live_at_start.contains(&member.id),
-            is_draining: member.draining,
+            // A member whose disk has failed takes over as little as one that drains.
+            is_draining: member.draining || member.refuses_copies(),
         };
         let peers: Vec<Peer> = others.map(peer).collect();
         let mut had_successor = locked(&self.had_successor);
@@ -125,6 +126,12 @@ impl Drain {
             *had_successor = Instant::now();
         }
         has_successor(&peers, had_successor.elapsed())
+    }
+
+    /// Returns whether the cluster goes on without this node. Otherwise all nodes stop, and expect each other back.
+    pub fn cluster_goes_on(&self) -> bool {
+        let topology = self.router.topology();
+        topology.view.members.iter().any(Member::takes_copies)
     }
 
     /// Returns whether a drain has handed over everything, or nobody is left to take it.

@@ -9,6 +9,8 @@ use crate::util::lock::locked;
 /// Nodes that start together meet one after the other. If the first two took over all partitions at once, a third of them
 /// would soon move again, together with their clients.
 const FORMING: Duration = Duration::from_millis(250);
+/// Longest time for which a node waits for the members that its data directory names.
+const ABSENT_WAIT: Duration = Duration::from_secs(10);
 
 /// How far this node has come. Times are those of `NodeClock::since_start`.
 #[derive(Debug, Default)]
@@ -19,6 +21,8 @@ pub struct Takeover {
     is_deferred: AtomicBool,
     /// When this node has probably met all other nodes that started with it; `None` before it has met any.
     forming_until: Mutex<Option<Duration>>,
+    /// Until when this node waits for absent members; `None` without a data directory.
+    absent_until: Mutex<Option<Duration>>,
     is_complete: AtomicBool,
 }
 
@@ -34,7 +38,7 @@ impl Takeover {
     }
 
     /// Takes over nothing until [`Self::resume`].
-    pub fn defer(&self) {
+    fn defer(&self) {
         self.is_deferred.store(true, Ordering::Relaxed);
     }
 
@@ -42,6 +46,17 @@ impl Takeover {
     pub fn defer_while_forming(&self, now: Duration) {
         *locked(&self.forming_until) = Some(now + FORMING);
         self.defer();
+    }
+
+    /// Like [`Self::defer`], for a node that has just read its data directory.
+    pub fn defer_for_absent(&self, now: Duration) {
+        *locked(&self.absent_until) = Some(now + ABSENT_WAIT);
+        self.defer();
+    }
+
+    /// Returns whether it is too early to give up members that are absent.
+    pub fn waits_for_absent(&self, now: Duration) -> bool {
+        locked(&self.absent_until).is_some_and(|until| now < until)
     }
 
     /// Returns whether the node has probably met all nodes that started with it.

@@ -1,0 +1,112 @@
+//! Tells the other members whether this node's disk works.
+//!
+//! A failure is announced at once. A recovery waits: a full disk works again as soon as the node has given its copies
+//! away, and would fail again when they come back.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+
+use crate::membership::Input;
+use crate::peer::Command;
+use crate::ring::view::DiskState;
+use crate::router::{Router, TICK};
+
+/// Time for which a disk must work after its first failure. It doubles with each further one, up to the maximum. A disk
+/// that has worked for the maximum after that begins anew.
+const PROBATION_MIN: Duration = Duration::from_secs(10);
+const PROBATION_MAX: Duration = Duration::from_secs(600);
+
+/// Decides which state of the disk is announced. Times are those since the start of the node.
+#[derive(Debug)]
+struct Probation {
+    announced: DiskState,
+    /// Last time at which the disk did not work.
+    failed_at: Duration,
+    /// Time for which it must work after that; zero before its first failure.
+    time: Duration,
+}
+
+impl Probation {
+    const fn new() -> Self {
+        Self {
+            announced: DiskState::Working,
+            failed_at: Duration::ZERO,
+            time: Duration::ZERO,
+        }
+    }
+
+    /// Returns the state to announce. `is_needed` means that messages are refused without this node.
+    fn judge(&mut self, now: Duration, state: DiskState, is_needed: bool) -> DiskState {
+        let worked = now.saturating_sub(self.failed_at);
+        if state != DiskState::Working {
+            if worked >= self.time + PROBATION_MAX {
+                self.time = Duration::ZERO;
+            }
+            if self.announced == DiskState::Working {
+                self.time = (2 * self.time).clamp(PROBATION_MIN, PROBATION_MAX);
+            }
+            (self.announced, self.failed_at) = (state, now);
+        } else if is_needed || worked >= self.time {
+            self.announced = state;
+        }
+        self.announced
+    }
+}
+
+/// Keeps the state of the disk in this node's identity up to date. Returns at once if the node has no data directory.
+pub(super) async fn run(router: Arc<Router>, commands: mpsc::Sender<Command>) {
+    let mut probation = Probation::new();
+    while let Some(state) = router.disk_state() {
+        let (now, before) = (router.clock().since_start(), probation.announced);
+        let state = probation.judge(now, state, !router.others_can_store());
+        match (before, state) {
+            (DiskState::Working, DiskState::Refusing) => {
+                tracing::warn!(node = %router.me(), probation = ?probation.time,
+                    "this node leaves its partitions to others until its disk works again");
+            }
+            (DiskState::Refusing, DiskState::Working) => {
+                tracing::info!(node = %router.me(), "the disk works again: this node takes its share of the partitions");
+            }
+            _ => {}
+        }
+        let known = router.topology().view.me().and_then(|me| me.disk);
+        if known.is_some_and(|disk| disk.state != state) {
+            // If the queue is full, the next turn tries again.
+            let _ = commands.try_send(Command::Input(Input::Disk(state)));
+        }
+        tokio::time::sleep(TICK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ring::view::DiskState::{Refusing, Working};
+
+    /// Lets the disk fail for a moment at `at` seconds. Returns the seconds until it is announced to work.
+    fn wait_after_failure(probation: &mut Probation, at: u64) -> u64 {
+        let mut judge = |time, state| probation.judge(Duration::from_secs(time), state, false);
+        assert_eq!(judge(at, Refusing), Refusing);
+        let wait = (1..9999).find(|wait| judge(at + wait, Working) == Working);
+        wait.unwrap()
+    }
+
+    #[test]
+    fn a_disk_that_keeps_failing_waits_longer_each_time_until_it_has_worked_for_long() {
+        let (mut probation, mut now) = (Probation::new(), 0);
+        for wait in [10, 20, 40, 80, 160, 320, 600, 600] {
+            assert_eq!(wait_after_failure(&mut probation, now), wait);
+            now += wait + 1;
+        }
+        assert_eq!(wait_after_failure(&mut probation, now + 600), 10);
+    }
+
+    #[test]
+    fn a_disk_without_which_messages_are_refused_does_not_wait() {
+        let mut probation = Probation::new();
+        assert_eq!(probation.judge(Duration::ZERO, Refusing, true), Refusing);
+        assert_eq!(probation.judge(TICK, Working, true), Working);
+    }
+}

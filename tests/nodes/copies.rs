@@ -1,0 +1,268 @@
+//! What `accepted` and `recovered` promise while nodes are absent: `--min-copies auto`, restarts, drains, failed disks.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::support::client::outcome;
+use crate::support::{
+    Client, Cluster, Node, PATIENCE, Position, Signal, http, promised, wait_until,
+};
+
+/// So many users that each set of two nodes has the copies of some.
+const USERS: usize = 40;
+/// Sends outlast a failover, also on a busy machine.
+const PATIENT: [&str; 2] = ["--request-timeout", "9s"];
+
+/// Deadline for a cluster to settle. Nodes that restart wait 10 s for those that are absent.
+fn settling() -> Duration {
+    promised(3 * PATIENCE)
+}
+
+fn with_disks(count: usize, sync: &str) -> Cluster {
+    let cluster = Cluster::reserve(count).with(&PATIENT);
+    cluster.with_disks(sync).started()
+}
+
+fn users() -> impl Iterator<Item = String> {
+    (0..USERS).map(|n| format!("user{n}"))
+}
+
+/// Sends a message to each user, as a backend. Checks that all are accepted with this number of copies.
+#[track_caller]
+fn send_to_all(node: &Node, id: &str, copies: u64) {
+    let message = |user| json!({"from": "shop", "to": {"user": user}, "id": id, "body": 1});
+    let batch = Value::Array(users().map(message).collect()).to_string();
+    let headers = [("Content-Type", "application/json")];
+    let answer = http::call(node.admin, ("POST", "/v1/send"), &headers, batch.as_bytes());
+    let receipts = answer.expect("the node answers").json();
+    for receipt in receipts.as_array().expect("a list") {
+        assert_eq!(receipt["status"], "accepted", "{receipt}");
+        assert_eq!(receipt["copies"], copies, "{receipt}");
+    }
+}
+
+/// Returns the position of each user after the message with this id, the only one so far.
+fn read_all(node: &Node, id: &str) -> Vec<Position> {
+    let read = |user: String| {
+        let (mut client, _) = Client::welcomed(&node.url(&user));
+        Position::of(&client.expect_messages(&[id])[0])
+    };
+    users().map(read).collect()
+}
+
+/// Resumes each user. Those that hear `recovered:true` must get these messages. Returns their number.
+#[track_caller]
+fn resume_all(node: &Node, positions: &[Position], missed: &[&str]) -> usize {
+    let is_recovered = |(user, position): &(String, &Position)| {
+        let (mut client, welcome) = Client::welcomed(&(node.url(user) + &position.query()));
+        let is_recovered = welcome["recovered"]
+            .as_bool()
+            .expect("a position was given");
+        if is_recovered {
+            client.expect_messages(missed);
+        }
+        is_recovered
+    };
+    users().zip(positions).filter(is_recovered).count()
+}
+
+fn kill(cluster: &mut Cluster, indexes: &[usize]) {
+    // No node must have the time to notice the end of another one.
+    for signal in [Signal::Stop, Signal::Kill] {
+        for index in indexes {
+            cluster.nodes[*index].signal(signal);
+        }
+    }
+}
+
+#[track_caller]
+fn drain(cluster: &mut Cluster, index: usize) {
+    let node = &mut cluster.nodes[index];
+    node.signal(Signal::Terminate);
+    // Less than `--drain-timeout`.
+    assert!(node.wait_exit(Duration::from_secs(25)).success());
+}
+
+#[track_caller]
+fn restart(cluster: &mut Cluster, indexes: &[usize]) {
+    cluster.start_in_order(indexes);
+    cluster.wait_settled(settling());
+}
+
+#[track_caller]
+fn wait_not_ready(node: &Node, reason: &str) {
+    wait_until(settling(), reason, || {
+        let ready = node.get_admin("/readyz");
+        ready.status == 503 && ready.text().contains(reason)
+    });
+}
+
+#[test]
+fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_back() {
+    let mut cluster = Cluster::of(3, &PATIENT);
+    let user = cluster.user_of(0, "bob");
+    let url = cluster.nodes[0].url(&user);
+    let (mut bob, _) = Client::welcomed(&url);
+    assert_eq!(bob.store_accepted(&user, "before", "1"), 2);
+    let url = url + &Position::of(&bob.expect_messages(&["before"])[0]).query();
+    assert_eq!(cluster.nodes[0].metric("ringpost_min_copies"), 2);
+
+    for node in &mut cluster.nodes[1..] {
+        node.signal(Signal::Stop);
+    }
+    wait_not_ready(&cluster.nodes[0], "--min-copies");
+    assert_eq!(cluster.nodes[0].metric("ringpost_members_absent"), 2);
+    assert_eq!(outcome(&bob.store(&user, "alone", "2")), "unreachable");
+    assert_eq!(Client::welcomed(&url).1["recovered"], false);
+    bob.assert_quiet_and_alive();
+
+    for node in &mut cluster.nodes[1..] {
+        node.signal(Signal::Continue);
+    }
+    cluster.wait_settled(settling());
+    send_to_all(&cluster.nodes[0], "after", 2);
+    assert_eq!(Client::welcomed(&url).1["recovered"], true);
+}
+
+#[test]
+fn sends_outlast_a_failover_and_the_last_node_goes_on_after_the_longest_absence() {
+    let flags = [&PATIENT[..], &["--max-absence", "15s"]].concat();
+    let mut cluster = Cluster::of(3, &flags);
+    kill(&mut cluster, &[2]);
+    send_to_all(&cluster.nodes[0], "during", 2);
+    kill(&mut cluster, &[1]);
+    cluster.wait_settled(settling());
+    assert_eq!(cluster.nodes[0].metric("ringpost_min_copies"), 1);
+    send_to_all(&cluster.nodes[0], "alone", 1);
+}
+
+#[test]
+fn nodes_that_leave_by_a_drain_do_not_count_until_they_come_back() {
+    let mut cluster = Cluster::of(3, &PATIENT);
+    let min_copies = |cluster: &Cluster| cluster.nodes[0].metric("ringpost_min_copies");
+    drain(&mut cluster, 2);
+    wait_until(PATIENCE, "two nodes count", || min_copies(&cluster) == 1);
+    restart(&mut cluster, &[2]);
+    assert_eq!(min_copies(&cluster), 2);
+    drain(&mut cluster, 2);
+    drain(&mut cluster, 1);
+    cluster.wait_settled(settling());
+    assert_eq!(cluster.nodes[0].metric("ringpost_members_absent"), 0);
+    send_to_all(&cluster.nodes[0], "alone", 1);
+}
+
+#[test]
+fn nodes_that_stop_in_turn_leave_each_message_on_two_disks() {
+    let mut cluster = with_disks(3, "100ms");
+    send_to_all(&cluster.nodes[0], "first", 2);
+    let positions = read_all(&cluster.nodes[0], "first");
+    for index in [2, 1, 0] {
+        drain(&mut cluster, index);
+    }
+    restart(&mut cluster, &[2, 1]);
+    read_all(&cluster.nodes[1], "first");
+    // n1 was alone in the end, and may have accepted more.
+    assert_eq!(resume_all(&cluster.nodes[1], &positions, &[]), 0);
+}
+
+#[test]
+fn after_a_stop_of_all_nodes_two_of_three_have_everything_and_one_alone_waits() {
+    let mut cluster = with_disks(3, "always");
+    send_to_all(&cluster.nodes[0], "first", 2);
+    let positions = read_all(&cluster.nodes[0], "first");
+    send_to_all(&cluster.nodes[0], "second", 2);
+    for node in &mut cluster.nodes {
+        node.signal(Signal::Terminate);
+    }
+    for node in &mut cluster.nodes {
+        node.wait_exit(settling());
+    }
+    restart(&mut cluster, &[0, 1, 2]);
+    assert_eq!(
+        resume_all(&cluster.nodes[0], &positions, &["second"]),
+        USERS
+    );
+
+    kill(&mut cluster, &[0, 1, 2]);
+    cluster.nodes[0].start();
+    wait_not_ready(&cluster.nodes[0], "--min-copies");
+    cluster.nodes[1].start();
+    wait_not_ready(&cluster.nodes[1], "not back yet");
+    cluster.wait_settled(settling());
+    assert_eq!(
+        resume_all(&cluster.nodes[0], &positions, &["second"]),
+        USERS
+    );
+}
+
+#[test]
+fn old_copies_are_not_taken_for_the_newest_while_absent_nodes_may_have_more() {
+    let mut cluster = with_disks(4, "always");
+    send_to_all(&cluster.nodes[0], "first", 2);
+    let positions = read_all(&cluster.nodes[0], "first");
+    kill(&mut cluster, &[0]);
+    cluster.wait_settled(settling());
+    send_to_all(&cluster.nodes[1], "second", 2);
+    kill(&mut cluster, &[1, 2, 3]);
+    restart(&mut cluster, &[0, 1]);
+    assert_eq!(resume_all(&cluster.nodes[0], &positions, &["second"]), 0);
+}
+
+#[test]
+fn a_damaged_list_of_members_is_reported_and_learned_from_the_others() {
+    let mut cluster = with_disks(3, "always");
+    kill(&mut cluster, &[2]);
+    cluster.wait_settled(settling());
+    kill(&mut cluster, &[0]);
+    std::fs::write(cluster.directory.join("n1/members"), "damaged").expect("our own file");
+    restart(&mut cluster, &[0]);
+    let node = &cluster.nodes[0];
+    node.log_with("the list of members in the data directory is lost");
+    assert_eq!(node.metric("ringpost_disk_errors_total"), 1);
+    assert_eq!(node.metric("ringpost_members_absent"), 1);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_whose_disk_fails_hands_over_and_serves_sessions_until_the_disk_works_again() {
+    let flags = [&PATIENT[..], &["--redirect", "never"]].concat();
+    let mut cluster = Cluster::reserve(3).with(&flags).with_disks("always");
+    let runner = ["bash", "-c", "trap '' XFSZ; exec \"$0\" \"$@\""];
+    cluster.nodes[0].runner = runner.map(str::to_owned).to_vec();
+    let mut cluster = cluster.started();
+    let user = cluster.user_of(0, "bob");
+    let node = &cluster.nodes[0];
+    let limit_files = |bytes: &str| {
+        let mut command = std::process::Command::new("prlimit");
+        command.args([format!("--pid={}", node.pid()), format!("--fsize={bytes}:")]);
+        assert!(command.status().expect("prlimit is installed").success());
+    };
+    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    send_to_all(node, "first", 2);
+    let positions = read_all(node, "first");
+
+    limit_files("1");
+    alice.send_stored(&user, "during", "1");
+    let receipt = alice.reply_to("during", settling());
+    assert_ne!(outcome(&receipt), "unreachable", "{receipt}");
+    wait_until(settling(), "the node has given its copies away", || {
+        node.metric("ringpost_streams_held") == 0
+    });
+    cluster.wait_settled(settling());
+    assert_eq!(alice.store_accepted(&user, "during", "1"), 2);
+    send_to_all(node, "second", 2);
+
+    limit_files("unlimited");
+    wait_until(settling(), "the node has its share again", || {
+        node.metric("ringpost_streams_owned") > 0
+    });
+    cluster.wait_settled(settling());
+    // The disk has everything that it should have.
+    kill(&mut cluster, &[0, 1, 2]);
+    restart(&mut cluster, &[0, 1]);
+    assert_eq!(
+        resume_all(&cluster.nodes[0], &positions, &["second"]),
+        USERS
+    );
+}
