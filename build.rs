@@ -13,6 +13,7 @@ const API: &str = "ringpost/v1/api.proto";
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
 const MEMBERS: &str = "ringpost/disk/v1/members.proto";
+const FILES: &str = "ringpost/disk/v1/files.proto";
 
 /// The protocol of Centrifugo's clients, which is also spoken in JSON. Fields with their default value are left out.
 const CENTRIFUGE: &str = ".ringpost.centrifuge";
@@ -31,7 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .codec_path("crate::wire::BoundedCodec")
         .bytes(".ringpost")
-        .compile_fds(protox::compile([PEER, JOURNAL, MEMBERS], ["proto"])?)?;
+        .compile_fds(protox::compile([PEER, JOURNAL, FILES, MEMBERS], ["proto"])?)?;
     let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;
     tonic_prost_build::configure()
         .type_attribute(CENTRIFUGE, JSON_TYPE)

@@ -130,6 +130,8 @@ impl Config {
         let absences = Duration::from_secs(1)..=365 * DAY;
         let wanted = "1s to 8760h, which is a year";
         bounded("max-absence", self.max_absence, absences, wanted)?;
+        let (interval, range) = (self.compact_interval, Duration::from_secs(10)..=30 * DAY);
+        bounded("compact-interval", interval, range, "10s to 720h")?;
         let leeway_max = Duration::from_secs(300);
         bounded("jwt-leeway", self.users.leeway, ..=leeway_max, "at most 5m")?;
 

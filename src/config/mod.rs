@@ -249,6 +249,13 @@ pub struct Config {
     #[arg(value_name = "WHEN", value_parser = sync, default_value = "100ms", help_heading = "Stored messages")]
     pub sync: DiskSync,
 
+    /// Time within which removed and expired messages leave `--data-dir`. Default: 1h
+    ///
+    /// 10s to 720h. The node rewrites the files that have changed, which also shrinks them. A shorter time costs more
+    /// writing. `POST /v1/compact` does it at once.
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1h", help_heading = "Stored messages")]
+    pub compact_interval: Duration,
+
     /// Bounds of the messages that are stored for users.
     #[command(flatten, next_help_heading = "Stored messages")]
     pub inbox: InboxConfig,

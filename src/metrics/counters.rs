@@ -87,8 +87,10 @@ counters! {
     holders_passed_over,
     /// Messages and keyed entries that were not used, because their copy had missed removals that are forgotten.
     outdated_set_aside,
-    /// Times that the data directory could not be written.
+    /// Times that the data directory could not be written, and damaged files that were found in it.
     disk_errors,
+    /// Compactions of the data directory that have finished.
+    disk_compactions,
     /// Messages to users without a session.
     offline,
     /// Messages that could not reach the recipient's node, were forwarded too often or timed out.

@@ -12,8 +12,8 @@ use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::store::{
-    Ballot, Branch, Budget, Journal, Key, MayForget, Millis, Offset, Operation, PartitionLog,
-    Position, Process, Resume, Resumed, Value, Version, Versioned,
+    Ballot, Branch, Budget, Changes, Journal, Key, MayForget, Millis, Offset, Operation,
+    PartitionLog, Position, Process, Resume, Resumed, Value, Version, Versioned,
 };
 
 /// Time that a candidate waits for silent members before it opens the partition, if it needs nothing from them.
@@ -154,17 +154,13 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Writes the partition's copies to the journal again, so that their older records are not needed.
-    pub fn record_again(&mut self, now: Millis) {
+    /// Returns the partition's copies as records of about `part_bytes` each, which replace all its earlier records; see
+    /// [`Journal::checkpoint`].
+    pub fn checkpoint(&self, now: Millis, clock: u64, part_bytes: usize) -> Vec<Changes> {
         let Some((journal, id)) = &self.journal else {
-            return;
+            return Vec::new();
         };
-        let copy = match &mut self.role {
-            Role::Owner(owner) => Some(&mut owner.copy),
-            _ => self.copy.as_deref_mut(),
-        };
-        let copies = copy.into_iter().chain(&mut self.aside);
-        copies.for_each(|copy| copy.record(now, journal, *id));
+        journal.checkpoint(*id, self.all_copies(), now, clock, part_bytes)
     }
 
     // ---- state ---------------------------------------------------------------------------------

@@ -228,8 +228,8 @@ impl<T> PartitionSet<T> {
             // An owner relies on an acknowledgement, and would be wrong if this node lost its memory now.
             if let Output::Send { message, .. } = &output
                 && let ReplicaMessage::Acked { is_complete, .. } = message
-                && let Some(journal) = self.journal.as_ref().filter(|it| it.is_strict)
-                && (journal.count() > journal.written() || !self.unwritten.is_empty())
+                && let Some(journal) = &self.journal
+                && let Some(count) = self.ack_waits_for(journal)
             {
                 if journal.refuses() {
                     // A failed disk confirms nothing. But a copy becomes complete only once, so that must not get lost.
@@ -239,13 +239,24 @@ impl<T> PartitionSet<T> {
                     let is_own = |it: &Unwritten<T>| matches!(it, Unwritten::Own(_));
                     (self.unwritten).retain(|(_, id, it)| *id != partition || is_own(it));
                 }
+                journal.hurry();
                 let waiting = Unwritten::Output(output);
-                (self.unwritten).push_back((journal.count(), partition, waiting));
+                (self.unwritten).push_back((count, partition, waiting));
             } else {
                 self.take_output(ctx, partition, output);
             }
         }
         result
+    }
+
+    /// Returns the number of changes that must be written before an acknowledgement is sent, or `None` if it goes at once.
+    fn ack_waits_for(&self, journal: &Journal) -> Option<u64> {
+        if journal.delays_acks() && journal.count() > journal.written() {
+            return Some(journal.count());
+        }
+        // No acknowledgement overtakes another one.
+        let is_ack = |(.., it): &(_, _, Unwritten<T>)| matches!(it, Unwritten::Output(_));
+        self.unwritten.iter().rev().any(is_ack).then_some(0)
     }
 
     /// Continues with what has waited for the disk.
@@ -312,12 +323,6 @@ impl<T> PartitionSet<T> {
             partition.attach_journal(journal, id, copies, has_loss);
         }
         self.journal = Some(Arc::clone(journal));
-    }
-
-    /// Writes a partition's copies to the journal again; see [`Partition::record_again`].
-    pub fn record_again(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let place = self.place(partition);
-        self.all[place].record_again(millis(ctx.now));
     }
 
     fn take_output(&mut self, ctx: &Context<'_>, partition: PartitionId, output: Output<T>) {
@@ -393,6 +398,10 @@ impl<T> PartitionSet<T> {
     }
 
     fn next_transfer(&mut self, ctx: &Context<'_>, node: Process) {
+        if self.journal.iter().any(|journal| journal.is_behind()) {
+            // A later tick goes on.
+            return;
+        }
         let now = millis(ctx.now);
         while let Some(transfers) = self.transfers.get_mut(&node) {
             let is_recent = |(_, since): (PartitionId, Millis)| now < since + TRANSFER_MS;
@@ -422,9 +431,13 @@ impl<T> PartitionSet<T> {
         ctx: &Context<'_>,
         from: Process,
         partition: PartitionId,
-        messages: Vec<ReplicaMessage>,
+        mut messages: Vec<ReplicaMessage>,
     ) {
-        use ReplicaMessage::{Acked, Report, Snapshot};
+        use ReplicaMessage::{Acked, Append, Report, Snapshot};
+        if self.journal.iter().any(|journal| journal.is_full()) {
+            // The owner finds this replica silent, or its next operation does not fit. Either way it starts again.
+            messages.retain(|message| !matches!(message, Append { .. }));
+        }
         let is_answer = |it: &ReplicaMessage| matches!(it, Report(_) | Snapshot(_) | Acked { .. });
         let is_answer = messages.iter().any(is_answer);
         let is_refusal = |it: &ReplicaMessage| matches!(it, Report(report) if report.is_refusal);
@@ -571,12 +584,21 @@ impl<T> PartitionSet<T> {
         mut previous: Option<MessageKey>,
         sender: T,
     ) {
+        let journal = self.journal.clone();
         let mut displaced_count = 0;
         self.change(ctx, ctx.partition(stream), |machine, step| {
             let mut outcomes = Vec::with_capacity(messages.len());
             for message in messages {
                 let key = message.key(stream);
-                let checked = check(ctx, machine, stream, key, &message, previous);
+                let checked = check(
+                    ctx,
+                    machine,
+                    journal.as_deref(),
+                    stream,
+                    key,
+                    &message,
+                    previous,
+                );
                 outcomes.push(match checked {
                     Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
                     Ok(Admission::New {
@@ -904,6 +926,7 @@ enum Admission {
 fn check<T>(
     ctx: &Context<'_>,
     machine: &Partition<T>,
+    journal: Option<&Journal>,
     stream: &StreamKey,
     key: MessageKey,
     message: &Message,
@@ -936,6 +959,9 @@ fn check<T>(
     }
     if previous.is_some_and(|previous| copy.accepted(&previous).is_none()) {
         return Err(Outcome::OutOfOrder);
+    }
+    if journal.is_some_and(|journal| !journal.admits(message)) {
+        return Err(Outcome::Busy);
     }
     let version = copy.next_version(ctx.clock());
     Ok(Admission::New { version, displaced })

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::state::Router;
 use super::state::journal::JournalHandle;
@@ -10,7 +11,7 @@ use crate::config::millis;
 use crate::partition::LocalDisk;
 use crate::ring::PartitionId;
 use crate::ring::view::DiskState;
-use crate::store::{Journal, PartitionLog, Replay};
+use crate::store::{Changes, Journal, PART_BYTES, PartitionLog, Replay};
 use crate::util::lock::locked;
 
 impl Router {
@@ -23,6 +24,11 @@ impl Router {
     pub fn wall_clock_at_zero(&self) -> u64 {
         self.unix_ms()
             .saturating_sub(millis(self.clock.since_start()))
+    }
+
+    /// Returns the time of this node's own clock.
+    pub(crate) fn since_start(&self) -> Duration {
+        self.clock.since_start()
     }
 
     /// Records all changes in a journal from now on. `has_loss` is true if `copies` may lack the last messages.
@@ -45,11 +51,11 @@ impl Router {
         self.with_each_shard(|shard, ctx, _| shard.streams.changes_written(ctx));
     }
 
-    /// Writes the copies of a partition to the journal again.
-    pub fn record_again(&self, id: PartitionId) {
-        self.with_locked(self.mutex_of(id), |shard, ctx, _| {
-            shard.streams.record_again(ctx, id);
-        });
+    /// Returns the copies of a partition as records for the disk; see [`Journal::checkpoint`].
+    pub fn checkpoint_of(&self, id: PartitionId) -> Vec<Changes> {
+        let (now, clock) = (millis(self.clock.since_start()), self.wall_clock_at_zero());
+        let shard = locked(self.mutex_of(id));
+        shard.streams.of(id).checkpoint(now, clock, PART_BYTES)
     }
 
     /// Returns what the state of this node's disk means for its partitions.

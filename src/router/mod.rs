@@ -65,7 +65,7 @@ pub use self::session::{Session, SessionConfig};
 pub use self::state::Router;
 pub(crate) use self::state::hooks::{AccessCache, CommandSink, EventSink, Hooks};
 pub use self::state::join::Joining;
-pub(crate) use self::state::journal::JournalHandle;
+pub(crate) use self::state::journal::{Compactions, JournalHandle};
 pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::PendingReceipt;

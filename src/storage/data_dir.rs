@@ -3,7 +3,9 @@
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};
 #[cfg(unix)]
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{
+    DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _,
+};
 use std::path::Path;
 
 /// Creates the directory with mode 700, or takes the rights of others away from one that exists. Missing parents get
@@ -35,6 +37,74 @@ pub(crate) fn open_file(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
+/// Deletes a file, if it is there.
+pub(crate) fn remove(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
+}
+
+/// Cuts a file to a length, and waits until it is on disk.
+pub(crate) fn cut(path: &Path, bytes: u64) -> io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    file.set_len(bytes)?;
+    file.sync_all()
+}
+
+/// Waits until the names in a directory are on disk. Only Unix has a call for that.
+pub(crate) fn sync(directory: &Path) -> io::Result<()> {
+    if cfg!(unix) {
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Returns the bytes that the node may still write to the file system of a directory, if the system says so.
+pub(crate) fn free_bytes(directory: &Path) -> Option<u64> {
+    #[cfg(unix)]
+    if let Ok(space) = rustix::fs::statvfs(directory) {
+        return (space.f_blocks > 0).then(|| space.f_bavail.saturating_mul(space.f_frsize));
+    }
+    None
+}
+
+/// Keeps other processes out of a directory until it is dropped, or the process ends.
+#[derive(Debug)]
+pub(crate) struct Lock(File);
+
+impl Lock {
+    /// Locks the directory itself, which needs no space. Fails with `WouldBlock` if another process has the lock.
+    #[cfg(unix)]
+    pub fn take(directory: &Path) -> io::Result<Self> {
+        let file = File::open(directory)?;
+        rustix::fs::flock(&file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?;
+        Ok(Self(file))
+    }
+
+    /// Opens a file in the directory, and shares it with nobody.
+    #[cfg(windows)]
+    pub fn take(directory: &Path) -> io::Result<Self> {
+        use std::os::windows::fs::OpenOptionsExt as _;
+        let mut options = File::options();
+        let options = options.write(true).create(true).share_mode(0);
+        options.open(directory.join("lock")).map(Self)
+    }
+
+    /// Takes the lock again if the directory was deleted, and another one is in its place.
+    pub fn renew(&mut self, directory: &Path) -> io::Result<()> {
+        #[cfg(unix)]
+        {
+            let (locked, there) = (self.0.metadata()?, directory.metadata()?);
+            if (locked.dev(), locked.ino()) != (there.dev(), there.ino()) {
+                *self = Self::take(directory)?;
+                restrict(directory);
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Writes and deletes a file in the directory, or in its nearest parent that exists. Modes alone do not show a file
 /// system that is read-only or full.
 pub(crate) fn check_writable(directory: &Path) -> io::Result<()> {
@@ -56,7 +126,7 @@ pub(crate) fn check_writable(directory: &Path) -> io::Result<()> {
 /// Takes all rights away from the group and from others. A failure is only logged: a volume of Kubernetes belongs to
 /// root, and the node writes to it as a member of its group.
 #[cfg(unix)]
-fn restrict(path: &Path) {
+pub(crate) fn restrict(path: &Path) {
     const NOT_OWNER: u32 = 0o077;
     let restricted = path.metadata().and_then(|metadata| {
         let mode = metadata.permissions().mode();
@@ -68,14 +138,16 @@ fn restrict(path: &Path) {
         }
         fs::set_permissions(path, fs::Permissions::from_mode(mode & !NOT_OWNER))
     });
-    if let Err(error) = restricted {
+    if let Err(error) = restricted
+        && error.kind() != io::ErrorKind::NotFound
+    {
         tracing::warn!(path = %path.display(), %error, "other users keep their access to this path (--data-dir)");
     }
 }
 
 /// Other systems have no such modes.
 #[cfg(not(unix))]
-fn restrict(_: &Path) {}
+pub(crate) fn restrict(_: &Path) {}
 
 /// Recognises directories such as `/tmp` and `/var/lib`. Making them private would break other programs.
 #[cfg(unix)]

@@ -1,13 +1,18 @@
-//! Disks that stall for some seconds, or fail.
+//! Data directories on a real file system: crashes at every step, damage, restores, and disks that fail or stall.
 
-use std::io;
-use std::time::Instant;
+mod compaction;
+mod damage;
+mod node;
 
-use redb::StorageBackend;
-use redb::backends::InMemoryBackend;
+use std::time::{Duration, Instant};
+
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
+use tokio_util::sync::CancellationToken;
 
+use self::node::Scratch;
+use super::record::RecordWriter;
+use super::writer::SLOW;
 use super::*;
 use crate::error::ErrorCode;
 use crate::id::{NodeId, StreamKey, UserId};
@@ -16,33 +21,6 @@ use crate::router::RouterConfig;
 use crate::router::tests::view;
 use crate::runtime::clock::SystemClock;
 use crate::service::BackendService;
-
-/// A disk in memory. It stalls while the test holds the lock.
-#[derive(Debug)]
-struct Stalling(InMemoryBackend, Arc<Mutex<()>>);
-
-impl StorageBackend for Stalling {
-    fn len(&self) -> io::Result<u64> {
-        self.0.len()
-    }
-
-    fn read(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        self.0.read(offset, len)
-    }
-
-    fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.set_len(len)
-    }
-
-    fn sync_data(&self, eventual: bool) -> io::Result<()> {
-        drop(locked(&self.1));
-        self.0.sync_data(eventual)
-    }
-
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.write(offset, data)
-    }
-}
 
 /// Returns the only node of a cluster.
 fn node(config: &Config) -> Router {
@@ -66,17 +44,13 @@ fn send(node: &Arc<Router>, id: &str) -> oneshot::Receiver<Receipt> {
 #[tokio::test]
 async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
-    let directory = std::env::temp_dir().join(format!("ringpost-stall-{}", std::process::id()));
-    (config.data_dir, config.sync) = (Some(directory.clone()), DiskSync::Always);
+    let directory = Scratch::new();
+    (config.data_dir, config.sync) = (Some(directory.0.clone()), DiskSync::Always);
     let (node, journal_writer) = open(node(&config), &config).unwrap();
     let journal_writer = journal_writer.unwrap();
-    let (journal, gate) = (
-        Arc::clone(&journal_writer.journal),
-        Arc::<Mutex<()>>::default(),
-    );
-    let disk = Stalling(InMemoryBackend::new(), Arc::clone(&gate));
-    locked(&journal_writer.disk).database =
-        Some(Database::builder().create_with_backend(disk).unwrap());
+    let journal = Arc::clone(&journal_writer.journal);
+    // The disk stalls while the test holds this lock.
+    let gate = Arc::clone(&journal_writer.disk);
     let stop = CancellationToken::new();
     let journal_writer = tokio::spawn(journal_writer.run(stop.clone()));
     node.join();
@@ -91,14 +65,13 @@ async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     assert!(matches!(before, Receipt::Accepted { .. }), "{before:?}");
 
     let (stall, go_on) = std::sync::mpsc::channel::<()>();
-    let lock = Arc::clone(&gate);
+    let (has_stalled, stalls) = oneshot::channel();
     let stalled = std::thread::spawn(move || {
-        let _stalled = locked(&lock);
+        let _stalled = locked(&gate);
+        has_stalled.send(()).unwrap();
         let _ = go_on.recv();
     });
-    while gate.try_lock().is_ok() {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    stalls.await.unwrap();
     let mut written_late = send(&node, "written late");
     let start = Instant::now();
     while !journal.refuses() {
@@ -130,59 +103,29 @@ async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     stop.cancel();
     journal_writer.await.unwrap();
     ticks.abort();
-    std::fs::remove_dir_all(directory).unwrap();
-}
-
-#[tokio::test]
-async fn all_copies_are_on_disk_after_a_second_attempt_to_write_them_again() {
-    let mut config = Config::new(NodeId::new("n1").unwrap());
-    let directory = std::env::temp_dir().join(format!("ringpost-again-{}", std::process::id()));
-    config.data_dir = Some(directory.clone());
-    let (first, journal_writer) = open(node(&config), &config).unwrap();
-    let journal_writer = journal_writer.unwrap();
-    first.join();
-    first.tick();
-    let receipt = send(&first, "m1").await.unwrap();
-    assert!(matches!(receipt, Receipt::Accepted { .. }), "{receipt:?}");
-    let mut round = journal_writer.journal.round();
-    journal_writer.journal.give_up();
-    {
-        // The first attempt has written some entries before it has failed.
-        let mut disk = locked(&journal_writer.disk);
-        disk.attempt = Some(disk.next);
-        let changes = Changes {
-            clock: 0,
-            all: Vec::new(),
-        };
-        (0..100).for_each(|_| disk.write(changes.clone()).unwrap());
-    }
-    journal_writer.step(&mut round, false).await.unwrap();
-    drop(journal_writer);
-    let (second, _journal_writer) = open(node(&config), &config).unwrap();
-    assert_eq!(second.stream_counts().held, 1);
-    std::fs::remove_dir_all(directory).unwrap();
 }
 
 #[test]
 fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
     let mut config = Config::new(NodeId::new("n1").unwrap());
-    let directory = std::env::temp_dir().join(format!("ringpost-format-{}", std::process::id()));
-    config.data_dir = Some(directory.clone());
-    let (_, writer) = open(node(&config), &config).unwrap();
-    {
-        let writer = writer.unwrap();
-        let mut disk = locked(&writer.disk);
-        let downgrade = |transaction: &WriteTransaction| {
-            transaction.open_table(ABOUT)?.insert("format", "1")?;
-            Ok(())
-        };
-        disk.change(downgrade).unwrap();
-    }
-    let at_start = open(node(&config), &config).err().unwrap().to_string();
-    let at_check = check(&directory, &config).unwrap_err().to_string();
-    for error in [at_start, at_check] {
-        let expected = "in format 1, and this version reads only format 2";
-        assert!(error.contains(expected), "{error}");
-    }
-    std::fs::remove_dir_all(directory).unwrap();
+    let directory = Scratch::new();
+    config.data_dir = Some(directory.0.clone());
+    let assert_refused = |expected: &str| {
+        let before = directory.contents();
+        let at_start = open(node(&config), &config).err().unwrap().to_string();
+        let at_check = check(&directory.0, &config).unwrap_err().to_string();
+        for error in [at_start, at_check] {
+            assert!(error.contains(expected), "{error}");
+        }
+        assert_eq!(directory.contents(), before);
+    };
+    let newer = FileHeader {
+        format: 4,
+        ..FileHeader::default()
+    };
+    let manifest = RecordWriter::create(&directory.0.join("manifest"), 0, &newer);
+    manifest.unwrap().sync().unwrap();
+    assert_refused("in format 4, and this version reads only format 3");
+    std::fs::write(directory.0.join("ringpost.redb"), "redb").unwrap();
+    assert_refused("an earlier version has written ringpost.redb");
 }

@@ -1,10 +1,12 @@
 //! The changes of all copies, for the disk. The same changes in the same order make the same copies again.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::history::{Branch, Fork, Process};
 use super::limits::Millis;
+use super::message::Message;
 use super::operation::Operation;
 use super::snapshot::Chunk;
 use crate::ring::PartitionId;
@@ -17,7 +19,7 @@ pub type CopyId = u64;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// The copy begins. It is empty.
-    Begin(PartitionId),
+    Begin,
     /// The copy has another owner, branch or merged branches.
     Head {
         owner: Process,
@@ -34,59 +36,172 @@ pub enum Change {
         /// True if ids and merged branches belong to the chunk.
         has_all: bool,
     },
+    /// The copy is being written as a whole, and has this, too. It claims nothing until the [`Self::Head`] that follows.
+    Part {
+        /// Time when the copy was cut into parts.
+        now: Millis,
+        /// Adds to the parts before it: a long stream goes on here, and `meta` has some of the floors and ids.
+        chunk: Chunk,
+    },
+    /// The copy is deleted.
     End,
 }
 
-/// Changes that are written to the disk together.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+/// Changes of one partition that are written together: a record on disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Changes {
     /// Wall clock at the time 0 of the node, in milliseconds since the Unix epoch.
     pub clock: u64,
+    pub partition: PartitionId,
+    pub place: Place,
     /// The changes in their order, each with its copy.
     pub all: Vec<(CopyId, Change)>,
 }
 
+/// Where a record belongs. A node numbers the changes of each partition, so a record that is missing leaves a visible gap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Place {
+    /// The record continues the partition after so many changes.
+    Journal { after: u64 },
+    /// The record is a part of a checkpoint: all copies of the partition, as they were after so many changes.
+    Checkpoint {
+        after: u64,
+        /// Counts the parts from 0.
+        part: u32,
+        is_last: bool,
+    },
+}
+
 impl Change {
     /// Returns the approximate size in memory and on disk, in bytes.
-    fn size(&self) -> usize {
-        const FIXED: usize = 64;
+    pub(super) fn size(&self) -> usize {
         let content = match self {
             Self::Apply(_, operation) => operation.size(),
-            Self::Add { chunk, .. } => chunk.size(),
-            _ => 0,
+            Self::Add { chunk, .. } | Self::Part { chunk, .. } => chunk.size(),
+            Self::Head { branch, forks, .. } => {
+                let branches = forks.iter().map(|fork| &fork.branch).chain([branch]);
+                branches.map(|it| size_of_val(&*it.history.0)).sum()
+            }
+            Self::Begin | Self::End => 0,
         };
-        FIXED + content
+        size_of::<Queued>() + content
+    }
+
+    /// Returns true if older records may have content that is gone after this change, and so has to leave the disk.
+    pub fn may_erase(&self) -> bool {
+        match self {
+            Self::Apply(_, operation) => match operation {
+                Operation::Drop { .. }
+                | Operation::Evict { .. }
+                | Operation::Put { .. }
+                | Operation::ForgetMarks(_) => true,
+                Operation::Append { .. }
+                | Operation::Earlier { .. }
+                | Operation::Read { .. }
+                | Operation::Merged { .. }
+                | Operation::ForgetIds(_)
+                | Operation::ForgetFloors(_)
+                | Operation::ForgetEpochs(_)
+                | Operation::Age { .. }
+                | Operation::Barrier => false,
+            },
+            Self::Add { .. } | Self::End => true,
+            Self::Begin | Self::Head { .. } | Self::Part { .. } => false,
+        }
     }
 }
 
+const MIB: usize = 1024 * 1024;
 /// Changes are written at once when so many bytes wait.
-const URGENT_BYTES: usize = 16 * 1024 * 1024;
-/// Maximum size of the changes that wait for a slow disk, in bytes.
-const WAITING_BYTES_MAX: usize = 64 * 1024 * 1024;
+const URGENT_BYTES: usize = 2 * MIB;
+/// When so many bytes wait, the writer is *behind*: each sender gets only its share, and copies are not fetched.
+const BEHIND_BYTES: usize = 8 * MIB;
+/// Bytes that one sender may add between two writes while the writer is behind.
+const SENDER_BYTES: usize = 64 * 1024;
+/// When so many bytes wait, a replica acknowledges only what is written. That slows the senders at other owners.
+const ACKS_WAIT_BYTES: usize = 24 * MIB;
+/// When so many bytes wait, an owner takes no new message.
+const SENDERS_WAIT_BYTES: usize = 32 * MIB;
+/// When so many bytes wait, a replica takes no operation. Only a merge or a new copy can add more, and these share the
+/// text of their messages with a copy that counts in the node's budget.
+const FULL_BYTES: usize = 48 * MIB;
 
-/// Collects the changes of all copies of a node until they are written. If the disk fails or is too slow, the changes
-/// are given up, and the copies are recorded again from their state at that time.
+/// Collects the changes of all copies of a node until they are written.
+///
+/// A writer that falls behind slows down what causes changes; nothing is dropped for that. Only while the disk has failed
+/// is the journal *suspended*: it counts changes and drops them, and checkpoints make up for them later.
 #[derive(Debug, Default)]
 pub struct Journal {
     waiting: Mutex<Waiting>,
     /// Highest id that a copy has got.
     pub(super) last_copy: AtomicU64,
-    /// Number of changes so far. This and `round` change only under the lock of `waiting`.
+    /// Number of changes so far. This and `bytes` change only under the lock of `waiting`.
     count: AtomicU64,
+    /// Size of the changes that wait.
+    bytes: AtomicUsize,
     written: AtomicU64,
-    /// Number of times that changes were given up. Copies that were recorded before are ignored from then on.
-    round: AtomicU32,
     /// True if messages are accepted only when they are on disk.
     pub is_strict: bool,
     is_urgent: AtomicBool,
     has_failed: AtomicBool,
+    /// See [`Self::require_disk`].
+    is_disk_required: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
-    changes: Vec<(CopyId, Change)>,
-    bytes: usize,
+    /// Bounded by the limits above.
+    changes: VecDeque<Queued>,
+    /// The [`Journal::count`] at the end of `changes`.
+    through: u64,
+    /// By partition, as far as they have had changes.
+    partitions: Vec<Progress>,
+    /// Is added to the numbers of all partitions; see [`Journal::continue_after`].
+    skipped: u64,
+    /// Bytes that each sender has added since the last write, while the writer was behind.
+    senders: HashMap<Box<str>, usize>,
+    is_suspended: bool,
     is_closed: bool,
+}
+
+#[derive(Debug)]
+struct Queued {
+    partition: PartitionId,
+    /// Number of the partition's changes before this one.
+    after: u64,
+    copy: CopyId,
+    change: Change,
+}
+
+#[derive(Debug, Default, Clone, Copy)]
+struct Progress {
+    changes: u64,
+    /// True if there was a change since [`Journal::take_changed`].
+    has_changed: bool,
+}
+
+impl Waiting {
+    fn progress(&mut self, partition: PartitionId) -> &mut Progress {
+        if self.partitions.len() <= partition.get() {
+            (self.partitions).resize(partition.get() + 1, Progress::default());
+        }
+        &mut self.partitions[partition.get()]
+    }
+
+    fn number(&mut self, partition: PartitionId) -> u64 {
+        self.skipped.wrapping_add(self.progress(partition).changes)
+    }
+}
+
+/// The oldest changes of a [`Journal`], on their way to the disk.
+#[derive(Debug)]
+pub struct Taken {
+    /// One record for each partition that has changed.
+    pub records: Vec<Changes>,
+    /// The [`Journal::count`] after these changes.
+    pub count: u64,
+    /// True if more changes wait.
+    pub has_more: bool,
 }
 
 impl Journal {
@@ -98,37 +213,17 @@ impl Journal {
         }
     }
 
-    /// Returns the changes that wait, the number of all changes up to them, and [`Self::round`].
-    pub fn take(&self) -> (Vec<(CopyId, Change)>, u64, u32) {
-        let mut waiting = locked(&self.waiting);
-        waiting.bytes = 0;
-        let changes = std::mem::take(&mut waiting.changes);
-        (changes, self.count(), self.round())
-    }
+    // ---- for the partitions ----------------------------------------------------------------------
 
     /// Returns the number of changes so far. What waits for the disk remembers it, and compares it with [`Self::written`].
     pub fn count(&self) -> u64 {
         self.count.load(Ordering::Acquire)
     }
 
-    /// Returns the [`Self::count`] up to which the changes are on disk.
+    /// Returns the [`Self::count`] up to which nothing has to wait for the disk. These changes are on disk, unless it
+    /// has failed and the node goes on from memory.
     pub fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
-    }
-
-    /// Records that the changes up to this count, from [`Self::take`], are on disk.
-    pub fn set_written(&self, count: u64) {
-        self.written.store(count, Ordering::Release);
-    }
-
-    /// Returns how often changes were given up. When it rises, all copies have to be recorded again.
-    pub fn round(&self) -> u32 {
-        self.round.load(Ordering::Acquire)
-    }
-
-    /// Returns true if so many bytes wait that they should be written before more are added.
-    pub fn is_long(&self) -> bool {
-        locked(&self.waiting).bytes > URGENT_BYTES
     }
 
     /// Asks for the waiting changes to be written at once; see [`Self::take_urgency`].
@@ -143,62 +238,179 @@ impl Journal {
         is_awaited || (is_urgent && self.is_urgent.swap(false, Ordering::AcqRel))
     }
 
-    /// Records whether the disk has failed; see [`Self::refuses`].
-    pub fn set_failed(&self, has_failed: bool) {
-        self.has_failed.store(has_failed, Ordering::Release);
-    }
-
-    /// Returns true if the disk has failed, so that [`Self::written`] proves nothing.
+    /// Returns true from a failure of the disk until it has all copies again. [`Self::written`] proves nothing then.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Acquire)
     }
 
     /// Returns true if no message can be accepted, because the disk has failed.
     pub fn refuses(&self) -> bool {
-        self.is_strict && self.has_failed.load(Ordering::Acquire)
+        self.has_failed() && (self.is_strict || self.is_disk_required.load(Ordering::Acquire))
     }
 
-    /// Drops the changes that wait. All copies have to be recorded again.
-    pub fn give_up(&self) {
-        self.drop_waiting(&mut locked(&self.waiting));
+    /// Returns true if so much waits that work which can wait, such as fetching a copy, should.
+    pub fn is_behind(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) >= BEHIND_BYTES
     }
 
-    /// Ignores all later changes, because the node ends. What its copies lose from now on stays on disk.
+    /// Returns true if a replica may acknowledge only what is written.
+    pub fn delays_acks(&self) -> bool {
+        self.is_strict || self.refuses() || self.bytes.load(Ordering::Relaxed) >= ACKS_WAIT_BYTES
+    }
+
+    /// Returns true if a replica has to leave out the operations of its owner, and catch up later.
+    pub fn is_full(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) >= FULL_BYTES
+    }
+
+    /// Returns true if an owner may accept this message now, and counts it in its sender's share. So those who send
+    /// much wait for a slow disk, and the others do not.
+    pub fn admits(&self, message: &Message) -> bool {
+        if !self.is_behind() {
+            return true;
+        }
+        if self.bytes.load(Ordering::Relaxed) >= SENDERS_WAIT_BYTES {
+            return false;
+        }
+        let mut waiting = locked(&self.waiting);
+        let added = waiting.senders.entry(message.from().into()).or_default();
+        let has_share = *added < SENDER_BYTES;
+        if has_share {
+            *added += size_of::<Queued>() + message.size();
+        }
+        has_share
+    }
+
+    // ---- for the writer --------------------------------------------------------------------------
+
+    /// Takes the oldest changes, until they have `bytes_max` bytes. `clock` is for [`Changes::clock`].
+    pub fn take(&self, bytes_max: usize, clock: u64) -> Taken {
+        let mut waiting = locked(&self.waiting);
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while bytes < bytes_max
+            && let Some(queued) = waiting.changes.pop_front()
+        {
+            bytes += queued.change.size();
+            taken.push(queued);
+        }
+        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
+        waiting.senders = HashMap::new();
+        let left = waiting.changes.len();
+        if left == 0 {
+            (waiting.changes).shrink_to(URGENT_BYTES / size_of::<Queued>());
+        }
+        let count = waiting.through - left as u64;
+        drop(waiting);
+        let mut records = BTreeMap::new();
+        for queued in taken {
+            let record = records.entry(queued.partition).or_insert_with(|| Changes {
+                clock,
+                partition: queued.partition,
+                place: Place::Journal {
+                    after: queued.after,
+                },
+                all: Vec::new(),
+            });
+            record.all.push((queued.copy, queued.change));
+        }
+        Taken {
+            records: records.into_values().collect(),
+            count,
+            has_more: left > 0,
+        }
+    }
+
+    /// Returns the partitions that have changed since the last call, also by changes that were dropped.
+    pub fn take_changed(&self) -> Vec<PartitionId> {
+        let mut waiting = locked(&self.waiting);
+        let all = (0..=u16::MAX).zip(&mut waiting.partitions);
+        all.filter_map(|(id, it)| std::mem::take(&mut it.has_changed).then_some(PartitionId(id)))
+            .collect()
+    }
+
+    /// Raises [`Self::written`].
+    pub fn set_written(&self, count: u64) {
+        self.written.fetch_max(count, Ordering::AcqRel);
+    }
+
+    /// Records whether the disk has failed; see [`Self::refuses`].
+    pub fn set_failed(&self, has_failed: bool) {
+        self.has_failed.store(has_failed, Ordering::Release);
+    }
+
+    /// Makes a node with a failed disk refuse messages even if it is not strict. That is for a disk which says that it
+    /// has everything, and cannot be corrected: the next process would believe it.
+    pub fn require_disk(&self, is_required: bool) {
+        self.is_disk_required.store(is_required, Ordering::Release);
+    }
+
+    /// Drops the changes that wait, and all further ones until [`Self::resume`], because the disk has failed.
+    pub fn suspend(&self) {
+        let mut waiting = locked(&self.waiting);
+        waiting.through -= waiting.changes.len() as u64;
+        (waiting.changes, waiting.is_suspended) = (VecDeque::new(), true);
+        self.bytes.store(0, Ordering::Relaxed);
+    }
+
+    /// Returns true between [`Self::suspend`] and [`Self::resume`].
+    pub fn is_suspended(&self) -> bool {
+        locked(&self.waiting).is_suspended
+    }
+
+    /// Collects changes again. Returns true if the journal was suspended. Then nothing that is taken counts as written
+    /// until each partition of [`Self::take_changed`] has a new checkpoint.
+    pub fn resume(&self) -> bool {
+        let mut waiting = locked(&self.waiting);
+        let was_suspended = std::mem::take(&mut waiting.is_suspended);
+        if was_suspended {
+            waiting.through = self.count();
+        }
+        was_suspended
+    }
+
+    /// Drops all later changes, because the node ends. They never count as written.
     pub fn close(&self) {
-        let mut waiting = locked(&self.waiting);
-        self.drop_waiting(&mut waiting);
-        waiting.is_closed = true;
+        locked(&self.waiting).is_closed = true;
     }
 
-    fn drop_waiting(&self, waiting: &mut Waiting) {
-        (waiting.changes, waiting.bytes) = (Vec::new(), 0);
-        // Changes that were given up must not count as written.
-        self.count.fetch_add(1, Ordering::Release);
-        self.round.fetch_add(1, Ordering::Release);
-    }
+    // ---- for the store ---------------------------------------------------------------------------
 
-    /// Adds changes. Returns the round, or `None` if the node ends. Nothing is added if the round is not `only_in`.
-    fn add(
+    /// Continues the numbers of an earlier process, and leaves out `skipped` numbers in every partition.
+    pub(super) fn continue_after(
         &self,
-        only_in: Option<u32>,
-        changes: impl IntoIterator<Item = (CopyId, Change)>,
-    ) -> Option<u32> {
+        numbers: impl Iterator<Item = (PartitionId, u64)>,
+        skipped: u64,
+    ) {
         let mut waiting = locked(&self.waiting);
-        let round = self.round();
-        if waiting.is_closed || only_in.is_some_and(|only| only != round) {
-            return None;
+        waiting.skipped = skipped;
+        numbers.for_each(|(partition, number)| waiting.progress(partition).changes = number);
+    }
+
+    /// Returns the number of a partition's changes so far.
+    pub(super) fn number(&self, partition: PartitionId) -> u64 {
+        locked(&self.waiting).number(partition)
+    }
+
+    fn add(&self, partition: PartitionId, copy: CopyId, change: Change) {
+        let size = change.size();
+        let mut waiting = locked(&self.waiting);
+        let after = waiting.number(partition);
+        let progress = waiting.progress(partition);
+        (progress.changes, progress.has_changed) = (progress.changes.wrapping_add(1), true);
+        let count = self.count.fetch_add(1, Ordering::AcqRel) + 1;
+        if waiting.is_suspended || waiting.is_closed {
+            return;
         }
-        for (copy, change) in changes {
-            waiting.bytes += change.size();
-            waiting.changes.push((copy, change));
-            self.count.fetch_add(1, Ordering::Release);
-        }
-        if waiting.bytes > WAITING_BYTES_MAX {
-            self.drop_waiting(&mut waiting);
-        } else if waiting.bytes > URGENT_BYTES {
+        waiting.through = count;
+        waiting.changes.push_back(Queued {
+            partition,
+            after,
+            copy,
+            change,
+        });
+        if self.bytes.fetch_add(size, Ordering::Relaxed) + size >= URGENT_BYTES {
             self.hurry();
         }
-        Some(round)
     }
 }
 
@@ -206,32 +418,25 @@ impl Journal {
 #[derive(Debug)]
 pub(crate) struct Recorder {
     pub(super) journal: Arc<Journal>,
+    pub(super) partition: PartitionId,
     pub(super) copy: CopyId,
-    /// The [`Journal::round`] in which the copy's records begin. In later rounds its changes are ignored.
-    pub(super) round: u32,
 }
 
 impl Recorder {
-    /// Records a copy from its present state on. `before` are its records so far, which end.
-    pub fn begin(
-        journal: &Arc<Journal>,
-        partition: PartitionId,
-        state: [Change; 2],
-        before: Option<&Self>,
-    ) -> Self {
-        let copy = journal.last_copy.fetch_add(1, Ordering::Relaxed) + 1;
-        let begin = std::iter::once(Change::Begin(partition)).chain(state);
-        let end = before.map(|recorder| (recorder.copy, Change::End));
-        let changes = begin.map(|change| (copy, change)).chain(end);
+    /// Gives a new copy its id.
+    pub(super) fn new(journal: &Arc<Journal>, partition: PartitionId) -> Self {
         Self {
-            round: journal.add(None, changes).unwrap_or_default(),
             journal: Arc::clone(journal),
-            copy,
+            partition,
+            copy: journal.last_copy.fetch_add(1, Ordering::Relaxed) + 1,
         }
     }
 
     /// Adds a change of the copy to the journal.
     pub fn add(&self, change: Change) {
-        self.journal.add(Some(self.round), [(self.copy, change)]);
+        self.journal.add(self.partition, self.copy, change);
     }
 }
+
+#[cfg(test)]
+mod tests;

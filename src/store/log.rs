@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::budget::{Budget, Usage};
 use super::history::{Ballot, Branch, Fork, History, Offset, Process};
-use super::journal::{Change, Journal, Recorder};
+use super::journal::{Change, Recorder};
 use super::keyed::{Forgotten, Key, KeyedEntries, KeyedEntry, Versioned};
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{MessageKey, StreamHash, stream_hash};
@@ -15,7 +15,6 @@ use super::stream::{Entry, Stream, Streams};
 use super::timeline::Timeline;
 use super::version::Version;
 use crate::id::StreamKey;
-use crate::ring::PartitionId;
 
 /// Maximum number of merged branches. Beyond it the oldest ones go early, and their clients get `recovered:false`.
 const FORKS_MAX: usize = 64;
@@ -24,7 +23,7 @@ const FORKS_MAX: usize = 64;
 const ID: Usage = Usage::promised(ID_BYTES);
 
 /// Returns the memory of the floors of empty streams.
-const fn floors(count: usize) -> Usage {
+pub(super) const fn floors(count: usize) -> Usage {
     Usage::promised(count * FLOOR_BYTES)
 }
 
@@ -70,7 +69,7 @@ pub struct PartitionLog {
     /// The marks that are no longer in `keyed`.
     pub(crate) forgotten: Forgotten,
     /// The highest version of all messages and keyed entries so far.
-    clock: Version,
+    pub(super) clock: Version,
     pub(super) timeline: Timeline,
     /// The memory of the node, which all its copies share.
     pub(crate) budget: Arc<Budget>,
@@ -208,29 +207,8 @@ impl PartitionLog {
         self.ids.get(key).map(|accepted| accepted.at)
     }
 
-    /// Writes the whole copy to the journal, and all its changes from now on. Later the older records are not needed.
-    pub(crate) fn record(&mut self, now: Millis, journal: &Arc<Journal>, partition: PartitionId) {
-        let streams = self.streams().map(|(key, _)| key);
-        let streams = streams.filter_map(|key| self.state_of(now, key)).collect();
-        let content = Change::Add {
-            now,
-            chunk: Chunk {
-                streams,
-                keyed: self.keyed_entries(None).collect(),
-                meta: Some(self.snapshot_meta(0)),
-            },
-            has_all: true,
-        };
-        let state = [self.head(), content];
-        self.recorder = Some(Recorder::begin(
-            journal,
-            partition,
-            state,
-            self.recorder.as_ref(),
-        ));
-    }
-
-    fn head(&self) -> Change {
+    /// Returns the change that gives a copy this owner and these branches.
+    pub(super) fn head(&self) -> Change {
         Change::Head {
             owner: self.owner,
             branch: self.branch.clone(),
@@ -435,7 +413,8 @@ impl PartitionLog {
         });
     }
 
-    fn set_keyed(&mut self, entry: KeyedEntry) {
+    /// Adds or replaces a keyed entry, and counts its memory.
+    pub(super) fn set_keyed(&mut self, entry: KeyedEntry) {
         // Messages that a mark has spared have the version after it.
         self.clock = self.clock.max(entry.state.version.next());
         self.change_keyed(|keyed| keyed.set(entry));
@@ -467,7 +446,12 @@ impl PartitionLog {
 
     /// Changes a stream and updates the node's memory count; `change` updates the accounts of authors. Does nothing if
     /// the stream has no messages.
-    fn change(&mut self, key: &StreamKey, at: Offset, change: impl FnOnce(&mut Stream, &Budget)) {
+    pub(super) fn change(
+        &mut self,
+        key: &StreamKey,
+        at: Offset,
+        change: impl FnOnce(&mut Stream, &Budget),
+    ) {
         let Some(stream) = self.streams.get_mut(key) else {
             return;
         };
@@ -494,7 +478,8 @@ impl PartitionLog {
         });
     }
 
-    fn insert(&mut self, key: StreamKey, stream: Stream) {
+    /// Adds or replaces a stream, and counts its memory.
+    pub(super) fn insert(&mut self, key: StreamKey, stream: Stream) {
         if let Some(before) = self.streams.remove(&key) {
             self.release(&key, &before);
         }
@@ -524,7 +509,8 @@ impl PartitionLog {
         }
     }
 
-    fn remember(&mut self, key: MessageKey, at: Offset, author: Author) {
+    /// Remembers the id of a message, and counts its memory.
+    pub(super) fn remember(&mut self, key: MessageKey, at: Offset, author: Author) {
         self.budget.charge(author, Usage::NONE, ID);
         match self.ids.insert(key, Accepted { at, author }) {
             Some(before) => self.budget.charge(before.author, ID, Usage::NONE),

@@ -13,9 +13,10 @@
 //! | `snapshot`, `merge` | what one copy takes from another |
 //! | `limits`, `budget` | what a stream and a node may hold |
 //! | `retention`, `timeline`, `eviction` | what goes because it is old, or because memory is short |
-//! | `journal`, `replay` | the changes for the disk, and the copies that they restore |
+//! | `journal`, `checkpoint`, `replay` | the changes and the whole copies for the disk, and the copies that they restore |
 
 mod budget;
+mod checkpoint;
 mod eviction;
 mod history;
 mod journal;
@@ -36,10 +37,11 @@ mod timeline;
 mod version;
 
 pub use self::budget::{Budget, Usage};
+pub use self::checkpoint::PART_BYTES;
 pub use self::eviction::Eviction;
 pub(crate) use self::eviction::{Evictor, Plan};
 pub use self::history::{Ballot, Branch, Epoch, Fork, History, Offset, Position, Process};
-pub use self::journal::{Change, Changes, CopyId, Journal};
+pub use self::journal::{Change, Changes, CopyId, Journal, Place, Taken};
 pub(crate) use self::keyed::size_of_entry;
 pub use self::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};

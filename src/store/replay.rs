@@ -1,4 +1,7 @@
-//! Restores the copies of a node from its journal.
+//! Restores the copies of a node from its checkpoints and its journal.
+//!
+//! Any records may be missing. Each partition then gets a state that it once had: its last whole checkpoint, and the
+//! changes after that up to the first one that is missing.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,10 +9,16 @@ use std::sync::atomic::Ordering;
 
 use super::budget::Budget;
 use super::history::Process;
-use super::journal::{Change, Changes, CopyId, Journal, Recorder};
+use super::journal::{Change, Changes, CopyId, Journal, Place, Recorder};
 use super::limits::Millis;
 use super::log::PartitionLog;
 use crate::ring::PartitionId;
+
+/// Numbers that a process leaves out after records were missing. A record that could not be read this time may be
+/// readable the next time, and must not pass for one of this process then.
+const SKIPPED_NUMBERS: u64 = 1 << 32;
+
+type Copies = BTreeMap<CopyId, PartitionLog>;
 
 /// Makes the copies again from their changes.
 #[derive(Debug)]
@@ -17,7 +26,27 @@ pub struct Replay {
     journal: Arc<Journal>,
     budget: Arc<Budget>,
     clock: u64,
-    copies: BTreeMap<CopyId, (PartitionId, PartitionLog)>,
+    partitions: BTreeMap<PartitionId, Restored>,
+    is_damaged: bool,
+}
+
+/// A partition, as far as it is restored.
+#[derive(Debug, Default)]
+struct Restored {
+    copies: Copies,
+    /// Number of changes that have led to `copies`.
+    applied: u64,
+    /// Highest number in any record of the journal. If it is above `applied`, changes are missing.
+    seen: u64,
+    /// A checkpoint whose last part has not come yet.
+    loading: Option<Loading>,
+}
+
+#[derive(Debug)]
+struct Loading {
+    after: u64,
+    next_part: u32,
+    copies: Copies,
 }
 
 impl Replay {
@@ -27,55 +56,122 @@ impl Replay {
             journal: Arc::clone(journal),
             budget: Arc::clone(budget),
             clock,
-            copies: BTreeMap::new(),
+            partitions: BTreeMap::new(),
+            is_damaged: false,
         }
     }
 
-    /// Repeats changes, the oldest first. Changes of copies whose beginning is missing are ignored: they ended later.
+    /// Repeats a record. A checkpoint comes before the changes that follow it, and these come in their order.
     pub fn repeat(&mut self, changes: Changes) {
+        for (copy, _) in &changes.all {
+            self.journal.last_copy.fetch_max(*copy, Ordering::Relaxed);
+        }
         let now = |at: Millis| (at + changes.clock).saturating_sub(self.clock);
-        for (id, change) in changes.all {
-            self.journal.last_copy.fetch_max(id, Ordering::Relaxed);
-            if let Change::Begin(partition) = change {
-                let copy = PartitionLog::new(Process::default(), &self.budget);
-                self.copies.insert(id, (partition, copy));
-                continue;
-            }
-            let Some((_, copy)) = self.copies.get_mut(&id) else {
-                continue;
-            };
-            match change {
-                Change::Head {
-                    owner,
-                    branch,
-                    forks,
-                } => (copy.owner, copy.branch, copy.forks) = (owner, branch, forks),
-                Change::Apply(at, operation) if !copy.history().0.is_empty() => {
-                    copy.apply(now(at), &operation);
+        let restored = self.partitions.entry(changes.partition).or_default();
+        match changes.place {
+            Place::Journal { after } => {
+                let end = after.saturating_add(changes.all.len() as u64);
+                restored.seen = restored.seen.max(end);
+                if (after..end).contains(&restored.applied) {
+                    let numbered = (after..end).zip(changes.all);
+                    for (_, change) in numbered.filter(|(at, _)| *at >= restored.applied) {
+                        apply(&mut restored.copies, &self.budget, now, change);
+                    }
+                    restored.applied = end;
                 }
-                // A copy without a history cannot have operations.
-                Change::Begin(_) | Change::Apply(..) => {}
-                Change::Add {
-                    now: at,
-                    chunk,
-                    has_all,
-                } => copy.add(now(at), chunk, has_all),
-                Change::End => _ = self.copies.remove(&id),
+            }
+            Place::Checkpoint {
+                after,
+                part,
+                is_last,
+            } => {
+                let first = (part == 0).then(|| Loading {
+                    after,
+                    next_part: 0,
+                    copies: Copies::new(),
+                });
+                let loading = first.or(restored.loading.take());
+                let is_next = |it: &Loading| (it.after, it.next_part) == (after, part);
+                let Some(mut loading) = loading.filter(is_next) else {
+                    return;
+                };
+                for change in changes.all {
+                    apply(&mut loading.copies, &self.budget, now, change);
+                }
+                if is_last {
+                    (restored.copies, restored.applied) = (loading.copies, after);
+                } else {
+                    loading.next_part = part.saturating_add(1);
+                    restored.loading = Some(loading);
+                }
             }
         }
+    }
+
+    /// Notes that records could not be read. The last ones of a partition leave no gap that would show it.
+    pub fn mark_damaged(&mut self) {
+        self.is_damaged = true;
+    }
+
+    /// Returns true if records are missing. Then no new change counts until its partition has a new checkpoint.
+    pub fn needs_checkpoints(&self) -> bool {
+        self.is_damaged || self.partitions.values().any(|it| it.seen > it.applied)
     }
 
     /// Returns all copies that have not ended. Their next changes are recorded.
     pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
+        let skipped = u64::from(self.needs_checkpoints()) * SKIPPED_NUMBERS;
+        let numbers = self.partitions.iter();
+        let numbers = numbers.map(|(id, it)| (*id, it.applied.max(it.seen)));
+        self.journal.continue_after(numbers, skipped);
         let mut all: BTreeMap<PartitionId, Vec<PartitionLog>> = BTreeMap::new();
-        for (id, (partition, mut copy)) in self.copies {
-            copy.recorder = Some(Recorder {
-                journal: Arc::clone(&self.journal),
-                copy: id,
-                round: self.journal.round(),
-            });
-            all.entry(partition).or_default().push(copy);
+        for (partition, restored) in self.partitions {
+            for (id, mut copy) in restored.copies {
+                copy.recorder = Some(Recorder {
+                    journal: Arc::clone(&self.journal),
+                    partition,
+                    copy: id,
+                });
+                // A copy without an epoch was written only in part. It ends here, and the journal says so.
+                if !copy.history().0.is_empty() {
+                    all.entry(partition).or_default().push(copy);
+                }
+            }
         }
         all
+    }
+}
+
+/// Repeats one change. `now` converts a time of the process that has written it.
+fn apply(
+    copies: &mut Copies,
+    budget: &Arc<Budget>,
+    now: impl Fn(Millis) -> Millis,
+    (id, change): (CopyId, Change),
+) {
+    if change == Change::Begin {
+        copies.insert(id, PartitionLog::new(Process::default(), budget));
+    }
+    let Some(copy) = copies.get_mut(&id) else {
+        return;
+    };
+    match change {
+        Change::Head {
+            owner,
+            branch,
+            forks,
+        } => (copy.owner, copy.branch, copy.forks) = (owner, branch, forks),
+        Change::Apply(at, operation) if !copy.history().0.is_empty() => {
+            copy.apply(now(at), &operation);
+        }
+        // A copy without a history cannot have operations.
+        Change::Begin | Change::Apply(..) => {}
+        Change::Add {
+            now: at,
+            chunk,
+            has_all,
+        } => copy.add(now(at), chunk, has_all),
+        Change::Part { now: at, chunk } => copy.add_part(now(at), chunk),
+        Change::End => _ = copies.remove(&id),
     }
 }

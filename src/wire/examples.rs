@@ -14,7 +14,7 @@ use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
     Ballot, Branch, Change, Changes, Chunk, Entry, Epoch, Eviction, Forgotten, Fork, History, Key,
-    KeyedEntry, Message, Offset, Operation, Point, Position, Process, Resume, SentMark,
+    KeyedEntry, Message, Offset, Operation, Place, Point, Position, Process, Resume, SentMark,
     SnapshotMeta, StreamHash, StreamHistory, StreamState, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
@@ -469,15 +469,23 @@ pub fn changes() -> Changes {
         has_all: true,
     };
     let apply = Change::Apply(2001, Operation::Barrier);
-    let all = [
-        Change::Begin(PartitionId(300)),
-        head,
-        add,
-        apply,
-        Change::End,
-    ];
+    let part = Change::Part {
+        now: 2002,
+        chunk: Chunk {
+            streams: vec![stream()],
+            keyed: Vec::new(),
+            meta: Some(meta()),
+        },
+    };
+    let all = [Change::Begin, part, head, add, apply, Change::End];
     Changes {
         clock: 1_732_350_000_123,
+        partition: PartitionId(300),
+        place: Place::Checkpoint {
+            after: 70,
+            part: 2,
+            is_last: true,
+        },
         all: all.map(|change| (5, change)).into(),
     }
 }

@@ -4,19 +4,30 @@ use super::field::{list, number, required};
 use super::proto::change::{self, Kind};
 use super::{Wire, WireError, proto};
 use crate::ring::PartitionId;
-use crate::store::{Change, Changes};
+use crate::store::{Change, Changes, Place};
 
 impl Wire for Changes {
-    type Proto = proto::JournalEntry;
+    type Proto = proto::Changes;
 
     fn into_proto(self) -> Self::Proto {
         let change = |(copy, change): (_, Change)| proto::Change {
             copy,
             kind: Some(change.into_proto()),
         };
-        proto::JournalEntry {
+        let (after, checkpoint) = match self.place {
+            Place::Journal { after } => (after, None),
+            Place::Checkpoint {
+                after,
+                part,
+                is_last,
+            } => (after, Some(proto::changes::Checkpoint { part, is_last })),
+        };
+        proto::Changes {
             clock_ms: self.clock,
             changes: self.all.into_iter().map(change).collect(),
+            partition: self.partition.into_proto(),
+            after,
+            checkpoint,
         }
     }
 
@@ -25,8 +36,18 @@ impl Wire for Changes {
             let kind = change.kind.ok_or(WireError::UnknownKind("change"))?;
             Ok((number(change.copy)?, Change::from_proto(kind)?))
         };
+        let after = proto.after;
         Ok(Self {
             clock: number(proto.clock_ms)?,
+            partition: PartitionId::from_proto(proto.partition)?,
+            place: match proto.checkpoint {
+                None => Place::Journal { after },
+                Some(it) => Place::Checkpoint {
+                    after,
+                    part: it.part,
+                    is_last: it.is_last,
+                },
+            },
             all: list(proto.changes, change)?,
         })
     }
@@ -37,7 +58,7 @@ impl Wire for Change {
 
     fn into_proto(self) -> Self::Proto {
         match self {
-            Self::Begin(partition) => Kind::Begin(partition.into_proto()),
+            Self::Begin => Kind::Begin(proto::Empty {}),
             Self::Head {
                 owner,
                 branch,
@@ -60,13 +81,17 @@ impl Wire for Change {
                 chunk: Some(chunk.into_proto()),
                 has_all,
             }),
+            Self::Part { now, chunk } => Kind::Part(change::Part {
+                now_ms: now,
+                chunk: Some(chunk.into_proto()),
+            }),
             Self::End => Kind::End(proto::Empty {}),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
-            Kind::Begin(partition) => Self::Begin(PartitionId::from_proto(partition)?),
+            Kind::Begin(_) => Self::Begin,
             Kind::Head(it) => Self::Head {
                 owner: required(it.owner)?,
                 branch: required(it.branch)?,
@@ -77,6 +102,10 @@ impl Wire for Change {
                 now: number(it.now_ms)?,
                 chunk: required(it.chunk)?,
                 has_all: it.has_all,
+            },
+            Kind::Part(it) => Self::Part {
+                now: number(it.now_ms)?,
+                chunk: required(it.chunk)?,
             },
             Kind::End(_) => Self::End,
         })

@@ -16,8 +16,14 @@ fn node_with_disk(sync: &str) -> (Cluster, PathBuf) {
     (cluster, directory)
 }
 
-fn database(directory: &Path) -> PathBuf {
-    directory.join("ringpost.redb")
+/// Returns the files of a directory whose names begin like this, sorted.
+fn files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).expect("the directory exists");
+    let names = entries.map(|entry| entry.expect("a readable directory").file_name());
+    let names = names.filter(|name| name.to_string_lossy().starts_with(prefix));
+    let mut paths: Vec<PathBuf> = names.map(|name| directory.join(name)).collect();
+    paths.sort();
+    paths
 }
 
 #[test]
@@ -88,7 +94,8 @@ fn entries_before_a_damaged_one_are_restored() {
     drop(alice);
     node.signal(Signal::Terminate);
     node.wait_exit(PATIENCE);
-    let mut bytes = fs::read(database(&directory)).expect("a readable file");
+    let journal = files(&directory, "journal").remove(0);
+    let mut bytes = fs::read(&journal).expect("a readable file");
     let text = b"a flipped bit";
     let places: Vec<usize> = (0..bytes.len() - text.len())
         .filter(|at| bytes[*at..].starts_with(text))
@@ -97,9 +104,14 @@ fn entries_before_a_damaged_one_are_restored() {
     for at in places {
         bytes[at] ^= 1;
     }
-    fs::write(database(&directory), bytes).expect("a writable file");
+    fs::write(&journal, bytes).expect("a writable file");
     node.start();
     node.log_with("the data directory is damaged");
+    node.log_with(&journal.display().to_string());
+    assert_eq!(node.metric("ringpost_disk_errors_total"), 1);
+    wait_until(PATIENCE, "the file is set aside", || {
+        files(&directory, "damaged").len() == 1
+    });
     let (mut bob, _) = Client::welcomed(&node.url("bob"));
     bob.expect_messages(&["before"]);
     bob.assert_quiet_and_alive();
@@ -190,18 +202,24 @@ fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
 
 #[cfg(unix)]
 #[test]
-fn the_directory_and_its_file_are_private_also_if_they_were_not() {
+fn the_directory_and_its_files_are_private_also_if_they_were_not() {
     use std::os::unix::fs::PermissionsExt as _;
 
     let mut cluster = Cluster::reserve(1).with_disks("always");
     let directory = cluster.directory.join("n1");
-    let file = database(&directory);
     let mode = |path: &Path| path.metadata().expect("it exists").permissions().mode() & 0o777;
     let mut modes_after_start = || {
         cluster.nodes[0].start();
         cluster.nodes[0].signal(Signal::Kill);
-        let modes = (mode(&directory), mode(&file));
-        for (path, mode) in [(&directory, 0o755), (&file, 0o644)] {
+        let mut files = files(&directory, "");
+        files.retain(|path| path.is_file());
+        let of_files = files.iter().fold(0, |all, file| all | mode(file));
+        let modes = (mode(&directory), of_files);
+        for (path, mode) in files
+            .iter()
+            .map(|it| (it, 0o644))
+            .chain([(&directory, 0o755)])
+        {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("our own path");
         }
         modes
@@ -254,17 +272,16 @@ fn the_check_refuses_a_directory_that_the_node_cannot_use() {
     node.signal(Signal::Kill);
     assert_refused("n2", &directory, "belongs to the node n1");
     assert_eq!(check("n1", &directory).0, Some(0));
-    let file = database(&directory);
+    let file = directory.join("manifest");
     assert_refused("n1", &file, "cannot be written");
     // Not even root can write there.
     #[cfg(target_os = "linux")]
     assert_refused("n1", Path::new("/proc/ringpost"), "cannot be written");
-    let truncated = fs::File::options()
-        .write(true)
-        .open(&file)
-        .and_then(|it| it.set_len(8192));
-    truncated.expect("our own file");
-    assert_refused("n1", &directory, "");
+    // A node starts in spite of damage.
+    fs::write(&file, "garbage").expect("our own file");
+    assert_eq!(check("n1", &directory).0, Some(0));
+    fs::write(directory.join("ringpost.redb"), "redb").expect("our own directory");
+    assert_refused("n1", &directory, "an earlier version has written");
     let start = node.command().output().expect("the program starts");
     let error = String::from_utf8_lossy(&start.stderr);
     assert!(

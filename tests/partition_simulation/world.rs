@@ -712,11 +712,9 @@ impl World {
         let after = owned(&machine);
         let awaited = machine.next_awaited();
         process.partitions[partition] = machine;
-        let ((all, ..), clock) = (process.journal.take(), 0);
-        if !all.is_empty() {
-            process.disk.unwritten.push_back(Changes { clock, all });
-            process.disk.count += 1;
-        }
+        let records = process.journal.take(usize::MAX, 0).records;
+        process.disk.count += records.len();
+        process.disk.unwritten.extend(records);
         if let Some(through) = awaited {
             process.disk.wait(partition, Unwritten::Own(through));
         }
@@ -822,17 +820,22 @@ impl World {
         }
     }
 
-    /// Writes all copies of a node again, and deletes the old contents of its disk.
+    /// Writes checkpoints of a node in small parts, and deletes the old contents of its disk, or stops in the middle. The
+    /// changes that wait are written afterwards, although the checkpoints have them.
     fn write_again(&mut self, id: Id) {
+        const PART_BYTES: usize = 300;
         let now = self.now / 1000;
-        let process = self.process(id).expect("running");
-        let partitions = process.partitions.iter_mut();
-        partitions.for_each(|partition| partition.record_again(now));
-        let ((all, ..), clock) = (process.journal.take(), 0);
-        process.disk.unwritten.clear();
-        let count = process.disk.count;
-        self.disks.insert(id.id, vec![Changes { clock, all }]);
-        self.written(id, count);
+        let partitions = self.process(id).expect("running").partitions.iter();
+        let checkpoints = partitions.flat_map(|it| it.checkpoint(now, 0, PART_BYTES));
+        let mut parts: Vec<Changes> = checkpoints.collect();
+        let done = usize::try_from(self.rng.below(2 * parts.len() as u64 + 1)).expect("small");
+        let disk = self.disks.entry(id.id).or_default();
+        if done < parts.len() {
+            parts.truncate(done);
+        } else {
+            disk.clear();
+        }
+        disk.extend(parts);
     }
 
     fn log_owner(

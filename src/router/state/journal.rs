@@ -1,6 +1,7 @@
 //! The journal of a node with a data directory, as the router sees it.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use tokio::sync::Notify;
 
@@ -12,6 +13,16 @@ pub(crate) struct JournalHandle {
     pub journal: Arc<Journal>,
     /// Notified when something must be written at once.
     pub urgent: Arc<Notify>,
+    pub compactions: Arc<Compactions>,
+}
+
+/// The compactions that operators have asked for, by their numbers from 1.
+#[derive(Debug, Default)]
+pub(crate) struct Compactions {
+    /// The last request.
+    pub requested: AtomicU64,
+    /// The last request that the writer has carried out, with all before it.
+    pub done: AtomicU64,
 }
 
 impl JournalHandle {

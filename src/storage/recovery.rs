@@ -1,0 +1,250 @@
+//! Reads a data directory when a node starts, and finds out what is missing. It changes no content.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::{fs, io};
+
+use prost::Message as _;
+
+use super::error::{OLD_DATABASE, Unusable, is_fault_of_disk};
+use super::manifest::{self, COMPLETE, FileName, Files, MANIFEST, RESTORED, group_of};
+use super::record::{Flaw, RecordReader};
+use crate::store::{Changes, Replay};
+use crate::wire::proto::{FileHeader, Manifest};
+use crate::wire::{Wire as _, WireError};
+
+/// What is wrong with a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Damage {
+    #[error("it is missing")]
+    Missing,
+    #[error("it cannot be read")]
+    Unreadable,
+    #[error("it has no valid record at byte {0}")]
+    Record(u64),
+    #[error("it has {found} bytes instead of {expected}")]
+    Length { found: u64, expected: u64 },
+}
+
+/// Why the copies on disk may lack messages that the node has accepted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Loss {
+    #[error("files are damaged")]
+    Damage,
+    #[error("the directory is a copy, or was restored")]
+    Restored,
+    #[error("the last process has not written everything")]
+    Unfinished,
+    #[error("the last write is garbled, and may have been confirmed")]
+    LastWrite,
+}
+
+/// What a directory has, apart from the copies.
+#[derive(Debug, Default)]
+pub(super) struct Recovered {
+    /// The files that count, each with the length that it should have from now on.
+    pub files: Files,
+    /// The journal that was still growing, if it is not damaged. It may end with a write that was never finished.
+    pub open_journal: Option<FileName>,
+    /// Files that a crash has left behind, and that do not count.
+    pub leftovers: Vec<FileName>,
+    /// The highest number of any file.
+    pub last_number: u64,
+    /// The names of damaged files.
+    pub damaged: Vec<(String, Damage)>,
+    pub loss: Option<Loss>,
+    /// The groups of partitions that have changes in a journal.
+    pub changed: BTreeSet<usize>,
+    /// True if the files may have content that is gone from the copies.
+    pub has_erased: bool,
+}
+
+/// Checks that a directory is this node's and in this format, as far as its manifest says.
+pub(super) fn check(directory: &Path, own: &FileHeader) -> Result<(), Unusable> {
+    read_manifest(directory, own).map(drop)
+}
+
+/// Gives `replay` all records that can be read. `own` is the header of this node's files.
+pub(super) fn read(
+    directory: &Path,
+    own: &FileHeader,
+    replay: &mut Replay,
+) -> Result<Recovered, Unusable> {
+    let manifest = read_manifest(directory, own)?;
+    let mut present = BTreeSet::new();
+    for entry in fs::read_dir(directory)? {
+        present.extend(entry?.file_name().to_str().and_then(FileName::parse));
+    }
+    let is_complete = directory.join(COMPLETE).exists();
+    let mut is_restored = directory.join(RESTORED).exists();
+    let mut found = Recovered::default();
+    let listed = match manifest {
+        Ok(listing) => {
+            is_restored |= listing.is_copy;
+            found.has_erased = listing.is_compacting;
+            listing.files
+        }
+        Err(Damage::Missing) if present.is_empty() && !is_complete => return Ok(found),
+        Err(damage) => {
+            found.damaged.push((MANIFEST.to_owned(), damage));
+            present.iter().map(|name| (*name, None)).collect()
+        }
+    };
+    let numbers = present.iter().chain(listed.keys()).map(|it| it.number());
+    found.last_number = numbers.max().unwrap_or(0);
+    found.leftovers = (present.into_iter().filter(|it| !listed.contains_key(it))).collect();
+    for (name, bytes) in listed {
+        let damage = match open(directory, &name.to_string(), name.number())? {
+            Ok(reader) => found.read_file(reader, name, bytes, own, replay)?,
+            Err(damage) => {
+                // The file stays on the list until checkpoints have replaced it.
+                found.files.insert(name, Some(bytes.unwrap_or(0)));
+                Some(damage)
+            }
+        };
+        (found.damaged).extend(damage.map(|damage| (name.to_string(), damage)));
+    }
+    if !found.damaged.is_empty() {
+        replay.mark_damaged();
+        found.loss = Some(Loss::Damage);
+    } else if is_restored {
+        found.loss = Some(Loss::Restored);
+    } else if !is_complete {
+        found.loss = Some(Loss::Unfinished);
+    }
+    Ok(found)
+}
+
+impl Recovered {
+    /// Reads a file that should have so many bytes, or was still growing. Returns its first damage.
+    fn read_file(
+        &mut self,
+        mut reader: RecordReader,
+        name: FileName,
+        bytes: Option<u64>,
+        own: &FileHeader,
+        replay: &mut Replay,
+    ) -> Result<Option<Damage>, Unusable> {
+        let header = read_header(&mut reader, own)?;
+        let mut damage = header.is_none().then_some(Damage::Record(0));
+        let header = header.filter(|_| name.group().is_none());
+        // Where nothing says how far the file was synced, all of it was.
+        let synced = bytes.or(header.as_ref().and_then(|it| it.synced_bytes));
+        let synced = synced.unwrap_or(reader.length());
+        let written = header.and_then(|it| it.written_bytes).unwrap_or(0);
+        let mut end = reader.length();
+        loop {
+            let at = reader.position();
+            match reader.next_record().map(|it| it.map(Changes::decode)) {
+                None => break,
+                Some(Ok(Ok(changes))) => {
+                    if name.group().is_none() {
+                        self.changed.insert(group_of(changes.partition));
+                        self.has_erased |= changes.all.iter().any(|(_, it)| it.may_erase());
+                    }
+                    replay.repeat(changes);
+                }
+                Some(Ok(Err(error @ WireError::UnknownKind(_)))) => {
+                    let file = name.to_string();
+                    return Err(Unusable::Newer { file, error });
+                }
+                Some(Err(flaw)) if bytes.is_none() && at >= synced => {
+                    // A crash has interrupted this write. Or it was synced, the power failed before the header said
+                    // so, and it was damaged afterwards: that cannot be told apart, but it would not be cut off.
+                    if flaw == Flaw::Garbled && at < written {
+                        self.loss = Some(Loss::LastWrite);
+                    }
+                    // What is cut off may be a part of a message that nothing will ever remove.
+                    (end, self.has_erased) = (at, true);
+                    break;
+                }
+                Some(Ok(Err(_)) | Err(_)) => _ = damage.get_or_insert(Damage::Record(at)),
+            }
+        }
+        let (found, expected) = (reader.length(), bytes.unwrap_or(end.max(synced)));
+        if end != expected {
+            damage = Some(Damage::Length { found, expected });
+        }
+        self.files.insert(name, Some(expected));
+        if bytes.is_none() && damage.is_none() {
+            self.open_journal = Some(name);
+        }
+        Ok(damage)
+    }
+}
+
+/// What the manifest says.
+struct Listing {
+    files: Files,
+    is_copy: bool,
+    is_compacting: bool,
+}
+
+fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, Damage>, Unusable> {
+    if directory.join(OLD_DATABASE).exists() {
+        return Err(Unusable::OldDatabase);
+    }
+    let mut reader = match open(directory, MANIFEST, 0)? {
+        Ok(reader) => reader,
+        Err(damage) => return Ok(Err(damage)),
+    };
+    if read_header(&mut reader, own)?.is_none() {
+        return Ok(Err(Damage::Record(0)));
+    }
+    let at = reader.position();
+    let manifest = reader.next_record().and_then(Result::ok);
+    let manifest = manifest.and_then(|content| Manifest::decode(content).ok());
+    let Some((files, manifest)) = manifest.and_then(|it| Some((manifest::files_of(&it)?, it)))
+    else {
+        return Ok(Err(Damage::Record(at)));
+    };
+    let (found, expected) = (reader.length(), reader.position());
+    if found != expected {
+        return Ok(Err(Damage::Length { found, expected }));
+    }
+    let is_copy = manifest::is_copy(&manifest, &directory.join(MANIFEST).metadata()?);
+    Ok(Ok(Listing {
+        files,
+        is_copy,
+        is_compacting: manifest.is_compacting,
+    }))
+}
+
+/// Opens a file. One that the node may not open is not damaged, and must not be replaced.
+fn open(
+    directory: &Path,
+    file: &str,
+    number: u64,
+) -> Result<Result<RecordReader, Damage>, Unusable> {
+    match RecordReader::open(&directory.join(file), number) {
+        Ok(reader) => Ok(Ok(reader)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Err(Damage::Missing)),
+        Err(error) if is_fault_of_disk(&error) => Ok(Err(Damage::Unreadable)),
+        Err(error) => {
+            let file = file.to_owned();
+            Err(Unusable::File { file, error })
+        }
+    }
+}
+
+/// Reads the first record of a file. Returns `None` if it is damaged, and fails if it is not this node's.
+fn read_header(
+    reader: &mut RecordReader,
+    own: &FileHeader,
+) -> Result<Option<FileHeader>, Unusable> {
+    let content = reader.next_record().and_then(Result::ok);
+    let Some(header) = content.and_then(|content| FileHeader::decode(content).ok()) else {
+        return Ok(None);
+    };
+    if header.format != own.format {
+        Err(Unusable::OtherFormat(header.format))
+    } else if header.cluster != own.cluster {
+        Err(Unusable::OtherCluster(header.cluster))
+    } else if header.node != own.node {
+        Err(Unusable::OtherNode(header.node))
+    } else if header.partitions != own.partitions {
+        Err(Unusable::OtherPartitions(header.partitions))
+    } else {
+        Ok(Some(header))
+    }
+}

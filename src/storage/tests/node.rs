@@ -1,0 +1,244 @@
+//! A node without a router or a task: tests change its copies, and drive its disk step by step.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use crate::id::{StreamKey, UserId};
+use crate::ring::PartitionId;
+use crate::router::Compactions;
+use crate::storage::data_dir::Lock;
+use crate::storage::disk::{Disk, Settings, Source};
+use crate::storage::error::FORMAT;
+use crate::storage::recovery::{self, Loss};
+use crate::store::{
+    Ballot, Changes, Journal, Message, Operation, PartitionLog, Process, Replay, Version,
+};
+use crate::wire::proto::FileHeader;
+
+pub const INTERVAL: Duration = Duration::from_secs(100);
+
+/// A directory that is deleted at the end of its test.
+#[derive(Debug)]
+pub struct Scratch(pub PathBuf);
+
+impl Scratch {
+    pub fn new() -> Self {
+        let name = format!("ringpost-storage-{:016x}", rand::random::<u64>());
+        let path = std::env::temp_dir().join(name);
+        fs::create_dir(&path).unwrap();
+        Self(path)
+    }
+
+    /// Returns all files by their names.
+    pub fn contents(&self) -> BTreeMap<String, Vec<u8>> {
+        let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
+        let read = |it: fs::DirEntry| {
+            let name = it.file_name().into_string().unwrap();
+            (name, fs::read(it.path()).unwrap())
+        };
+        entries.map(read).collect()
+    }
+
+    pub fn names(&self, prefix: &str) -> Vec<String> {
+        let names = self.contents().into_keys();
+        names.filter(|name| name.starts_with(prefix)).collect()
+    }
+
+    pub fn has_text(&self, text: &str) -> bool {
+        let has = |bytes: &Vec<u8>| memchr::memmem::find(bytes, text.as_bytes()).is_some();
+        self.contents().values().any(has)
+    }
+
+    pub fn bytes(&self) -> u64 {
+        let entries = fs::read_dir(&self.0).unwrap().map(Result::unwrap);
+        entries.map(|it| it.metadata().unwrap().len()).sum()
+    }
+
+    /// Returns a copy, as `cp -r` makes it.
+    pub fn copy(&self) -> Self {
+        let copy = Self::new();
+        for (name, bytes) in self.contents() {
+            fs::write(copy.0.join(name), bytes).unwrap();
+        }
+        copy
+    }
+
+    /// Changes a file in its place.
+    pub fn edit(&self, name: &str, edit: impl FnOnce(&mut Vec<u8>)) {
+        let mut bytes = fs::read(self.0.join(name)).unwrap();
+        edit(&mut bytes);
+        fs::write(self.0.join(name), bytes).unwrap();
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// The copies of a node, each with one inbox.
+#[derive(Debug)]
+pub struct Copies {
+    pub journal: Arc<Journal>,
+    pub all: BTreeMap<PartitionId, PartitionLog>,
+    pub now: Duration,
+}
+
+impl Source for Copies {
+    fn clock(&self) -> u64 {
+        0
+    }
+
+    fn now(&self) -> Duration {
+        self.now
+    }
+
+    fn checkpoint(&self, partition: PartitionId) -> Vec<Changes> {
+        let copies = self.all.get(&partition).into_iter();
+        self.journal.checkpoint(partition, copies, 0, 0, 1024)
+    }
+}
+
+/// To drop it is to kill it.
+#[derive(Debug)]
+pub struct Node {
+    pub copies: Copies,
+    pub disk: Disk,
+    requests: Arc<Compactions>,
+    pub loss: Option<Loss>,
+    pub damaged: Vec<String>,
+}
+
+fn inbox() -> StreamKey {
+    StreamKey::Inbox(UserId::new("bob").unwrap())
+}
+
+impl Node {
+    /// Starts a node with `--sync always`.
+    pub fn start(directory: &Scratch) -> Self {
+        Self::start_with(directory, true)
+    }
+
+    pub fn start_with(directory: &Scratch, is_strict: bool) -> Self {
+        let header = FileHeader {
+            format: FORMAT,
+            partitions: 128,
+            ..FileHeader::default()
+        };
+        let journal = Arc::new(Journal::new(is_strict));
+        let mut replay = Replay::new(&journal, &Arc::default(), 0);
+        let found = recovery::read(&directory.0, &header, &mut replay).unwrap();
+        let (loss, has_gaps) = (found.loss, replay.needs_checkpoints());
+        let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
+        let all = replay.end().into_iter();
+        let mut all: BTreeMap<_, _> = all.map(|(id, mut it)| (id, it.remove(0))).collect();
+        for copy in all.values_mut().filter(|_| loss.is_some()) {
+            let round = copy.history().0.last().unwrap().id.round;
+            copy.mark_loss(Ballot::after(round, Process::default()));
+        }
+        let requests = Arc::<Compactions>::default();
+        let settings = Settings {
+            directory: directory.0.clone(),
+            header,
+            compact_interval: INTERVAL,
+            journal: Arc::clone(&journal),
+            requests: Arc::clone(&requests),
+        };
+        let lock = Lock::take(&directory.0).unwrap();
+        let mut disk = Disk::new(settings, Some(lock), found, has_gaps);
+        let now = Duration::ZERO;
+        let copies = Copies { journal, all, now };
+        disk.start(&copies).unwrap();
+        Self {
+            copies,
+            disk,
+            requests,
+            loss,
+            damaged,
+        }
+    }
+
+    fn apply(&mut self, partition: u16, operation: impl FnOnce(u64) -> Operation) {
+        let (partition, journal) = (PartitionId(partition), &self.copies.journal);
+        let copy = self.copies.all.entry(partition).or_insert_with(|| {
+            let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+            copy.record(0, journal, partition);
+            copy.open(Ballot::after(0, Process::default()), false);
+            copy
+        });
+        copy.apply(0, &operation(copy.end()));
+    }
+
+    pub fn send(&mut self, partition: u16, body: &str) {
+        self.apply(partition, |end| {
+            let from = UserId::new("alice").unwrap();
+            let message = Message::new(&from, &end.to_string(), body, 0, false);
+            Operation::Append {
+                stream: inbox(),
+                key: message.key(&inbox()),
+                message,
+                version: Version::default(),
+                earlier: Vec::new(),
+            }
+        });
+    }
+
+    /// Removes all messages of a partition but the last `kept` ones.
+    pub fn remove(&mut self, partition: u16, kept: usize) {
+        let copy = &self.copies.all[&PartitionId(partition)];
+        let entries = copy.stream(&inbox()).unwrap().after(0).rev().skip(kept);
+        let mut offsets: Vec<u64> = entries.map(|entry| entry.offset).collect();
+        offsets.reverse();
+        let stream = inbox();
+        self.apply(partition, |_| Operation::Evict { stream, offsets });
+    }
+
+    /// Returns the bodies in each partition that has some.
+    pub fn bodies(&self) -> BTreeMap<u16, Vec<String>> {
+        let of = |(id, copy): (&PartitionId, &PartitionLog)| {
+            let entries = copy.stream(&inbox())?.after(0);
+            Some((id.0, entries.map(|it| it.message.body().into()).collect()))
+        };
+        self.copies.all.iter().filter_map(of).collect()
+    }
+
+    /// Returns true if every copy has an epoch after a loss.
+    pub fn has_marks_of_loss(&self) -> bool {
+        let mut copies = self.copies.all.values();
+        copies.all(|copy| copy.history().0.iter().any(|epoch| epoch.lossy))
+    }
+
+    /// Commits, and does a step of a compaction. Returns true if there is more to do.
+    pub fn step(&mut self) -> bool {
+        let commit = self.disk.commit(&self.copies).unwrap();
+        self.copies.journal.set_written(commit.written.unwrap_or(0));
+        self.disk.compact(&self.copies).unwrap();
+        commit.has_more || commit.compacts
+    }
+
+    pub fn settle(&mut self) {
+        while self.step() {}
+        assert_eq!(self.copies.journal.written(), self.copies.journal.count());
+    }
+
+    pub fn request_compaction(&self) -> u64 {
+        self.requests.requested.fetch_add(1, Ordering::AcqRel) + 1
+    }
+
+    pub fn compact(&mut self) {
+        let request = self.request_compaction();
+        while self.requests.done.load(Ordering::Acquire) < request {
+            assert!(self.step(), "the request was forgotten");
+        }
+    }
+
+    pub fn stop(mut self) {
+        self.settle();
+        self.disk.close(&self.copies).unwrap();
+    }
+}

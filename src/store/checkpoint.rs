@@ -1,0 +1,190 @@
+//! Writes whole copies in bounded parts, and makes them from these parts again.
+//!
+//! The parts are cut at one moment, and share the text of their messages with the copy. So the copy may change while
+//! they are encoded and written, one at a time, and the journal continues exactly where they end.
+
+use std::sync::Arc;
+
+use super::budget::{Budget, Usage};
+use super::journal::{Change, Changes, Journal, Place, Recorder};
+use super::limits::{Author, Millis};
+use super::log::{PartitionLog, floors};
+use super::snapshot::{Chunk, SnapshotMeta, StreamState};
+use super::stream::Stream;
+use crate::ring::PartitionId;
+
+/// Size at which a part ends, in bytes. The message that reaches it is still included.
+pub const PART_BYTES: usize = 256 * 1024;
+/// Approximate size of an id, of a floor, and of a stream or message without its text, in bytes.
+const ITEM_BYTES: usize = 48;
+
+/// Fills one part after the other.
+struct Cutter {
+    /// What each part begins as.
+    empty: Chunk,
+    parts: Vec<Chunk>,
+    /// Size of the last part.
+    bytes: usize,
+    bytes_max: usize,
+}
+
+impl Cutter {
+    /// Returns the part that takes an item of this size.
+    fn part_for(&mut self, bytes: usize) -> &mut Chunk {
+        if self.bytes >= self.bytes_max {
+            self.parts.push(self.empty.clone());
+            self.bytes = 0;
+        }
+        self.bytes += ITEM_BYTES + bytes;
+        self.parts.last_mut().expect("there is a first part")
+    }
+
+    /// Returns the place for one more floor or id.
+    fn meta(&mut self) -> &mut SnapshotMeta {
+        self.part_for(0).meta.get_or_insert_default()
+    }
+}
+
+impl PartitionLog {
+    /// Writes the whole copy to the journal, and all its changes from now on.
+    pub(crate) fn record(&mut self, now: Millis, journal: &Arc<Journal>, partition: PartitionId) {
+        let recorder = Recorder::new(journal, partition);
+        (self.as_changes(now, PART_BYTES)).for_each(|change| recorder.add(change));
+        self.recorder = Some(recorder);
+    }
+
+    /// Returns the changes that make this copy from nothing. The branches come last, so that a copy claims nothing if
+    /// only some of the changes reach the disk.
+    fn as_changes(&self, now: Millis, part_bytes: usize) -> impl Iterator<Item = Change> + use<> {
+        let parts = self.parts(now, part_bytes).into_iter();
+        let parts = parts.map(move |chunk| Change::Part { now, chunk });
+        let begin = std::iter::once(Change::Begin);
+        begin.chain(parts).chain([self.head()])
+    }
+
+    fn parts(&self, now: Millis, bytes_max: usize) -> Vec<Chunk> {
+        let empty = Chunk {
+            meta: Some(SnapshotMeta {
+                streams: Vec::new(),
+                floors: Vec::new(),
+                horizon: self.horizon,
+                ids: Vec::new(),
+                forks: Vec::new(),
+                clock: self.clock,
+                forgotten: self.forgotten,
+                timeline: self.timeline.clone(),
+            }),
+            ..Chunk::default()
+        };
+        let mut cutter = Cutter {
+            parts: vec![empty.clone()],
+            empty,
+            bytes: 0,
+            bytes_max,
+        };
+        // The order must not depend on hash maps: simulations with the same seed have to run alike.
+        let mut streams: Vec<_> = self.streams().collect();
+        streams.sort_unstable_by_key(|(key, _)| *key);
+        for (key, stream) in streams {
+            for entry in &stream.entries {
+                let streams = &mut cutter.part_for(entry.message.size()).streams;
+                match streams.last_mut().filter(|state| state.key == *key) {
+                    Some(state) => state.entries.push(entry.clone()),
+                    None => streams.push(StreamState {
+                        key: key.clone(),
+                        now_ms: now,
+                        read: stream.read,
+                        floor: stream.floor,
+                        last: stream.last,
+                        has_dropped: stream.has_dropped,
+                        entries: vec![entry.clone()],
+                    }),
+                }
+            }
+        }
+        for entry in self.keyed_entries(None) {
+            cutter.part_for(entry.size()).keyed.push(entry);
+        }
+        // All of these have one size, so their order does not change the number of parts.
+        for (hash, floor) in &self.floors {
+            cutter.meta().floors.push((*hash, *floor));
+        }
+        for (key, accepted) in &self.ids {
+            cutter.meta().ids.push((*key, accepted.at));
+        }
+        cutter.parts
+    }
+
+    /// Adds a part that was cut at `now`, as this node's clock has that time.
+    pub(super) fn add_part(&mut self, now: Millis, part: Chunk) {
+        for state in part.streams {
+            if self.stream(&state.key).is_none() {
+                let mut stream = Stream::new(None, state.floor);
+                (stream.read, stream.has_dropped) = (state.read, state.has_dropped);
+                self.insert(state.key.clone(), stream);
+            }
+            let push = |stream: &mut Stream, budget: &Budget| {
+                for mut entry in state.entries {
+                    entry.at_ms = now.saturating_sub(state.now_ms.saturating_sub(entry.at_ms));
+                    let (author, usage) = entry.charge(stream.history_end(&state.key));
+                    budget.charge(author, Usage::NONE, usage);
+                    stream.push(entry);
+                }
+            };
+            self.change(&state.key, state.last, push);
+        }
+        part.keyed.into_iter().for_each(|it| self.set_keyed(it));
+        let Some(meta) = part.meta else {
+            return;
+        };
+        (self.horizon, self.clock) = (meta.horizon, meta.clock);
+        (self.forgotten, self.timeline) = (meta.forgotten, meta.timeline);
+        let before = self.floors.len();
+        self.floors.extend(meta.floors);
+        (self.budget).replace(floors(before), floors(self.floors.len()));
+        for (key, offset) in meta.ids {
+            self.remember(key, offset, Author::UNKNOWN);
+        }
+    }
+}
+
+impl Journal {
+    /// Returns a checkpoint of a partition: records of about `part_bytes` each, which stand for all its changes so far.
+    /// `copies` are all of its copies that this journal records. `clock` is for [`Changes::clock`].
+    pub fn checkpoint<'a>(
+        &self,
+        partition: PartitionId,
+        copies: impl Iterator<Item = &'a PartitionLog>,
+        now: Millis,
+        clock: u64,
+        part_bytes: usize,
+    ) -> Vec<Changes> {
+        let (mut parts, mut last, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for copy in copies {
+            let Some(recorder) = &copy.recorder else {
+                continue;
+            };
+            for change in copy.as_changes(now, part_bytes) {
+                if bytes >= part_bytes / 2 && !last.is_empty() {
+                    parts.push(std::mem::take(&mut last));
+                    bytes = 0;
+                }
+                bytes += change.size();
+                last.push((recorder.copy, change));
+            }
+        }
+        parts.push(last);
+        let (after, count) = (self.number(partition), parts.len());
+        let record = |(part, all): (u32, _)| Changes {
+            clock,
+            partition,
+            place: Place::Checkpoint {
+                after,
+                part,
+                is_last: part as usize + 1 == count,
+            },
+            all,
+        };
+        (0..).zip(parts).map(record).collect()
+    }
+}
