@@ -107,6 +107,14 @@ impl Admin {
         removed.map_err(|code| Fault::new(code, message))
     }
 
+    /// Compacts the data directories of all nodes, and returns the ids of these.
+    pub(super) async fn compact(&self) -> Result<Vec<String>, Fault> {
+        let message = "a node has not answered, or its disk has failed; all others have compacted their files";
+        let nodes = self.service.compact().await;
+        let nodes = nodes.map_err(|code| Fault::new(code, message))?;
+        Ok(nodes.iter().map(ToString::to_string).collect())
+    }
+
     /// Sends a message at once, unless it is already refused. The future waits for the receipt.
     pub(super) fn send_one(
         &self,

@@ -225,6 +225,11 @@ impl Api for ApiService {
         Ok(Response::new(DisconnectResponse { user, closed }))
     }
 
+    async fn compact(&self, _: Request<api::CompactRequest>) -> Reply<api::CompactResponse> {
+        let nodes = self.0.compact().await?;
+        Ok(Response::new(api::CompactResponse { nodes }))
+    }
+
     async fn remove(&self, request: Request<api::RemoveRequest>) -> Reply<api::RemoveResponse> {
         use api::remove_request::What;
         let removal = match &request.into_inner().what {

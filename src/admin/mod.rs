@@ -280,6 +280,7 @@ impl Admin {
                 let text = metrics::render(&self.router, &self.readiness, &self.gauges);
                 respond(200, exposition::CONTENT_TYPE, text.into())
             }
+            "/v1/compact" => json(200, reply::compacted(&self.compact().await?)),
             "/v1/cluster" => json(200, self.cluster()),
             "/v1/send" => self.send(&request, &mut body).await?,
             "/v1/users/{user}" => self.sessions(&user_id(&name)?).await?,

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Body;
 use crate::error::{ErrorCode, Refusal};
-use crate::id::{RoomName, StreamKey, UserId};
+use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::protocol::api::route::ROOM_USERS_MAX;
 use crate::protocol::api::user::{Removal, UserSession};
 use crate::protocol::room::RosterPage;
@@ -136,6 +136,16 @@ impl Handle {
     pub async fn disconnect(&self, user: &UserId) -> Result<u64, ErrorCode> {
         let closed = self.service.disconnect(user);
         self.unless_stopped(closed, ErrorCode::Unknown).await
+    }
+
+    /// Erases what was removed or has expired from the data directories of all live nodes, like `POST /v1/compact`.
+    /// Returns the ids of these nodes when they are done.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Unknown`] if a node has not answered in time, or its disk has failed. The other nodes are done.
+    pub async fn compact(&self) -> Result<Vec<NodeId>, ErrorCode> {
+        let nodes = self.service.compact();
+        self.unless_stopped(nodes, ErrorCode::Unknown).await
     }
 
     /// Returns a page of the messages that are stored for a user.

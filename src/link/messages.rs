@@ -241,6 +241,9 @@ pub enum Request {
         /// member. `None` closes all sessions.
         begun_by_ms: Option<u64>,
     },
+    /// Asks the receiver to compact its data directory, or how far it is with the compaction of this number. The answer is
+    /// the number as an [`Answer::Count`]; see `Router::compact` for the outcomes.
+    Compact(Option<u64>),
     /// Gives a command to the receiver's session with this secret name, whose client has no WebSocket.
     Command([u8; 16], Box<[u8]>),
 }

@@ -2,12 +2,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::state::Router;
-use super::state::journal::JournalHandle;
+use super::state::journal::{Compactions, JournalHandle};
 use super::state::topology::Topology;
 use crate::config::millis;
+use crate::error::Outcome;
+use crate::link::Answer;
 use crate::partition::LocalDisk;
 use crate::ring::PartitionId;
 use crate::ring::view::DiskState;
@@ -56,6 +59,31 @@ impl Router {
         let (now, clock) = (millis(self.clock.since_start()), self.wall_clock_at_zero());
         let shard = locked(self.mutex_of(id));
         shard.streams.of(id).checkpoint(now, clock, PART_BYTES)
+    }
+
+    /// Asks for a compaction of the data directory, or looks at the one with this number. Answers with the number, and with
+    /// `Busy` until the compaction is `Done`, or `Unreachable` while the disk has failed.
+    pub(crate) fn compact(&self, number: Option<u64>) -> (Outcome, Answer) {
+        let Some(handle) = &self.journal else {
+            return (Outcome::Done, Answer::Count(0));
+        };
+        let Compactions { requested, done } = &*handle.compactions;
+        // A higher number is one of an earlier process.
+        let number =
+            number.filter(|number| (1..=requested.load(Ordering::Acquire)).contains(number));
+        let number = number.unwrap_or_else(|| {
+            let number = requested.fetch_add(1, Ordering::AcqRel) + 1;
+            handle.urgent.notify_one();
+            number
+        });
+        let outcome = if done.load(Ordering::Acquire) >= number {
+            Outcome::Done
+        } else if handle.journal.has_failed() {
+            Outcome::Unreachable
+        } else {
+            Outcome::Busy
+        };
+        (outcome, Answer::Count(number))
     }
 
     /// Returns what the state of this node's disk means for its partitions.

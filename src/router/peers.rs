@@ -188,6 +188,7 @@ impl Router {
                 let sink = self.hooks.commands.as_ref();
                 outcome = sink.map_or(Outcome::Offline, |it| it.deliver(&key, command.into()));
             }
+            Request::Compact(number) => (outcome, answer) = self.compact(number),
             Request::Broadcast(messages) => self.take_broadcast(&messages),
             Request::Ask(question) => (outcome, answer) = self.answer(question),
             Request::Replace(user, session) => {

@@ -24,7 +24,7 @@ const MESSAGE_BYTES: usize = 256;
 /// Pause before a question is repeated, because a new view may lead to an answer.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The calls of backends. Each may involve other nodes, and ends within `--request-timeout`.
+/// The calls of backends. Each may involve other nodes, and all but a compaction end within `--request-timeout`.
 #[derive(Debug)]
 pub(crate) struct BackendService {
     router: Arc<Router>,
@@ -228,6 +228,40 @@ impl BackendService {
             (self.router).request_and_wait(node, Request::Remove(remove), deadline)
         };
         answer.await.ok()
+    }
+
+    /// Compacts the data directories of all live members, and returns their ids, sorted. What was removed before the call
+    /// is gone from their files then. It waits for as long as they work on it. Fails with [`ErrorCode::Unknown`] if a
+    /// member has not answered, or its disk has not worked, for the request timeout; the others have finished.
+    pub async fn compact(&self) -> Result<Vec<NodeId>, ErrorCode> {
+        let node = |link: &Arc<PeerLink>| link.node().clone();
+        let mut nodes: Vec<_> = self.router.topology().links().map(node).collect();
+        nodes.push(self.router.me().clone());
+        nodes.sort();
+        let results = join_all(nodes.iter().map(|node| self.compact_at(node))).await;
+        results.into_iter().collect::<Result<(), _>>()?;
+        Ok(nodes)
+    }
+
+    async fn compact_at(&self, node: &NodeId) -> Result<(), ErrorCode> {
+        let (mut deadline, mut number) = (self.router.deadline(), None);
+        loop {
+            let reply = if node == self.router.me() {
+                Ok(self.router.compact(number))
+            } else {
+                let request = Request::Compact(number);
+                self.router.request_and_wait(node, request, deadline).await
+            };
+            if let Ok((outcome, Answer::Count(given))) = reply {
+                number = Some(given);
+                match outcome {
+                    Outcome::Done => return Ok(()),
+                    Outcome::Busy => deadline = self.router.deadline(),
+                    _ => {}
+                }
+            }
+            self.pause(deadline, ErrorCode::Unknown).await?;
+        }
     }
 
     /// Waits before the next try. Fails with `late` if the deadline is too close.

@@ -106,6 +106,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(disconnects());
     all.extend(requests_of_rooms());
     all.extend(removals());
+    all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
     all
 }
 

@@ -165,6 +165,7 @@ impl Wire for Request {
             Self::SentMarks(marks) => Kind::SentMarks(request::SentMarks {
                 marks: marks.into_proto(),
             }),
+            Self::Compact(number) => Kind::Compact(request::Compact { number }),
             Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
             Self::UnderReplicated(streams, ring) => {
                 Kind::UnderReplicated(request::UnderReplicated {
@@ -214,6 +215,7 @@ impl Wire for Request {
                 user: UserId::from_proto(it.user)?,
                 begun_by_ms: it.begun_by_ms.map(number).transpose()?,
             },
+            Kind::Compact(it) => Self::Compact(it.number.map(number).transpose()?),
             Kind::Command(it) => {
                 let session = it.session[..].try_into();
                 let session = session.map_err(|_| WireError::Invalid("name of a session"))?;

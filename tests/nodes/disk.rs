@@ -1,11 +1,11 @@
-//! Messages on disk: restarts, wrong directories, damaged files and full disks.
+//! Messages on disk: restarts, wrong directories, damaged files, full disks, and erasing.
 
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use crate::support::cluster::{free_addresses, log_directory};
-use crate::support::{Client, Cluster, Node, PATIENCE, Position, Signal, wait_until};
+use crate::support::{Client, Cluster, Node, PATIENCE, Position, Signal, http, wait_until};
 
 /// Returns a node with a data directory, not started yet, and the directory.
 fn node_with_disk(sync: &str) -> (Cluster, PathBuf) {
@@ -288,4 +288,71 @@ fn the_check_refuses_a_directory_that_the_node_cannot_use() {
         start.status.code() == Some(1) && error.contains("--data-dir"),
         "{error}"
     );
+}
+
+/// Returns true if a file in the directory has this text. A compaction may delete files meanwhile.
+fn has_text(directory: &Path, text: &str) -> bool {
+    let contents = files(directory, "").into_iter().flat_map(fs::read);
+    contents
+        .into_iter()
+        .any(|bytes| String::from_utf8_lossy(&bytes).contains(text))
+}
+
+#[test]
+fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
+    let cluster = Cluster::reserve(3).with_disks("always").started();
+    cluster.wait_settled(PATIENCE);
+    let node = &cluster.nodes[0];
+    let (mut alice, _) = Client::welcomed(&node.url(&cluster.user_of(0, "alice")));
+    let bob = cluster.user_of(1, "bob");
+    alice.store_accepted(&bob, "m1", "\"a secret\"");
+    alice.store_accepted("carol", "m2", "\"no harm\"");
+    let disks_with = |text: &str| {
+        let directories = cluster
+            .nodes
+            .iter()
+            .map(|it| cluster.directory.join(&it.id));
+        directories.filter(|it| has_text(it, text)).count()
+    };
+    let call = |method: &str, target: &str| {
+        let response = http::call(node.admin, (method, target), &[], b"").expect("an answer");
+        assert_eq!(response.status, 200, "{response:?}");
+        response.json()
+    };
+    call("DELETE", &format!("/v1/users/{bob}/messages"));
+    assert!(disks_with("a secret") >= 2);
+    let nodes = serde_json::json!({"nodes": ["n1", "n2", "n3"]});
+    assert_eq!(call("POST", "/v1/compact"), nodes);
+    assert_eq!(disks_with("a secret"), 0);
+    assert!(disks_with("no harm") >= 2);
+}
+
+#[test]
+fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
+    let (mut cluster, directory) = node_with_disk("always");
+    let node = &mut cluster.nodes[0];
+    node.start();
+    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    alice.store_accepted("bob", "seen", "1");
+    let seen = bob.expect_messages(&["seen"]).remove(0);
+    drop(bob);
+    let read = |path: PathBuf| (fs::read(&path).expect("a readable file"), path);
+    let backup: Vec<_> = files(&directory, "").into_iter().map(read).collect();
+    alice.store_accepted("bob", "lost", "2");
+    node.signal(Signal::Kill);
+    for path in files(&directory, "") {
+        fs::remove_file(path).expect("our own file");
+    }
+    for (bytes, path) in backup {
+        fs::write(path, bytes).expect("our own directory");
+    }
+    for _ in 0..2 {
+        node.start();
+        let (_, welcome) = Client::welcomed(&(node.url("bob") + &Position::of(&seen).query()));
+        assert_eq!(welcome["recovered"], false, "{welcome}");
+        node.signal(Signal::Kill);
+    }
+    drop(cluster);
+    fs::remove_dir_all(directory).expect("the directory exists");
 }

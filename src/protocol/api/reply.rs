@@ -118,6 +118,15 @@ pub(crate) fn closed(user: &UserId, closed: u64) -> Bytes {
     to_vec(&Closed { user, closed }).into()
 }
 
+/// The nodes that have compacted their data directories.
+pub(crate) fn compacted(nodes: &[String]) -> Bytes {
+    #[derive(Serialize)]
+    struct Compacted<'a> {
+        nodes: &'a [String],
+    }
+    to_vec(&Compacted { nodes }).into()
+}
+
 /// The number of messages that were removed.
 pub(crate) fn removed(removal: &Removal, removed: u64) -> Bytes {
     #[derive(Serialize)]

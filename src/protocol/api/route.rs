@@ -13,7 +13,7 @@ use crate::store::{OFFSET_END, Resume, is_epoch};
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
 
-const PATHS: [(&str, &str); 11] = [
+const PATHS: [(&str, &str); 12] = [
     ("/v1/send", "POST"),
     ("/v1/users/{user}", READ),
     ("/v1/users/{user}/sessions", "DELETE"),
@@ -21,6 +21,7 @@ const PATHS: [(&str, &str); 11] = [
     ("/v1/users/{user}/sent", "DELETE"),
     ("/v1/rooms/{room}", READ),
     ("/v1/rooms/{room}/messages", STREAM),
+    ("/v1/compact", "POST"),
     ("/v1/cluster", READ),
     ("/healthz", READ),
     ("/readyz", READ),

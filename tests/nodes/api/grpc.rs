@@ -237,6 +237,9 @@ fn a_user_is_looked_up_and_disconnected() {
             assert_eq!(removed(Some(what)).await, Ok(0));
         }
         assert_eq!(removed(None).await, Err(Code::InvalidArgument));
+        let compacted = client.compact(api::CompactRequest {}).await;
+        let nodes = compacted.expect("an answer").into_inner().nodes;
+        assert_eq!(nodes, ["n1", "n2", "n3"]);
         let nobody = client.get_user(GetUserRequest::default()).await;
         assert_eq!(nobody.expect_err("no user").code(), Code::InvalidArgument);
     });
