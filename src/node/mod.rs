@@ -515,7 +515,11 @@ fn membership(
     router: &Router,
 ) -> (Membership<GossipCodec>, Option<MembersFile>) {
     let open = |path| MembersFile::open(path, config, router.has_copies(), router.counters());
-    let (file, members) = config.data_dir.as_deref().map(open).unzip();
+    let (mut file, members) = config.data_dir.as_deref().map(open).unzip();
+    if let Some(file) = file.as_mut().filter(|_| router.may_lack_copies()) {
+        // A copy that is gone altogether has no mark of its loss, so others must not count on this directory.
+        file.disk = rand::random();
+    }
     let (state, unix_ms) = (DiskState::Working, SystemClock.unix_ms());
     me.disk = (file.as_ref()).map(|file| Disk {
         id: file.disk,

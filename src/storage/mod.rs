@@ -29,7 +29,7 @@ use self::data_dir::Lock;
 use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
-use self::recovery::Recovered;
+use self::recovery::{Loss, Recovered};
 pub(crate) use self::writer::JournalWriter;
 use crate::config::{Config, DiskSync};
 use crate::ring::Partitions;
@@ -98,6 +98,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
         journal: Arc::clone(&journal),
         urgent: Arc::default(),
         compactions: Arc::default(),
+        may_lack_copies: matches!(found.loss, Some(Loss::Damage | Loss::Restored)),
     };
     let settings = Settings {
         directory: path.to_owned(),

@@ -81,7 +81,7 @@ impl Harm {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
     fn any_damage_is_reported_leaves_no_hole_and_is_remembered(
@@ -89,7 +89,7 @@ proptest! {
         is_stopped: bool,
         steps in 0..70,
     ) {
-        let directory = Scratch::new();
+        let directory = Scratch::quick();
         let node = filled(&directory);
         let all = node.bodies();
         if is_stopped { node.stop() } else { drop(node) }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,8 +27,18 @@ pub struct Scratch(pub PathBuf);
 
 impl Scratch {
     pub fn new() -> Self {
+        Self::below(&std::env::temp_dir())
+    }
+
+    /// Returns a directory in memory if the system has such a place, for a test that syncs thousands of times.
+    pub fn quick() -> Self {
+        let memory = Some(Path::new("/dev/shm")).filter(|path| path.is_dir());
+        memory.map_or_else(Self::new, Self::below)
+    }
+
+    fn below(parent: &Path) -> Self {
         let name = format!("ringpost-storage-{:016x}", rand::random::<u64>());
-        let path = std::env::temp_dir().join(name);
+        let path = parent.join(name);
         fs::create_dir(&path).unwrap();
         Self(path)
     }
