@@ -36,6 +36,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         guests,
         streams_held: streams.held,
         streams_owned: streams.owned,
+        removal_marks: streams.marks,
         inbox_bytes: router.memory().total(),
         promised_bytes: router.memory().promised,
         eviction_waits: router.eviction_waits(),

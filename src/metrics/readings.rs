@@ -45,6 +45,8 @@ readings! {
         gauge streams_held: usize,
         /// Streams that this node owns.
         gauge streams_owned: usize,
+        /// Marks of removal on this node, copies included. Each is kept for --max-absence.
+        gauge removal_marks: usize,
         /// Bytes of stored messages on this node, copies included, as of seconds ago.
         gauge inbox_bytes: usize,
         /// The part of ringpost_inbox_bytes that cannot be evicted: unread messages, remembered ids.

@@ -34,6 +34,8 @@ pub struct StreamCounts {
     pub held: usize,
     /// Number of those that this node owns.
     pub owned: usize,
+    /// Number of marks of removal in these copies.
+    pub marks: usize,
 }
 
 /// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
@@ -848,6 +850,7 @@ impl<T> PartitionSet<T> {
         for partition in &self.all {
             let streams = partition.copy().map_or(0, |copy| copy.streams().len());
             counts.held += streams;
+            counts.marks += partition.copy().map_or(0, PartitionLog::marks);
             if partition.is_owner() {
                 counts.owned += streams;
             }

@@ -146,8 +146,9 @@ impl KeyedEntries {
         self.all.is_empty()
     }
 
-    pub fn has_marks(&self) -> bool {
-        self.marks > 0
+    /// Returns the number of entries that are marks.
+    pub fn marks(&self) -> usize {
+        self.marks
     }
 
     /// Returns the memory that the entries take, in bytes.
@@ -220,7 +221,7 @@ impl KeyedEntries {
             let state = self.get(stream, key);
             state.is_some_and(|state| state.value.is_mark() && version <= state.version)
         };
-        self.has_marks() && (covers(&Key::Messages) || covers(&Key::MessagesFrom(message.sender())))
+        self.marks > 0 && (covers(&Key::Messages) || covers(&Key::MessagesFrom(message.sender())))
     }
 }
 

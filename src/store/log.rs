@@ -146,6 +146,11 @@ impl PartitionLog {
         self.keyed.after(after)
     }
 
+    /// Returns the number of keyed entries that are marks of removal.
+    pub fn marks(&self) -> usize {
+        self.keyed.marks()
+    }
+
     /// Returns the version for a new change, when the node's clock says `clock`.
     pub fn next_version(&self, clock: Version) -> Version {
         self.clock.next().max(clock)

@@ -141,7 +141,7 @@ fn old_floors(copy: &PartitionLog, committed: Offset, policy: &RetentionPolicy) 
 /// Returns the last mark of removal to forget.
 fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     let through = copy.timeline.older_than(policy.marks_ms);
-    let through = through.filter(|_| copy.keyed.has_marks())?;
+    let through = through.filter(|_| copy.marks() > 0)?;
     copy.keyed.marks_through(through).map(|marks| marks.offset)
 }
 

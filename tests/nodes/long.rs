@@ -19,6 +19,7 @@ mod log_spans;
 mod metrics;
 mod peer_trust;
 mod presence;
+mod removals;
 mod rooms;
 mod rust_client;
 #[path = "../support/mod.rs"]
