@@ -14,6 +14,8 @@ const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
 const MEMBERS: &str = "ringpost/disk/v1/members.proto";
 const FILES: &str = "ringpost/disk/v1/files.proto";
+/// The file of a backup, and the calls that make and restore one.
+const BACKUP: &str = "ringpost/backup/v1/backup.proto";
 
 /// The protocol of Centrifugo's clients, which is also spoken in JSON. Fields with their default value are left out.
 const CENTRIFUGE: &str = ".ringpost.centrifuge";
@@ -32,7 +34,10 @@ fn main() -> Result<(), Box<dyn Error>> {
     tonic_prost_build::configure()
         .codec_path("crate::wire::BoundedCodec")
         .bytes(".ringpost")
-        .compile_fds(protox::compile([PEER, JOURNAL, FILES, MEMBERS], ["proto"])?)?;
+        .compile_fds(protox::compile(
+            [PEER, JOURNAL, FILES, MEMBERS, BACKUP],
+            ["proto"],
+        )?)?;
     let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;
     tonic_prost_build::configure()
         .type_attribute(CENTRIFUGE, JSON_TYPE)

@@ -183,7 +183,11 @@ impl Admin {
 
     /// Reads the body of a request, within bounds of size and time.
     pub(super) async fn body(&self, body: &mut Incoming) -> Result<Bytes, Fault> {
-        let bytes_max = body_bytes_max(self.message_bytes_max);
+        Self::body_up_to(body, body_bytes_max(self.message_bytes_max)).await
+    }
+
+    /// Like [`Self::body`], with another bound of its size.
+    pub(super) async fn body_up_to(body: &mut Incoming, bytes_max: usize) -> Result<Bytes, Fault> {
         let body = Limited::new(body, bytes_max).collect();
         match tokio::time::timeout(Duration::from_secs(30), body).await {
             Ok(Ok(body)) => Ok(body.to_bytes()),

@@ -1,6 +1,7 @@
 //! The admin address: HTTP and gRPC for operators and backends.
 
 mod api;
+mod backup;
 mod grpc;
 mod keyless;
 mod metrics;
@@ -40,7 +41,7 @@ use crate::protocol::api::user::Removal;
 use crate::protocol::api::{Fault, bad, reply, room_name, user_id};
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
-use crate::service::{BackendService, Readiness};
+use crate::service::{BackendService, BackupService, Readiness};
 use crate::websocket::handshake::origin::host_and_port;
 use crate::websocket::handshake::{headers_of, set_headers, single};
 
@@ -64,6 +65,7 @@ const CONNECTIONS_MAX: usize = 1024;
 pub(crate) struct Admin {
     pub router: Arc<Router>,
     pub service: Arc<BackendService>,
+    pub backups: BackupService,
     pub readiness: Arc<Readiness>,
     pub gauges: Arc<Gauges>,
     /// Keys of backends; `None`: every request is accepted.
@@ -262,7 +264,8 @@ impl Admin {
                 self.has_cluster()?;
             }
             check_query(method, pattern, request.uri().query().unwrap_or_default())?;
-            if pattern != "/v1/send" && !self.body(&mut body).await?.is_empty() {
+            let has_body = matches!(pattern, "/v1/send" | "/v1/restore");
+            if !has_body && !self.body(&mut body).await?.is_empty() {
                 return Err(bad(format!("{method} {pattern} takes no body")));
             }
         }
@@ -283,6 +286,8 @@ impl Admin {
             "/v1/compact" => json(200, reply::compacted(&self.compact().await?)),
             "/v1/cluster" => json(200, self.cluster()),
             "/v1/send" => self.send(&request, &mut body).await?,
+            "/v1/backup" => self.backup_page(&request).await?,
+            "/v1/restore" => self.restore(&request, &mut body).await?,
             "/v1/users/{user}" => self.sessions(&user_id(&name)?).await?,
             "/v1/users/{user}/sessions" => {
                 let user = user_id(&name)?;

@@ -40,6 +40,8 @@ pub enum Cli {
     Locate(LocateArgs),
     Status(StatusArgs),
     Health(HealthArgs),
+    Backup(BackupArgs),
+    Restore(RestoreArgs),
     Send(SendArgs),
     Access(AccessArgs),
     Bench(Box<BenchArgs>),
@@ -195,6 +197,64 @@ pub struct HealthArgs {
     /// How long the answer may take
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = parse_duration)]
     pub timeout: Duration,
+}
+
+/// The node through which `backup` and `restore` reach a cluster.
+#[derive(Debug, Args)]
+pub struct BackupNode {
+    #[command(flatten)]
+    pub server: AdminAddress,
+
+    /// A file whose first line is a key of the node's --api-keys-file; needed where there is one
+    #[arg(long, env = "RINGPOST_API_KEY_FILE", value_name = "FILE")]
+    pub api_key_file: Option<PathBuf>,
+
+    /// How long to wait without progress, for example while the cluster replaces a node
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_duration)]
+    pub timeout: Duration,
+}
+
+/// Write all that a running cluster stores into a file.
+///
+/// Asks any node, which asks the others. Clients are served meanwhile. The file has the messages of all inboxes and
+/// rooms, what is acknowledged, and the marks of removals. Only its owner can read it. It gets its name when it is
+/// complete, so a backup that fails leaves an earlier file as it is.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  ringpost backup --node http://127.0.0.1:7201 --to ringpost.backup
+
+Exit codes: 0 written, 1 nothing was written, 2 the file cannot be created.")]
+pub struct BackupArgs {
+    #[command(flatten)]
+    pub node: BackupNode,
+
+    /// The file to write
+    #[arg(long, value_name = "FILE")]
+    pub to: PathBuf,
+
+    /// Save what is left, although nodes are absent that may have had the only copies of some messages
+    #[arg(long)]
+    pub allow_incomplete: bool,
+}
+
+/// Put a backup into an empty cluster.
+///
+/// The cluster may have any size and name. The whole file is checked first. After an interruption, run the same
+/// command again: it goes on, and repeats no message. Let clients and backends in when it is done.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  ringpost restore --node http://127.0.0.1:7201 --from ringpost.backup
+
+Exit codes: 0 restored, 1 the file or the cluster was refused, or a part is missing (a sentence says which).")]
+pub struct RestoreArgs {
+    #[command(flatten)]
+    pub node: BackupNode,
+
+    /// The file that `ringpost backup` has written
+    #[arg(long, value_name = "FILE")]
+    pub from: PathBuf,
 }
 
 /// Send one message and print its receipt.

@@ -85,7 +85,7 @@ pub async fn health(args: HealthArgs) -> Outcome {
 }
 
 /// Reads the first key of the file for the `Authorization` header.
-fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
+pub fn authorization(path: &Path) -> Result<HeaderValue, Failure> {
     let (text, path) = (std::fs::read_to_string(path), path.display());
     let text = text.map_err(|error| format!("--api-key-file = {path}: {error}"))?;
     let key = text.trim().lines().next().unwrap_or_default().trim_end();

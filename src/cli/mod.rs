@@ -1,4 +1,4 @@
-//! The command line: `serve`, `demo`, `locate`, `status`, `health`, `send`, `access`, `bench`, and what packages need.
+//! The command line: `serve`, `demo`, `locate`, `status`, `health`, `backup`, `restore`, `send`, `access`, `bench`, and what packages need.
 //!
 //! Exit codes: 0 done, 1 failed, 2 refused before anything was tried.
 
@@ -6,6 +6,7 @@ mod access;
 mod address;
 pub mod args;
 mod ask;
+mod backup;
 mod bench;
 mod demo;
 mod manual;
@@ -45,6 +46,8 @@ fn run() -> Outcome {
         Cli::Locate(args) => on_runtime(ask::locate(args)),
         Cli::Status(args) => on_runtime(ask::status(args)),
         Cli::Health(args) => on_runtime(ask::health(args)),
+        Cli::Backup(args) => on_runtime(backup::backup(args)),
+        Cli::Restore(args) => on_runtime(backup::restore(args)),
         Cli::Send(args) => on_runtime(ask::send(args)),
         Cli::Access(args) => access::run(&args),
         Cli::Bench(args) => on_runtime(bench::run(*args)),

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use fastwebsockets::handshake::generate_key;
-use http_body_util::{BodyExt, Empty, Limited};
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, Parts};
 use hyper::header::{self, HeaderValue};
@@ -33,10 +33,25 @@ pub async fn get(
     path: &str,
     authorization: Option<HeaderValue>,
 ) -> Result<Bytes, Error> {
-    let request = Request::get(path).header(header::CONNECTION, "close");
-    let (response, _connection) = exchange(target, request, authorization).await?;
+    let request = Request::get(path);
+    send(target, request, authorization, Bytes::new(), BODY_BYTES_MAX).await
+}
+
+/// Like [`get`], for any request with a body, and for an answer of at most `bytes_max` bytes.
+///
+/// # Errors
+/// See [`get`].
+pub async fn send(
+    target: &Target,
+    request: Builder,
+    authorization: Option<HeaderValue>,
+    body: Bytes,
+    bytes_max: usize,
+) -> Result<Bytes, Error> {
+    let request = request.header(header::CONNECTION, "close");
+    let (response, _connection) = exchange(target, request, authorization, body).await?;
     let status = response.status();
-    let body = read(target, response).await?;
+    let body = read(target, response, bytes_max).await?;
     if !status.is_success() {
         return Err(refused(target, status, &body));
     }
@@ -59,7 +74,7 @@ pub(super) async fn upgrade(
         .header(header::SEC_WEBSOCKET_VERSION, "13")
         .header(header::SEC_WEBSOCKET_PROTOCOL, SUBPROTOCOL_JSON)
         .header(header::SEC_WEBSOCKET_KEY, &key);
-    let (response, connection) = exchange(target, request, authorization).await?;
+    let (response, connection) = exchange(target, request, authorization, Bytes::new()).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return redirect(target, response).await.map(Err);
     }
@@ -76,7 +91,7 @@ pub(super) async fn upgrade(
 async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Redirect, Error> {
     let status = response.status();
     let location = response.headers().get(header::LOCATION).cloned();
-    let body = read(target, response).await?;
+    let body = read(target, response, BODY_BYTES_MAX).await?;
     let value = parse_value(&body).unwrap_or_default();
     let location = location.as_ref().and_then(|url| url.to_str().ok());
     let url = value["url"].as_str().or(location);
@@ -112,12 +127,13 @@ async fn exchange(
     target: &Target,
     request: Builder,
     authorization: Option<HeaderValue>,
+    body: Bytes,
 ) -> Result<(Response<Incoming>, Connection), Error> {
     let agent = concat!("ringpost/", env!("CARGO_PKG_VERSION"));
     let mut request = request
         .header(header::HOST, target.authority.as_str())
         .header(header::USER_AGENT, agent)
-        .body(Empty::<Bytes>::new())
+        .body(Full::new(body))
         .map_err(|error| not_http(target, &error))?;
     let authorization = authorization.map(|value| (header::AUTHORIZATION, value));
     request.headers_mut().extend(authorization);
@@ -154,11 +170,15 @@ async fn connect(target: &Target) -> Result<Socket, Error> {
     })
 }
 
-async fn read(target: &Target, response: Response<Incoming>) -> Result<Bytes, Error> {
-    let body = Limited::new(response.into_body(), BODY_BYTES_MAX);
+async fn read(
+    target: &Target,
+    response: Response<Incoming>,
+    bytes_max: usize,
+) -> Result<Bytes, Error> {
+    let body = Limited::new(response.into_body(), bytes_max);
     let body = body.collect().await.map_err(|error| {
         let reason = "sent an answer that is incomplete or over";
-        Error::strange(target, format!("{reason} {BODY_BYTES_MAX} bytes: {error}"))
+        Error::strange(target, format!("{reason} {bytes_max} bytes: {error}"))
     })?;
     Ok(body.to_bytes())
 }

@@ -10,7 +10,8 @@ use crate::protocol::{RequestId, Shared, TransientMessages};
 use crate::ring::view::Member;
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Eviction, Key, Message, MessageKey, Offset, Position, Resume, SentMark, StreamHistory, Version,
+    Cursor, Eviction, Key, Message, MessageKey, Offset, Part, Position, Resume, SavedStream,
+    SentMark, Skipped, StreamHistory, Version,
 };
 use crate::util::trace::TraceContext;
 
@@ -246,6 +247,10 @@ pub enum Request {
     Compact(Option<u64>),
     /// Gives a command to the receiver's session with this secret name, whose client has no WebSocket.
     Command([u8; 16], Box<[u8]>),
+    /// Asks the owner of a partition for the next part of a backup.
+    Save(Cursor),
+    /// Asks the owner of a partition to restore parts of its streams.
+    Restore(PartitionId, Vec<SavedStream>),
 }
 
 /// Removes stored messages. The answer is [`Answer::Removed`].
@@ -282,6 +287,7 @@ impl Request {
             Self::Broadcast(messages) => messages.size(),
             Self::Append(append) => append.messages.iter().map(size).sum(),
             Self::Command(_, command) => command.len(),
+            Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
             Self::Replica(_, message) => message.size(),
             Self::Deliver(it) => it.messages.iter().map(|(_, it)| size(it)).sum(),
             Self::SentMarks(marks) => FIXED * marks.len(),
@@ -323,6 +329,10 @@ pub enum Answer {
     },
     History(Box<StreamHistory>),
     Roster(RosterPage),
+    /// Answers [`Request::Save`].
+    Saved(Box<Part>),
+    /// Answers [`Request::Restore`].
+    Restored(Skipped),
 }
 
 /// The reply to a request that has a number.

@@ -47,6 +47,7 @@ use crate::router::{Router, TICK};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::{Tasks, wait_until};
+use crate::service::BackupService;
 use crate::session::SessionContext;
 use crate::storage::members::MembersFile;
 use crate::websocket::frame::{Compressor, FrameLimits};
@@ -231,6 +232,7 @@ impl Node {
         let admin = Admin {
             router: Arc::clone(&parts.router),
             service: Arc::clone(&parts.service),
+            backups: BackupService::new(Arc::clone(&parts.router), Arc::clone(&parts.readiness)),
             readiness: Arc::clone(&parts.readiness),
             gauges: Arc::clone(&parts.gauges),
             api_keys,

@@ -9,9 +9,10 @@
 //! | `message`, `step` | what nodes send each other; the input and output of the state machine |
 //! | `machine` | [`Partition`], the state machine: the roles of follower, candidate and owner, and the election |
 //! | `owner`, `flush`, `snapshot` | the owner's work; its wait for disks; transfers of copies |
-//! | `set` | the partitions of one shard, as the router uses them |
+//! | `set`, `backups` | the partitions of one shard, as the router uses them; what they remember of backups |
 //! | `placement`, `context` | which node owns which partition; the settings and the state of the node |
 
+mod backups;
 mod context;
 mod flush;
 mod machine;

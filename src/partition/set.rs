@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use super::backups::Listings;
 use super::context::Context;
 use super::machine::Partition;
 use super::message::ReplicaMessage;
@@ -14,9 +15,9 @@ use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::{
-    Budget, Eviction, Journal, Key, Message, MessageKey, Millis, Offset, Operation, PartitionLog,
-    Position, Process, Resume, Resumed, Retention, SentMark, Served, StreamHistory, Sweep, Value,
-    Version, Versioned, next_messages, size_of_entry,
+    Budget, Cursor, Eviction, Journal, Key, Message, MessageKey, Millis, Moment, Offset, Operation,
+    Part, PartitionLog, Position, Process, Resume, Resumed, Retention, SavedStream, SentMark,
+    Served, Skipped, StreamHistory, Sweep, Value, Version, Versioned, next_messages, size_of_entry,
 };
 
 /// Each partition has its turn in every fifth tick, so every 250 ms.
@@ -119,6 +120,7 @@ pub struct PartitionSet<T> {
     delays: Vec<(Process, Millis)>,
     /// The question to each node by which the next such time is measured.
     probes: BTreeMap<Process, (PartitionId, Millis)>,
+    listings: Listings,
     turn: usize,
 }
 
@@ -149,6 +151,7 @@ impl<T> PartitionSet<T> {
             held: BTreeMap::new(),
             delays: Vec::new(),
             probes: BTreeMap::new(),
+            listings: Listings::default(),
             turn: 0,
         }
     }
@@ -506,6 +509,7 @@ impl<T> PartitionSet<T> {
                 self.want_transfer(node, partition);
             }
         }
+        self.listings.expire(now);
         let due = self.retention.iter().filter(|(_, it)| it.is_due(now));
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.sweep(ctx, partition);
@@ -617,6 +621,7 @@ impl<T> PartitionSet<T> {
                             key,
                             message,
                             version,
+                            age_ms: 0,
                             earlier: Vec::new(),
                         };
                         let offset = machine.append(step, &operation);
@@ -841,6 +846,78 @@ impl<T> PartitionSet<T> {
             stream: copy.stream(key),
             committed,
         })
+    }
+
+    // ---- backups -----------------------------------------------------------------------------------
+
+    /// Returns the part of a backup at a cursor.
+    ///
+    /// # Errors
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, has not heard yet whether
+    /// other members have more of it, or has to wait for a commit.
+    pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
+        let partition = cursor.partition;
+        let served = self.all[self.place(partition)].served();
+        let served = served.filter(|_| ctx.owners.is_ready(partition));
+        let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
+        let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms);
+        let mut listing = self.listings.take(cursor);
+        let now = Moment { own_ms, unix_ms };
+        let (streams, next) = copy.save(now, committed, cursor.place.clone(), &mut listing);
+        let next = next.map(|place| Cursor { place, ..*cursor });
+        if let Some(next) = &next {
+            if next == cursor {
+                return Err(Outcome::Busy);
+            }
+            self.listings.keep(own_ms, next, listing);
+        }
+        let is_after_loss = copy.history().0.last().is_some_and(|epoch| epoch.lossy);
+        Ok(Part {
+            streams,
+            next,
+            may_lack: is_after_loss && ctx.absent() > 0,
+        })
+    }
+
+    /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of messages that are left out.
+    /// The sender that it returns is answered once enough disks have the rest. After any other outcome than
+    /// [`Outcome::Done`] some streams may be restored, and a repeat does no harm.
+    pub fn restore(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        streams: Vec<SavedStream>,
+        waiter: impl FnOnce(Skipped) -> T,
+    ) {
+        let has_keyed = streams.iter().any(|saved| !saved.keyed.is_empty());
+        self.change(ctx, partition, |machine, step| {
+            let mut skipped = Skipped::default();
+            let restored = streams.into_iter().try_fold(0, |_, saved| {
+                let serving = machine.served().and(machine.accepting());
+                let (copy, copies) = serving.ok_or_else(|| refusal(ctx, partition))?;
+                if copies < step.min_copies || ctx.partition(&saved.stream) != partition {
+                    return Err(Outcome::Unreachable);
+                }
+                let age_max_ms = ctx.limits(&saved.stream).age_max_ms;
+                let (operations, more) =
+                    copy.restoring(saved, ctx.unix_ms, age_max_ms, ctx.sent)?;
+                // A repeat adds nothing, but has to wait for the copies of the first attempt.
+                let end = copy.end() + operations.len() as Offset;
+                skipped += more;
+                for operation in &operations {
+                    machine.append(step, operation);
+                }
+                Ok(end)
+            });
+            match restored {
+                Ok(0) => machine.wait(step, waiter(skipped), vec![(0, Outcome::Done)]),
+                Ok(end) => machine.wait_for_disks(step, waiter(skipped), end),
+                Err(outcome) => machine.wait(step, waiter(skipped), vec![(0, outcome)]),
+            }
+        });
+        if has_keyed {
+            self.index_sent_marks(ctx, partition);
+        }
     }
 
     // ---- state -------------------------------------------------------------------------------------

@@ -66,6 +66,7 @@ impl Router {
                 self.settle_attempt(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
             }
             Waiter::Removal(part) => part.settle(outcome),
+            Waiter::Restore(it) => it.0.answer(outcome, Answer::Restored(it.1)),
             Waiter::Watched(it) => {
                 let waiter = self.emit_outcomes(shard, *it, &answer);
                 self.answer_waiter(shard, ctx, waiter, outcome, answer);

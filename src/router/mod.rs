@@ -12,7 +12,7 @@
 //! | --- | --- |
 //! | `view`, `tick` | what the node drives: a new view, ticks, the turns of large rooms |
 //! | `peers`, `queries`, `settle` | other nodes: their requests, questions for owners, and the outcomes of requests |
-//! | `removal`, `disconnect` | this node's part in the calls of backends |
+//! | `backup`, `removal`, `disconnect` | this node's part in the calls of operators and backends |
 //! | `replication`, `eviction`, `journal` | the copies of streams: their number, their memory, the disk |
 //! | `rebalance`, `lifecycle` | sessions move, open and close |
 //! | `rooms`, `readers`, `roster`, `catch_up`, `presence` | subscribing |
@@ -26,6 +26,7 @@
 
 mod append;
 mod backlog;
+mod backup;
 mod batch;
 mod catch_up;
 mod config;

@@ -143,6 +143,10 @@ impl Router {
             }
             Request::Remove(remove) => return self.remove_here(remove, reply_to()),
             Request::SentMarks(marks) => self.take_sent_marks(&marks),
+            Request::Save(cursor) => return self.save_here(&cursor, reply_to()),
+            Request::Restore(partition, streams) => {
+                return self.restore_here(partition, streams, reply_to());
+            }
             Request::Replica(..) => unreachable!("`peer_requests` handles these"),
             Request::Register(registration) => {
                 let key = registration.key.clone();

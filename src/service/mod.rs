@@ -1,9 +1,11 @@
 //! What a node offers to operators, backends and its own program, whichever way they call: HTTP, gRPC or the library.
 
 mod backend;
+mod backup;
 mod liveness;
 mod readiness;
 
 pub(crate) use self::backend::BackendService;
+pub(crate) use self::backup::BackupService;
 pub(crate) use self::liveness::Liveness;
 pub(crate) use self::readiness::Readiness;

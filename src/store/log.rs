@@ -288,12 +288,14 @@ impl PartitionLog {
                 key,
                 message,
                 version,
+                age_ms,
                 earlier,
             } => {
+                let at_ms = now.saturating_sub(*age_ms);
                 self.remember(*key, at, message.author);
                 self.append(
                     stream,
-                    Entry::new(at, now, message.clone(), *version, earlier),
+                    Entry::new(at, at_ms, message.clone(), *version, earlier),
                 );
             }
             Operation::Earlier {

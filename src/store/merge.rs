@@ -245,6 +245,7 @@ impl<'a> Merge<'a> {
                     key,
                     message: entry.message.clone(),
                     version: found.version,
+                    age_ms: 0,
                     earlier,
                 });
             }

@@ -14,7 +14,9 @@
 //! | `limits`, `budget` | what a stream and a node may hold |
 //! | `retention`, `timeline`, `eviction` | what goes because it is old, or because memory is short |
 //! | `journal`, `checkpoint`, `replay` | the changes and the whole copies for the disk, and the copies that they restore |
+//! | `backup` | what a backup saves, and the operations that restore it |
 
+mod backup;
 mod budget;
 mod checkpoint;
 mod eviction;
@@ -36,6 +38,8 @@ mod stream;
 mod timeline;
 mod version;
 
+pub use self::backup::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
+pub(crate) use self::backup::{Listing, Moment, SAVED_BYTES};
 pub use self::budget::{Budget, Usage};
 pub use self::checkpoint::PART_BYTES;
 pub use self::eviction::Eviction;

@@ -19,6 +19,8 @@ pub enum Operation {
         key: MessageKey,
         message: Message,
         version: Version,
+        /// The age that the message has already. 0 unless it comes from a backup.
+        age_ms: Millis,
         /// Positions that the message had in merged histories.
         earlier: Vec<Position>,
     },

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::keyed::Key;
 use super::limits::{Millis, shrink};
 use super::log::PartitionLog;
+use super::message::Message;
 use super::version::Version;
 use crate::id::{StreamKey, UserId};
 use crate::util::lock::locked;
@@ -60,6 +61,15 @@ impl SentMarks {
     /// Returns the highest version of all marks. New messages need a higher one, also at a node whose clock is behind.
     pub fn newest(&self) -> Version {
         Version(self.newest.load(Ordering::Relaxed))
+    }
+
+    /// Returns true if a mark removes a message with this version.
+    pub(crate) fn covers(&self, message: &Message, version: Version) -> bool {
+        let covers = |known: &Indexed| version <= known.version;
+        version <= self.newest()
+            && locked(&self.by_sender)
+                .get(message.from())
+                .is_some_and(covers)
     }
 
     /// Returns all marks, sorted by sender.

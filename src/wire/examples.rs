@@ -13,9 +13,10 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Ballot, Branch, Change, Changes, Chunk, Entry, Epoch, Eviction, Forgotten, Fork, History, Key,
-    KeyedEntry, Message, Offset, Operation, Place, Point, Position, Process, Resume, SentMark,
-    SnapshotMeta, StreamHash, StreamHistory, StreamState, Timeline, Value, Version, Versioned,
+    Ballot, Bookmark, Branch, Change, Changes, Chunk, Cursor, Entry, Epoch, Eviction, Forgotten,
+    Fork, History, Key, KeyedEntry, Message, Offset, Operation, Part, Place, Point, Position,
+    Process, Resume, SavedMessage, SavedStream, SentMark, Skipped, SnapshotMeta, StreamHash,
+    StreamHistory, StreamState, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -107,7 +108,63 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(requests_of_rooms());
     all.extend(removals());
     all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
+    all.extend(backups());
     all
+}
+
+fn cursor(place: Bookmark) -> Cursor {
+    Cursor {
+        backup: u64::MAX,
+        partition: PartitionId(300),
+        place,
+    }
+}
+
+fn saved_stream() -> SavedStream {
+    let message = SavedMessage {
+        message: Message::new(&user("ann"), "m1", "1", 300, false),
+        version: Version(301),
+        accepted_ms: 302,
+        is_acked: true,
+    };
+    SavedStream {
+        messages: vec![message],
+        ..SavedStream::of_entry(inbox("bob"), Key::Sent, Versioned::removed(Version(303)))
+    }
+}
+
+fn backups() -> Vec<(&'static str, Request)> {
+    let save = |place| Request::Save(cursor(place));
+    let entry = Some((inbox("bob"), Key::Messages));
+    vec![
+        ("save", save(Bookmark::Start)),
+        (
+            "save messages",
+            save(Bookmark::Message(inbox("bob"), Position::START)),
+        ),
+        ("save entries", save(Bookmark::Keyed(entry))),
+        (
+            "restore",
+            Request::Restore(PartitionId(300), vec![saved_stream()]),
+        ),
+    ]
+}
+
+fn backup_answers() -> [(&'static str, Answer); 2] {
+    let part = Part {
+        streams: vec![saved_stream()],
+        next: Some(cursor(Bookmark::Keyed(None))),
+        may_lack: true,
+    };
+    let skipped = Skipped {
+        expired: 1,
+        removed: 2,
+        overtaken: 300,
+    };
+    [
+        ("saved", Answer::Saved(Box::new(part))),
+        ("restored", Answer::Restored(skipped)),
+    ]
 }
 
 fn removals() -> Vec<(&'static str, Request)> {
@@ -283,6 +340,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         answer,
     };
     let done = |answer| reply(Outcome::Done, answer);
+    let [saved, restored] = backup_answers().map(|(name, answer)| (name, done(answer)));
     let bare = |outcome| reply(outcome, Answer::None);
     let registered = |recovered| {
         done(Answer::Registered {
@@ -328,6 +386,8 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             "sessions and an inbox",
             known(Vec::new(), Some(inbox_report())),
         ),
+        saved,
+        restored,
         ("closed", done(Answer::Closed(300))),
         (
             "history",
@@ -509,6 +569,7 @@ pub fn replicas() -> Vec<Request> {
         key,
         message: message(),
         version: VERSION,
+        age_ms: 0,
         earlier,
     };
     let mut messages = vec![append(new(Vec::new())), acked];

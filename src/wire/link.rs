@@ -166,6 +166,11 @@ impl Wire for Request {
                 marks: marks.into_proto(),
             }),
             Self::Compact(number) => Kind::Compact(request::Compact { number }),
+            Self::Save(cursor) => Kind::Save(cursor.into_proto()),
+            Self::Restore(partition, streams) => Kind::Restore(request::Restore {
+                partition: partition.into_proto(),
+                streams: streams.into_proto(),
+            }),
             Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
             Self::UnderReplicated(streams, ring) => {
                 Kind::UnderReplicated(request::UnderReplicated {
@@ -223,6 +228,11 @@ impl Wire for Request {
             }
             Kind::Remove(remove) => Self::Remove(Wire::from_proto(remove)?),
             Kind::SentMarks(it) => Self::SentMarks(Vec::from_proto(it.marks)?),
+            Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
+            Kind::Restore(it) => Self::Restore(
+                Wire::from_proto(it.partition)?,
+                Vec::from_proto(it.streams)?,
+            ),
             Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
             Kind::UnderReplicated(it) => {
                 Self::UnderReplicated(number(it.streams)?, Digest(it.ring))
@@ -735,6 +745,8 @@ impl Wire for Answer {
             Self::Closed(sessions) => reply::Answer::Closed(sessions),
             Self::Count(users) => reply::Answer::Count(users),
             Self::History(history) => reply::Answer::History(history.into_proto()),
+            Self::Saved(part) => reply::Answer::Saved(part.into_proto()),
+            Self::Restored(skipped) => reply::Answer::Restored(skipped.into_proto()),
             Self::Roster(page) => reply::Answer::Roster(page.into_proto()),
             Self::Removed {
                 messages,
@@ -764,6 +776,8 @@ impl Wire for Answer {
             reply::Answer::Closed(sessions) => Self::Closed(number(sessions)?),
             reply::Answer::Count(users) => Self::Count(number(users)?),
             reply::Answer::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
+            reply::Answer::Saved(part) => Self::Saved(Box::new(Wire::from_proto(part)?)),
+            reply::Answer::Restored(skipped) => Self::Restored(Wire::from_proto(skipped)?),
             reply::Answer::Roster(page) => Self::Roster(Wire::from_proto(page)?),
             reply::Answer::Removed(it) => Self::Removed {
                 messages: number(it.messages)?,

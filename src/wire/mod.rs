@@ -1,9 +1,10 @@
 //! Converts between the types that a node works with and the protobuf messages that it sends and writes to disk.
 //!
-//! The messages are declared in `proto/ringpost/{peer,store,disk}/v1`, and prost generates [`proto`] from them. Each file
+//! The messages are declared in `proto/ringpost/{peer,store,disk,backup}/v1`, and prost generates [`proto`] from them. Each file
 //! there has its conversions in one file here. Protobuf only knows the types of fields, so [`Wire::from_proto`] checks all
 //! else that the rest of the node relies on: required fields, names, bounds and orders.
 
+mod backup;
 mod codec;
 #[cfg(test)]
 mod examples;
@@ -27,14 +28,20 @@ pub(crate) use self::codec::BoundedCodec;
 pub use self::gossip::GossipCodec;
 pub use self::link::{Batch, Replies, Requests};
 
-/// The generated messages and services of all three packages.
+/// The generated messages and services of all four packages.
 #[allow(clippy::all, clippy::pedantic, reason = "generated")]
 pub mod proto {
+    pub use self::backup::v1::*;
     pub use self::disk::v1::*;
     pub use self::peer::v1::*;
     pub use self::store::v1::*;
 
     // Generated code finds the messages of another package by these paths.
+    mod backup {
+        pub mod v1 {
+            tonic::include_proto!("ringpost.backup.v1");
+        }
+    }
     mod disk {
         pub mod v1 {
             tonic::include_proto!("ringpost.disk.v1");

@@ -212,12 +212,14 @@ impl Wire for Operation {
                 key,
                 message,
                 version,
+                age_ms,
                 earlier,
             } => operation::Kind::Append(operation::Append {
                 stream: Some(stream.into_proto()),
                 key: Some(key.into_proto()),
                 message: Some(message.into_proto()),
                 version: version.into_proto(),
+                age_ms,
                 earlier: earlier.into_proto(),
             }),
             Self::Earlier {
@@ -283,6 +285,7 @@ impl Wire for Operation {
                     key: required(it.key)?,
                     message: required(it.message)?,
                     version: Wire::from_proto(it.version)?,
+                    age_ms: number(it.age_ms)?,
                     earlier: Vec::from_proto(it.earlier)?,
                 },
                 operation::Kind::Earlier(it) => Self::Earlier {

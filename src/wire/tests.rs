@@ -215,6 +215,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
         stream,
         message,
         version: super::examples::VERSION,
+        age_ms: 0,
         earlier: Vec::new(),
     };
     let message = ReplicaMessage::Append {

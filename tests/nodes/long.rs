@@ -2,6 +2,7 @@
 //!
 //! `.ci/run tools long` runs all of them, and `cargo test --test nodes_long rooms::` one folder.
 
+mod backup;
 mod centrifugo;
 mod cli;
 mod clients;

@@ -162,6 +162,7 @@ impl World {
                     key,
                     message: id.message(),
                     version: Version::at_ms(step.now),
+                    age_ms: 0,
                     earlier: Vec::new(),
                 };
                 machine.append(step, &operation)

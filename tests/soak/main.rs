@@ -162,7 +162,9 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
     let findings = ledger.lock().findings.clone();
     let report = Report::new(&settings, &findings, &samples, &faults, ran.is_ok());
     fs::create_dir_all(&settings.out).expect("the directory can be created");
-    let svg = plot::draw(&samples, &faults, settings.duration);
+    // The last fault may have outlasted the load.
+    let end = samples.last().map(|it| it.at).unwrap_or_default();
+    let svg = plot::draw(&samples, &faults, settings.duration.max(end));
     fs::write(settings.out.join("soak.svg"), svg).expect("the plot can be written");
     fs::write(settings.out.join("soak.md"), &report.text).expect("the table can be written");
     let out = settings.out.display();

@@ -185,6 +185,7 @@ impl Cluster {
             key: message.key(&inbox()),
             message,
             version: Version::at_ms(self.now),
+            age_ms: 0,
             earlier: Vec::new(),
         };
         self.change(owner, |partition, step| {

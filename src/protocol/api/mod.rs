@@ -1,5 +1,6 @@
 //! The HTTP API for backends: from a method, a path and a body to a status and a body.
 
+pub mod backup;
 pub mod order;
 pub mod reply;
 pub mod route;

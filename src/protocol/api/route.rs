@@ -13,7 +13,7 @@ use crate::store::{OFFSET_END, Resume, is_epoch};
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
 
-const PATHS: [(&str, &str); 12] = [
+const PATHS: [(&str, &str); 14] = [
     ("/v1/send", "POST"),
     ("/v1/users/{user}", READ),
     ("/v1/users/{user}/sessions", "DELETE"),
@@ -22,6 +22,8 @@ const PATHS: [(&str, &str); 12] = [
     ("/v1/rooms/{room}", READ),
     ("/v1/rooms/{room}/messages", STREAM),
     ("/v1/compact", "POST"),
+    ("/v1/backup", READ),
+    ("/v1/restore", "POST"),
     ("/v1/cluster", READ),
     ("/healthz", READ),
     ("/readyz", READ),
@@ -73,6 +75,7 @@ pub fn check_query(method: &str, pattern: &str, query: &str) -> Result<(), Fault
         ("GET" | "HEAD", "/v1/users/{user}/messages" | "/v1/rooms/{room}/messages") => {
             &["before", "since", "limit"]
         }
+        ("GET" | "HEAD", "/v1/backup") => &["after"],
         _ => &[],
     };
     let mut given = Vec::new();

@@ -11,7 +11,7 @@ use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{Answer, PeerId, Ticket};
 use crate::router::session::Session;
-use crate::store::{Message, Position};
+use crate::store::{Message, Position, Skipped};
 use crate::subscriptions::rooms::Fetch;
 
 /// The origin of a request to another node. It waits in the link, and gets exactly one outcome.
@@ -107,6 +107,8 @@ pub enum Waiter {
     ReplyTo(ReplyTo),
     /// A backend that removes messages.
     Removal(RemovalPart),
+    /// A restore, and the numbers of messages that it has left out.
+    Restore(Box<(ReplyTo, Skipped)>),
     /// Another waiter, and the webhooks.
     Watched(Box<Watched>),
 }

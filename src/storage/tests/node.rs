@@ -193,6 +193,7 @@ impl Node {
                 key: message.key(&inbox()),
                 message,
                 version: Version::default(),
+                age_ms: 0,
                 earlier: Vec::new(),
             }
         });

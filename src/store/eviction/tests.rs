@@ -51,6 +51,7 @@ impl Node {
             key: message.key(stream),
             message,
             version: Version(1),
+            age_ms: 0,
             earlier: Vec::new(),
         };
         self.apply(partition, &append)

@@ -27,6 +27,7 @@ fn append(copy: &mut PartitionLog, to: u64, bytes: usize) {
         stream,
         message,
         version: copy.next_version(Version::default()),
+        age_ms: 0,
         earlier: Vec::new(),
     };
     copy.apply(copy.end(), &operation);

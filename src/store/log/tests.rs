@@ -35,6 +35,7 @@ fn append(copy: &mut PartitionLog, id: &str) -> Offset {
         key: message(id).key(&room("a")),
         message: message(id),
         version: Version(1),
+        age_ms: 0,
         earlier: Vec::new(),
     };
     copy.apply(0, &operation)
@@ -118,6 +119,7 @@ fn copies_return_all_memory_to_the_budget() {
             key: message.key(&inbox),
             message,
             version: Version(1),
+            age_ms: 0,
             earlier: Vec::new(),
         };
         copy.apply(0, &append);

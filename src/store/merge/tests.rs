@@ -25,6 +25,7 @@ fn append(copy: &mut PartitionLog, from: &str, id: &str, version: u64) {
         key: message.key(&inbox()),
         message,
         version: Version(version),
+        age_ms: 0,
         earlier: Vec::new(),
     };
     copy.apply(1, &operation);

@@ -57,6 +57,7 @@ impl Aging {
             key: message.key(&inbox()),
             message,
             version: copy.next_version(Version(0)),
+            age_ms: 0,
             earlier: Vec::new(),
         };
         copy.apply(self.now, &append);

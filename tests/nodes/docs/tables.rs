@@ -10,9 +10,11 @@ use super::markdown::{documents, read};
 use crate::support::Cluster;
 use crate::support::node::BINARY;
 
-const COMMANDS: [&str; 10] = [
+const COMMANDS: [&str; 12] = [
     "serve",
     "demo",
+    "backup",
+    "restore",
     "locate",
     "status",
     "send",

@@ -1,0 +1,95 @@
+//! `ringpost restore`: checks a whole file, and then gives its blocks to a node, one after the other.
+
+use std::fs::File;
+use std::io::Seek as _;
+use std::process::ExitCode;
+
+use ringpost::protocol::api::backup::{RestoreRequest, RestoreStep};
+use ringpost::store::Skipped;
+
+use super::file::{FileError, Reader, Totals};
+use super::node::{CallError, Node};
+use super::progress::{Progress, summary};
+use crate::cli::args::RestoreArgs;
+use crate::cli::outcome::{Failure, Outcome};
+use crate::cli::output::{complain, complain_as, print};
+
+/// `ringpost restore`. After any failure the same command goes on where this one has ended.
+pub async fn restore(args: RestoreArgs) -> Outcome {
+    let (mut node, from) = (Node::new(&args.node)?, args.from.display());
+    let unusable = |error: FileError| format!("{from} cannot be used: {error}");
+    let unchanged = |error| format!("{}; nothing was restored", unusable(error));
+    let file = File::open(&args.from).map_err(|error| unchanged(error.into()))?;
+    let all = verify(&file).map_err(unchanged)?;
+    let mut reader = Reader::open(&file).map_err(unchanged)?;
+    let backup = reader.header.id;
+    let mut step = async |step| node.restore(RestoreRequest { backup, step }).await;
+
+    let begun = step(RestoreStep::Begin).await;
+    let mut done = begun.map_err(|error| error.to_string())?.blocks;
+    if done > 0 {
+        complain_as(
+            "",
+            &format!(
+                "an earlier restore has done {done} of {} blocks",
+                all.blocks
+            ),
+        );
+    }
+    let (mut progress, mut skipped) = (Progress::new("restored"), Skipped::default());
+    let mut restored = reader.totals;
+    while let Some(block) = reader.next_block().map_err(unusable)? {
+        let number = restored.blocks;
+        if number >= done {
+            let reply = step(RestoreStep::Block { number, block }).await;
+            let reply = reply.map_err(|error| stopped(&error, restored, all))?;
+            done = reply.blocks;
+            skipped += reply.skipped;
+        }
+        restored = reader.totals;
+        progress.show(100 * restored.bytes / all.bytes, restored);
+    }
+    let finished = step(RestoreStep::Finish { blocks: all.blocks }).await;
+    finished.map_err(|error| stopped(&error, restored, all))?;
+    progress.show(100, all);
+    print(&format!("{from} is restored: {}", summary(all)));
+    for (count, why) in [
+        (skipped.expired, "are older than the cluster keeps messages"),
+        (skipped.removed, "have been removed"),
+        (
+            skipped.overtaken,
+            "were acknowledged, and their inboxes have new messages",
+        ),
+    ] {
+        if count > 0 {
+            print(&format!("left out: {count} messages that {why}"));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads a whole file, and goes back to its beginning. Returns what it has.
+fn verify(mut file: &File) -> Result<Totals, FileError> {
+    let bytes = file.metadata()?.len().max(1);
+    let (mut reader, mut progress) = (Reader::open(file)?, Progress::new("checked"));
+    while reader.next_block()?.is_some() {
+        progress.show(100 * reader.totals.bytes / bytes, reader.totals);
+    }
+    if reader.may_lack {
+        complain("the backup was made with --allow-incomplete: absent nodes may have had more");
+    }
+    let totals = reader.totals;
+    progress.show(100, totals);
+    file.rewind()?;
+    Ok(totals)
+}
+
+/// Says how much is missing after a failure, and how to go on.
+fn stopped(error: &CallError, restored: Totals, all: Totals) -> Failure {
+    let (missing, messages) = (all.messages - restored.messages, all.messages);
+    let advice = match error {
+        CallError::Full(_) => "do not fit. Add nodes or memory, and run",
+        CallError::Other(_) => "are not restored. Run",
+    };
+    format!("{error}; up to {missing} of {messages} messages {advice} the same command again: it goes on").into()
+}

@@ -1,0 +1,98 @@
+//! `ringpost backup`: writes the pages of a node into a file, which gets its name only when it is whole.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use super::file::Writer;
+use super::node::Node;
+use super::progress::{Progress, summary};
+use crate::cli::args::BackupArgs;
+use crate::cli::outcome::{Failure, Outcome, refused};
+use crate::cli::output::{complain, print};
+use crate::cli::signals::signals;
+
+/// `ringpost backup`. Leaves an earlier file at `--to` as it is, unless the new one is whole.
+pub async fn backup(args: BackupArgs) -> Outcome {
+    let mut signals = signals();
+    tokio::select! {
+        outcome = save(&args) => outcome,
+        Some((name, _)) = signals.recv() => Err(format!("ended by {name}; no backup was written").into()),
+    }
+}
+
+async fn save(args: &BackupArgs) -> Outcome {
+    let (mut node, to) = (Node::new(&args.node)?, args.to.display());
+    let id = rand::random();
+    let draft = Draft::create(&args.to, id).map_err(|it| refused(format!("--to = {to}: {it}")))?;
+    let unwritten = |error: io::Error| Failure::from(format!("{to} cannot be written: {error}"));
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    let created_ms = now.as_millis().try_into().unwrap_or_default();
+    let mut writer = Writer::begin(&draft.file, id, created_ms).map_err(unwritten)?;
+    let (mut progress, mut after, mut may_lack) = (Progress::new("saved"), None, false);
+    loop {
+        let page = node.page(after.as_deref(), args.allow_incomplete).await;
+        let page = page.map_err(|error| format!("{error}; no backup was written"))?;
+        may_lack |= page.may_lack;
+        writer.add(page.block).map_err(unwritten)?;
+        progress.show(page.percent.into(), writer.totals);
+        let Some(next) = page.next else { break };
+        after = Some(next);
+    }
+    let totals = writer.finish(may_lack).map_err(unwritten)?;
+    draft.publish().map_err(unwritten)?;
+    if may_lack {
+        complain("the backup may be incomplete: absent nodes may have more");
+    }
+    print(&format!("{to} has {}", summary(totals)));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// A file beside the one that it is to replace. It is removed on drop, unless it was published.
+struct Draft {
+    file: File,
+    path: PathBuf,
+    target: PathBuf,
+}
+
+impl Draft {
+    /// Creates a file that only its owner can read. `id` makes its name unique.
+    fn create(target: &Path, id: u64) -> io::Result<Self> {
+        // A rename would replace a link or a device, instead of writing to it.
+        if fs::metadata(target).is_ok_and(|it| !it.is_file()) {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        let target = fs::canonicalize(target).or_else(|_| std::path::absolute(target))?;
+        let mut path = target.clone().into_os_string();
+        path.push(format!(".{id:016x}.partial"));
+        let mut options = File::options();
+        #[cfg(unix)]
+        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+        Ok(Self {
+            file: options.write(true).create_new(true).open(&path)?,
+            path: path.into(),
+            target,
+        })
+    }
+
+    /// Gives the file its name, so that both survive a power failure.
+    fn publish(self) -> io::Result<()> {
+        self.file.sync_all()?;
+        fs::rename(&self.path, &self.target)?;
+        match self.target.parent() {
+            Some(directory) if cfg!(unix) => File::open(directory)?.sync_all(),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        // After the rename there is no such file.
+        let _ = fs::remove_file(&self.path);
+    }
+}

@@ -1,0 +1,54 @@
+//! What an owner remembers between two parts of a backup. Losing it costs only time.
+
+use std::collections::VecDeque;
+
+use crate::ring::PartitionId;
+use crate::store::{Cursor, Listing, Millis};
+
+/// Maximum number of listings in a shard. One more replaces the oldest.
+const LISTINGS_MAX: usize = 4;
+/// Time after which a backup that does not ask for its next part is taken to have ended.
+const IDLE_MS: Millis = 30_000;
+
+#[derive(Debug)]
+struct Kept {
+    backup: u64,
+    partition: PartitionId,
+    used: Millis,
+    listing: Listing,
+}
+
+/// The listings of the backups that are within a partition of one shard, the least recently used first.
+#[derive(Debug, Default)]
+pub(super) struct Listings(VecDeque<Kept>);
+
+impl Listings {
+    /// Removes and returns the listing for a cursor, or an empty one. That of another backup would lack newer streams.
+    pub fn take(&mut self, cursor: &Cursor) -> Listing {
+        let fits = |it: &Kept| (it.backup, it.partition) == (cursor.backup, cursor.partition);
+        let kept = self
+            .0
+            .iter()
+            .position(fits)
+            .and_then(|at| self.0.remove(at));
+        kept.map(|it| it.listing).unwrap_or_default()
+    }
+
+    /// Keeps a listing for the next part.
+    pub fn keep(&mut self, now: Millis, next: &Cursor, listing: Listing) {
+        if self.0.len() >= LISTINGS_MAX {
+            self.0.pop_front();
+        }
+        self.0.push_back(Kept {
+            backup: next.backup,
+            partition: next.partition,
+            used: now,
+            listing,
+        });
+    }
+
+    /// Forgets the listings of backups that have ended.
+    pub fn expire(&mut self, now: Millis) {
+        self.0.retain(|it| now < it.used + IDLE_MS);
+    }
+}

@@ -1,0 +1,355 @@
+//! Backup and restore: the node that an operator calls asks the owners of all partitions.
+//!
+//! The node keeps nothing between two calls. A backup carries its place in a cursor. A restore keeps its progress in the
+//! cluster, as a keyed entry, which it changes only when a block is on the disks of its copies.
+
+use std::collections::BTreeMap;
+use std::iter::successors;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt as _, stream};
+
+use super::readiness::Readiness;
+use crate::error::{ErrorCode, Outcome};
+use crate::id::{RoomName, StreamKey};
+use crate::link::Answer;
+use crate::protocol::api::Fault;
+use crate::protocol::api::backup::{BackupPage, Block, RestoreReply, RestoreRequest, RestoreStep};
+use crate::ring::PartitionId;
+use crate::router::Router;
+use crate::store::{
+    Bookmark, Cursor, Key, Part, SAVED_BYTES, SavedEntry, SavedStream, Skipped, Value, Version,
+    Versioned,
+};
+use crate::wire::Wire as _;
+
+/// Size at which a page is full, in bytes.
+const PAGE_BYTES: usize = 1024 * 1024;
+/// Time after which a page takes no further part, so that the caller sees progress.
+const PAGE_TIME: Duration = Duration::from_secs(1);
+/// Maximum number of further partitions that are asked together with the next one, while partitions are small. One round
+/// trip after the other for thousands of them would take longer than all the rest.
+const AHEAD_MAX: usize = 31;
+/// Pause before an owner is asked again.
+const ASK_AGAIN: Duration = Duration::from_millis(50);
+/// Maximum number of partitions that are restored at once. Their owners write them to disk together.
+const RESTORES_MAX: usize = 512;
+
+/// The room whose keyed entries have the progress of restores. Its messages, if it has any, are like those of other rooms.
+const PROGRESS_ROOM: &str = "ringpost:restore";
+/// The name of such an entry, before the id of the backup.
+const PROGRESS_KEY: &str = "restore:";
+
+/// Why a step of a backup or a restore has failed. Each step may be repeated.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BackupError {
+    #[error("`after` is not the `next` of a page")]
+    InvalidCursor,
+    #[error("a message has a body that is not JSON; nothing of this block is restored")]
+    InvalidBody,
+    /// What the node knows may not be what the cluster stores. A retry may succeed.
+    #[error("this node is not ready: {0}")]
+    NotReady(&'static str),
+    /// A part of a block may be restored. A retry may succeed.
+    #[error("the partition {0} has no owner that answers, or too few copies")]
+    Unanswered(u16),
+    /// A part of the block may be restored.
+    #[error("a node has no memory left for more messages (--max-node-inbox-bytes)")]
+    Full,
+    #[error(
+        "the cluster is not empty: it stores messages or marks of removal; a restore needs new nodes"
+    )]
+    NotEmpty,
+    #[error("the cluster is not empty: this backup has been restored into it, completely")]
+    Finished,
+    #[error(
+        "the cluster is not empty: the restore of another backup has begun, and is not finished"
+    )]
+    OtherRestore,
+    #[error("the cluster has lost the progress of this restore, or the steps are out of order")]
+    OutOfOrder,
+}
+
+impl From<BackupError> for Fault {
+    fn from(error: BackupError) -> Self {
+        use BackupError as Error;
+        let message = error.to_string();
+        match error {
+            Error::InvalidCursor | Error::InvalidBody => Self::new(ErrorCode::BadRequest, message),
+            Error::NotReady(_) | Error::Unanswered(_) => Self::new(ErrorCode::Unreachable, message),
+            Error::Full => Self::new(ErrorCode::InboxFull, message),
+            Error::NotEmpty | Error::Finished | Error::OtherRestore | Error::OutOfOrder => {
+                Self::with_status(409, ErrorCode::NotAllowed, message)
+            }
+        }
+    }
+}
+
+/// How far the restore of one backup is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    NotBegun,
+    Blocks(u64),
+    Finished,
+}
+
+/// The calls for backups. Each waits for an owner for at most `--request-timeout`.
+#[derive(Debug)]
+pub(crate) struct BackupService {
+    router: Arc<Router>,
+    readiness: Arc<Readiness>,
+}
+
+impl BackupService {
+    /// Creates the service of a node.
+    pub fn new(router: Arc<Router>, readiness: Arc<Readiness>) -> Self {
+        Self { router, readiness }
+    }
+
+    /// Returns the page of a backup that follows `after`, or the first one.
+    pub async fn page(&self, after: Option<&str>) -> Result<BackupPage, BackupError> {
+        let partitions = u32::from(self.router.topology().view.partitions.count());
+        let cursor = match after {
+            None => Some(Cursor {
+                backup: rand::random(),
+                partition: PartitionId(0),
+                place: Bookmark::Start,
+            }),
+            Some(text) => URL_SAFE_NO_PAD
+                .decode(text)
+                .ok()
+                .and_then(|it| Cursor::decode(&it).ok()),
+        };
+        let mut next = Some(cursor.ok_or(BackupError::InvalidCursor)?);
+        let (mut page, mut bytes) = (BackupPage::default(), 0);
+        let (until, mut ahead) = (self.router.now() + PAGE_TIME, 0);
+        while let Some(first) = next.take_if(|_| bytes < PAGE_BYTES && self.router.now() < until) {
+            let following = |cursor: &Cursor| {
+                let partition = PartitionId(cursor.partition.0 + 1);
+                (u32::from(partition.0) < partitions).then_some(Cursor {
+                    backup: cursor.backup,
+                    partition,
+                    place: Bookmark::Start,
+                })
+            };
+            let cursors: Vec<_> = successors(Some(first), following).take(1 + ahead).collect();
+            let parts = try_join_all(cursors.iter().map(|cursor| self.part(cursor))).await?;
+            ahead = (2 * ahead + 1).min(AHEAD_MAX);
+            for (cursor, mut part) in cursors.iter().zip(parts) {
+                part.streams.retain(|it| progress_in(it).next().is_none());
+                let size = part.streams.iter().map(SavedStream::size).sum::<usize>();
+                bytes += size;
+                page.block.0.append(&mut part.streams);
+                page.may_lack |= part.may_lack;
+                next = part.next.clone().or_else(|| following(cursor));
+                if part.next.is_some() || bytes >= PAGE_BYTES {
+                    // The parts that were asked for ahead are read again in their turn.
+                    ahead = 0;
+                    break;
+                }
+                ahead = ahead.min((PAGE_BYTES - bytes) / size.max(1));
+            }
+        }
+        // A node that has never met its cluster has nothing, and does not know who is absent.
+        let has_met_nobody = self.router.topology().view.members.len() <= 1;
+        page.may_lack |= has_met_nobody && self.readiness.is_alone_in_spite_of_seeds();
+        page.percent =
+            (next.as_ref()).map_or(100, |it| 100 * u32::from(it.partition.0) / partitions);
+        page.next = next.map(|cursor| URL_SAFE_NO_PAD.encode(cursor.encode_to_vec()));
+        Ok(page)
+    }
+
+    /// Asks the owner of a partition, which may change meanwhile, for the part at a cursor.
+    async fn part(&self, cursor: &Cursor) -> Result<Part, BackupError> {
+        let deadline = self.router.deadline();
+        loop {
+            // This node answers for its own partitions at once, and other tasks of this thread need their turns.
+            tokio::task::yield_now().await;
+            let answer = self.router.save_and_wait(cursor.clone(), deadline).await;
+            // A node that is cut off takes over all partitions, with what little it has of them.
+            self.check_ready()?;
+            if let Ok((Outcome::Done, Answer::Saved(part))) = answer {
+                return Ok(*part);
+            }
+            self.pause(deadline, cursor.partition).await?;
+        }
+    }
+
+    /// Carries out one step of a restore.
+    pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
+        let RestoreRequest { backup, step } = request;
+        let (progress, mut skipped) = (self.progress(backup).await?, Skipped::default());
+        let blocks = match (step, progress) {
+            (RestoreStep::Begin, Progress::NotBegun) => {
+                self.check_empty().await?;
+                self.record(backup, Value::Maximum(0)).await?;
+                0
+            }
+            (RestoreStep::Begin, Progress::Blocks(done)) => done,
+            (RestoreStep::Block { number, .. }, Progress::Blocks(done)) if number < done => done,
+            (RestoreStep::Block { number, block }, Progress::Blocks(done)) if number == done => {
+                skipped = self.restore_block(block).await?;
+                self.record(backup, Value::Maximum(done + 1)).await?;
+                done + 1
+            }
+            (RestoreStep::Finish { blocks }, Progress::Blocks(done)) if blocks == done => {
+                self.record(backup, Value::Removed).await?;
+                blocks
+            }
+            (RestoreStep::Finish { blocks }, Progress::Finished) => blocks,
+            (_, Progress::Finished) => return Err(BackupError::Finished),
+            (_, Progress::NotBegun | Progress::Blocks(_)) => return Err(BackupError::OutOfOrder),
+        };
+        Ok(RestoreReply { blocks, skipped })
+    }
+
+    async fn check_empty(&self) -> Result<(), BackupError> {
+        let mut after = None;
+        loop {
+            let page = self.page(after.as_deref()).await?;
+            if !page.block.0.is_empty() {
+                return Err(BackupError::NotEmpty);
+            }
+            if page.may_lack {
+                return Err(BackupError::NotReady("absent nodes may store messages"));
+            }
+            let Some(next) = page.next else {
+                return Ok(());
+            };
+            after = Some(next);
+        }
+    }
+
+    /// Reads the progress of a restore. Fails if that of another backup is not finished.
+    async fn progress(&self, backup: u64) -> Result<Progress, BackupError> {
+        let before = (progress_room(), Key::Named(PROGRESS_KEY.into()));
+        let mut next = Some(Cursor {
+            backup,
+            partition: self.router.topology().view.partition(PROGRESS_ROOM),
+            place: Bookmark::Keyed(Some(before)),
+        });
+        let (own, mut progress) = (progress_key(backup), Progress::NotBegun);
+        while let Some(cursor) = next {
+            let part = self.part(&cursor).await?;
+            for entry in part.streams.iter().flat_map(progress_in) {
+                progress = match (entry.key == own, &entry.state.value) {
+                    (true, Value::Maximum(blocks)) => Progress::Blocks(*blocks),
+                    (true, _) => Progress::Finished,
+                    (false, Value::Maximum(_)) => return Err(BackupError::OtherRestore),
+                    (false, _) => progress,
+                };
+            }
+            let is_past = part
+                .streams
+                .iter()
+                .any(|it| progress_in(it).next().is_none());
+            next = part.next.filter(|_| !is_past);
+        }
+        Ok(progress)
+    }
+
+    /// Stores the progress of a restore. All its states have one version, so the greater number wins, and the mark wins over
+    /// all numbers, whichever node's clock is wrong. The mark is forgotten like any other.
+    async fn record(&self, backup: u64, value: Value) -> Result<(), BackupError> {
+        let version = Version(1);
+        let state = Versioned { version, value };
+        let entry = SavedStream::of_entry(progress_room(), progress_key(backup), state);
+        self.restore_block(Block(vec![entry])).await.map(drop)
+    }
+
+    /// Restores the partitions of a block side by side, and the parts of each one after the other.
+    async fn restore_block(&self, block: Block) -> Result<Skipped, BackupError> {
+        let view = Arc::clone(&self.router.topology().view);
+        let mut by_partition: BTreeMap<PartitionId, Vec<SavedStream>> = BTreeMap::new();
+        for saved in block.0 {
+            // Recipients get a body as it is, inside their JSON.
+            let is_json = |body| serde_json::from_str::<serde::de::IgnoredAny>(body).is_ok();
+            if !saved.messages.iter().all(|it| is_json(it.message.body())) {
+                return Err(BackupError::InvalidBody);
+            }
+            let partition = view.partition(saved.stream.as_str());
+            by_partition.entry(partition).or_default().push(saved);
+        }
+        let each = stream::iter(by_partition).map(|(id, streams)| self.restore_all(id, streams));
+        let (mut each, mut skipped) = (each.buffer_unordered(RESTORES_MAX), Skipped::default());
+        while let Some(restored) = each.next().await {
+            skipped += restored?;
+        }
+        Ok(skipped)
+    }
+
+    async fn restore_all(
+        &self,
+        partition: PartitionId,
+        streams: Vec<SavedStream>,
+    ) -> Result<Skipped, BackupError> {
+        let (mut rest, mut skipped) = (&streams[..], Skipped::default());
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let has_space = |it: &&SavedStream| {
+                let before = bytes;
+                bytes += it.size();
+                before < SAVED_BYTES
+            };
+            let part;
+            (part, rest) = rest.split_at(rest.iter().take_while(has_space).count());
+            skipped += self.restore_part(partition, part).await?;
+        }
+        Ok(skipped)
+    }
+
+    /// Repeats a part until its owner, which may change meanwhile, has restored it.
+    async fn restore_part(
+        &self,
+        partition: PartitionId,
+        part: &[SavedStream],
+    ) -> Result<Skipped, BackupError> {
+        let deadline = self.router.deadline();
+        loop {
+            tokio::task::yield_now().await;
+            self.check_ready()?;
+            match self
+                .router
+                .restore_and_wait(partition, part.to_vec(), deadline)
+                .await
+            {
+                Ok((Outcome::Done, Answer::Restored(skipped))) => return Ok(skipped),
+                Ok((Outcome::NodeFull, _)) => return Err(BackupError::Full),
+                _ => self.pause(deadline, partition).await?,
+            }
+        }
+    }
+
+    fn check_ready(&self) -> Result<(), BackupError> {
+        let why = self.readiness.why_not_ready();
+        why.map_or(Ok(()), |why| Err(BackupError::NotReady(why)))
+    }
+
+    /// Waits before the next try. Fails if the deadline is too close.
+    async fn pause(&self, deadline: Instant, partition: PartitionId) -> Result<(), BackupError> {
+        if self.router.now() + ASK_AGAIN >= deadline {
+            return Err(BackupError::Unanswered(partition.0));
+        }
+        tokio::time::sleep(ASK_AGAIN).await;
+        Ok(())
+    }
+}
+
+fn progress_room() -> StreamKey {
+    StreamKey::Room(RoomName::new(PROGRESS_ROOM).expect("the name is valid"))
+}
+
+fn progress_key(backup: u64) -> Key {
+    Key::Named(format!("{PROGRESS_KEY}{backup:016x}").into())
+}
+
+/// Returns the entries of a part that have the progress of restores. An owner saves each keyed entry as a part of its own.
+fn progress_in(saved: &SavedStream) -> impl Iterator<Item = &SavedEntry> {
+    let is_room = saved.stream.is_room() && saved.stream.as_str() == PROGRESS_ROOM;
+    let is_progress = |key: &Key| matches!(key, Key::Named(name) if name.starts_with(PROGRESS_KEY));
+    (saved.keyed.iter()).filter(move |it| is_room && is_progress(&it.key))
+}

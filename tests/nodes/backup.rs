@@ -1,0 +1,340 @@
+//! `ringpost backup` and `ringpost restore`, between clusters of real processes.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use serde_json::{Value, json};
+
+use crate::support::node::BINARY;
+use crate::support::process::lines;
+use crate::support::{
+    Client, Cluster, Killed, Node, PATIENCE, Position, Signal, http, promised, wait_until,
+};
+
+/// The end of a command.
+#[derive(Debug)]
+struct Ended {
+    code: Option<i32>,
+    out: String,
+    errors: String,
+}
+
+impl Ended {
+    #[track_caller]
+    fn succeeded(self) -> Self {
+        assert_eq!(self.code, Some(0), "{self:?}");
+        self
+    }
+
+    #[track_caller]
+    fn failed_with(&self, words: &str) {
+        assert!(
+            self.code == Some(1) && self.errors.contains(words),
+            "{self:?}"
+        );
+    }
+}
+
+fn command(name: &str, node: &Node, file: &Path) -> Command {
+    let mut command = Command::new(BINARY);
+    let flag = if name == "backup" { "--to" } else { "--from" };
+    command.args([name, "--node", &format!("http://{}", node.admin), flag]);
+    command.arg(file);
+    command
+}
+
+fn run(command: &mut Command) -> Ended {
+    let output = command.output().expect("the program starts");
+    Ended {
+        code: output.status.code(),
+        out: String::from_utf8_lossy(&output.stdout).into_owned(),
+        errors: String::from_utf8_lossy(&output.stderr).into_owned(),
+    }
+}
+
+fn backup(node: &Node, file: &Path) -> Ended {
+    run(&mut command("backup", node, file))
+}
+
+fn restore(node: &Node, file: &Path) -> Ended {
+    run(&mut command("restore", node, file))
+}
+
+/// Starts a command, and stops its process after the first line of progress with this word. Returns the process, and the
+/// rest of its lines.
+fn stopped_after(
+    word: &str,
+    mut command: Command,
+) -> (Killed, impl Iterator<Item = String> + use<>) {
+    let child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+    let mut child = Killed(child.expect("the program starts"));
+    let mut lines = lines(child.0.stderr.take().expect("a pipe"));
+    let first = lines
+        .find(|line| line.contains(word))
+        .expect("a line of progress");
+    signal(&child, "-STOP");
+    assert!(!first.contains("100%"), "{first}");
+    (child, lines)
+}
+
+fn signal(process: &Killed, name: &str) {
+    let command = format!("kill {name} {}", process.0.id());
+    let status = Command::new("sh").args(["-c", &command]).status();
+    assert!(status.expect("the shell starts").success());
+}
+
+/// A directory for a backup, which outlives the cluster that it comes from.
+struct Shelf(PathBuf);
+
+impl Shelf {
+    fn new() -> Self {
+        Self(crate::support::cluster::log_directory())
+    }
+
+    fn file(&self) -> PathBuf {
+        self.0.join("ringpost.backup")
+    }
+}
+
+impl Drop for Shelf {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+#[track_caller]
+fn call(node: &Node, method: &str, path: &str, body: &str) -> Value {
+    let answer = http::call(node.admin, (method, path), &[], body.as_bytes());
+    let answer = answer.expect("the node answers");
+    assert_eq!(answer.status, 200, "{}", answer.text());
+    answer.json()
+}
+
+/// Sends the messages `m0`, `m1`, … to each recipient. Returns their receipts.
+#[track_caller]
+fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usize) -> Vec<Value> {
+    let body = "x".repeat(bytes);
+    let each = recipients
+        .iter()
+        .flat_map(|to| (0..count).map(move |n| (to, format!("m{n}"))));
+    let all: Vec<_> = each
+        .map(|(to, id)| json!({"from": from, "to": to, "id": id, "body": body}))
+        .collect();
+    let receipts = all.chunks(100).flat_map(|some| {
+        let receipts = call(node, "POST", "/v1/send", &json!(some).to_string());
+        receipts.as_array().expect("a list").clone()
+    });
+    let receipts: Vec<_> = receipts.collect();
+    assert!(
+        receipts.iter().all(|it| it["status"] == "accepted"),
+        "{receipts:?}"
+    );
+    receipts
+}
+
+/// Returns the stored messages of `users/NAME` or `rooms/NAME`, without their positions.
+fn stored(node: &Node, stream: &str) -> Vec<Value> {
+    let (mut all, mut before) = (Vec::new(), String::new());
+    loop {
+        let page = call(
+            node,
+            "GET",
+            &format!("/v1/{stream}/messages?limit=1000{before}"),
+            "",
+        );
+        let messages = page["messages"].as_array().expect("a list");
+        let content = |it: &Value| json!([it["from"], it["id"], it["body"], it["ts"]]);
+        all.splice(..0, messages.iter().map(content));
+        if page["more"] != true {
+            return all;
+        }
+        let Position { epoch, offset } = Position::of(&messages[0]);
+        before = format!("&before={epoch}:{offset}");
+    }
+}
+
+/// Number of inboxes that [`fill`] writes to.
+const INBOXES: usize = 40;
+
+/// Stores 8 MB, so that a backup has many blocks, and each inbox several parts.
+fn fill(node: &Node) {
+    let users: Vec<_> = (0..INBOXES)
+        .map(|n| json!({"user": format!("u{n}")}))
+        .collect();
+    send(node, "shop", &users, 10, 20_000);
+}
+
+/// Returns the messages in the inboxes of [`fill`].
+fn content(node: &Node) -> Vec<Vec<Value>> {
+    (0..INBOXES)
+        .map(|n| stored(node, &format!("users/u{n}")))
+        .collect()
+}
+
+#[test]
+fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals() {
+    let (shelf, old) = (Shelf::new(), Cluster::of(3, &[]));
+    let node = &old.nodes[0];
+    fill(node);
+    let [bob, cy, lobby] = [
+        json!({"user": "bob"}),
+        json!({"user": "cy"}),
+        json!({"room": "lobby"}),
+    ];
+    send(node, "spammer", &[bob.clone(), lobby.clone()], 2, 1);
+    send(node, "ann", &[bob.clone(), cy, lobby], 4, 1);
+    call(node, "DELETE", "/v1/users/spammer/sent", "");
+    call(node, "DELETE", "/v1/users/cy/messages", "");
+    let (mut client, _) = Client::welcomed(&node.url("bob"));
+    let messages = client.expect_messages(&["m0", "m1", "m2", "m3"]);
+    client.ack(&messages[1]);
+    wait_until(PATIENCE, "the ack has arrived", || {
+        call(node, "GET", "/v1/users/bob", "")["inbox"]["waiting"] == 2
+    });
+    let streams = ["users/bob", "users/cy", "rooms/lobby"];
+    let all = |node: &Node| (content(node), streams.map(|it| stored(node, it)));
+    let before = all(node);
+    assert_eq!(before.1.each_ref().map(Vec::len), [4, 0, 4]);
+
+    let saved = backup(&old.nodes[1], &shelf.file()).succeeded();
+    assert!(
+        saved.out.contains("408 messages, 4 other entries"),
+        "{saved:?}"
+    );
+    assert!(saved.errors.contains("100% saved"), "{saved:?}");
+    let mode = fs::metadata(shelf.file())
+        .expect("the file is there")
+        .permissions()
+        .mode();
+    assert_eq!(mode & 0o777, 0o600);
+    drop((client, old));
+
+    for size in [1, 4] {
+        let new = Cluster::reserve(size)
+            .with(&["--cluster", "other"])
+            .started();
+        let node = &new.nodes[size - 1];
+        let restored = restore(node, &shelf.file()).succeeded();
+        assert!(restored.errors.contains("100% restored"), "{restored:?}");
+        assert!(all(node) == before);
+        let (mut client, _) = Client::welcomed(&node.url("bob"));
+        client.expect_messages(&["m2", "m3"]);
+        client.assert_quiet_and_alive();
+        let ahead = node.url("bob") + &Position::of(&messages[3]).query();
+        assert_eq!(Client::welcomed(&ahead).1["recovered"], false);
+        let repeat = send(node, "ann", std::slice::from_ref(&bob), 1, 1);
+        assert_eq!(repeat[0]["duplicate"], true);
+        // The marks are there, too, and the progress of the restore is not saved.
+        let again = backup(node, &new.directory.join("again")).succeeded();
+        assert!(
+            again.out.contains("408 messages, 4 other entries"),
+            "{again:?}"
+        );
+        restore(node, &shelf.file()).failed_with("has been restored into it");
+    }
+}
+
+#[test]
+fn a_damaged_file_or_a_cluster_that_is_not_empty_changes_nothing() {
+    let (shelf, old) = (Shelf::new(), Cluster::of(1, &[]));
+    fill(&old.nodes[0]);
+    backup(&old.nodes[0], &shelf.file()).succeeded();
+    drop(old);
+    let whole = fs::read(shelf.file()).expect("the file is there");
+    let mut damaged = whole.clone();
+    damaged[whole.len() - 1000] ^= 1;
+    let new = Cluster::of(1, &[]);
+    let (node, bad) = (&new.nodes[0], shelf.0.join("bad"));
+    for (bytes, words) in [
+        (&damaged[..], "is damaged"),
+        (&whole[..whole.len() - 1], "is incomplete"),
+        (&[], "not a backup"),
+    ] {
+        fs::write(&bad, bytes).expect("the file can be written");
+        restore(node, &bad).failed_with(words);
+    }
+    send(node, "ann", &[json!({"room": "lobby"})], 1, 1);
+    restore(node, &shelf.file()).failed_with("the cluster is not empty");
+    assert!(content(node).iter().all(Vec::is_empty));
+}
+
+#[test]
+fn a_backup_is_complete_although_an_owner_dies_and_fails_at_a_node_that_is_left_alone() {
+    for flags in [&[][..], &["--min-copies", "1"]] {
+        let (shelf, mut old) = (Shelf::new(), Cluster::of(3, flags));
+        fill(&old.nodes[0]);
+        let before = content(&old.nodes[0]);
+        let saving = command("backup", &old.nodes[0], &shelf.file());
+        let (mut process, lines) = stopped_after("saved", saving);
+        old.nodes[1].signal(Signal::Kill);
+        signal(&process, "-CONT");
+        let lines: Vec<_> = lines.collect();
+        assert!(process.0.wait().expect("it has run").success(), "{lines:?}");
+
+        old.nodes[1].start();
+        old.wait_settled(promised(3 * PATIENCE));
+        let good = fs::read(shelf.file()).expect("the file is there");
+        old.nodes[1].signal(Signal::Kill);
+        old.nodes[2].signal(Signal::Kill);
+        let mut alone = command("backup", &old.nodes[0], &shelf.file());
+        run(alone.args(["--timeout", "8s"])).failed_with("no backup was written");
+        assert!(fs::read(shelf.file()).expect("the file is there") == good);
+        assert_eq!(fs::read_dir(&shelf.0).expect("a directory").count(), 1);
+        if !flags.is_empty() {
+            let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
+            let saved = run(rest.arg("--allow-incomplete")).succeeded();
+            assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+        }
+        drop(old);
+
+        let new = Cluster::of(1, &[]);
+        restore(&new.nodes[0], &shelf.file()).succeeded();
+        assert!(content(&new.nodes[0]) == before);
+    }
+}
+
+#[test]
+fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
+    let (shelf, old) = (Shelf::new(), Cluster::of(1, &[]));
+    fill(&old.nodes[0]);
+    let before = content(&old.nodes[0]);
+    backup(&old.nodes[0], &shelf.file()).succeeded();
+    backup(&old.nodes[0], &shelf.0.join("other")).succeeded();
+    drop(old);
+
+    // Only the restore itself makes the node write in time.
+    let new = Cluster::reserve(1).with_disks("60s");
+    let mut new = new.with(&["--max-node-inbox-bytes", "3000000"]).started();
+    restore(&new.nodes[0], &shelf.file()).failed_with("of 400 messages do not fit");
+    restore(&new.nodes[0], &shelf.0.join("other")).failed_with("another backup");
+    new.nodes[0].signal(Signal::Kill);
+    *new.nodes[0].args.last_mut().expect("the budget") = "100000000".to_owned();
+    let new = new.started();
+    let node = &new.nodes[0];
+    drop(stopped_after(
+        "restored:",
+        command("restore", node, &shelf.file()),
+    ));
+    let restored = restore(node, &shelf.file()).succeeded();
+    assert!(
+        restored.errors.contains("an earlier restore"),
+        "{restored:?}"
+    );
+    assert!(content(node) == before);
+}
+
+#[test]
+fn both_commands_need_a_key_where_the_node_has_keys() {
+    let (shelf, cluster) = (Shelf::new(), Cluster::reserve(1));
+    let keys = shelf.0.join("keys");
+    fs::write(&keys, "a-key-of-sixteen-characters\n").expect("the file can be written");
+    let mut cluster = cluster.with(&["--api-keys-file", keys.to_str().expect("UTF-8")]);
+    cluster.nodes[0].start();
+    for name in ["backup", "restore"] {
+        let mut command = command(name, &cluster.nodes[0], &shelf.file());
+        run(&mut command).failed_with("--api-key-file");
+        run(command.arg("--api-key-file").arg(&keys)).succeeded();
+    }
+}
