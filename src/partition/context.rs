@@ -31,6 +31,20 @@ pub struct PartitionConfig {
     pub shares: Shares,
 }
 
+impl PartitionConfig {
+    /// Returns the time after which the messages of every stream have expired.
+    pub(super) fn age_max_ms(&self, rules: &dyn LimitRules) -> Millis {
+        let defaults = self.inboxes.age_max_ms.max(self.rooms.age_max_ms);
+        defaults.max(rules.longest_age_ms())
+    }
+
+    /// Returns the time for which a node's index keeps a mark about a sender. Only the partition of the sender's inbox
+    /// knows when it is forgotten, so in the others it has to outlast the messages.
+    pub(crate) fn sent_marks_ms(&self, rules: &dyn LimitRules) -> Millis {
+        self.absence_ms.max(self.age_max_ms(rules))
+    }
+}
+
 /// State of the node that partitions depend on, at one moment.
 #[derive(Clone, Copy)]
 pub struct Context<'a> {
@@ -91,12 +105,6 @@ impl<'a> Context<'a> {
         Version::at_ms(self.unix_ms).max(self.sent.newest().next())
     }
 
-    /// Returns the time after which the messages of every stream have expired.
-    pub(super) fn age_max_ms(&self) -> Millis {
-        let (inboxes, rooms) = (self.config.inboxes, self.config.rooms);
-        (inboxes.age_max_ms.max(rooms.age_max_ms)).max(self.rules.longest_age_ms())
-    }
-
     /// Returns how long the partitions remember what is not a message.
     pub(super) fn retention_policy(&self) -> RetentionPolicy {
         let config = self.config;
@@ -109,7 +117,7 @@ impl<'a> Context<'a> {
                 .min(room_ms)
                 .min(config.absence_ms),
             marks_ms: config.absence_ms,
-            longest_ms: self.age_max_ms(),
+            longest_ms: config.age_max_ms(self.rules),
             floors_ms: inbox_ms.max(room_ms),
             node_bytes_max: config.node_bytes_max,
             partitions: self.view.partitions.count().into(),

@@ -607,23 +607,27 @@ impl<T> Partition<T> {
         let is_continued = |copy: &PartitionLog| {
             copy.branch.is_continued_by(history) && whole <= copy.branch.whole
         };
-        // No mark would remove from such a copy what was removed meanwhile. The owner has had everything in it.
-        let is_outdated = |copy: &mut Box<PartitionLog>| {
-            is_continued(copy) && copy.branch.whole.max(copy.forgotten.offset) < forgotten
-        };
-        if let Some(old) = self.copy.take_if(is_outdated) {
-            let messages = old.streams().map(|(_, stream)| stream.after(0).count());
-            let count = messages.sum::<usize>() + old.keyed_entries(None).count();
-            step.out
-                .extend((count > 0).then_some(Output::SetAside(count)));
-        }
-        if !self.copy().is_some_and(is_continued) {
+        // No mark would remove from such a copy what was removed meanwhile.
+        let is_outdated =
+            |copy: &PartitionLog| copy.branch.whole.max(copy.forgotten.offset) < forgotten;
+        let continued = self.copy().filter(|copy| is_continued(copy));
+        if continued.is_none_or(is_outdated) {
+            let set_aside = continued
+                .filter(|old| old.branch.whole > 0)
+                .map_or(0, |old| {
+                    let messages = old.streams().map(|(_, stream)| stream.after(0).count());
+                    messages.sum::<usize>() + old.keyed_entries(None).count()
+                });
             if whole > 0 {
                 // The owner may have chosen `whole` before it removed this copy.
                 return false;
             }
+            step.out
+                .extend((set_aside > 0).then_some(Output::SetAside(set_aside)));
             // Keep the old copy until the new one is complete: some messages may exist nowhere else.
             let mut new = Box::new(PartitionLog::new(ballot.owner, &self.budget));
+            // It gets nothing that the forgotten marks have removed.
+            new.forgotten.offset = forgotten;
             if let Some((journal, id)) = &self.journal {
                 new.record(step.now, journal, *id);
             }
@@ -641,8 +645,8 @@ impl<T> Partition<T> {
 
     /// Returns true if this node's copies have operations that are not in `known`.
     fn has_news_for(&self, known: &[Branch]) -> bool {
-        let mut branches = self.all_copies().flat_map(PartitionLog::known);
-        branches.any(|branch| !branch.is_covered_by(known))
+        let mut copies = self.all_copies();
+        copies.any(|copy| copy.news_for(known).next().is_some())
     }
 
     /// Describes this node's copies to a node that has the branches `known`.

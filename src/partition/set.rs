@@ -26,6 +26,8 @@ const TURNS: usize = 5;
 const TRANSFER_MS: Millis = 2000;
 /// Time after which an unanswered question no longer measures how slow a node is.
 const PROBE_MS: Millis = 10_000;
+/// Marks about senders may exceed the node's budget by this fraction of it.
+const SENT_RESERVE: usize = 16;
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The copies of inboxes and rooms on a node.
@@ -714,7 +716,14 @@ impl<T> PartitionSet<T> {
             let count = messages.filter(|it| key.is_about(&it.message)).count();
             let is_new = count == 0 && copy.keyed(stream, &key).is_none();
             let bytes = copy.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
-            if is_new && bytes > ctx.config.node_bytes_max {
+            // A mark about a sender frees nothing by itself, but the search after it may be what a full node needs.
+            let bytes_max = ctx.config.node_bytes_max;
+            let reserve = if key == Key::Sent {
+                bytes_max / SENT_RESERVE
+            } else {
+                0
+            };
+            if is_new && bytes > bytes_max.saturating_add(reserve) {
                 return Err(Outcome::NodeFull);
             }
             let put = machine.put(step, stream, key, Value::Removed);
@@ -726,19 +735,9 @@ impl<T> PartitionSet<T> {
 
     /// Adds the marks about senders in a partition's inboxes to the node's index.
     fn index_sent_marks(&mut self, ctx: &Context<'_>, partition: PartitionId) {
-        let copy = self.of(partition).copy().into_iter();
-        let entries = copy.flat_map(|copy| copy.keyed_entries(None));
-        let marks = entries.filter_map(|entry| match (entry.stream, entry.key) {
-            (StreamKey::Inbox(sender), Key::Sent) => Some(SentMark {
-                sender,
-                version: entry.state.version,
-                left_ms: ctx.config.absence_ms,
-            }),
-            _ => None,
-        });
-        let new: Vec<SentMark> = marks
-            .filter(|it| ctx.sent.add(millis(ctx.now), it))
-            .collect();
+        let (now, left_ms) = (millis(ctx.now), ctx.config.sent_marks_ms(ctx.rules));
+        let copy = self.of(partition).copy();
+        let new = copy.map_or(Vec::new(), |copy| ctx.sent.add_from(now, copy, left_ms));
         if !new.is_empty() {
             self.effects.push_back(Effect::SentMarks(new));
         }
@@ -972,7 +971,7 @@ fn members<'a>(
     Members {
         now: millis(ctx.now),
         clock: ctx.clock(),
-        age_max_ms: ctx.age_max_ms(),
+        age_max_ms: ctx.config.age_max_ms(ctx.rules),
         live: &ctx.placement.live,
         preference,
         zones: &ctx.placement.zones,

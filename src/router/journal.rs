@@ -41,6 +41,11 @@ impl Router {
         mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
         has_loss: bool,
     ) -> Self {
+        // Other nodes get these marks before this one reports any copy.
+        let (now, left_ms) = (millis(self.clock.since_start()), self.sent_marks_ms());
+        for copy in copies.values().flatten() {
+            self.sent.add_from(now, copy, left_ms);
+        }
         for shard in &self.shards {
             (locked(shard).streams).attach_journal(&handle.journal, &mut copies, has_loss);
         }

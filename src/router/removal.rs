@@ -15,7 +15,7 @@ use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Remove, Request};
 use crate::partition::Partition;
-use crate::store::{Key, SentMark, Version};
+use crate::store::{Key, Millis, SentMark, Version};
 use crate::util::lock::locked;
 
 /// Maximum time of one search for the messages of one sender. Sessions on the same thread wait for so long.
@@ -82,12 +82,17 @@ impl Router {
 
     /// Returns the mark for all nodes about a sender whose inbox has just stored it under this version.
     pub fn sent_mark(&self, sender: UserId, version: Version) -> SentMark {
-        let left_ms = self.config.streams.absence_ms;
+        let left_ms = self.sent_marks_ms();
         SentMark {
             sender,
             version,
             left_ms,
         }
+    }
+
+    /// Returns the time for which this node's index keeps a new mark.
+    pub(super) fn sent_marks_ms(&self) -> Millis {
+        (self.config.streams).sent_marks_ms(&self.config.access.load().rules)
     }
 
     /// Sends this node's index of marks to a node that may have missed some. It has to precede the replication messages

@@ -24,7 +24,8 @@ const MESSAGE_BYTES: usize = 256;
 /// Pause before a question is repeated, because a new view may lead to an answer.
 const ASK_AGAIN: Duration = Duration::from_millis(50);
 
-/// The calls of backends. Each may involve other nodes, and all but a compaction end within `--request-timeout`.
+/// The calls of backends. Each may involve other nodes, and ends within `--request-timeout`. A compaction and the search
+/// for a sender's messages take as long as they make progress.
 #[derive(Debug)]
 pub(crate) struct BackendService {
     router: Arc<Router>,

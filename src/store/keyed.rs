@@ -81,6 +81,9 @@ impl Versioned {
     }
 
     /// Merges two states of an entry. The order of the two does not matter, and a repeat changes nothing.
+    ///
+    /// Among three states the order matters in one case: a maximum from before a removal survives it if it first meets a
+    /// maximum from after it. Copies agree all the same, because only the owner merges.
     #[must_use]
     pub fn merge(&self, other: &Self) -> Self {
         let value = match (&self.value, &other.value) {

@@ -17,12 +17,20 @@ use super::version::Version;
 use crate::id::StreamKey;
 
 impl PartitionLog {
+    /// Returns the branches of this copy that have operations which are not in `known`, its main one first. A copy that has
+    /// the operation which merged a branch has had that branch, even if it has forgotten it since.
+    pub fn news_for<'a>(&'a self, known: &'a [Branch]) -> impl Iterator<Item = &'a Branch> {
+        let covered = self.history().covered_by(known);
+        let forks = self.forks.iter().filter(move |fork| fork.merged > covered);
+        let branches = std::iter::once(&self.branch).chain(forks.map(|fork| &fork.branch));
+        branches.filter(|branch| !branch.is_covered_by(known))
+    }
+
     /// Returns the last offset up to which this copy has nothing new for a copy with the branches `known`, its main one
     /// first. Returns `None` if this copy has nothing new at all.
     pub(crate) fn new_after(&self, known: &[Branch]) -> Option<Offset> {
         let main = known.first()?;
-        let mut branches = self.known();
-        let has_news = main.has_gap() || branches.any(|branch| !branch.is_covered_by(known));
+        let has_news = main.has_gap() || self.news_for(known).next().is_some();
         has_news.then(|| match self.outdates(known) {
             // Only the whole copy shows what was removed.
             Some(_) => 0,
@@ -304,7 +312,7 @@ impl<'a> Merge<'a> {
             branches: new_branches(copy, other),
             missing: missing.into_iter().collect(),
             ids,
-            forgotten: source.outdates,
+            forgotten: source.outdates.filter(|it| *it > copy.forgotten.version),
         });
         operations
     }
@@ -314,12 +322,13 @@ impl<'a> Merge<'a> {
 fn new_branches(copy: &PartitionLog, other: &PartitionLog) -> Vec<Branch> {
     let mut known: Vec<Branch> = copy.known().cloned().collect();
     let before = known.len();
-    for branch in other.known() {
-        if !branch.is_covered_by(&known) {
-            known.push(branch.without_shared(&known));
-        }
+    for branch in other.news_for(&known.clone()) {
+        known.push(branch.without_shared(&known));
     }
-    known.split_off(before)
+    let mut new = known.split_off(before);
+    // The main branch stands for the others, so it must be the last to go when there are too many.
+    new.reverse();
+    new
 }
 
 fn offsets_by_key(copy: &PartitionLog, stream: &StreamKey) -> HashMap<MessageKey, Offset> {

@@ -129,7 +129,9 @@ impl PartitionLog {
         let forks = self.forks.iter().map(|fork| &fork.branch.history);
         let forks = forks.filter(|fork| fork.knows(position));
         let mut forks = forks.map(|fork| fork.with_shared(&known));
-        let fork = forks.find(|fork| fork.is_in(&known, 0, position.offset))?;
+        // Without its beginning, a branch does not show which messages the client has seen.
+        let fork =
+            forks.find(|fork| fork.0[0].first == 1 && fork.is_in(&known, 0, position.offset))?;
         // Offsets can be compared only where both histories are the same.
         let shared = main.common(&fork).min(position.offset);
         let last_shared = main.operation(shared).unwrap_or_default();

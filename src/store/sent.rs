@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::keyed::Key;
+use super::keyed::{Key, KeyedEntry};
 use super::limits::{Millis, shrink};
 use super::log::PartitionLog;
 use super::message::Message;
@@ -56,6 +56,20 @@ impl SentMarks {
             self.newest.fetch_max(version.0, Ordering::Relaxed);
         }
         is_new
+    }
+
+    /// Adds the marks in the inboxes of a copy, each for `left_ms`. Returns those that are new.
+    pub fn add_from(&self, now: Millis, copy: &PartitionLog, left_ms: Millis) -> Vec<SentMark> {
+        let mark = |entry: KeyedEntry| match (entry.stream, entry.key) {
+            (StreamKey::Inbox(sender), Key::Sent) => Some(SentMark {
+                sender,
+                version: entry.state.version,
+                left_ms,
+            }),
+            _ => None,
+        };
+        let marks = copy.keyed_entries(None).filter_map(mark);
+        marks.filter(|mark| self.add(now, mark)).collect()
     }
 
     /// Returns the highest version of all marks. New messages need a higher one, also at a node whose clock is behind.

@@ -804,3 +804,28 @@ fn a_replica_that_has_missed_forgotten_marks_begins_anew() {
         (None, 1)
     );
 }
+
+#[test]
+fn a_new_replica_keeps_what_it_has_acknowledged_when_it_follows_again() {
+    let mut cluster = Cluster::new(2);
+    cluster.put(1, Key::Messages, Value::Removed);
+    cluster.run(100);
+    let forget = Operation::ForgetMarks(cluster.copy(1).end());
+    cluster.change(1, |partition, step| _ = partition.append(step, &forget));
+    cluster.copies_nothing = true;
+    cluster.start(2);
+    cluster.see_all();
+    cluster.run(1000);
+    cluster.send(2);
+    cluster.run(100);
+    assert_eq!(cluster.accepted.last().map(|it| (it.0, it.1)), Some((2, 2)));
+    let replica = cluster.nodes[&2].0;
+    cluster.change(1, |partition, step| partition.connected(step, replica));
+    cluster.run(6000);
+    cluster.kill(1);
+    cluster.run(8000);
+    assert_eq!(
+        (cluster.read(Position::START).0, cluster.set_aside),
+        (vec![2], 0)
+    );
+}

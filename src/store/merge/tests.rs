@@ -245,3 +245,23 @@ fn an_ack_after_a_split_for_a_message_from_before_it_is_merged() {
     merge(&mut one, other);
     assert_eq!(one.stream(&inbox()).unwrap().read, 1);
 }
+
+#[test]
+fn a_merge_leaves_no_news_although_there_are_more_branches_than_a_copy_keeps() {
+    let side = |round| {
+        let [mut copy, _] = split();
+        copy.branch.history.0.truncate(1);
+        open(&mut copy, round);
+        copy.apply(1, &Operation::Barrier);
+        copy
+    };
+    let [mut one, mut other] = [1000, 1001].map(side);
+    (1..100).for_each(|round| _ = merge(&mut other, side(round)));
+    let others = [other];
+    let mut merge = Merge::new(&one, &others, 1, DAY_MS);
+    while let Some(operations) = merge.next_stage(&one) {
+        operations.iter().for_each(|it| _ = one.apply(1, it));
+    }
+    let known: Vec<Branch> = one.known().cloned().collect();
+    assert_eq!((known.len(), others[0].new_after(&known)), (65, None));
+}
