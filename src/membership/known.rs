@@ -40,8 +40,9 @@ pub struct KnownMember {
     pub min_copies: u8,
     /// The process has ended a drain while another node stayed.
     pub has_left: bool,
-    /// The process has come back from a restart of the cluster without its data, so it replaces no earlier one.
-    pub is_blank: bool,
+    /// Set if the process has come back from a restart of the cluster without all its data: the `min_copies` of the
+    /// earlier process, which it does not replace.
+    pub lost_min_copies: Option<u8>,
 }
 
 impl KnownMember {
@@ -136,7 +137,7 @@ impl KnownMembers {
                     // If it has run meanwhile, it no longer counts this node.
                     record.min_copies = record.min_copies.min(known.min_copies(1));
                 }
-                record.is_blank = false;
+                record.lost_min_copies = None;
                 known.adopt(record);
             }
         }
@@ -190,8 +191,7 @@ impl KnownMembers {
         let stay = self.counted().filter(|entry| !(has_left && drains(entry)));
         let in_force = self.min_copies(stay.count());
         for Entry { record, presence } in self.entries.values_mut() {
-            let is_kept = record.is_blank && record.min_copies < in_force;
-            if *presence == Presence::Live && !is_kept {
+            if *presence == Presence::Live {
                 has_changed |= std::mem::replace(&mut record.min_copies, in_force) != in_force;
             }
         }
@@ -213,14 +213,15 @@ impl KnownMembers {
                 absent_ms: 0,
                 min_copies: 1,
                 has_left: false,
-                is_blank: false,
+                lost_min_copies: None,
             },
             presence: Presence::Down,
         });
         let is_new = record.generation != member.generation;
         if is_new {
             let has_its_data = disk.is_some() && disk == record.disk;
-            record.is_blank = *presence == Presence::Awaited && !record.has_left && !has_its_data;
+            let is_lost = *presence == Presence::Awaited && !record.has_left && !has_its_data;
+            record.lost_min_copies = is_lost.then_some(record.min_copies);
         }
         record.has_left &= !is_new && member.draining;
         (record.generation, record.disk) = (member.generation, disk);
@@ -254,17 +255,16 @@ impl KnownMembers {
                 }
                 *record = theirs;
             } else if theirs.generation == record.generation {
-                record.is_blank |= theirs.is_blank;
+                let lost = record.lost_min_copies.into_iter();
+                record.lost_min_copies = lost.chain(theirs.lost_min_copies).min();
                 if theirs.id == self.me {
                     self.has_departed |= record.has_left && theirs.has_left;
                 } else {
                     record.has_left |= theirs.has_left;
                 }
-                if !is_live || theirs.is_blank {
-                    record.min_copies = record.min_copies.min(theirs.min_copies);
-                }
                 let times = |it: &KnownMember| (it.seen_ms, it.absent_ms);
                 if !is_live {
+                    record.min_copies = record.min_copies.min(theirs.min_copies);
                     (record.seen_ms, record.absent_ms) = times(record).max(times(&theirs));
                 }
             }
@@ -309,7 +309,7 @@ impl KnownMembers {
     /// the request, if this is its answer: the caller learns which of them no longer count.
     pub fn news(&self, asked: &[NodeId]) -> Vec<KnownMember> {
         let is_news = |Entry { record, presence }: &&Entry| match presence {
-            Presence::Live => record.has_left || record.is_blank,
+            Presence::Live => record.has_left || record.lost_min_copies.is_some(),
             _ => record.counts(self.absence_ms()) || asked.contains(&record.id),
         };
         let news = self.entries.values().filter(is_news);
@@ -318,13 +318,13 @@ impl KnownMembers {
 
     /// Returns the numbers that the rest of the node needs.
     pub fn census(&self) -> Census {
-        let is_missing = |Entry { record, presence }: &&Entry| match presence {
-            Presence::Live => record.is_blank,
-            Presence::Down => record.counts(self.absence_ms()),
-            Presence::Awaited => !record.has_left,
+        let min_copies_if_missing = |Entry { record, presence }: &Entry| match presence {
+            Presence::Live => record.lost_min_copies,
+            Presence::Down => (record.counts(self.absence_ms())).then_some(record.min_copies),
+            Presence::Awaited => (!record.has_left).then_some(record.min_copies),
         };
-        let missing = self.entries.values().filter(is_missing);
-        let fewest = missing.clone().map(|entry| entry.record.min_copies).min();
+        let missing = self.entries.values().filter_map(min_copies_if_missing);
+        let fewest = missing.clone().min();
         let absent = self.counted().filter(|it| it.presence != Presence::Live);
         Census {
             known: self.counted().count(),

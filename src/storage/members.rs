@@ -193,7 +193,7 @@ mod tests {
             absent_ms: 9,
             min_copies: 2,
             has_left: true,
-            is_blank: false,
+            lost_min_copies: None,
         }]
     }
 

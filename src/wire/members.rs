@@ -18,23 +18,27 @@ impl Wire for KnownMember {
             absent_ms: self.absent_ms,
             min_copies: self.min_copies.into(),
             has_left: self.has_left,
-            is_blank: self.is_blank,
+            lost_min_copies: self.lost_min_copies.map(u32::from),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let min_copies = number(proto.min_copies)?;
-        let is_possible = (1..=Config::REPLICAS_MAX).contains(&min_copies);
-        ensure(is_possible, "number of copies")?;
         Ok(Self {
             id: NodeId::from_proto(proto.id)?,
             generation: Generation(number(proto.generation)?),
             disk: proto.disk,
             seen_ms: number(proto.seen_ms)?,
             absent_ms: number(proto.absent_ms)?,
-            min_copies,
+            min_copies: copies(proto.min_copies)?,
             has_left: proto.has_left,
-            is_blank: proto.is_blank,
+            lost_min_copies: proto.lost_min_copies.map(copies).transpose()?,
         })
     }
+}
+
+/// Reads a number of copies.
+fn copies(field: u32) -> Result<u8, WireError> {
+    let copies = number(field)?;
+    let is_possible = (1..=Config::REPLICAS_MAX).contains(&copies);
+    ensure(is_possible, "number of copies").map(|()| copies)
 }

@@ -394,7 +394,7 @@ fn known_member() -> KnownMember {
         absent_ms: 9,
         min_copies: 2,
         has_left: true,
-        is_blank: true,
+        lost_min_copies: Some(1),
     }
 }
 

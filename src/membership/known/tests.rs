@@ -257,6 +257,7 @@ fn a_node_that_returns_without_its_data_is_as_good_as_absent() {
     n2.ask(&mut n1);
     assert_eq!([n1.census(), n2.census()], [(3, 1, true); 2]);
     n1.see(vec![member(1, 2), blank, member(3, 2)]);
+    n1.ask(&mut n2);
     assert_eq!(n1.census(), (3, 0, false));
 }
 
