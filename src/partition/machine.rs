@@ -1026,6 +1026,9 @@ impl<T> Partition<T> {
             let mut histories = copies.iter().map(PartitionLog::history);
             !step.may_lack && histories.all(|history| history.is_in(&known, 0, Offset::MAX))
         });
+        // An owner that began without the partition's past knows no configuration of the copies that have it.
+        let roots = copies.iter().filter_map(|copy| copy.history().root());
+        let lossy = lossy || (step.may_lack && roots.clone().min() != roots.max());
         let mut copy = match best_copy(&copies) {
             Some(place) if copies[place].is_complete() => copies.swap_remove(place),
             // The part after the gap is merged like a separate copy.

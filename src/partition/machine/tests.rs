@@ -24,6 +24,11 @@ struct Cluster {
     /// Amount of data that nodes have set aside as outdated.
     set_aside: usize,
     min_copies: usize,
+    may_lack: bool,
+    /// The nodes whose disks are in an unusual state.
+    disks: BTreeMap<u32, LocalDisk<'static>>,
+    /// Live nodes that the ring leaves out.
+    unwanted: BTreeSet<u32>,
     chunk_bytes: usize,
     /// Accepted messages, each with the number of copies in its receipt and the time.
     accepted: Vec<(Id, usize, Millis)>,
@@ -47,6 +52,9 @@ impl Cluster {
             stalled: BTreeSet::new(),
             set_aside: 0,
             min_copies: 1,
+            may_lack: false,
+            disks: BTreeMap::new(),
+            unwanted: BTreeSet::new(),
             chunk_bytes: 64 * 1024,
             accepted: Vec::new(),
         };
@@ -81,6 +89,25 @@ impl Cluster {
             .insert(id, (me, Partition::new(me, Arc::default())));
     }
 
+    /// Ends a node's process. Returns its copy, as its disk would have it.
+    fn stop(&mut self, id: u32) -> PartitionLog {
+        let (_, mut partition) = self.nodes.remove(&id).unwrap();
+        self.see_all();
+        match partition.role {
+            Role::Owner(owner) => owner.copy,
+            _ => *partition.copy.take().unwrap(),
+        }
+    }
+
+    /// Starts a node with a copy from its disk.
+    fn start_with(&mut self, id: u32, copy: PartitionLog) {
+        self.start(id);
+        let (_, partition) = self.nodes.get_mut(&id).unwrap();
+        partition.promised.round = copy.history().0.last().unwrap().id.round;
+        partition.copy = Some(Box::new(copy));
+        self.see_all();
+    }
+
     fn kill(&mut self, id: u32) {
         self.nodes.remove(&id);
         self.see_all();
@@ -96,6 +123,8 @@ impl Cluster {
         let Some((me, partition)) = self.nodes.get_mut(&id) else {
             return;
         };
+        let mut preference = self.views[&id].clone();
+        preference.retain(|node| !self.unwanted.contains(&node.id));
         let members = Members {
             delays: &[],
             zones: &self.zones,
@@ -103,12 +132,12 @@ impl Cluster {
             age_max_ms: Millis::MAX,
             now: self.now,
             live: &self.views[&id],
-            preference: &self.views[&id],
+            preference: &preference,
             replicas: 2,
             min_copies: self.min_copies,
             absent: 0,
-            may_lack: false,
-            disk: LocalDisk::Usual,
+            may_lack: self.may_lack,
+            disk: self.disks.get(&id).copied().unwrap_or_default(),
             chunk_bytes: self.chunk_bytes,
         };
         let (mut step, mut chunks) = (Step::new(members), Step::new(members));
@@ -828,4 +857,69 @@ fn a_new_replica_keeps_what_it_has_acknowledged_when_it_follows_again() {
         (cluster.read(Position::START).0, cluster.set_aside),
         (vec![2], 0)
     );
+}
+
+#[test]
+fn a_copy_from_a_disk_recovers_nobody_while_absent_nodes_may_have_more() {
+    /// What the other nodes know when the copy comes back.
+    #[derive(Debug, Clone, Copy)]
+    enum Others {
+        Nothing,
+        TheConfiguration,
+        AnEmptyPartition,
+    }
+    use Others::{AnEmptyPartition, Nothing, TheConfiguration};
+    for others in [Nothing, TheConfiguration, AnEmptyPartition] {
+        for may_lack in [false, true] {
+            let mut cluster = Cluster::new(3);
+            cluster.send(1);
+            cluster.run(100);
+            let position = cluster.copy(1).history().position(cluster.copy(1).end());
+            let copy = cluster.stop(2);
+            cluster.kill(1);
+            cluster.may_lack = may_lack;
+            if !matches!(others, TheConfiguration) {
+                cluster.start(3);
+                cluster.see_all();
+            }
+            if matches!(others, AnEmptyPartition) {
+                cluster.run(1000);
+            }
+            cluster.start_with(2, copy);
+            cluster.run(10_000);
+            assert_eq!(cluster.read(position).1, Some(!may_lack), "{others:?}");
+        }
+    }
+}
+
+#[test]
+fn a_node_that_drains_keeps_its_copy_unless_enough_other_disks_have_one() {
+    for (nodes, disks, keeps) in [(2, 2, true), (3, 2, true), (3, 3, false)] {
+        let mut cluster = Cluster::new(nodes);
+        cluster.send(1);
+        let disks = cluster.views[&1][..disks].to_vec().leak();
+        cluster.disks.insert(1, LocalDisk::Draining { disks });
+        cluster.unwanted.insert(1);
+        cluster.run(5000);
+        let (_, partition) = &cluster.nodes[&1];
+        assert!(!partition.is_needed(), "the drain can end");
+        assert_eq!(partition.copy().is_some(), keeps, "{nodes} {disks:?}");
+    }
+}
+
+#[test]
+fn an_owner_whose_disk_has_failed_hands_over_and_does_not_count_its_own_copy() {
+    let mut cluster = Cluster::new(3);
+    // The next owner waits for a disk that never writes.
+    let (_, partition) = cluster.nodes.get_mut(&2).unwrap();
+    partition.journal = Some((Arc::new(Journal::new(true)), PartitionId(0)));
+    cluster.kill(1);
+    cluster.run(1000);
+    cluster.send(1);
+    cluster.run(1000);
+    assert_eq!((cluster.owners(), cluster.accepted.len()), (vec![2], 0));
+    cluster.disks.insert(2, LocalDisk::Refusing);
+    cluster.unwanted.insert(2);
+    cluster.run(5000);
+    assert_eq!((cluster.owners(), cluster.accepted[0].1), (vec![3], 1));
 }
