@@ -40,16 +40,17 @@ use crate::id::Generation;
 use crate::limits::admission::Admission;
 use crate::membership::known::{KnownConfig, KnownMember, Remembered};
 use crate::membership::{Identity, Input, Membership};
+use crate::metrics::counters::Counters;
 use crate::peer::{self, Command, Driver, Gate};
 use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
-use crate::router::{Router, TICK};
+use crate::router::TICK;
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::{Tasks, wait_until};
 use crate::service::BackupService;
 use crate::session::SessionContext;
-use crate::storage::members::MembersFile;
+use crate::storage::members::{Found, MembersFile};
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
 use crate::wire::GossipCodec;
@@ -159,7 +160,8 @@ impl Node {
         let alone = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
         let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(alone))?;
         let router = Arc::clone(&parts.router);
-        let (membership, members_file) = membership(&config, me, &router);
+        let found = journal_writer.as_ref().map(|writer| writer.found);
+        let (membership, members_file) = membership(&config, me, found, router.counters());
         router.apply_view(membership.view());
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
@@ -510,18 +512,15 @@ fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member 
     }
 }
 
-/// Creates the membership, with the members that the data directory names. `router` has read the copies from there.
+/// Creates the membership, with the members that the data directory names. `found` is `None` without one.
 fn membership(
     config: &Config,
     mut me: Member,
-    router: &Router,
+    found: Option<Found>,
+    counters: &Arc<Counters>,
 ) -> (Membership<GossipCodec>, Option<MembersFile>) {
-    let open = |path| MembersFile::open(path, config, router.has_copies(), router.counters());
-    let (mut file, members) = config.data_dir.as_deref().map(open).unzip();
-    if let Some(file) = file.as_mut().filter(|_| router.may_lack_copies()) {
-        // A copy that is gone altogether has no mark of its loss, so others must not count on this directory.
-        file.disk = rand::random();
-    }
+    let open = |(path, found)| MembersFile::open(path, config, found, counters);
+    let (file, members) = config.data_dir.as_deref().zip(found).map(open).unzip();
     let (state, unix_ms) = (DiskState::Working, SystemClock.unix_ms());
     me.disk = (file.as_ref()).map(|file| Disk {
         id: file.disk,

@@ -51,7 +51,7 @@ impl Member {
 /// The data directory of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// A random number that lasts as long as the directory's content. So others notice a node that has lost it.
+    /// A random number that changes when the directory may have lost messages. So others know what it can vouch for.
     pub id: u64,
     pub state: DiskState,
 }

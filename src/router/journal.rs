@@ -113,14 +113,4 @@ impl Router {
             DiskState::Working
         })
     }
-
-    /// Returns whether copies that an earlier process had may be missing from the data directory.
-    pub(crate) fn may_lack_copies(&self) -> bool {
-        self.journal.iter().any(|handle| handle.may_lack_copies)
-    }
-
-    /// Returns whether this node has a copy of any partition.
-    pub(crate) fn has_copies(&self) -> bool {
-        (self.partitions()).any(|id| self.look_at(id, |it| it.copy().is_some()))
-    }
 }

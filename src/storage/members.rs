@@ -1,6 +1,6 @@
 //! The file `members`: the other nodes of the cluster, so that a node that starts knows whom to wait for.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,6 +41,17 @@ enum ReadError {
     Foreign { cluster: String, node: String },
 }
 
+/// What a node that starts has found of its copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Found {
+    /// The directory had no files with copies.
+    Nothing,
+    /// The files may lack messages that the last process has confirmed.
+    Part,
+    /// The files have all that the last process has confirmed.
+    All,
+}
+
 /// The file of one node.
 #[derive(Debug, Clone)]
 pub(crate) struct MembersFile {
@@ -54,11 +65,11 @@ pub(crate) struct MembersFile {
 
 impl MembersFile {
     /// Reads the file in a directory that this process has claimed. Returns the other members, or `None` if they are
-    /// lost, which is logged and counted. `has_copies` says whether the directory had copies of partitions.
+    /// lost, which is logged and counted. The directory keeps its id only if all copies were found.
     pub fn open(
         directory: &Path,
         config: &Config,
-        has_copies: bool,
+        found: Found,
         counters: &Arc<Counters>,
     ) -> (Self, Option<Vec<KnownMember>>) {
         let mut file = Self {
@@ -69,14 +80,14 @@ impl MembersFile {
             counters: Arc::clone(counters),
         };
         let path = directory.join(FILE);
-        if !has_copies && !path.exists() {
+        if found == Found::Nothing && !path.exists() {
             // Copies must never be there without the file. If this fails, the writer reports it.
             let _ = file.write(Vec::new());
             return (file, Some(Vec::new()));
         }
         match file.read() {
             Ok((disk, members)) => {
-                if has_copies {
+                if found == Found::All {
                     file.disk = disk;
                 }
                 (file, Some(members))
@@ -121,11 +132,7 @@ impl MembersFile {
         file.write_all(&bytes)?;
         file.sync_all()?;
         fs::rename(next, self.directory.join(FILE))?;
-        // Other systems cannot open a directory.
-        if cfg!(unix) {
-            File::open(&self.directory)?.sync_all()?;
-        }
-        Ok(())
+        data_dir::sync(&self.directory)
     }
 
     /// Writes each new value of `members`. Ends after the last write, when the node has stopped.
@@ -172,9 +179,9 @@ mod tests {
             Self(path)
         }
 
-        fn open(&self, id: &str, has_copies: bool) -> (MembersFile, Option<Vec<KnownMember>>) {
+        fn open(&self, id: &str, found: Found) -> (MembersFile, Option<Vec<KnownMember>>) {
             let config = Config::new(NodeId::new(id).unwrap());
-            MembersFile::open(&self.0, &config, has_copies, &Arc::default())
+            MembersFile::open(&self.0, &config, found, &Arc::default())
         }
     }
 
@@ -198,15 +205,17 @@ mod tests {
     }
 
     #[test]
-    fn the_members_last_and_so_does_the_id_of_a_directory_with_copies() {
+    fn the_members_last_and_so_does_the_id_of_a_directory_with_all_its_copies() {
         let directory = Directory::new();
-        let (first, none) = directory.open("n1", false);
+        let (first, none) = directory.open("n1", Found::Nothing);
         assert_eq!(none, Some(Vec::new()));
         fs::write(directory.0.join(NEXT_FILE), [0; 999]).unwrap();
         first.write(members()).unwrap();
-        let (second, read) = directory.open("n1", true);
+        let (second, read) = directory.open("n1", Found::All);
         assert_eq!((second.disk, read), (first.disk, Some(members())));
-        assert_ne!(directory.open("n1", false).0.disk, first.disk);
+        for found in [Found::Nothing, Found::Part] {
+            assert_ne!(directory.open("n1", found).0.disk, first.disk);
+        }
         #[cfg(unix)]
         {
             use std::os::unix::fs::PermissionsExt as _;
@@ -218,9 +227,13 @@ mod tests {
     #[test]
     fn a_file_that_is_damaged_foreign_or_missing_is_counted_as_lost() {
         let directory = Directory::new();
-        directory.open("n1", false).0.write(members()).unwrap();
+        directory
+            .open("n1", Found::Nothing)
+            .0
+            .write(members())
+            .unwrap();
         let assert_lost = |id: &str| {
-            let (file, members) = directory.open(id, true);
+            let (file, members) = directory.open(id, Found::All);
             assert_eq!((members, file.counters.disk_errors.get()), (None, 1));
         };
         assert_lost("n3");

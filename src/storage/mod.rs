@@ -29,7 +29,8 @@ use self::data_dir::Lock;
 use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
-use self::recovery::{Loss, Recovered};
+use self::members::Found;
+use self::recovery::Recovered;
 pub(crate) use self::writer::JournalWriter;
 use crate::config::{Config, DiskSync};
 use crate::ring::Partitions;
@@ -98,7 +99,6 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
         journal: Arc::clone(&journal),
         urgent: Arc::default(),
         compactions: Arc::default(),
-        may_lack_copies: matches!(found.loss, Some(Loss::Damage | Loss::Restored)),
     };
     let settings = Settings {
         directory: path.to_owned(),
@@ -111,6 +111,11 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
     let router = router.with_journal(handle, replay.end(), found.loss.is_some());
     let is_new = found.files.is_empty();
     let writer = JournalWriter {
+        found: match found.loss {
+            _ if is_new => Found::Nothing,
+            Some(_) => Found::Part,
+            None => Found::All,
+        },
         router: Arc::new(router),
         journal,
         urgent,

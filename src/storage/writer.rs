@@ -10,6 +10,7 @@ use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::{Commit, Disk, Source};
+use super::members::Found;
 use crate::config::DiskSync;
 use crate::ring::PartitionId;
 use crate::router::Router;
@@ -45,6 +46,8 @@ pub(crate) struct JournalWriter {
     /// Notified when something must be written at once.
     pub(super) urgent: Arc<Notify>,
     pub(super) disk: Arc<Mutex<Disk>>,
+    /// What the directory had when the node started.
+    pub found: Found,
 }
 
 impl JournalWriter {

@@ -210,6 +210,19 @@ fn old_copies_are_not_taken_for_the_newest_while_absent_nodes_may_have_more() {
 }
 
 #[test]
+fn a_node_that_has_lost_its_disk_does_not_vouch_for_old_copies() {
+    let mut cluster = with_disks(3, "always");
+    send_to_all(&cluster.nodes[0], "first", 2);
+    let positions = read_all(&cluster.nodes[0], "first");
+    kill(&mut cluster, &[0]);
+    send_to_all(&cluster.nodes[1], "second", 2);
+    kill(&mut cluster, &[1, 2]);
+    std::fs::remove_dir_all(cluster.directory.join("n2")).expect("our own directory");
+    restart(&mut cluster, &[0, 1]);
+    assert_eq!(resume_all(&cluster.nodes[0], &positions, &["second"]), 0);
+}
+
+#[test]
 fn a_damaged_list_of_members_is_reported_and_learned_from_the_others() {
     let mut cluster = with_disks(3, "always");
     kill(&mut cluster, &[2]);

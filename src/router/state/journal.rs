@@ -14,8 +14,6 @@ pub(crate) struct JournalHandle {
     /// Notified when something must be written at once.
     pub urgent: Arc<Notify>,
     pub compactions: Arc<Compactions>,
-    /// True if the data directory was damaged or restored, so that whole copies may be missing from it.
-    pub may_lack_copies: bool,
 }
 
 /// The compactions that operators have asked for, by their numbers from 1.
