@@ -149,10 +149,10 @@ fn the_number_of_copies_is_bounded() {
     refused("replicas", "1 to 5", |c| c.replicas = 0);
     refused("replicas", "1 to 5", |c| c.replicas = 6);
     refused("min-copies", "1 to --replicas, 2", |c| {
-        c.min_copies = MinCopies::Fixed(0)
+        c.min_copies = MinCopies::Fixed(0);
     });
     refused("min-copies", "1 to --replicas, 2", |c| {
-        c.min_copies = MinCopies::Fixed(3)
+        c.min_copies = MinCopies::Fixed(3);
     });
     refused("min-copies", "--replicas, 1", |c| {
         c.replicas = 1;
