@@ -7,13 +7,7 @@ use ringpost::store::{PartitionLog, Process as Id};
 
 use super::clients::{MessageId, Sent, messages_in};
 use super::difference::difference;
-use super::world::{Micros, PARTITIONS, Process, Sync, World};
-
-/// Returns true if a message may be lost because nodes have died before they wrote it to their disks.
-pub fn is_unwritten(sync: Option<Sync>, deaths: &[Micros], sent: &Sent) -> bool {
-    matches!(sync, Some(Sync::Within(time))
-        if deaths.iter().any(|death| (sent.at..=sent.at + time).contains(death)))
-}
+use super::world::{PARTITIONS, Process, World};
 
 impl World {
     pub fn bury(&mut self, process: Process) {
@@ -24,19 +18,21 @@ impl World {
         }
     }
 
-    /// Returns the nodes that have a message or have dropped it, including the last dead nodes.
-    pub fn holders(&self, partition: usize, id: MessageId) -> impl Iterator<Item = Id> {
-        let key = id.key(&self.clients[id.client].stream);
-        let processes = self.processes.values().chain(&self.buried);
-        let holds = move |process: &&Process| {
-            let mut copies = process.partitions[partition].all_copies();
-            copies.any(|copy| copy.accepted(&key).is_some())
-        };
-        processes.filter(holds).map(|process| process.id)
+    /// Returns whether a process has a message, or has dropped it and still knows its id.
+    pub fn has(&self, process: &Process, partition: usize, id: MessageId) -> bool {
+        let stream = &self.clients[id.client].stream;
+        let key = id.key(stream);
+        let mut copies = process.partitions[partition].all_copies();
+        copies.any(|copy| {
+            copy.accepted(&key).is_some() || messages_in(copy, stream).any(|it| it == id)
+        })
     }
 
     pub fn check_receipt(&mut self, node: Id, partition: usize, id: MessageId, copies: usize) {
-        let holders: Vec<Id> = self.holders(partition, id).collect();
+        // A node may have died since it acknowledged the message.
+        let holders = self.processes.values().chain(&self.buried);
+        let holders = holders.filter(|process| self.has(process, partition, id));
+        let holders: Vec<Id> = holders.map(|process| process.id).collect();
         self.log(|| format!("p{partition} {node:?} accepts {id:?} with {copies} copies"));
         if copies < self.min_copies {
             self.fail(format!("too few copies: {id:?} {copies}"));
@@ -58,9 +54,13 @@ impl World {
         let at = self.now;
         let sent = Sent {
             is_gone,
+            is_stranded: false,
             copies,
             at,
         };
+        if !self.accepted.contains_key(&id) {
+            self.readers[self.clients[id.client].reader].expect(id);
+        }
         let sent = self.accepted.entry(id).or_insert(sent);
         sent.copies = sent.copies.max(copies);
         self.count(if copies > 1 {
@@ -70,36 +70,30 @@ impl World {
         });
     }
 
-    /// Returns the messages that are in any copy.
-    fn held(&self) -> HashSet<MessageId> {
+    /// Returns the messages that are in any copy, in memory or on the disk of a node that does not run.
+    pub fn held(&self) -> HashSet<MessageId> {
         let processes = self.processes.values();
         let partitions = processes.flat_map(|process| &process.partitions);
-        let copies = partitions.flat_map(Partition::all_copies);
-        let messages =
-            copies.flat_map(|copy| copy.streams().flat_map(|(key, _)| messages_in(copy, key)));
-        messages.collect()
+        let on_disks = (0..PARTITIONS).flat_map(|partition| self.shelved(partition));
+        MessageId::all_in(partitions.flat_map(Partition::all_copies).chain(on_disks)).collect()
     }
 
     /// Checks that every accepted message is in some copy.
     pub fn check_stored(&mut self) {
-        let has_disks = self.sync.is_some();
-        if has_disks && self.processes.len() < self.nodes {
-            // The missing nodes will return with the messages on their disks.
-            return;
-        }
         let held = self.held();
-        let mut lost = None;
-        for (id, sent) in &mut self.accepted {
-            if !sent.is_gone && !held.contains(id) {
-                sent.is_gone = true;
-                let is_unwritten = is_unwritten(self.sync, &self.deaths, sent);
-                if (sent.copies > 1 || has_disks) && !is_unwritten {
-                    lost = Some(format!("lost: {id:?}"));
-                }
-            }
-        }
-        if let Some(lost) = lost {
-            self.fail(lost);
+        let lost = self
+            .accepted
+            .iter()
+            .filter(|(id, sent)| !sent.is_gone && !held.contains(id));
+        let lost: Vec<_> = lost.map(|(id, sent)| (*id, self.why_lost(sent))).collect();
+        for (id, excuse) in lost {
+            let Some(excuse) = excuse else {
+                return self.fail(format!("lost: {id:?}"));
+            };
+            self.excuse(excuse, true);
+            self.accepted
+                .entry(id)
+                .and_modify(|sent| sent.is_gone = true);
         }
     }
 
@@ -114,6 +108,7 @@ impl World {
         };
         let mut is_restored = living.len() > 1 && self.processes.values().all(is_noticed);
         for partition in 0..PARTITIONS {
+            self.look_for_division(partition);
             let owners = self
                 .processes
                 .values()
@@ -151,7 +146,8 @@ impl World {
         self.is_restored |= is_restored;
     }
 
-    fn reach_each_other(&self, a: &Process, b: &Process) -> bool {
+    /// Returns whether two processes see each other and can exchange messages.
+    pub fn reach_each_other(&self, a: &Process, b: &Process) -> bool {
         let is_blocked = |from: Id, to: Id| {
             self.links
                 .get(&(from.id, to.id))
@@ -221,21 +217,11 @@ impl World {
                 }
             }
         }
-        let held = self.held();
+        self.check_stored();
         for index in 0..self.readers.len() {
             self.read(index);
-            let (reader, clients) = (&self.readers[index], &self.clients);
-            let mine = self.accepted.iter().filter(|(id, _)| {
-                let client = &clients[id.client];
-                client.partition == reader.partition && client.stream == reader.stream
-            });
-            // `check_stored` does not check while a node is away, and a drained node does not return.
-            let mut missed = mine.filter(|(id, sent)| {
-                let is_unwritten = is_unwritten(self.sync, &self.deaths, sent);
-                let may_be_lost = sent.is_gone || is_unwritten && !held.contains(id);
-                !may_be_lost && !reader.received.contains(id)
-            });
-            if let Some((id, _)) = missed.next() {
+            let reader = &self.readers[index];
+            if let Some(id) = reader.expected.keys().find(|id| !self.accepted[id].is_gone) {
                 let text = format!("never received: p{} {id:?}", reader.partition);
                 return self.fail(text);
             }

@@ -8,8 +8,8 @@ use ringpost::store::{
     Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume, Version,
 };
 
-use super::checks::is_unwritten;
-use super::world::{Event, Item, Micros, PARTITIONS, QUIET, STREAMS, World};
+use super::excuses::Excuse;
+use super::world::{Event, Item, Micros, PARTITIONS, STREAMS, World};
 
 /// A message, identified by its client and its number there.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -28,7 +28,17 @@ impl MessageId {
         self.message().key(stream)
     }
 
-    fn of(entry: &Entry) -> Self {
+    /// Returns the messages in these copies.
+    pub fn all_in<'a>(
+        copies: impl Iterator<Item = &'a PartitionLog>,
+    ) -> impl Iterator<Item = Self> {
+        let streams = copies.flat_map(PartitionLog::streams);
+        streams
+            .flat_map(|(_, stream)| stream.after(0))
+            .map(Self::of)
+    }
+
+    pub fn of(entry: &Entry) -> Self {
         Self {
             client: entry.message.from()[1..].parse().expect("a number"),
             number: entry.message.id().parse().expect("a number"),
@@ -51,6 +61,10 @@ pub fn messages_in<'a>(
 pub struct Client {
     pub partition: usize,
     pub stream: StreamKey,
+    /// The reader of the stream.
+    pub reader: usize,
+    /// Time when each message was first sent, from the first message on.
+    pub made_at: Vec<Micros>,
     next: u64,
     sent_at: Option<Micros>,
     edge: u32,
@@ -60,17 +74,30 @@ pub struct Reader {
     pub partition: usize,
     pub stream: StreamKey,
     position: Option<Position>,
-    pub received: BTreeSet<MessageId>,
+    received: BTreeSet<MessageId>,
+    /// Accepted messages that the reader has not got. True if it was told `recovered:false` since.
+    pub expected: BTreeMap<MessageId, bool>,
     /// Messages that the reader must not get again. `recovered:false` allows repeats, and clears this set.
     unrepeated: BTreeSet<MessageId>,
-    /// Lost or dropped messages that the reader may miss, because it began to read later or got `recovered:false`.
-    forgiven: BTreeSet<MessageId>,
+    /// Messages that were dropped before their receipt, and of whose loss the reader was told.
+    warned: BTreeSet<MessageId>,
     newest: BTreeMap<usize, MessageId>,
+}
+
+impl Reader {
+    /// Notes that a message for this reader was accepted.
+    pub fn expect(&mut self, id: MessageId) {
+        if !self.received.contains(&id) {
+            self.expected.insert(id, self.warned.contains(&id));
+        }
+    }
 }
 
 pub struct Sent {
     /// The message has expired, or was lost with the only node that held it, as its receipt said.
     pub is_gone: bool,
+    /// A holder has died while an owner on the other side of a split lacked the message.
+    pub is_stranded: bool,
     pub copies: usize,
     /// Time of the receipt.
     pub at: Micros,
@@ -86,7 +113,8 @@ impl World {
                     position: None,
                     received: BTreeSet::new(),
                     unrepeated: BTreeSet::new(),
-                    forgiven: BTreeSet::new(),
+                    expected: BTreeMap::new(),
+                    warned: BTreeSet::new(),
                     newest: BTreeMap::new(),
                 });
                 for _ in 0..2 {
@@ -94,6 +122,8 @@ impl World {
                     self.clients.push(Client {
                         partition,
                         stream: stream(number),
+                        reader: self.readers.len() - 1,
+                        made_at: Vec::new(),
                         next: 1,
                         sent_at: None,
                         edge,
@@ -116,7 +146,7 @@ impl World {
         self.after(delay, Event::Client(index));
         let client = &self.clients[index];
         let has_time = client.sent_at.is_some_and(|at| self.now < at + 2_000_000);
-        if has_time || (self.now > QUIET && client.sent_at.is_none()) {
+        if has_time || (self.now > self.plan.quiet && client.sent_at.is_none()) {
             return;
         }
         let (partition, number) = (client.partition, client.next);
@@ -127,7 +157,11 @@ impl World {
             self.clients[index].edge = self.rng.pick(&ids).unwrap_or(1);
             return;
         };
-        self.clients[index].sent_at = Some(self.now);
+        let client = &mut self.clients[index];
+        client.sent_at = Some(self.now);
+        if (client.made_at.len() as u64) < number {
+            client.made_at.push(self.now);
+        }
         if let Some(owner) = self.processes[&edge.id].partitions[partition].owner() {
             let id = MessageId {
                 client: index,
@@ -246,6 +280,7 @@ impl World {
         let Some(owner) = self.rng.pick(&owners) else {
             return;
         };
+        self.look_for_division(partition);
         let machine = &self.processes[&owner.id].partitions[partition];
         let position = self.readers[index].position;
         let from = Resume::After(position.unwrap_or(Position::START));
@@ -269,65 +304,86 @@ impl World {
             format!("p{partition} {stream:?} reader at {position:?} {owner:?} {:?} now {after:?} gets {entries:?}",
                 resumed.recovered)
         });
-        if position.is_none() {
-            // A new reader is not told about messages that were dropped before.
-            self.readers[index].forgiven.extend(&self.dropped);
-        }
         let reader = &self.readers[index];
-        let clients = &self.clients;
-        let is_mine = |id: &MessageId| {
-            clients[id.client].partition == partition && clients[id.client].stream == stream
-        };
-        let missed = self.accepted.keys().copied().filter(is_mine).filter(|id| {
-            !reader.received.contains(id) && !entries.contains(id) && !reader.forgiven.contains(id)
-        });
-        let missed: Vec<MessageId> = missed.collect();
+        let missed = reader
+            .expected
+            .iter()
+            .filter(|(id, _)| !entries.contains(id));
+        let missed = missed.map(|(id, is_warned)| (*id, *is_warned, is_dropped_here(id)));
+        let missed: Vec<(MessageId, bool, bool)> = missed.collect();
         if resumed.recovered == Some(true) {
-            let lost = missed.iter().find(|id| {
-                let is_elsewhere = self.holders(partition, **id).next().is_some();
-                is_dropped_here(id) || (!is_elsewhere && self.accepted[*id].copies > 1)
-            });
-            let repeated = entries.iter().find(|id| reader.unrepeated.contains(id));
-            if let Some(id) = lost {
-                let text = format!(
-                    "recovered although a message is missing: p{partition} {stream:?} {id:?}"
-                );
-                return self.fail(text);
+            if let Some(id) = entries.iter().find(|id| reader.unrepeated.contains(id)) {
+                return self.fail(format!("repeated: p{partition} {stream:?} {id:?}"));
             }
-            if let Some(id) = repeated {
-                let text = format!("repeated: p{partition} {stream:?} {id:?}");
-                return self.fail(text);
+            for (id, is_warned, is_dropped_here) in missed {
+                // A new reader is not told about messages that were dropped before.
+                if is_warned || position.is_none() && self.dropped.contains(&id) {
+                    self.readers[index].expected.insert(id, true);
+                    continue;
+                }
+                let Some(excuse) = self.why_missing(partition, id).filter(|_| !is_dropped_here)
+                else {
+                    return self.fail(format!(
+                        "recovered although a message is missing: p{partition} {stream:?} {id:?}"
+                    ));
+                };
+                self.excuse(excuse, true);
             }
         } else {
-            self.count(match (missed.is_empty(), self.may_reorder) {
-                (false, _) => "recovered:false, something missed",
-                (true, false) => "recovered:false, nothing missed, no split",
-                (true, true) => "recovered:false, nothing missed, splits",
+            let is_needless = missed.iter().all(|(_, is_warned, _)| *is_warned);
+            self.count(if is_needless {
+                "recovered:false, nothing missed"
+            } else {
+                "recovered:false, something missed"
             });
-            let is_gone = |sent: &Sent| sent.is_gone || is_unwritten(self.sync, &self.deaths, sent);
-            let gone = missed.iter().copied();
-            let gone = gone.filter(|id| is_gone(&self.accepted[id]));
-            let gone: Vec<MessageId> = gone.collect();
             let reader = &mut self.readers[index];
-            reader.forgiven.extend(&self.dropped);
-            reader.forgiven.extend(gone);
+            reader.expected.retain(|id, is_warned| {
+                *is_warned = true;
+                !self.accepted[id].is_gone
+            });
             reader.newest.clear();
             reader.unrepeated.clear();
         }
+        if position.is_none() || resumed.recovered == Some(false) {
+            let senders = self
+                .clients
+                .iter()
+                .enumerate()
+                .filter(|(_, it)| it.reader == index);
+            let open = senders.map(|(client, it)| MessageId {
+                client,
+                number: it.next,
+            });
+            (self.readers[index].warned).extend(open.filter(|id| self.dropped.contains(id)));
+        }
         for id in entries {
-            let reader = &mut self.readers[index];
-            reader.received.insert(id);
-            reader.unrepeated.insert(id);
-            let newest = reader.newest.insert(id.client, id);
-            if newest.is_some_and(|newest| newest > id) && !self.may_reorder {
-                self.fail(format!("out of order: p{partition} {stream:?} {id:?}"));
-            }
+            self.receive(index, id);
         }
         self.readers[index].position = Some(after);
-        if self.rng.one_in(12) && self.now < QUIET {
+        if self.rng.one_in(12) && self.now < self.plan.quiet {
             let operation = self.some_operation(after.offset);
             self.after(0, Event::Enqueue(owner, Item::Apply(partition, operation)));
         }
+    }
+
+    /// Gives a message to a reader, and checks the order.
+    fn receive(&mut self, index: usize, id: MessageId) {
+        let reader = &mut self.readers[index];
+        reader.received.insert(id);
+        reader.expected.remove(&id);
+        reader.unrepeated.insert(id);
+        let (partition, newest) = (reader.partition, reader.newest.insert(id.client, id));
+        if newest > Some(id) {
+            let is_divided = self.has_splits && self.was_divided(partition, self.made_at(id));
+            if !self.excuse(Excuse::OrderAfterDivision, is_divided) {
+                self.fail(format!("out of order: p{partition} {id:?}"));
+            }
+        }
+    }
+
+    /// Returns the time when a message was first sent.
+    pub fn made_at(&self, id: MessageId) -> Micros {
+        self.clients[id.client].made_at[usize::try_from(id.number - 1).expect("small")]
     }
 
     fn some_operation(&mut self, committed: u64) -> Operation {

@@ -1,6 +1,6 @@
 //! Faults in the simulated cluster.
 
-use super::world::{CALM, DRAIN, Event, Micros, World};
+use super::world::{DRAIN, Event, Micros, PARTITIONS, World};
 use ringpost::store::Process as Id;
 
 impl World {
@@ -20,6 +20,9 @@ impl World {
             let (delay, id) = (self.rng.below(5_000_000), self.rng.pick(&ids).unwrap_or(a));
             self.after(delay, Event::Kill(id));
         }
+        if self.has_bad_disks && self.rng.one_in(3) {
+            self.copy_disk(b);
+        }
         if self.sync.is_some() && self.rng.one_in(6) {
             self.log(|| "the power fails".to_owned());
             for id in ids {
@@ -35,7 +38,7 @@ impl World {
                     .filter(|id| **id != a)
                     .for_each(|&b| self.reconnect(a, b));
             }
-            2 if self.may_reorder && self.rng.one_in(2) => self.strike_owner(),
+            2 if self.has_splits && self.rng.one_in(2) => self.strike_owner(),
             2 => self.strike_after_silence(),
             3 if a != b => {
                 self.log(|| format!("connection n{a} n{b} breaks"));
@@ -54,9 +57,9 @@ impl World {
                 let until = self.now + length;
                 self.processes.get_mut(&a).expect("running").slow_until = until;
             }
-            7 if self.may_reorder => self.after(0, Event::Pause(a, length)),
-            8 if self.may_reorder => self.split(&ids, length),
-            9 if self.may_reorder && a != b => {
+            7 if self.has_splits => self.after(0, Event::Pause(a, length)),
+            8 if self.has_splits => self.split(&ids, length),
+            9 if self.has_splits && a != b => {
                 self.log(|| format!("link n{a} to n{b} is broken for {length} µs"));
                 self.block(a, b, length);
             }
@@ -96,11 +99,12 @@ impl World {
         let process = self.processes.remove(&id.id).expect("running");
         self.bury(process);
         self.disks.remove(&id.id);
+        self.old_disks.remove(&id.id);
         // During a split, one side may now have single copies.
         self.is_restored = false;
         self.count("drained");
         let delay = 1_000_000 + self.rng.below(8_000_000);
-        if self.now < CALM {
+        if self.now < self.plan.calm {
             self.after(delay, Event::Start(id.id));
         }
     }
@@ -143,7 +147,7 @@ impl World {
             return;
         };
         let length = 3_500_000 + self.rng.below(4_000_000);
-        if self.may_reorder {
+        if self.has_splits {
             self.after(0, Event::Pause(replica, length));
         } else if self.is_restored && self.links.values().all(|link| link.opens_at <= self.now) {
             // Gossip still passes, so there is no second owner. With two such faults the next owner might miss a member.
@@ -182,17 +186,20 @@ impl World {
             since.is_some_and(|since| self.now > since + DRAIN - 2_000_000)
         };
         let may = (self.sync.is_some() || (self.is_restored && self.processes.len() >= 3))
-            && self.now <= CALM
+            && self.now <= self.plan.calm
             && !self.processes.values().any(is_leaving);
         if !may || !self.processes.contains_key(&id) {
             return;
         }
+        (0..PARTITIONS).for_each(|partition| self.look_for_division(partition));
         self.is_restored = false;
         self.deaths.push(self.now);
         self.count("killed");
         let mut process = self.processes.remove(&id).expect("checked above");
         self.log(|| format!("{:?} is KILLED", process.id));
         self.forget(&mut process);
+        self.shelve(id);
+        self.note_stranded(&process);
         self.bury(process);
         let delay = self.rng.below(10_000_000);
         self.after(delay, Event::Start(id));

@@ -7,6 +7,8 @@
 //! - If two owners of a partition reach each other, one of them stops soon.
 //! - Soon after the last fault, every partition is on the nodes that the ring wants.
 //!
+//! `excuses` has every exception from these rules, and a run prints how often each was used.
+//!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test partition_simulation` runs more seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its history. The script `planted` checks that the simulation finds known bugs.
 
@@ -14,6 +16,8 @@ mod checks;
 mod clients;
 #[path = "../support/difference.rs"]
 mod difference;
+mod disks;
+mod excuses;
 mod faults;
 mod planted_bugs;
 mod world;
@@ -60,6 +64,7 @@ fn accepted_messages_survive_faults() {
                 };
             }
             if let Err(failure) = outcome.result {
+                println!("seed {seed}: {failure:.300}");
                 let kind = failure.split(':').next().unwrap_or_default().to_owned();
                 failures.entry(kind).or_default().push(seed);
             }

@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use ringpost::partition::{Configuration, Members, Output, Partition, ReplicaMessage, Step};
-use ringpost::ring::PartitionId;
-use ringpost::store::{
-    Budget, Changes, Journal, Operation, Position, Process as Id, Replay, Version,
-};
+use ringpost::store::{Budget, Changes, Journal, Operation, Position, Process as Id};
 
 use super::clients::{Client, MessageId, Reader, Sent};
+use super::disks::{Copies, partition_id};
+use super::excuses::Division;
 
 /// Microseconds of simulated time.
 pub type Micros = u64;
@@ -17,17 +16,30 @@ pub type Micros = u64;
 pub const PARTITIONS: usize = 3;
 pub const STREAMS: u64 = 3;
 const TICK: Micros = 250_000;
-/// Time of the last fault.
-pub const CALM: Micros = 60_000_000;
-/// Time when clients stop sending.
-pub const QUIET: Micros = 65_000_000;
-const END: Micros = 110_000_000;
 /// A history with more events has nodes that answer each other without end. Usual ones have fewer than 200,000.
 const EVENTS_MAX: u64 = 1_000_000;
 /// A node that has drained for this long gets no more copies, even if there are too few other nodes.
 pub const DRAIN: Micros = 10_000_000;
 /// After this time without news, other nodes consider a member dead.
 const DEAD: Micros = 2_000_000;
+
+/// The times of a history.
+#[derive(Debug, Clone, Copy)]
+pub struct Plan {
+    /// Time of the last fault.
+    pub calm: Micros,
+    /// Time when clients stop sending.
+    pub quiet: Micros,
+    pub end: Micros,
+}
+
+impl Plan {
+    const USUAL: Self = Self {
+        calm: 60_000_000,
+        quiet: 65_000_000,
+        end: 110_000_000,
+    };
+}
 
 pub struct Rng(u64);
 
@@ -41,13 +53,16 @@ impl Rng {
         self.next() % bound
     }
 
+    pub fn index(&mut self, bound: usize) -> usize {
+        usize::try_from(self.below(bound as u64)).expect("small")
+    }
+
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
     pub fn pick<T: Copy>(&mut self, items: &[T]) -> Option<T> {
-        let index = self.below(items.len().max(1) as u64);
-        items.get(usize::try_from(index).expect("small")).copied()
+        items.get(self.index(items.len().max(1))).copied()
     }
 }
 
@@ -211,6 +226,7 @@ pub struct Outcome {
 pub struct World {
     pub rng: Rng,
     pub now: Micros,
+    pub plan: Plan,
     queue: BTreeMap<(Micros, u64), Event>,
     events: u64,
     pub processes: BTreeMap<u32, Process>,
@@ -220,6 +236,13 @@ pub struct World {
     pub sync: Option<Sync>,
     /// Changes on the disk of each node. A process that dies loses its other changes.
     pub disks: BTreeMap<u32, Vec<Changes>>,
+    /// The copies on the disks of nodes that have died and not started again.
+    pub shelves: BTreeMap<u32, Copies>,
+    /// Earlier states of disks.
+    pub old_disks: BTreeMap<u32, Vec<Changes>>,
+    /// Nodes may start from old or damaged disks.
+    pub has_bad_disks: bool,
+    pub divisions: [Division; PARTITIONS],
     /// Times when processes were killed.
     pub deaths: Vec<Micros>,
     pub links: BTreeMap<(u32, u32), Link>,
@@ -230,14 +253,13 @@ pub struct World {
     pub dropped: HashSet<MessageId>,
     /// All copies have been made again since the last death.
     pub is_restored: bool,
-    /// Splits and pauses may change the order of messages.
-    pub may_reorder: bool,
+    /// There are faults that divide partitions: splits, long pauses, and nodes that are away with their disks.
+    pub has_splits: bool,
     pub rivals: BTreeMap<(usize, Id, Id), Micros>,
     pub unserved: Vec<Micros>,
     failure: Option<String>,
     pub counts: BTreeMap<&'static str, u64>,
     is_traced: bool,
-    pub nodes: usize,
     pub replicas: usize,
     pub min_copies: usize,
     /// Maximum usual delay of a message.
@@ -261,7 +283,7 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
         copying,
         chunk_bytes,
         drops: rng.pick(&[None, None, None, Some(1), Some(5)]).flatten(),
-        may_reorder: rng.one_in(2),
+        has_splits: rng.one_in(2),
         rng,
         now: 0,
         queue: BTreeMap::new(),
@@ -270,6 +292,11 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
         buried: Vec::new(),
         sync: None,
         disks: BTreeMap::new(),
+        plan: Plan::USUAL,
+        shelves: BTreeMap::new(),
+        old_disks: BTreeMap::new(),
+        has_bad_disks: false,
+        divisions: Default::default(),
         deaths: Vec::new(),
         links: BTreeMap::new(),
         clients: Vec::new(),
@@ -282,21 +309,20 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
         failure: None,
         counts: BTreeMap::new(),
         is_traced,
-        nodes: nodes as usize,
         replicas: 2,
         min_copies,
     };
     if world.rng.one_in(3) {
-        // Nodes that return one after the other may bring messages in another order.
+        world.has_bad_disks = world.rng.one_in(2);
         let times = [Sync::Always, Sync::Always, Sync::Within(100_000)];
-        (world.sync, world.may_reorder) = (world.rng.pick(&times), true);
+        (world.sync, world.has_splits) = (world.rng.pick(&times), true);
     }
     (1..=nodes).for_each(|id| world.start(id));
     world.add_clients(nodes);
     world.after(10_000_000, Event::Fault);
     world.after(100_000, Event::Check);
     while let Some(((at, _), event)) = world.queue.pop_first() {
-        if at > END || world.failure.is_some() {
+        if at > world.plan.end || world.failure.is_some() {
             break;
         }
         world.now = at;
@@ -361,20 +387,11 @@ impl World {
             .map(|_| Partition::new(id, Arc::clone(&budget)))
             .collect();
         if self.sync.is_some() {
-            let mut replay = Replay::new(&journal, &budget, 0);
-            let disk = self.disks.get(&id.id);
-            let has_loss = disk.is_some() && !is_strict;
-            let disk = disk.into_iter().flatten();
-            disk.for_each(|changes| replay.repeat(changes.clone()));
-            let mut copies = replay.end();
-            partitions = (partitions.into_iter().enumerate())
-                .map(|(number, mut partition)| {
-                    let number = PartitionId(u16::try_from(number).expect("small"));
-                    let copies = copies.remove(&number).unwrap_or_default();
-                    partition.attach_journal(&journal, number, copies, has_loss);
-                    partition
-                })
-                .collect();
+            let (mut copies, has_loss) = self.read_disk(id.id, &journal, &budget);
+            for (number, partition) in partitions.iter_mut().enumerate() {
+                let copies = copies.remove(&partition_id(number)).unwrap_or_default();
+                partition.attach_journal(&journal, partition_id(number), copies, has_loss);
+            }
         }
         let process = Process {
             id,
@@ -482,7 +499,7 @@ impl World {
                 self.after(delay, Event::Reader(reader));
             }
             Event::Fault => {
-                if self.now < CALM {
+                if self.now < self.plan.calm {
                     self.fault();
                     let delay = self.rng.below(6_000_000);
                     self.after(delay, Event::Fault);
@@ -720,6 +737,9 @@ impl World {
         }
         self.write(id);
         self.log_owner((id, partition), before.as_ref(), after.as_ref());
+        if before.is_some() != after.is_some() {
+            self.look_for_division(partition);
+        }
         for output in outputs {
             match output {
                 Output::Send { to, message } => {

@@ -1,0 +1,144 @@
+//! What faults have touched, and the reasons for which a check accepts something that it otherwise rejects.
+//!
+//! No check is turned off for a run. An excuse holds for one message, or for one partition while a fault touches it. Each
+//! use is counted, so an excuse that grows is seen.
+
+use ringpost::partition::Partition;
+use ringpost::store::{Branch, PartitionLog};
+
+use super::clients::{MessageId, Sent};
+use super::world::{Micros, Process, Sync, World};
+
+/// A reason to accept what a check would reject.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Excuse {
+    LostAlone,
+    LostUnwritten,
+    LostWithDisk,
+    MissingBehindSplit,
+    MissingStranded,
+    MissingAlone,
+    OrderAfterDivision,
+}
+
+impl Excuse {
+    /// Returns what is accepted, and why.
+    fn text(self) -> &'static str {
+        match self {
+            Self::LostAlone => "excuse: lost with its only node, as the receipt said",
+            Self::LostUnwritten => "excuse: lost, because its nodes died before the timed sync",
+            Self::LostWithDisk => "excuse: lost with an old or damaged disk that had the last copy",
+            Self::MissingBehindSplit => {
+                "excuse: recovered:true, and a node behind a split still has to bring a message"
+            }
+            Self::MissingStranded => {
+                "excuse: recovered:true, and the other side of a split has died with a message"
+            }
+            Self::MissingAlone => {
+                "excuse: recovered:true, and a node has accepted a message alone and died"
+            }
+            Self::OrderAfterDivision => "excuse: out of order, because the partition was divided",
+        }
+    }
+}
+
+/// The time in which an owner could not merge some copy of its partition, because of a fault.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Division {
+    /// The copies do not all follow one owner yet.
+    pub is_open: bool,
+    /// The last time when it was open.
+    pub last: Option<Micros>,
+}
+
+impl World {
+    /// Counts an excuse if it `holds`, and returns whether it does.
+    pub fn excuse(&mut self, excuse: Excuse, holds: bool) -> bool {
+        if holds {
+            self.count(excuse.text());
+        }
+        holds
+    }
+
+    /// Returns why an accepted message may be in no copy.
+    pub fn why_lost(&self, sent: &Sent) -> Option<Excuse> {
+        let has_died =
+            |time| (self.deaths.iter()).any(|death| (sent.at..=sent.at + time).contains(death));
+        match self.sync {
+            None if sent.copies == 1 => Some(Excuse::LostAlone),
+            Some(Sync::Within(time)) if has_died(time) => Some(Excuse::LostUnwritten),
+            _ => None,
+        }
+    }
+
+    /// Returns why an owner may say `recovered:true` although it lacks an accepted message.
+    pub fn why_missing(&self, partition: usize, id: MessageId) -> Option<Excuse> {
+        let sent = &self.accepted[&id];
+        let has_it = |process: &Process| self.has(process, partition, id);
+        if self.processes.values().any(has_it) {
+            self.divisions[partition]
+                .is_open
+                .then_some(Excuse::MissingBehindSplit)
+        } else if sent.is_stranded {
+            Some(Excuse::MissingStranded)
+        } else {
+            (sent.copies == 1).then_some(Excuse::MissingAlone)
+        }
+    }
+
+    /// Returns whether a partition was divided at some time from `since` on.
+    pub fn was_divided(&self, partition: usize, since: Micros) -> bool {
+        self.divisions[partition].last >= Some(since)
+    }
+
+    /// Notes whether a partition is divided now, or has healed.
+    pub fn look_for_division(&mut self, partition: usize) {
+        let all = || (self.processes.values()).map(|it| (it, &it.partitions[partition]));
+        let owners = || all().filter(|(_, machine)| machine.is_owner());
+        let is_cut_off = |(owner, machine): (&Process, &Partition<_>)| {
+            let is_foreign = |copy: &PartitionLog| copy.owner != owner.id;
+            let mut foreign =
+                all().filter(|(it, other)| it.id != owner.id && other.all_copies().any(is_foreign));
+            let copy = machine.copy().expect("an owner has a copy");
+            let mut on_disks = self
+                .shelved(partition)
+                .flat_map(PartitionLog::known)
+                .peekable();
+            foreign.any(|(other, _)| !self.reach_each_other(owner, other))
+                || on_disks.peek().is_some() && {
+                    let known: Vec<Branch> = copy.known().cloned().collect();
+                    on_disks.any(|branch| !branch.is_covered_by(&known))
+                }
+        };
+        let is_united = |(owner, machine): (&Process, &Partition<_>)| {
+            let mut copies = all().flat_map(|(_, other)| other.all_copies());
+            machine.served().is_some() && copies.all(|copy| copy.owner == owner.id)
+        };
+        let was_open = self.divisions[partition].is_open;
+        let is_open = owners().any(is_cut_off) || was_open && !owners().any(is_united);
+        let division = &mut self.divisions[partition];
+        division.is_open = is_open;
+        if is_open || was_open {
+            division.last = Some(self.now);
+        }
+    }
+
+    /// Notes the messages of a dying process that a running owner lacks. That owner cannot know of them.
+    pub fn note_stranded(&mut self, dying: &Process) {
+        for partition in 0..dying.partitions.len() {
+            if !self.divisions[partition].is_open {
+                continue;
+            }
+            for id in MessageId::all_in(dying.partitions[partition].all_copies()) {
+                let lacks = |it: &Process| {
+                    it.partitions[partition].is_owner() && !self.has(it, partition, id)
+                };
+                if self.processes.values().any(lacks)
+                    && let Some(sent) = self.accepted.get_mut(&id)
+                {
+                    sent.is_stranded = true;
+                }
+            }
+        }
+    }
+}
