@@ -28,6 +28,16 @@ impl World {
         })
     }
 
+    /// Returns whether there is a newer owner, which may have removed a copy after its node answered this one.
+    pub fn is_superseded(&self, node: Id, partition: usize) -> bool {
+        let ballot = |process: &Process| {
+            process.partitions[partition]
+                .config()
+                .map(|config| config.ballot)
+        };
+        self.processes.values().map(ballot).max().flatten() > ballot(&self.processes[&node.id])
+    }
+
     pub fn check_receipt(&mut self, node: Id, partition: usize, id: MessageId, copies: usize) {
         // A node may have died since it acknowledged the message.
         let holders = self.processes.values().chain(&self.buried);
@@ -37,16 +47,9 @@ impl World {
         if copies < self.min_copies {
             self.fail(format!("too few copies: {id:?} {copies}"));
         }
-        // A newer owner may have removed a copy after its node acknowledged the message to the old owner.
-        let ballot = |process: &Process| {
-            process.partitions[partition]
-                .config()
-                .map(|config| config.ballot)
-        };
-        let newest = self.processes.values().map(ballot).max().flatten();
         // If a message was dropped before its receipt, new replicas may lack even its id.
         let is_gone = self.dropped.contains(&id);
-        if !is_gone && holders.len() < copies && newest <= ballot(&self.processes[&node.id]) {
+        if !is_gone && holders.len() < copies && !self.is_superseded(node, partition) {
             self.fail(format!(
                 "receipt names too many copies: {id:?} {copies}, held by {holders:?}"
             ));
@@ -57,6 +60,7 @@ impl World {
             is_stranded: false,
             copies,
             at,
+            accepted_at: at,
         };
         if !self.accepted.contains_key(&id) {
             self.readers[self.clients[id.client].reader].expect(id);
@@ -80,12 +84,15 @@ impl World {
 
     /// Checks that every accepted message is in some copy.
     pub fn check_stored(&mut self) {
+        self.check_writes_stored(false);
         let held = self.held();
         let lost = self
             .accepted
             .iter()
             .filter(|(id, sent)| !sent.is_gone && !held.contains(id));
-        let lost: Vec<_> = lost.map(|(id, sent)| (*id, self.why_lost(sent))).collect();
+        let lost: Vec<_> = lost
+            .map(|(id, sent)| (*id, self.why_lost(*id, sent)))
+            .collect();
         for (id, excuse) in lost {
             let Some(excuse) = excuse else {
                 return self.fail(format!("lost: {id:?}"));
@@ -218,6 +225,29 @@ impl World {
             }
         }
         self.check_stored();
+        for partition in 0..PARTITIONS {
+            let owner = self
+                .processes
+                .values()
+                .next()
+                .expect("a node runs")
+                .view
+                .preference[partition][0];
+            self.look_for_division(partition);
+            if self.divisions[partition].is_open {
+                return self.fail(format!("divided at the end: p{partition}"));
+            }
+            let copies = self
+                .processes
+                .values()
+                .flat_map(|it| it.partitions[partition].all_copies());
+            let ids: Vec<MessageId> = MessageId::all_in(copies).collect();
+            self.check_not_removed(owner, partition, &ids);
+            self.check_keyed(owner, partition);
+        }
+        if self.plan.is_long {
+            self.check_nothing_is_left();
+        }
         for index in 0..self.readers.len() {
             self.read(index);
             let reader = &self.readers[index];

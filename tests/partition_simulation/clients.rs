@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringpost::error::Outcome;
 use ringpost::id::{StreamKey, UserId};
 use ringpost::store::{
-    Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume, Version,
+    Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume,
 };
 
 use super::excuses::Excuse;
@@ -18,10 +18,34 @@ pub struct MessageId {
     pub number: u64,
 }
 
+/// Who waits for an outcome.
+#[derive(Clone, Copy, Debug)]
+pub enum Asker {
+    Client(MessageId),
+    /// The number of a [`super::keyed::Write`].
+    Backend(usize),
+}
+
+/// When owners have given a message a version.
+pub struct Stored {
+    pub times: u32,
+    pub last: Micros,
+}
+
+/// Returns the name under which a client sends.
+pub fn user_id(client: usize) -> UserId {
+    UserId::new(&format!("c{client}")).expect("a valid name")
+}
+
 impl MessageId {
     fn message(self) -> Message {
-        let from = UserId::new(&format!("c{}", self.client)).expect("a valid name");
-        Message::new(&from, &self.number.to_string(), "1", 0, false)
+        Message::new(
+            &user_id(self.client),
+            &self.number.to_string(),
+            "1",
+            0,
+            false,
+        )
     }
 
     pub fn key(self, stream: &StreamKey) -> MessageKey {
@@ -79,7 +103,7 @@ pub struct Reader {
     pub expected: BTreeMap<MessageId, bool>,
     /// Messages that the reader must not get again. `recovered:false` allows repeats, and clears this set.
     unrepeated: BTreeSet<MessageId>,
-    /// Messages that were dropped before their receipt, and of whose loss the reader was told.
+    /// Messages that were stored but had no receipt when the reader began, or was told of a gap.
     warned: BTreeSet<MessageId>,
     newest: BTreeMap<usize, MessageId>,
 }
@@ -99,7 +123,9 @@ pub struct Sent {
     /// A holder has died while an owner on the other side of a split lacked the message.
     pub is_stranded: bool,
     pub copies: usize,
-    /// Time of the receipt.
+    /// Time of the first receipt.
+    pub accepted_at: Micros,
+    /// The same, or the last time when a spoilt disk has lost the message.
     pub at: Micros,
 }
 
@@ -142,7 +168,7 @@ impl World {
         } else {
             200_000
         };
-        let delay = 20_000 + self.rng.below(longest);
+        let delay = (20_000 + self.rng.below(longest)) * if self.plan.is_long { 4 } else { 1 };
         self.after(delay, Event::Client(index));
         let client = &self.clients[index];
         let has_time = client.sent_at.is_some_and(|at| self.now < at + 2_000_000);
@@ -183,27 +209,51 @@ impl World {
             let operation = Operation::Drop { stream, through };
             self.after(0, Event::Enqueue(node, Item::Apply(partition, operation)));
         }
+        let machine = self
+            .process(node)
+            .map(|process| &process.partitions[partition]);
+        let accepting = machine.and_then(|machine| machine.accepting());
+        let copies = accepting.filter(|(copy, _)| copy.accepted(&id.key(&stream)).is_none());
+        if copies.map(|(_, copies)| copies) >= Some(self.min_copies) {
+            self.note_stored(id);
+            self.note_concurrent_removals(node, id);
+        }
         self.change(node, partition, |machine, step| {
             let accepting = machine.accepting();
             let Some((copy, _)) = accepting.filter(|(_, copies)| *copies >= step.min_copies) else {
-                return machine.wait(step, id, vec![(0, Outcome::Unknown)]);
+                return machine.wait(step, Asker::Client(id), vec![(0, Outcome::Unknown)]);
             };
             let key = id.key(&stream);
-            let known = copy.accepted(&key);
+            let (known, version) = (copy.accepted(&key), copy.next_version(step.clock));
             let offset = known.or_else(|| {
                 let operation = Operation::Append {
                     stream,
                     key,
                     message: id.message(),
-                    version: Version::at_ms(step.now),
                     age_ms: 0,
+                    version,
                     earlier: Vec::new(),
                 };
                 machine.append(step, &operation)
             });
             let offset = offset.expect("the owner appends");
-            machine.wait(step, id, vec![(offset, Outcome::Done)]);
+            machine.wait(step, Asker::Client(id), vec![(offset, Outcome::Done)]);
         });
+    }
+
+    /// Notes that an owner has given a message a version.
+    pub fn note_stored(&mut self, id: MessageId) {
+        let last = self.now;
+        let times = self.stored.get(&id).map_or(0, |stored| stored.times) + 1;
+        self.stored.insert(id, Stored { times, last });
+    }
+
+    /// Notes that a message was dropped or removed, at least on one side of a split.
+    pub fn may_go(&mut self, id: MessageId) {
+        self.dropped.insert(id);
+        if let Some(sent) = self.accepted.get_mut(&id) {
+            sent.is_gone = true;
+        }
     }
 
     /// Applies an operation at the owner, such as an ack or a drop of old messages, as the router of a node does.
@@ -228,10 +278,7 @@ impl World {
                 })
                 .map(MessageId::of);
             for id in dropped.collect::<Vec<_>>() {
-                self.dropped.insert(id);
-                if let Some(sent) = self.accepted.get_mut(&id) {
-                    sent.is_gone = true;
-                }
+                self.may_go(id);
             }
         }
         self.change(node, partition, |machine, step| {
@@ -311,9 +358,17 @@ impl World {
             .filter(|(id, _)| !entries.contains(id));
         let missed = missed.map(|(id, is_warned)| (*id, *is_warned, is_dropped_here(id)));
         let missed: Vec<(MessageId, bool, bool)> = missed.collect();
+        let repeats = entries.iter().filter(|id| reader.unrepeated.contains(id));
+        let repeats: Vec<MessageId> = repeats.copied().collect();
+        self.check_not_removed(owner, partition, &entries);
+        if self.rng.one_in(4) {
+            self.check_keyed(owner, partition);
+        }
         if resumed.recovered == Some(true) {
-            if let Some(id) = entries.iter().find(|id| reader.unrepeated.contains(id)) {
-                return self.fail(format!("repeated: p{partition} {stream:?} {id:?}"));
+            for id in repeats {
+                if !self.excuse(Excuse::StoredTwice, self.is_stored_twice(id)) {
+                    return self.fail(format!("repeated: p{partition} {stream:?} {id:?}"));
+                }
             }
             for (id, is_warned, is_dropped_here) in missed {
                 // A new reader is not told about messages that were dropped before.
@@ -354,13 +409,13 @@ impl World {
                 client,
                 number: it.next,
             });
-            (self.readers[index].warned).extend(open.filter(|id| self.dropped.contains(id)));
+            (self.readers[index].warned).extend(open.filter(|id| self.stored.contains_key(id)));
         }
         for id in entries {
             self.receive(index, id);
         }
         self.readers[index].position = Some(after);
-        if self.rng.one_in(12) && self.now < self.plan.quiet {
+        if self.rng.one_in(if self.plan.is_long { 60 } else { 12 }) && self.now < self.plan.quiet {
             let operation = self.some_operation(after.offset);
             self.after(0, Event::Enqueue(owner, Item::Apply(partition, operation)));
         }

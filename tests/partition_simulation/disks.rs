@@ -88,6 +88,10 @@ impl World {
             copies.remove(&partition_id(partition));
         }
         self.note_loss(&whole, &copies);
+        self.disk_lost_at = Some(self.now);
+        self.shelves.insert(node, copies);
+        self.check_writes_stored(true);
+        let copies = self.shelves.remove(&node).unwrap_or_default();
         (copies, true)
     }
 

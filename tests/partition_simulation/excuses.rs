@@ -19,6 +19,11 @@ pub enum Excuse {
     MissingStranded,
     MissingAlone,
     OrderAfterDivision,
+    StoredTwice,
+    Expired,
+    SetAside,
+    RemovedWithinSkew,
+    StaleBehindSplit,
 }
 
 impl Excuse {
@@ -36,6 +41,19 @@ impl Excuse {
             }
             Self::MissingAlone => {
                 "excuse: recovered:true, and a node has accepted a message alone and died"
+            }
+            Self::StoredTwice => {
+                "excuse: repeated, because it was stored again after its id was forgotten"
+            }
+            Self::Expired => "excuse: lost, because it had expired when its copy was merged",
+            Self::SetAside => {
+                "excuse: set aside, because its copy had missed marks that are forgotten"
+            }
+            Self::RemovedWithinSkew => {
+                "excuse: may be removed by a removal behind a split, within the skew of the clocks"
+            }
+            Self::StaleBehindSplit => {
+                "excuse: served after its removal, by an owner that has not met the removal"
             }
             Self::OrderAfterDivision => "excuse: out of order, because the partition was divided",
         }
@@ -61,21 +79,47 @@ impl World {
     }
 
     /// Returns why an accepted message may be in no copy.
-    pub fn why_lost(&self, sent: &Sent) -> Option<Excuse> {
+    pub fn why_lost(&self, id: MessageId, sent: &Sent) -> Option<Excuse> {
         let has_died =
             |time| (self.deaths.iter()).any(|death| (sent.at..=sent.at + time).contains(death));
+        let partition = self.clients[id.client].partition;
+        let is_touched = self.is_touched(partition, self.made_at(id));
         match self.sync {
             None if sent.copies == 1 => Some(Excuse::LostAlone),
             Some(Sync::Within(time)) if has_died(time) => Some(Excuse::LostUnwritten),
-            _ => None,
+            _ if self.may_have_expired(id) && is_touched => Some(Excuse::Expired),
+            _ => self
+                .may_be_set_aside(partition, self.made_at(id))
+                .then_some(Excuse::SetAside),
         }
+    }
+
+    /// Returns whether data from this time may have been set aside: a fault has kept copies apart since, and a copy was
+    /// found outdated when marks of that time could be forgotten.
+    pub fn may_be_set_aside(&self, partition: usize, at: Micros) -> bool {
+        let is_old = self.set_aside_at[partition]
+            .is_some_and(|last| at + self.plan.absence <= last + self.skew);
+        is_old && self.is_touched(partition, at)
+    }
+
+    /// Returns whether a partition was divided, or a disk has lost copies, at some time from `since` on.
+    fn is_touched(&self, partition: usize, since: Micros) -> bool {
+        self.was_divided(partition, since) || self.disk_lost_at >= Some(since)
+    }
+
+    /// Returns whether two owners have stored a message, and one of them may have forgotten its id by now.
+    pub fn is_stored_twice(&self, id: MessageId) -> bool {
+        self.stored[&id].times > 1 && self.made_at(id) + self.plan.ids <= self.now
     }
 
     /// Returns why an owner may say `recovered:true` although it lacks an accepted message.
     pub fn why_missing(&self, partition: usize, id: MessageId) -> Option<Excuse> {
         let sent = &self.accepted[&id];
         let has_it = |process: &Process| self.has(process, partition, id);
-        if self.processes.values().any(has_it) {
+        // What the other side has dropped raises a floor when it is merged.
+        if self.processes.values().any(has_it)
+            || self.dropped.contains(&id) && self.divisions[partition].is_open
+        {
             self.divisions[partition]
                 .is_open
                 .then_some(Excuse::MissingBehindSplit)

@@ -10,7 +10,7 @@ impl World {
             return;
         };
         let longest = if self.rng.one_in(3) {
-            12_000_000
+            self.plan.fault_max
         } else {
             2_500_000
         };
@@ -100,6 +100,8 @@ impl World {
         self.bury(process);
         self.disks.remove(&id.id);
         self.old_disks.remove(&id.id);
+        self.departed.insert(id.id);
+        self.disk_lost_at = self.disk_lost_at.max(self.sync.map(|_| self.now));
         // During a split, one side may now have single copies.
         self.is_restored = false;
         self.count("drained");
@@ -201,7 +203,12 @@ impl World {
         self.shelve(id);
         self.note_stranded(&process);
         self.bury(process);
-        let delay = self.rng.below(10_000_000);
+        let longest = if self.plan.is_long && self.rng.one_in(4) {
+            self.plan.fault_max
+        } else {
+            10_000_000
+        };
+        let delay = self.rng.below(longest);
         self.after(delay, Event::Start(id));
         self.check_stored();
     }

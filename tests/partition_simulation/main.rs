@@ -1,9 +1,11 @@
 //! Checks the replication protocol of partitions under faults, from a seed. The state machines of real nodes run with a
-//! simulated network, processors, membership and clients.
+//! simulated network, processors, disks, clocks, membership and clients.
 //!
 //! - No accepted message is lost, repeated or reordered.
 //! - No receipt names too many copies.
 //! - `recovered:true` means that no message is missing.
+//! - A confirmed removal or keyed entry is on enough disks. What it has removed never returns, and it removes nothing else.
+//! - When everything in a long history has expired, nothing is left of it.
 //! - If two owners of a partition reach each other, one of them stops soon.
 //! - Soon after the last fault, every partition is on the nodes that the ring wants.
 //!
@@ -12,6 +14,7 @@
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test partition_simulation` runs more seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its history. The script `planted` checks that the simulation finds known bugs.
 
+mod ageing;
 mod checks;
 mod clients;
 #[path = "../support/difference.rs"]
@@ -19,6 +22,7 @@ mod difference;
 mod disks;
 mod excuses;
 mod faults;
+mod keyed;
 mod planted_bugs;
 mod world;
 

@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use ringpost::partition::{Configuration, Members, Output, Partition, ReplicaMessage, Step};
-use ringpost::store::{Budget, Changes, Journal, Operation, Position, Process as Id};
+use ringpost::store::{
+    Budget, Changes, Journal, Operation, Position, Process as Id, Retention, Value, Version,
+};
 
-use super::clients::{Client, MessageId, Reader, Sent};
+use super::clients::{Asker, Client, MessageId, Reader, Sent, Stored};
 use super::disks::{Copies, partition_id};
 use super::excuses::Division;
+use super::keyed::{Place, Write};
 
 /// Microseconds of simulated time.
 pub type Micros = u64;
@@ -16,6 +19,8 @@ pub type Micros = u64;
 pub const PARTITIONS: usize = 3;
 pub const STREAMS: u64 = 3;
 const TICK: Micros = 250_000;
+/// An age that nothing reaches.
+const NEVER: Micros = 1 << 50;
 /// A history with more events has nodes that answer each other without end. Usual ones have fewer than 200,000.
 const EVENTS_MAX: u64 = 1_000_000;
 /// A node that has drained for this long gets no more copies, even if there are too few other nodes.
@@ -31,6 +36,16 @@ pub struct Plan {
     /// Time when clients stop sending.
     pub quiet: Micros,
     pub end: Micros,
+    /// Maximum length of a split or pause.
+    pub fault_max: Micros,
+    /// Owners forget what has reached the ages below, and all is forgotten by the end.
+    pub is_long: bool,
+    /// Maximum age of a message.
+    pub age: Micros,
+    /// Time for which ids are remembered.
+    pub ids: Micros,
+    /// `--max-absence`.
+    pub absence: Micros,
 }
 
 impl Plan {
@@ -38,7 +53,27 @@ impl Plan {
         calm: 60_000_000,
         quiet: 65_000_000,
         end: 110_000_000,
+        fault_max: 12_000_000,
+        is_long: false,
+        age: NEVER,
+        ids: NEVER,
+        absence: NEVER,
     };
+
+    /// Returns a history of many ages, in which some nodes are absent for longer than `--max-absence`.
+    fn long(rng: &mut Rng) -> Self {
+        let calm = rng.pick(&[90, 150, 300]).expect("not empty") * 1_000_000;
+        Self {
+            calm,
+            quiet: calm + 30_000_000,
+            end: calm + 140_000_000,
+            fault_max: 30_000_000,
+            is_long: true,
+            age: rng.pick(&[8_000_000, 25_000_000]).expect("not empty"),
+            ids: 12_000_000,
+            absence: rng.pick(&[8_000_000, 15_000_000]).expect("not empty"),
+        }
+    }
 }
 
 pub struct Rng(u64);
@@ -87,6 +122,7 @@ pub enum Item {
     Message(usize, Id, ReplicaMessage),
     Send(MessageId),
     Apply(usize, Operation),
+    Put(Place, Value),
     NextPart(usize, Id),
     /// Everything up to this position is on disk.
     Written(usize, Position),
@@ -107,6 +143,7 @@ pub enum Event {
     },
     Client(usize),
     Reader(usize),
+    Backend,
     Fault,
     Check,
     Start(u32),
@@ -126,13 +163,22 @@ pub struct View {
     pub live: Vec<Id>,
     pub preference: Vec<Vec<Id>>,
     pub replicas: usize,
+    /// See [`Members::absent`].
+    absent: usize,
+    /// See [`Members::may_lack`].
+    may_lack: bool,
 }
 
 pub struct Process {
     pub id: Id,
-    journal: Arc<Journal>,
+    pub journal: Arc<Journal>,
+    pub budget: Arc<Budget>,
+    pub retention: Vec<Retention>,
+    /// The wall clock is ahead by this time.
+    clock_ahead: Micros,
+    age_max: Micros,
     disk: Disk,
-    pub partitions: Vec<Partition<MessageId>>,
+    pub partitions: Vec<Partition<Asker>>,
     inbox: VecDeque<Item>,
     is_scheduled: bool,
     pub busy_until: Micros,
@@ -166,9 +212,9 @@ impl Process {
         Members {
             delays: &[],
             zones: &[],
-            clock: Version::at_ms(now / 1000),
-            age_max_ms: u64::MAX,
             now: now / 1000,
+            clock: Version::at_ms((now + self.clock_ahead) / 1000),
+            age_max_ms: self.age_max / 1000,
             live: &self.view.live,
             preference: self
                 .view
@@ -177,8 +223,8 @@ impl Process {
                 .map_or(&[], Vec::as_slice),
             replicas: self.view.replicas.max(1),
             min_copies: self.min_copies,
-            absent: 0,
-            may_lack: false,
+            absent: self.view.absent,
+            may_lack: self.view.may_lack,
             disk: ringpost::partition::LocalDisk::Usual,
             chunk_bytes: self.chunk_bytes,
         }
@@ -199,6 +245,8 @@ struct Disk {
 enum Unwritten {
     Acked(Id, ReplicaMessage),
     Own(Position),
+    /// The answer to a node, perhaps this one, that wants an operation on disk.
+    Flushed(Id, ReplicaMessage),
 }
 
 /// How nodes write to disk.
@@ -242,6 +290,17 @@ pub struct World {
     pub old_disks: BTreeMap<u32, Vec<Changes>>,
     /// Nodes may start from old or damaged disks.
     pub has_bad_disks: bool,
+    /// The last time when a disk has lost copies: it was spoilt, or its node has left for good.
+    pub disk_lost_at: Option<Micros>,
+    /// Nodes that have left by a drain.
+    pub departed: BTreeSet<u32>,
+    /// The last time when data of each partition was set aside as outdated.
+    pub set_aside_at: [Option<Micros>; PARTITIONS],
+    /// Maximum difference between two wall clocks.
+    pub skew: Micros,
+    pub writes: Vec<Write>,
+    pub stored: BTreeMap<MessageId, Stored>,
+    nodes: u32,
     pub divisions: [Division; PARTITIONS],
     /// Times when processes were killed.
     pub deaths: Vec<Micros>,
@@ -296,6 +355,13 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
         shelves: BTreeMap::new(),
         old_disks: BTreeMap::new(),
         has_bad_disks: false,
+        disk_lost_at: None,
+        departed: BTreeSet::new(),
+        set_aside_at: Default::default(),
+        skew: 0,
+        writes: Vec::new(),
+        stored: BTreeMap::new(),
+        nodes,
         divisions: Default::default(),
         deaths: Vec::new(),
         links: BTreeMap::new(),
@@ -317,6 +383,14 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
         let times = [Sync::Always, Sync::Always, Sync::Within(100_000)];
         (world.sync, world.has_splits) = (world.rng.pick(&times), true);
     }
+    if world.rng.one_in(6) {
+        world.plan = Plan::long(&mut world.rng);
+    }
+    world.skew = world.rng.pick(&[0, 50_000, 1_000_000]).expect("not empty");
+    // A removal excuses the loss of all that came before it, so some histories have none.
+    if !world.rng.one_in(3) {
+        world.after(2_000_000, Event::Backend);
+    }
     (1..=nodes).for_each(|id| world.start(id));
     world.add_clients(nodes);
     world.after(10_000_000, Event::Fault);
@@ -334,6 +408,7 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
     (world.counts).insert("longest history, events", world.events);
     if world.failure.is_none() {
         world.check_end();
+        world.check_budgets();
     }
     if let Some(failure) = &world.failure {
         world.log(|| format!("FAILED seed {seed}: {failure}"));
@@ -375,6 +450,7 @@ impl World {
             id,
         };
         self.log(|| format!("{id:?} starts"));
+        self.departed.remove(&id.id);
         let me = Gossip {
             beats: 0,
             draining_since: None,
@@ -383,7 +459,7 @@ impl World {
         let is_strict = self.sync == Some(Sync::Always);
         let journal = Arc::new(Journal::new(is_strict));
         let budget = Arc::<Budget>::default();
-        let mut partitions: Vec<Partition<MessageId>> = (0..PARTITIONS)
+        let mut partitions: Vec<Partition<Asker>> = (0..PARTITIONS)
             .map(|_| Partition::new(id, Arc::clone(&budget)))
             .collect();
         if self.sync.is_some() {
@@ -397,6 +473,10 @@ impl World {
             id,
             partitions,
             journal,
+            budget,
+            retention: (0..PARTITIONS).map(|_| Retention::default()).collect(),
+            clock_ahead: self.rng.below(self.skew + 1),
+            age_max: self.plan.age,
             disk: Disk::default(),
             inbox: VecDeque::new(),
             is_scheduled: false,
@@ -498,6 +578,7 @@ impl World {
                 let delay = 50_000 + self.rng.below(3_000_000);
                 self.after(delay, Event::Reader(reader));
             }
+            Event::Backend => self.backend(),
             Event::Fault => {
                 if self.now < self.plan.calm {
                     self.fault();
@@ -623,6 +704,7 @@ impl World {
                     p.written(step, through);
                 });
             }
+            Item::Put(place, value) => self.put(id, place, value),
             Item::Send(message) => self.take_message(id, message),
             Item::Apply(partition, operation) => self.apply(id, partition, &operation),
         }
@@ -678,14 +760,26 @@ impl World {
             });
             order
         });
+        let (absent, may_lack) = self.census(id, &live);
         let view = View {
+            absent,
+            may_lack,
             preference: preference.collect(),
             live,
             replicas,
         };
         let process = self.process(id).expect("checked above");
         let has_changed = process.view != view;
+        let newcomers = view
+            .live
+            .iter()
+            .filter(|it| **it != id && !process.view.live.contains(it));
+        let newcomers: Vec<Id> = newcomers.copied().collect();
         process.view = view;
+        // A node connects to each member of which it learns.
+        for member in newcomers {
+            self.enqueue(id, Item::Connected(member));
+        }
         if has_changed {
             self.log(|| format!("{id:?} sees {:?}", self.processes[&id.id].view));
         }
@@ -693,6 +787,10 @@ impl World {
             self.change(id, partition, |p, step| {
                 p.tick(step);
             });
+        }
+        // The last operations must have reached all copies when they are compared.
+        if self.plan.is_long && now + 3_000_000 < self.plan.end {
+            self.sweep(id);
         }
         if self.sync.is_some() && self.rng.one_in(20) {
             self.write_again(id);
@@ -704,12 +802,34 @@ impl World {
         }
     }
 
+    /// Returns the number of absent nodes, as a node knows it, and whether they may have messages that no live disk has.
+    fn census(&self, id: Id, live: &[Id]) -> (usize, bool) {
+        let members = &self.processes[&id.id].members;
+        let heard = |node: &u32| {
+            let processes = members.iter().filter(|(member, _)| member.id == *node);
+            processes.map(|(_, (_, at))| *at).max()
+        };
+        let is_away =
+            |node: &u32| !live.iter().any(|it| it.id == *node) && !self.departed.contains(node);
+        let counts =
+            |node: &u32| self.now < heard(node).unwrap_or(id.started_ms * 1000) + self.plan.absence;
+        let away = (1..=self.nodes).filter(is_away);
+        // A node that this process has never met may have more, however long it stays away.
+        let missing = away
+            .clone()
+            .filter(|node| counts(node) || heard(node).is_none());
+        (
+            away.filter(counts).count(),
+            self.sync.is_some() && missing.count() >= self.min_copies,
+        )
+    }
+
     /// Changes a partition of a node and handles the outputs.
     pub fn change(
         &mut self,
         id: Id,
         partition: usize,
-        change: impl FnOnce(&mut Partition<MessageId>, &mut Step<'_, MessageId>),
+        change: impl FnOnce(&mut Partition<Asker>, &mut Step<'_, Asker>),
     ) {
         let now = self.now;
         let Some(process) = self.process(id) else {
@@ -719,9 +839,8 @@ impl World {
             &mut process.partitions[partition],
             Partition::new(id, Arc::default()),
         );
-        let owned = |machine: &Partition<MessageId>| {
-            machine.config().filter(|_| machine.is_owner()).cloned()
-        };
+        let owned =
+            |machine: &Partition<Asker>| machine.config().filter(|_| machine.is_owner()).cloned();
         let before = owned(&machine);
         let mut step = Step::new(process.members(now, partition));
         change(&mut machine, &mut step);
@@ -759,7 +878,7 @@ impl World {
                     let has_owner = self.processes[&id.id].partitions[partition]
                         .owner()
                         .is_some();
-                    let longest = if has_owner { self.copying } else { 50_000 };
+                    let longest = if has_owner { self.copying() } else { 50_000 };
                     let delay = self.rng.below(longest);
                     self.after(delay, Event::Enqueue(id, Item::NextPart(partition, to)));
                 }
@@ -769,17 +888,48 @@ impl World {
                     outcomes,
                 } => {
                     let is_accepted = outcomes == [ringpost::error::Outcome::Done];
-                    if is_accepted {
-                        self.check_receipt(id, partition, to, copies);
+                    match to {
+                        Asker::Client(message) => {
+                            if is_accepted {
+                                self.check_receipt(id, partition, message, copies);
+                            }
+                            self.answer(id, message, is_accepted.then_some(copies));
+                        }
+                        Asker::Backend(write) if is_accepted => {
+                            self.check_written(id, write, copies)
+                        }
+                        Asker::Backend(_) => self.count("writes with an unknown outcome"),
                     }
-                    self.answer(id, to, is_accepted.then_some(copies));
                 }
-                Output::Committed(_)
-                | Output::Serving
-                | Output::Flush { .. }
-                | Output::SetAside(_)
-                | Output::Silent(_) => {}
+                Output::Flush {
+                    to,
+                    attempt,
+                    offset,
+                } => {
+                    let answer =
+                        Unwritten::Flushed(to, ReplicaMessage::Flushed { attempt, offset });
+                    self.process(id)
+                        .expect("running")
+                        .disk
+                        .wait(partition, answer);
+                    self.write(id);
+                }
+                Output::SetAside(count) => {
+                    self.log(|| format!("p{partition} {id:?} SETS ASIDE {count}"));
+                    self.count("copies set aside");
+                    self.set_aside_at[partition] = Some(now);
+                }
+                Output::Committed(_) | Output::Serving | Output::Silent(_) => {}
             }
+        }
+    }
+
+    /// Returns the maximum wait for a chunk. The longest ones end with the messages, so that all copies are made in time.
+    fn copying(&self) -> Micros {
+        if self.now > self.plan.quiet {
+            self.copying.min(500_000)
+        } else {
+            self.copying
         }
     }
 
@@ -821,7 +971,10 @@ impl World {
         let ready = ready.count();
         for (_, partition, what) in disk.waiting.drain(..ready).collect::<Vec<_>>() {
             match what {
-                Unwritten::Acked(to, message) => {
+                Unwritten::Flushed(to, message) if to == id => {
+                    self.enqueue(id, Item::Message(partition, id, message))
+                }
+                Unwritten::Acked(to, message) | Unwritten::Flushed(to, message) => {
                     self.transmit(id.id, to, Item::Message(partition, id, message));
                 }
                 Unwritten::Own(through) => self.enqueue(id, Item::Written(partition, through)),

@@ -9,6 +9,11 @@ pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
     if mine != theirs {
         return Some(format!("{mine:?} {theirs:?}"));
     }
+    let keyed = |copy: &PartitionLog| copy.keyed_entries(None).collect::<Vec<_>>();
+    let (mine, theirs) = (keyed(one), keyed(other));
+    if mine != theirs {
+        return Some(format!("{mine:?} {theirs:?}"));
+    }
     // The metadata names all streams, so both copies have the same ones.
     let streams = |copy: &PartitionLog| {
         let all = copy.streams().filter_map(|(key, _)| copy.state_of(0, key));
