@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rand::RngExt as _;
+use ringpost::id::StreamKey;
 use ringpost::router::Session;
 
 use super::ledger::{Sent, Target};
@@ -248,7 +249,7 @@ impl World {
             return;
         }
         let any = nodes[self.rng.random_range(0..nodes.len())];
-        let owner = self.owner_by(any, self.clients[client].user);
+        let owner = self.owner_by(any, &Target::User(self.clients[client].user).key());
         // After the last fault, clients connect to the owner, so that no client has to move.
         let pid = if !self.calm && self.rng.random_bool(0.5) {
             any
@@ -287,10 +288,10 @@ impl World {
         self.say(id, Say::Hello);
     }
 
-    /// Returns the owner of a user, as the node `pid` sees it.
-    fn owner_by(&self, pid: Pid, user: usize) -> Option<Pid> {
+    /// Returns the owner of a stream, as the node `pid` sees it.
+    pub fn owner_by(&self, pid: Pid, stream: &StreamKey) -> Option<Pid> {
         let topology = self.process(pid)?.router.topology();
-        let owner = topology.view.owner(&format!("u{user}"))?;
+        let owner = topology.view.owner(stream.as_str())?;
         let machine: usize = owner.id.as_str()[1..].parse().ok()?;
         self.machines[machine].process.as_ref().map(|p| p.pid)
     }

@@ -4,13 +4,16 @@
 //! fault has touched it. Each use is counted, so an excuse that grows is seen.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
+use ringpost::config::MinCopies;
 use ringpost::id::StreamKey;
 use ringpost::ring::PartitionId;
-use ringpost::store::{PartitionLog, Process};
+use ringpost::router::Router;
+use ringpost::store::{MessageKey, PartitionLog, Process};
 
 use super::ledger::Target;
-use super::server::owned;
+use super::server::{owned, user_id};
 use super::world::{Pid, World};
 
 /// A reason to accept what a check would reject.
@@ -20,7 +23,9 @@ pub enum Excuse {
     GapAfterDivision,
     /// `recovered:false`: the partition's last complete copy has died.
     GapAfterLoss,
-    /// `recovered:false`: the stream has dropped history, because of its limits or for lack of memory.
+    /// `recovered:false`: a node that needs two copies sees no other one, so the others may have gone on without it.
+    GapWhileCutOff,
+    /// `recovered:false`: the stream has dropped messages: for its limits, for lack of memory, or by a removal.
     GapAfterDrop,
     /// A repeat: the client was told `recovered:false`, or came without a position, since it got the message.
     RepeatAfterGap,
@@ -30,7 +35,7 @@ pub enum Excuse {
     AckReturns,
     /// Another order: the sender repeated the message after an `unknown` outcome.
     OrderAfterUnknown,
-    /// Another order: the sender repeated a message that a full stream may have refused unheard.
+    /// Another order: the sender repeated a message that a full stream or a lone node may have refused unheard.
     OrderAfterRefusal,
     /// Another order: the message was on its way while the partition was divided. Each side keeps its own order.
     OrderAfterDivision,
@@ -40,6 +45,16 @@ pub enum Excuse {
     MissedLost,
     /// A message is missed: another device had acked it, and the client was told `recovered:false` or had no position.
     MissedAcked,
+    /// A message is missed: a backend has asked for its removal since it was first sent.
+    MissedRemoved,
+    /// A removed message is served: the owner is cut off from those that have the mark.
+    RemovedBehindSplit,
+    /// A removed message is served: an owner that did not know its id has stored a repeat after the removal.
+    RemovedStoredAgain,
+    /// A removed message is served: the last copy of the mark has died.
+    RemovalLost,
+    /// One copy with `--min-copies auto`: some node has known fewer than three members while the message was on its way.
+    AloneInSmallCluster,
     /// A message has no outcome yet: it may be in a lost copy and has found its stream full since, so it waits for its
     /// deadline.
     WaitsWhileFull,
@@ -55,8 +70,17 @@ pub enum Harm {
     Divided,
     /// A holder has crashed while nodes were mistaken about each other. The next owner may begin empty.
     Torn,
-    /// The last complete copy has died, in a scenario that does not wait for copies.
+    /// The last complete copy has died, in a scenario that does not wait for copies. Or it was empty, and has left.
     Lost,
+}
+
+/// How a node ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    Drain,
+    Crash,
+    /// A crash while nodes are mistaken about each other.
+    Torn,
 }
 
 /// The harm that partitions and nodes have suffered.
@@ -68,6 +92,10 @@ pub struct Harms {
     ended: BTreeMap<(PartitionId, Harm), u64>,
     /// Last time when a node could not talk to some other running one.
     estranged: BTreeMap<Pid, u64>,
+    /// Last time when a node saw no other one, and needed two copies.
+    pub lone_at: Option<u64>,
+    /// Last time when a node knew fewer than three members.
+    pub small_at: Option<u64>,
 }
 
 impl World {
@@ -91,9 +119,22 @@ impl World {
         self.harms.estranged.get(&pid) >= Some(&since)
     }
 
+    /// Notes whether a node knows a small cluster, or is alone in a larger one.
+    pub fn note_census(&mut self, pid: Pid) {
+        let Some(census) = self.process(pid).map(|it| it.router.topology().view.census) else {
+            return;
+        };
+        if census.known < 3 {
+            self.harms.small_at = Some(self.now);
+        } else if self.scenario.min_copies == MinCopies::Auto && census.known - census.absent < 2 {
+            self.harms.lone_at = Some(self.now);
+        }
+    }
+
     /// Notes the partitions that are divided now, and those that have healed.
     pub fn look_for_harm(&mut self) {
         let pids = self.pids();
+        pids.iter().for_each(|pid| self.note_census(*pid));
         let pairs = pids.iter().flat_map(|a| pids.iter().map(move |b| (*a, *b)));
         let apart: Vec<(Pid, Pid)> = pairs
             .filter(|(a, b)| a != b && !self.can_talk(*a, *b))
@@ -134,46 +175,54 @@ impl World {
         serves && named.len() == 1
     }
 
-    /// Notes what the crash of a node is about to harm. `is_torn` is true if nodes are mistaken about each other.
-    pub fn note_crash(&mut self, pid: Pid, is_torn: bool) {
+    /// Notes what the end of a node is about to harm.
+    pub fn note_end(&mut self, pid: Pid, end: End) {
         self.look_for_harm();
-        let Some(router) = self.process(pid).map(|process| process.router.clone()) else {
+        let router_of = |pid| Some(Arc::clone(&self.process(pid)?.router));
+        let others = self.pids().into_iter().filter(|other| *other != pid);
+        let (others, Some(router)) = (
+            others.filter_map(router_of).collect::<Vec<_>>(),
+            router_of(pid),
+        ) else {
             return;
         };
-        let others = self.pids().into_iter().filter(|other| *other != pid);
-        let others: Vec<_> = others
-            .filter_map(|other| Some(self.process(other)?.router.clone()))
-            .collect();
+        let mut lost = BTreeSet::new();
         for id in router.partitions() {
-            if is_torn {
+            if end == End::Torn {
                 self.harms.open.insert((id, Harm::Torn));
             }
-            // A careful scenario crashes only when nothing may be lost, so nothing is excused.
-            if self.scenario.careful {
-                continue;
-            }
-            let mut known = Vec::new();
-            let mut has_heir = false;
-            let mut only_here = router.look_at(id, |it| message_ids(it.all_copies()));
-            let config = router.look_at(id, |it| it.copy().map(|copy| copy.owner));
-            for other in &others {
-                other.look_at(id, |it| {
-                    only_here = &only_here - &message_ids(it.all_copies());
-                    known.extend(it.all_copies().flat_map(PartitionLog::known).cloned());
-                    let is_heir =
-                        |copy: &PartitionLog| copy.is_complete() && Some(copy.owner) == config;
-                    has_heir |= it.copy().is_some_and(is_heir);
-                });
-            }
-            let is_covered = router.look_at(id, |it| {
-                let mut branches = it.all_copies().flat_map(PartitionLog::known);
-                branches.all(|branch| branch.is_covered_by(&known))
-            });
-            if config.is_some() && !(has_heir && is_covered) {
+            // A careful scenario crashes only when nothing may be lost, and a drain may lose only an empty history.
+            let may_lose = match end {
+                End::Drain => router.look_at(id, |it| it.all_copies().all(PartitionLog::is_empty)),
+                End::Crash | End::Torn => !self.scenario.careful,
+            };
+            if may_lose && is_last_copy(id, &router, &others) {
                 self.harms.open.insert((id, Harm::Lost));
+                lost.insert(id);
             }
-            for name in only_here {
-                self.ledger.is_lost(&name);
+        }
+        for message in &mut self.ledger.messages {
+            let stream = message.to.key();
+            let id = self.rings.partition(&stream);
+            if lost.contains(&id) {
+                let key = MessageKey::new(&stream, user_id(message.from).as_str(), &message.id);
+                let has = |router: &Arc<Router>| {
+                    router.look_at(id, |machine| {
+                        machine.all_copies().any(|copy| {
+                            copy.accepted(&key).is_some()
+                                || copy
+                                    .messages(&stream)
+                                    .any(|it| it.message.id() == message.id)
+                        })
+                    })
+                };
+                let knows = |router: &Arc<Router>| {
+                    router.look_at(id, |it| {
+                        it.all_copies().any(|copy| copy.accepted(&key).is_some())
+                    })
+                };
+                // A copy that is being filled may have a message without answering for it.
+                message.lost |= has(&router) && !others.iter().any(knows);
             }
         }
     }
@@ -182,25 +231,30 @@ impl World {
     pub fn may_have_gap(&mut self, stream: Target, since: u64) -> bool {
         let is_divided = self.is_harmed(stream, Harm::Divided, since);
         let is_lost = self.is_harmed(stream, Harm::Lost, since);
-        let has_dropped = self.has_dropped(stream);
+        let has_dropped =
+            (self.may_forget(stream) || self.has_removal(stream)) && self.has_floor(stream);
         self.excuse(Excuse::GapAfterDivision, is_divided)
             || self.excuse(Excuse::GapAfterLoss, is_lost)
+            || self.excuse(Excuse::GapWhileCutOff, self.harms.lone_at >= Some(since))
             || self.excuse(Excuse::GapAfterDrop, has_dropped)
     }
 
-    /// Returns whether a stream may drop history, and some copy of it has done so.
-    pub fn has_dropped(&self, stream: Target) -> bool {
-        let may_drop = match stream {
+    /// Returns whether a stream may drop history, for its limits or for lack of memory.
+    pub fn may_forget(&self, stream: Target) -> bool {
+        match stream {
             Target::User(_) => self.scenario.may_fill(),
             Target::Room(_) => self.scenario.rooms_forget(),
-        };
+        }
+    }
+
+    /// Returns whether some copy of a stream has dropped messages.
+    pub fn has_floor(&self, stream: Target) -> bool {
         let key = stream.key();
         let id = self.rings.partition(&key);
         let mut processes = self.machines.iter().filter_map(|it| it.process.as_ref());
-        may_drop
-            && processes.any(|process| {
-                (process.router).look_at(id, |it| it.all_copies().any(|it| it.floor(&key) > 0))
-            })
+        processes.any(|process| {
+            (process.router).look_at(id, |it| it.all_copies().any(|it| it.floor(&key) > 0))
+        })
     }
 
     /// Returns whether the owner of a stream has no space for a message, in the stream or in its memory.
@@ -219,9 +273,23 @@ impl World {
     }
 }
 
-/// Returns the ids of all messages in these copies.
-fn message_ids<'a>(copies: impl Iterator<Item = &'a PartitionLog>) -> BTreeSet<String> {
-    let streams = copies.flat_map(PartitionLog::streams);
-    let entries = streams.flat_map(|(_, stream)| stream.after(0));
-    entries.map(|entry| entry.message.id().to_owned()).collect()
+/// Returns whether a node has a copy of a partition for which no other node has a complete one with everything.
+fn is_last_copy(id: PartitionId, router: &Router, others: &[Arc<Router>]) -> bool {
+    let Some(owner) = router.look_at(id, |it| it.copy().map(|copy| copy.owner)) else {
+        return false;
+    };
+    let (mut known, mut has_heir) = (Vec::new(), false);
+    for other in others {
+        other.look_at(id, |it| {
+            known.extend(it.all_copies().flat_map(PartitionLog::known).cloned());
+            has_heir |= it
+                .copy()
+                .is_some_and(|copy| copy.is_complete() && copy.owner == owner);
+        });
+    }
+    !has_heir
+        || router.look_at(id, |it| {
+            let mut branches = it.all_copies().flat_map(PartitionLog::known);
+            branches.any(|branch| !branch.is_covered_by(&known))
+        })
 }

@@ -2,6 +2,7 @@
 
 use rand::RngExt as _;
 
+use super::excuses::End;
 use super::scenario::{Fault, MS, SECOND};
 use super::world::{Event, Pid, World};
 
@@ -49,6 +50,8 @@ impl World {
                 self.trace.say(format_args!("== {fault}"));
                 self.block(ways, time);
             }
+            Fault::ZoneFails { zone, restart } => self.fail_zone(fault, zone, restart),
+            Fault::Removal => self.begin_removal(),
             Fault::FalseDown { machine } => self.slander(machine),
             Fault::Start { machine } => self.start(machine),
             Fault::Drain { machine, restart } => {
@@ -104,8 +107,33 @@ impl World {
             self.budget -= 1;
         }
         self.trace.say(format_args!("== {fault}"));
+        let is_torn = self.scenario.slander && !self.is_whole();
+        self.note_end(pid, if is_torn { End::Torn } else { End::Crash });
+        self.kill(pid, silent, restart);
+    }
+
+    /// Ends all nodes of a zone at once, when all copies are made. That must lose nothing, in any scenario.
+    fn fail_zone(&mut self, fault: Fault, zone: usize, restart: u64) {
+        let pids = self.pids().into_iter();
+        let (hit, others): (Vec<Pid>, Vec<Pid>) =
+            pids.partition(|pid| pid.machine % self.scenario.zones == zone);
+        let stays = |pid: &&Pid| {
+            self.process(**pid)
+                .is_some_and(|it| it.drain_until.is_none() && it.joined)
+        };
+        if others.iter().filter(stays).count() < LEFT_MIN || !self.is_whole() {
+            return self.after(250 * MS, Event::Fault(fault));
+        }
+        self.trace.say(format_args!("== {fault}"));
+        self.budget = 0;
+        for pid in hit {
+            self.kill(pid, true, Some(restart));
+        }
+    }
+
+    fn kill(&mut self, pid: Pid, silent: bool, restart: Option<u64>) {
+        let machine = pid.machine;
         self.wounded = true;
-        self.note_crash(pid, self.scenario.slander && !self.is_whole());
         self.ledger.acks_are_lost(pid, self.now);
         self.end_process(pid, silent);
         let noticed = self.rng.random_range(1500 * MS..3500 * MS);

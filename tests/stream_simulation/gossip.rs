@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::id::{Generation, NodeId, StreamKey};
+use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{PartitionId, Partitions, Seed};
 
@@ -61,11 +61,17 @@ pub type Known = BTreeMap<usize, Record>;
 /// Views by the nodes on their ring, so that each ring is built only once.
 pub struct Rings {
     pub replicas: usize,
+    /// See [`super::scenario::Scenario::zones`].
+    pub zones: usize,
     pub views: BTreeMap<Vec<usize>, Arc<View>>,
 }
 
 pub fn node_id(machine: usize) -> NodeId {
     NodeId::new(&format!("m{machine}")).expect("a valid name")
+}
+
+fn zone_name(zone: usize) -> ZoneName {
+ ZoneName::new(&format!("z{zone}")).expect("a valid name")
 }
 
 impl Rings {
@@ -84,7 +90,7 @@ impl Rings {
             peer: format!("m{machine}:1").into(),
             url: format!("ws://m{machine}:2").into(),
             weight: 1,
-            zone: None,
+            zone: (self.zones > 0).then(|| zone_name(machine % self.zones)),
             replicas,
             draining: record.draining,
             leaving: record.leaving,
@@ -106,6 +112,10 @@ impl Rings {
         };
         view.me = node_id(me);
         view.accepted = accepted;
+        // A member that has left by a drain no longer belongs to the cluster.
+        let belong = known.values().filter(|it| !(it.down && it.draining));
+        view.census.known = belong.clone().count();
+        view.census.absent = belong.filter(|it| it.down).count();
         let view = Arc::new(view);
         self.views
             .entry(on_ring)

@@ -45,6 +45,8 @@ pub struct Sent {
     pub made_at: u64,
     /// The last copy has died, in a scenario that does not wait for copies.
     pub lost: bool,
+    /// A backend has asked for a removal that may cover the message.
+    pub removable: bool,
     pub attempts: u32,
     pub accepted: bool,
     /// Only one node had the message when it was accepted.
@@ -100,6 +102,7 @@ impl Ledger {
             echo: true,
             made_at: now,
             lost: false,
+            removable: false,
             attempts: 0,
             accepted: false,
             alone: false,
@@ -138,13 +141,6 @@ impl Ledger {
                 let text = format!("{} was refused after it was received: {code}", message.id);
                 self.fail(text);
             }
-        }
-    }
-
-    /// Records that the last copy of a message has died.
-    pub fn is_lost(&mut self, id: &str) {
-        if let Some(number) = self.find(id) {
-            self.messages[number].lost = true;
         }
     }
 

@@ -17,6 +17,7 @@ mod ledger;
 mod network;
 mod node;
 mod reader;
+mod removals;
 mod rooms;
 mod run;
 mod scenario;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt as _;
-use ringpost::config::{Config, MinCopies, Shares};
+use ringpost::config::{Config, Shares};
 use ringpost::partition::PartitionConfig;
 use ringpost::router::{PeerLink, Router, RouterConfig, TICK};
 use ringpost::store::StreamLimits;
 
+use super::excuses::End;
 use super::gossip::{Known, Record, node_id};
 use super::scenario::{MS, SECOND, Scenario};
 use super::world::{Event, Pid, World};
@@ -86,7 +87,7 @@ fn config(scenario: &Scenario) -> RouterConfig {
     settings.limits.request_timeout = Duration::from_micros(scenario.request_timeout);
     let mut config = RouterConfig::new(&settings, Arc::default());
     config.streams = PartitionConfig {
-        min_copies: MinCopies::Fixed(1),
+        min_copies: scenario.min_copies,
         rooms: StreamLimits {
             waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
             read_max: scenario.room_max,
@@ -216,6 +217,7 @@ impl World {
 
     /// Publishes a view after the records of a node have changed.
     pub fn publish(&mut self, pid: Pid) {
+        self.note_census(pid);
         let Some(process) = self.machines[pid.machine].process.as_mut() else {
             return;
         };
@@ -411,6 +413,7 @@ impl World {
         self.send_replies(pid);
         self.write_clients(pid);
         self.spread(pid.machine, pid.machine, me);
+        self.note_end(pid, End::Drain);
         self.end_process(pid, false);
         if let Some(after) = restart {
             self.after(after, Event::Start(pid.machine));

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use rand::RngExt as _;
+use ringpost::config::MinCopies;
 use serde_json::Value;
 
 use super::excuses::{Excuse, Harm};
@@ -190,7 +191,7 @@ impl World {
         let message = &self.ledger.messages[number];
         let (to, made_at, alone) = (message.to, message.made_at, message.alone);
         let is_unknown = message.unordered;
-        let may_refuse = self.scenario.may_fill() || self.scenario.rooms_forget();
+        let may_refuse = self.may_forget(to) || self.harms.lone_at >= Some(made_at);
         let is_refused = may_refuse && message.attempts > 1;
         // Without a split, an owner that others take for dead can only accept messages alone.
         let has_two_sides =
@@ -241,6 +242,13 @@ impl World {
                 self.ledger
                     .is_accepted(number, copies, self.scenario.replicas);
                 self.clients[client].pending.retain(|sent| *sent != number);
+                if copies == 1 && self.scenario.min_copies == MinCopies::Auto {
+                    let is_small =
+                        self.harms.small_at >= Some(self.ledger.messages[number].made_at);
+                    if !self.excuse(Excuse::AloneInSmallCluster, is_small) {
+                        self.wrong(id, "too few copies", value);
+                    }
+                }
             }
             Some("failed") => self.failed(id, number, code),
             _ => self.wrong(id, "an invalid receipt", value),

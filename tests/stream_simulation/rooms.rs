@@ -210,7 +210,12 @@ impl World {
             self.misses(id, room, value);
         }
         if since.is_none() {
-            (self.clients[client].began_anew).insert(Target::Room(room), self.now);
+            // The client starts where its node is, which may be before messages that the client got from another node.
+            let client = &mut self.clients[client];
+            client.began_anew.insert(Target::Room(room), self.now);
+            client
+                .last_of
+                .retain(|(_, to), _| *to != Target::Room(room));
         }
         if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
             membership.position = Some(position);
@@ -231,7 +236,7 @@ impl World {
         }
         (self.clients[client].began_anew).insert(Target::Room(room), self.now);
         // After a division the merge brings all messages, so only those that were dropped may be missed.
-        if self.has_dropped(Target::Room(room)) {
+        if self.may_forget(Target::Room(room)) && self.has_floor(Target::Room(room)) {
             let next = self.ledger.messages.len();
             if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
                 membership.from = membership.from.max(next);

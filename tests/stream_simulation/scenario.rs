@@ -5,6 +5,7 @@ use std::fmt;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
+use ringpost::config::MinCopies;
 
 /// A millisecond. All simulated times are in microseconds.
 pub const MS: u64 = 1_000;
@@ -21,6 +22,10 @@ pub enum Fault {
         silent: bool,
         restart: Option<u64>,
     },
+    /// All nodes of a zone lose their power, and others start on their machines after a while.
+    ZoneFails { zone: usize, restart: u64 },
+    /// A backend removes messages.
+    Removal,
     /// A node does nothing for a while.
     Pause { machine: usize, time: u64 },
     /// The streams from one node to another break.
@@ -68,6 +73,10 @@ impl fmt::Display for Fault {
                     write!(f, ", and starts again after {} ms", after / MS)
                 })
             }
+            Self::ZoneFails { zone, restart } => {
+                write!(f, "zone {zone} fails for {} ms", restart / MS)
+            }
+            Self::Removal => f.write_str("a backend removes messages"),
             Self::Pause { machine, time } => write!(f, "m{machine} pauses for {} ms", time / MS),
             Self::Break { from, to } => write!(f, "the stream from m{from} to m{to} breaks"),
             Self::Slow {
@@ -108,6 +117,8 @@ impl Fault {
                 Some((*time).max(MS))
             }
             Self::Crash { .. }
+            | Self::ZoneFails { .. }
+            | Self::Removal
             | Self::Break { .. }
             | Self::FalseDown { .. }
             | Self::Start { .. }
@@ -124,6 +135,9 @@ pub struct Scenario {
     pub nodes: usize,
     pub machines: usize,
     pub replicas: usize,
+    pub min_copies: MinCopies,
+    /// Number of zones, or 0 if nodes have none. The machines are dealt to them in turn.
+    pub zones: usize,
     pub users: usize,
     /// Maximum number of messages in an inbox.
     pub inbox_max: usize,
@@ -181,10 +195,12 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} nodes, {} replicas, {} users, inboxes of {}, {} rooms of {}, careful: {}, splits: {}, \
+            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms of {}, careful: {}, splits: {}, \
              slander: {}, {} bytes of memory, one in {} bodies of {} bytes",
             self.nodes,
             self.replicas,
+            self.min_copies,
+            self.zones,
             self.users,
             self.inbox_max,
             self.rooms,
@@ -221,6 +237,8 @@ impl Scenario {
             } else {
                 10_000
             },
+            min_copies: MinCopies::Fixed(1),
+            zones: 0,
             rooms: 0,
             room_max: 10_000,
             memory: MEMORY_AMPLE,
@@ -275,14 +293,37 @@ impl Scenario {
                 scenario.room_max = ROOM_SMALL;
             }
         }
-        match rng.random_range(0..10) {
-            0 | 1 => scenario.memory = rng.random_range(150_000..600_000),
-            2 => (scenario.large_one_in, scenario.large_bytes) = (12, BODY_LARGE),
-            _ => {}
-        }
+        scenario.vary_storage(rng);
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario.faults.retain(|(at, _)| *at < end);
         scenario
+    }
+
+    /// Adds memory pressure or large bodies, `--min-copies auto`, zones that fail, and removals.
+    fn vary_storage(&mut self, rng: &mut StdRng) {
+        match rng.random_range(0..10) {
+            0 | 1 => self.memory = rng.random_range(150_000..600_000),
+            2 => (self.large_one_in, self.large_bytes) = (12, BODY_LARGE),
+            _ => {}
+        }
+        if self.replicas > 1 && rng.random_bool(0.5) {
+            self.min_copies = MinCopies::Auto;
+        }
+        if self.replicas > 1 && rng.random_bool(0.3) {
+            self.zones = rng.random_range(2..=3);
+            let fault = Fault::ZoneFails {
+                zone: rng.random_range(0..self.zones),
+                restart: rng.random_range(0..9 * SECOND),
+            };
+            self.faults
+                .push((rng.random_range(2 * SECOND..self.end), fault));
+        }
+        if rng.random_bool(0.4) {
+            for _ in 0..rng.random_range(1..=8) {
+                self.faults
+                    .push((rng.random_range(2 * SECOND..self.end), Fault::Removal));
+            }
+        }
     }
 
     /// Lets some nodes leave at the same time as soon as they have joined, again and again. The next owner may then

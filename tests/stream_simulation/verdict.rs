@@ -167,9 +167,10 @@ impl World {
                     (missing.map(|(id, _)| format!("client {id}")), is_lacking)
                 }
             };
-            let is_lost = message.lost;
+            let (is_lost, is_removable) = (message.lost, message.removable);
             match missing {
                 None => _ = self.excuse(Excuse::MissedAcked, is_acked),
+                Some(_) if self.excuse(Excuse::MissedRemoved, is_removable) => {}
                 Some(_) if self.excuse(Excuse::MissedLost, is_lost) => {}
                 Some(missing) => {
                     let message = &self.ledger.messages[number];

@@ -16,6 +16,7 @@ use super::gossip::{Record, Rings};
 use super::ledger::Ledger;
 use super::network::Stream;
 use super::node::{Machine, Process};
+use super::removals::Removal;
 use super::scenario::{Fault, MS, SECOND, Scenario};
 use super::serving::Looks;
 use super::trace::Trace;
@@ -43,6 +44,8 @@ pub enum Event {
     Quicken(usize, usize),
     Punctual(usize),
     Detect(usize),
+    Removal(usize),
+    CheckRemoved,
     // A node.
     Tick(Pid),
     Flush(Pid),
@@ -118,6 +121,7 @@ pub struct World {
     pub connections: Vec<Connection>,
     pub ledger: Ledger,
     pub looks: Looks,
+    pub removals: Vec<Removal>,
     pub harms: Harms,
     pub excuses: Excuses,
     /// Number of nodes that may still crash before new copies have to be made.
@@ -144,6 +148,7 @@ impl World {
             machines: machines.map(|_| Machine::default()).collect(),
             rings: Rings {
                 replicas: scenario.replicas,
+                zones: scenario.zones,
                 views: BTreeMap::new(),
             },
             blocked: BTreeSet::new(),
@@ -154,6 +159,7 @@ impl World {
             connections: Vec::new(),
             ledger: Ledger::default(),
             looks: Looks::default(),
+            removals: Vec::new(),
             harms: Harms::default(),
             excuses: Excuses::new(),
             budget: 0,
@@ -171,6 +177,7 @@ impl World {
         for (at, fault) in world.scenario.faults.clone() {
             world.after(at, Event::Fault(fault));
         }
+        world.after(SECOND, Event::CheckRemoved);
         world.make_clients();
         world
     }
@@ -222,6 +229,11 @@ impl World {
             Event::Quicken(from, to) => self.slow.retain(|(way, _)| *way != (from, to)),
             Event::Punctual(machine) => self.late.retain(|(late, _)| *late != machine),
             Event::Detect(machine) => self.detect(machine),
+            Event::Removal(index) => self.continue_removal(index),
+            Event::CheckRemoved => {
+                self.check_removed();
+                self.after(SECOND, Event::CheckRemoved);
+            }
             Event::Tick(pid) => self.tick(pid),
             Event::Flush(pid) => self.flush(pid),
             Event::Join(pid) => self.find_seed(pid),
@@ -283,6 +295,8 @@ impl World {
             | Event::Quicken(..)
             | Event::Punctual(_)
             | Event::Detect(_)
+            | Event::Removal(_)
+            | Event::CheckRemoved
             | Event::Silent(_)
             | Event::Wake(_)
             | Event::Leave(_)

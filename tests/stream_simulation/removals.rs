@@ -1,0 +1,240 @@
+//! Backends that remove messages, in the steps of the HTTP API, and checks that these messages stay removed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use rand::RngExt as _;
+use rand::seq::IndexedRandom as _;
+use ringpost::error::Outcome;
+use ringpost::link::{Answer, Remove};
+use ringpost::store::{Key, SentMark, Version};
+use tokio::sync::oneshot::{Receiver, error::TryRecvError};
+
+use super::excuses::{Excuse, Harm};
+use super::gossip::Known;
+use super::ledger::{Sent, Target};
+use super::scenario::{MS, SECOND};
+use super::server::user_id;
+use super::world::{Event, Pid, World};
+
+/// Time between two steps of a removal.
+const STEP: u64 = 50 * MS;
+/// A backend gives up after this time.
+const DEADLINE: u64 = 5 * SECOND;
+/// Time in which a node that was cut off gets the marks about senders that it has missed.
+const MARKS_ARRIVE: u64 = 3 * SECOND;
+
+/// The messages that a backend removes.
+#[derive(Debug, Clone, Copy)]
+pub enum Scope {
+    AllIn(Target),
+    SentBy(usize),
+}
+
+impl Scope {
+    fn covers(self, message: &Sent) -> bool {
+        match self {
+            Self::AllIn(stream) => message.to == stream,
+            Self::SentBy(user) => message.from == user,
+        }
+    }
+
+    /// Returns the stream that stores the mark, and the mark's key.
+    fn mark(self) -> (Target, Key) {
+        match self {
+            Self::AllIn(stream) => (stream, Key::Messages),
+            Self::SentBy(user) => (Target::User(user), Key::Sent),
+        }
+    }
+}
+
+/// A request of a backend to one node.
+pub struct Removal {
+    scope: Scope,
+    via: Pid,
+    began: u64,
+    /// The messages in its scope that had a receipt when it began.
+    doomed: BTreeSet<usize>,
+    /// The version of the mark, once it has enough copies.
+    version: Option<Version>,
+    /// The answers that the present step waits for.
+    answers: Vec<Receiver<(Outcome, Answer)>>,
+    /// The members when the present search began.
+    members: Known,
+    is_confirmed: bool,
+}
+
+impl World {
+    /// Lets a backend begin a removal at some node.
+    pub fn begin_removal(&mut self) {
+        let (users, rooms) = (self.scenario.users, self.scenario.rooms);
+        let scope = match self.rng.random_range(0..3) {
+            0 => Scope::SentBy(self.rng.random_range(0..users)),
+            1 if rooms > 0 => Scope::AllIn(Target::Room(self.rng.random_range(0..rooms))),
+            _ => Scope::AllIn(Target::User(self.rng.random_range(0..users))),
+        };
+        let Some(&via) = self.pids().choose(&mut self.rng) else {
+            return;
+        };
+        self.trace.say(format_args!("== {via:?} removes {scope:?}"));
+        let messages = self.ledger.messages.iter().enumerate();
+        let doomed = messages.filter(|(_, it)| it.accepted && scope.covers(it));
+        self.removals.push(Removal {
+            scope,
+            via,
+            began: self.now,
+            doomed: doomed.map(|(number, _)| number).collect(),
+            version: None,
+            answers: Vec::new(),
+            members: Known::new(),
+            is_confirmed: false,
+        });
+        self.continue_removal(self.removals.len() - 1);
+    }
+
+    /// Takes the answers of a removal's last step, and begins the next one.
+    pub fn continue_removal(&mut self, index: usize) {
+        let members = self
+            .process(self.removals[index].via)
+            .map(|it| it.known.clone());
+        let removal = &mut self.removals[index];
+        // Each step may have set marks.
+        let messages = self.ledger.messages.iter_mut();
+        messages
+            .filter(|it| removal.scope.covers(it))
+            .for_each(|it| it.removable = true);
+        let Some(members) = members.filter(|_| self.now < removal.began + DEADLINE) else {
+            return;
+        };
+        let mut is_done = !removal.answers.is_empty();
+        let mut version = Version::default();
+        if removal
+            .answers
+            .iter()
+            .any(|it| it.is_empty() && !it.is_terminated())
+        {
+            return self.after(STEP, Event::Removal(index));
+        }
+        for mut answer in removal.answers.drain(..) {
+            match answer.try_recv() {
+                Ok((Outcome::Done, Answer::Removed { version: set, .. })) => version = set,
+                Ok(_) | Err(TryRecvError::Closed | TryRecvError::Empty) => is_done = false,
+            }
+        }
+        if is_done {
+            let has_searched = removal.version.is_some() && removal.members == members;
+            removal.version.get_or_insert(version);
+            if has_searched || matches!(removal.scope, Scope::AllIn(_)) {
+                removal.is_confirmed = true;
+                return self
+                    .trace
+                    .say(format_args!("== removal {index} is confirmed"));
+            }
+        }
+        self.removals[index].answers = self.ask_for_removal(index, &members).unwrap_or_default();
+        self.removals[index].members = members;
+        self.after(STEP, Event::Removal(index));
+    }
+
+    /// Asks the owner to set the mark, or all members to search. Returns `None` if one of them cannot be reached.
+    fn ask_for_removal(
+        &mut self,
+        index: usize,
+        members: &Known,
+    ) -> Option<Vec<Receiver<(Outcome, Answer)>>> {
+        let Removal {
+            scope,
+            via,
+            version,
+            ..
+        } = self.removals[index];
+        let (stream, key) = scope.mark();
+        let (nodes, mark): (Vec<usize>, Option<SentMark>) = match (scope, version) {
+            (Scope::SentBy(user), Some(version)) => {
+                let live = members.iter().filter(|(_, record)| !record.down);
+                let mark = self.process(via)?.router.sent_mark(user_id(user), version);
+                (live.map(|(machine, _)| *machine).collect(), Some(mark))
+            }
+            _ => (vec![self.owner_by(via, &stream.key())?.machine], None),
+        };
+        let mut answers = Vec::new();
+        for machine in nodes {
+            let process = self.machines[machine].process.as_ref()?;
+            let (pid, router) = (process.pid, Arc::clone(&process.router));
+            if !self.can_talk(via, pid) {
+                return None;
+            }
+            answers.push(router.remove_and_wait(match mark.clone() {
+                Some(mark) => Remove::Search { mark, from: 0 },
+                None => Remove::Mark {
+                    stream: stream.key(),
+                    key: key.clone(),
+                },
+            }));
+            self.touch(pid);
+        }
+        Some(answers)
+    }
+
+    /// Returns whether a removal has begun that may take messages from a stream.
+    pub fn has_removal(&self, stream: Target) -> bool {
+        let mut scopes = self.removals.iter().map(|removal| removal.scope);
+        scopes.any(|scope| !matches!(scope, Scope::AllIn(other) if other != stream))
+    }
+
+    /// Checks that no owner serves a message that a confirmed removal has covered.
+    pub fn check_removed(&mut self) {
+        let mut found = Vec::new();
+        let confirmed = self.removals.iter().filter(|removal| removal.is_confirmed);
+        for removal in confirmed {
+            let streams = removal.doomed.iter().map(|it| self.ledger.messages[*it].to);
+            for stream in streams.collect::<BTreeSet<Target>>() {
+                let key = stream.key();
+                for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
+                    process
+                        .router
+                        .look_at(self.rings.partition(&key), |machine| {
+                            let entries = machine
+                                .served()
+                                .into_iter()
+                                .flat_map(|(copy, _)| copy.messages(&key));
+                            for entry in entries {
+                                let number = self.ledger.find(entry.message.id());
+                                if let Some(number) =
+                                    number.filter(|it| removal.doomed.contains(it))
+                                {
+                                    let is_newer = Some(entry.version) > removal.version;
+                                    found.push((
+                                        process.pid,
+                                        number,
+                                        removal.scope,
+                                        removal.began,
+                                        is_newer,
+                                    ));
+                                }
+                            }
+                        });
+                }
+            }
+        }
+        for (pid, number, scope, began, is_newer) in found {
+            let Sent { to, made_at, .. } = self.ledger.messages[number];
+            let is_cut_off = self.is_harmed(to, Harm::Divided, self.now)
+                || matches!(scope, Scope::SentBy(_))
+                    && self.was_estranged(pid, self.now.saturating_sub(MARKS_ARRIVE));
+            let is_stored_again = is_newer
+                && (self.is_harmed(to, Harm::Divided, made_at)
+                    || self.is_harmed(to, Harm::Lost, made_at));
+            let is_lost = self.is_harmed(scope.mark().0, Harm::Lost, began);
+            if !self.excuse(Excuse::RemovedStoredAgain, is_stored_again)
+                && !self.excuse(Excuse::RemovedBehindSplit, is_cut_off)
+                && !self.excuse(Excuse::RemovalLost, is_lost)
+            {
+                let id = &self.ledger.messages[number].id;
+                return self.ledger.fail(format!(
+                    "{pid:?} serves {id} after the removal of {scope:?} at {began}"
+                ));
+            }
+        }
+    }
+}
