@@ -71,7 +71,7 @@ pub fn node_id(machine: usize) -> NodeId {
 }
 
 fn zone_name(zone: usize) -> ZoneName {
- ZoneName::new(&format!("z{zone}")).expect("a valid name")
+    ZoneName::new(&format!("z{zone}")).expect("a valid name")
 }
 
 impl Rings {
