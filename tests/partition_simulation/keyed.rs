@@ -242,7 +242,14 @@ impl World {
             let partition = write.place.partition;
             let machines = self.processes.values().map(|it| &it.partitions[partition]);
             let copies = machines.flat_map(Partition::all_copies);
+            // A mark is promised only for `--max-absence`. `check_keyed` still looks at what it has done.
+            let mut later = self.writes[index..]
+                .iter()
+                .filter(|it| it.place == write.place);
             if write.copies.is_none()
+                || !has_lost_disk
+                    && later
+                        .any(|it| it.state.value.is_mark() && it.at + self.plan.absence <= self.now)
                 || copies
                     .chain(self.shelved(partition))
                     .any(|copy| write.is_in(copy) && !(has_lost_disk && write.is_in_gap_of(copy)))
