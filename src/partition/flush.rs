@@ -64,6 +64,14 @@ impl<T> Flushes<T> {
         }
     }
 
+    /// Stops counting the disk of a node whose copy the owner removes.
+    pub fn forget(&mut self, node: Process) {
+        for waiting in &mut self.0 {
+            waiting.asked.retain(|(asked, _)| *asked != node);
+            waiting.flushed.retain(|flushed| *flushed != node);
+        }
+    }
+
     /// Asks the nodes that have not been asked, and answers those whose wait is over. `replicas` returns the replicas that
     /// get an operation, with their attempts.
     pub fn advance(

@@ -609,6 +609,7 @@ impl<T> Owner<T> {
         }
         self.barrier = None;
         for &node in &left {
+            self.flushes.forget(node);
             if let Some(peer) = self.peer(node) {
                 let (copy, merged) = (None, 0);
                 peer.state = PeerState::Idle { copy, merged };

@@ -923,3 +923,22 @@ fn an_owner_whose_disk_has_failed_hands_over_and_does_not_count_its_own_copy() {
     cluster.run(5000);
     assert_eq!((cluster.owners(), cluster.accepted[0].1), (vec![3], 1));
 }
+
+#[test]
+fn a_disk_whose_copy_is_removed_does_not_count_for_a_removal() {
+    let mut cluster = Cluster::new(2);
+    cluster.min_copies = 2;
+    let (owner, replica) = (cluster.nodes[&1].0, cluster.nodes[&2].0);
+    cluster.change(1, |_, step| {
+        let mut flushes = crate::partition::flush::Flushes::default();
+        flushes.add(step.now, 7, 1);
+        flushes.advance(step, owner, None, |_| vec![(replica, 1)]);
+        flushes.flushed(owner, 0, 1);
+        flushes.flushed(replica, 1, 1);
+        flushes.forget(replica);
+        // A late answer does not count either.
+        flushes.flushed(replica, 1, 1);
+        flushes.advance(step, owner, Some(1), |_| Vec::new());
+    });
+    assert_eq!(cluster.accepted, []);
+}
