@@ -65,8 +65,18 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has no link to some live member"
-          description: "Gossip reaches the member, but the connection for messages fails."
+          description: "Gossip reaches the member, but the connection for messages fails, also through other nodes."
           runbook_url: docs/operations.md#alert-ringpostlinkdown
+
+      - alert: RingpostLinkRelayed
+        expr: ringpost_links_relayed > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} reaches some member only through a third node"
+          description: "Messages arrive, but the direct connection between two nodes fails."
+          runbook_url: docs/operations.md#alert-ringpostlinkrelayed
 
       - alert: RingpostUnderReplicated
         expr: ringpost_streams_under_replicated > 0

@@ -49,6 +49,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         members_absent: topology.view.census.absent,
         min_copies: router.min_copies(),
         links_connected: topology.links().filter(|link| link.is_connected()).count(),
+        links_relayed: topology.links().filter(|link| link.is_relayed()).count(),
         link_waiting,
         link_unanswered,
     }

@@ -101,6 +101,8 @@ counters! {
     peer_queue_full,
     /// Times that messages began to wait because too many to the same peer were unanswered.
     peer_window_full,
+    /// Bytes that this node has carried between two other nodes that cannot reach each other.
+    tunnel_bytes,
     /// Times that this node began to suspect a member.
     suspicions,
     /// Requests refused because they named too many users or rooms.

@@ -71,6 +71,8 @@ readings! {
         gauge min_copies: usize,
         /// Open links to peers.
         gauge links_connected: usize,
+        /// Open links that run through a third node, because the direct connection fails.
+        gauge links_relayed: usize,
         /// Requests that wait for a peer.
         gauge link_waiting: usize,
         /// Messages sent to a peer and not answered.

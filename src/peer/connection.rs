@@ -1,7 +1,7 @@
-//! The socket of a connection between nodes, plain or encrypted, and the connector that opens one.
+//! The socket of a connection between nodes, plain or encrypted, direct or through a tunnel, and the connector that opens one.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -11,12 +11,13 @@ use hyper::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+use tokio_rustls::{TlsConnector, TlsStream};
+use tokio_util::either::Either;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tower_service::Service;
 
@@ -24,7 +25,7 @@ use super::Gate;
 use super::silence::Silence;
 use crate::credentials::Admitted;
 use crate::id::NodeId;
-use crate::net::tls::{Socket, poll_write_parts};
+use crate::net::tls::poll_write_parts;
 use crate::util::lock::locked;
 use crate::util::networks::permits;
 
@@ -33,6 +34,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time until the other host acknowledges bytes of gossip. Other systems than Linux notice a broken path later.
 #[cfg(target_os = "linux")]
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
+
+/// What carries the bytes of a connection: TCP (`Left`), or this node's end of a tunnel (`Right`).
+pub(super) type Transport = Either<TcpStream, DuplexStream>;
+/// A connection: plain (`Left`), or with TLS (`Right`).
+pub(super) type Socket = Either<Transport, Box<TlsStream<Transport>>>;
 
 /// A connection to or from another node, after the TLS handshake if there is one.
 pub(super) struct PeerStream {
@@ -84,13 +90,15 @@ impl PeerStream {
     fn socket(&mut self) -> io::Result<&mut Socket> {
         if let Some(Ok(runtime)) = self.destination.as_mut().map(oneshot::Receiver::try_recv) {
             self.destination = None;
-            let stream = match &mut self.io {
+            let transport = match &mut self.io {
                 Socket::Left(stream) => stream,
                 Socket::Right(stream) => stream.get_mut().0,
             };
-            let same = SockRef::from(&*stream).try_clone()?;
             let _inside = runtime.enter();
-            *stream = TcpStream::from_std(same.into())?;
+            if let Transport::Left(stream) = transport {
+                let same = SockRef::from(&*stream).try_clone()?;
+                *stream = TcpStream::from_std(same.into())?;
+            }
             self.silence = Silence::new();
         }
         Ok(&mut self.io)
@@ -162,13 +170,61 @@ pub(super) struct Connector {
     wanted: Option<NodeId>,
     /// Certificate names of the last peer that answered.
     met: Arc<Mutex<Option<Arc<Admitted>>>>,
+    way: Way,
+}
+
+/// How a [`Connector`] gets its [`Transport`].
+#[derive(Clone)]
+enum Way {
+    /// By TCP, with this time for its handshake.
+    Tcp(Duration),
+    /// From a tunnel, which serves one connection.
+    Tunnel(Arc<Mutex<Option<DuplexStream>>>),
+}
+
+/// Connects to `host:port`, unless it is outside `--peer-networks`. `limit` is the time for the TCP handshake.
+pub(super) async fn connect_tcp(
+    gate: &Gate,
+    address: &str,
+    limit: Duration,
+) -> io::Result<TcpStream> {
+    let found = tokio::net::lookup_host(address).await?;
+    let (inside, outside): (Vec<_>, Vec<_>) =
+        found.partition(|address: &SocketAddr| permits(&gate.networks, address.ip()));
+    if inside.is_empty()
+        && let Some(outside) = outside.first()
+    {
+        let reason = "it is not in --peer-networks, and not called";
+        gate.refuse(outside, reason);
+        return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
+    }
+    let stream = timeout(limit, TcpStream::connect(inside.as_slice())).await??;
+    // Small batches are sent at once.
+    stream.set_nodelay(true)?;
+    Ok(stream)
 }
 
 impl Connector {
     /// Creates a connector for a link to the node `wanted`, or with `None` for gossip.
     pub fn new(gate: &Arc<Gate>, wanted: Option<NodeId>) -> Self {
-        let (gate, met) = (Arc::clone(gate), Arc::default());
-        Self { gate, wanted, met }
+        Self {
+            gate: Arc::clone(gate),
+            wanted,
+            met: Arc::default(),
+            way: Way::Tcp(CONNECT_TIMEOUT),
+        }
+    }
+
+    /// Limits the time for the TCP handshake.
+    pub fn with_tcp_timeout(self, limit: Duration) -> Self {
+        let way = Way::Tcp(limit);
+        Self { way, ..self }
+    }
+
+    /// Makes the connector use a tunnel in place of TCP. It can then connect only once.
+    pub fn through(self, tunnel: DuplexStream) -> Self {
+        let way = Way::Tunnel(Arc::new(Mutex::new(Some(tunnel))));
+        Self { way, ..self }
     }
 
     /// Returns true if the last peer's certificate names `node`, or if peers use no TLS.
@@ -177,27 +233,30 @@ impl Connector {
         self.gate.tls.is_none() || met.as_ref().is_some_and(|it| it.names.has(node))
     }
 
+    /// Returns the transport to `host:port`, and the address at its other end.
+    async fn transport(&self, address: &str) -> io::Result<(Transport, SocketAddr)> {
+        match &self.way {
+            Way::Tcp(limit) => {
+                let stream = connect_tcp(&self.gate, address, *limit).await?;
+                #[cfg(target_os = "linux")]
+                if self.wanted.is_none() {
+                    SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX))?;
+                }
+                let remote = stream.peer_addr()?;
+                Ok((Transport::Left(stream), remote))
+            }
+            Way::Tunnel(tunnel) => {
+                let tunnel = locked(tunnel).take().ok_or(ErrorKind::NotConnected)?;
+                // Only the relay resolves a name. The address is for the log.
+                let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+                Ok((Transport::Right(tunnel), address.parse().unwrap_or(unknown)))
+            }
+        }
+    }
+
     async fn dial(self, uri: &Uri) -> io::Result<PeerStream> {
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let port = uri.port_u16().unwrap_or_default();
-        let found = tokio::net::lookup_host((host, port)).await?;
-        let (inside, outside): (Vec<_>, Vec<_>) =
-            found.partition(|address: &SocketAddr| permits(&self.gate.networks, address.ip()));
-        if inside.is_empty()
-            && let Some(outside) = outside.first()
-        {
-            let reason = "it is not in --peer-networks, and not called";
-            self.gate.refuse(outside, reason);
-            return Err(io::Error::new(ErrorKind::PermissionDenied, reason));
-        }
-        let stream = TcpStream::connect(inside.as_slice()).await?;
-        // Small batches are sent at once.
-        stream.set_nodelay(true)?;
-        #[cfg(target_os = "linux")]
-        if self.wanted.is_none() {
-            SockRef::from(&stream).set_tcp_user_timeout(Some(SILENCE_MAX))?;
-        }
-        let remote = stream.peer_addr()?;
+        let address = uri.authority().map_or("", |it| it.as_str());
+        let (stream, remote) = self.transport(address).await?;
         let (io, admitted) = match &self.gate.tls {
             None => (Socket::Left(stream), None),
             Some(tls) => {

@@ -1,27 +1,28 @@
 //! The links between nodes: each node has a long-lived stream to every live member, for requests and their replies.
 //!
 //! A batch has the requests that are queued when the stream is ready for one. So it needs no timer and adds no latency.
+//!
+//! A link runs on the first route that works. When a better one is found, the link *moves*: its call ends in order, and a
+//! call on the new connection continues it. The router notices nothing, and no request is lost or repeated.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
-use prost::Message as _;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::Instrument as _;
 
-use super::channel::Channel;
-use super::connection::Connector;
-use super::subtasks::{Spawner, Subtasks};
-use super::{Gate, MESSAGE_BYTES_MAX, REASON_CHARS_MAX, endpoint};
+use super::metadata::{self, LINK_ID, SESSION_KEY, TICKET_KEY};
+use super::path::{Path, Paths, in_time};
+use super::route::{Route, RoutePolicy};
+use super::subtasks::Spawner;
+use super::{Gate, REASON_CHARS_MAX};
 use crate::auth::login::TicketKey;
 use crate::error::Outcome;
 use crate::id::{NodeId, Shown};
@@ -32,32 +33,23 @@ use crate::runtime::tasks::Tasks;
 use crate::util::backoff::Backoff;
 use crate::util::lock::locked;
 use crate::util::span;
-use crate::wire::proto::links_client::LinksClient;
-use crate::wire::proto::{Caller, ReplyBatch, RequestBatch};
+use crate::wire::proto::{ReplyBatch, RequestBatch};
 use crate::wire::{Replies, Requests, Wire};
 
-/// Metadata of the call: the calling node.
-const CALLER: &str = "caller-bin";
-/// Metadata of the answer: the key of tickets for the called node.
-const TICKET_KEY: &str = "ticket-key-bin";
-/// Metadata of the answer: the key that verifies the names of the called node's sessions.
-const SESSION_KEY: &str = "session-key-bin";
-/// Maximum time for the connection and the answer that opens the stream.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum time for the end of a call whose link moves. After it the link counts as broken.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// No requests of a peer are read while so many replies wait for it, about 5 MB. The peer always reads its replies.
 const REPLIES_MAX: usize = 64 * 1024;
 const BATCH_ITEMS: usize = 256;
 /// Approximate bytes in one batch; a single request or reply may exceed them.
 const BATCH_BYTES: usize = 256 * 1024;
 
-/// Checks a received batch. The error ends the link.
-fn checked<T: Wire>(batch: Option<T::Proto>) -> Result<T, Status> {
-    let batch = T::from_proto(batch.ok_or_else(closed)?);
-    batch.map_err(|error| Status::invalid_argument(error.to_string()))
-}
+/// Random bytes that are equal in the calls of a link that has moved, and in no others.
+type LinkId = [u8; 16];
 
-fn insert(metadata: &mut MetadataMap, key: &'static str, value: &[u8]) {
-    metadata.insert_bin(key, BinaryMetadataValue::from_bytes(value));
+/// Checks a received batch. The error ends the link.
+fn checked<T: Wire>(batch: T::Proto) -> Result<T, Status> {
+    T::from_proto(batch).map_err(|error| Status::invalid_argument(error.to_string()))
 }
 
 fn closed() -> Status {
@@ -83,46 +75,85 @@ struct Carrier {
     link: Arc<PeerLink>,
 }
 
+/// A call of `Link` that the peer has answered. It has a connection of its own, so that an old call never takes a batch of
+/// the next one.
+struct Call {
+    path: Path,
+    id: LinkId,
+    /// The peer continues the earlier call with this id.
+    is_continued: bool,
+    replies: Streaming<ReplyBatch>,
+    /// Begins the stream of requests.
+    start: oneshot::Sender<()>,
+    /// Ends the stream of requests after the present batch.
+    finish: oneshot::Sender<()>,
+}
+
 impl Carrier {
     /// Connects and carries requests, again and again, until the task is cancelled.
     async fn run(self) {
         let pause_min = Duration::from_millis(20);
         let mut backoff = Backoff::spread(pause_min, pause_min, Duration::from_secs(1));
         let mut refused = LogThrottle::default();
+        let mut policy = RoutePolicy::default();
         loop {
-            // Each attempt has a connection of its own, so that an old call never takes a batch of the next one.
-            let (subtasks, spawner) = Subtasks::new();
-            match subtasks.run_until(self.call(spawner)).await {
-                Ok(()) => backoff.reset(),
-                Err(error) => {
-                    self.link.set_reachable(false);
-                    if !super::is_refusal(&error) {
-                        tracing::debug!(error = %super::short(&error), "cannot reach a peer");
-                    } else if refused.allow().is_some() {
-                        let reason = Shown::up_to(REASON_CHARS_MAX, error.message());
-                        tracing::warn!(%reason, "a peer refuses this node");
-                    }
-                }
+            if let Some(call) = self.connect(policy, &mut refused).await {
+                self.carry(call, &mut policy).await;
+                backoff.reset();
+            } else {
+                policy.round_failed();
             }
             tokio::time::sleep(backoff.next(rand::random())).await;
         }
     }
 
-    /// Opens the link, and carries requests until it is down again. Returns an error if it could not be opened.
-    async fn call(&self, spawner: Spawner) -> Result<(), Status> {
-        let (start_sending, may_send) = oneshot::channel();
-        let opening = timeout(OPEN_TIMEOUT, self.open(spawner, self.requests(may_send)));
-        let too_late = |_| Status::deadline_exceeded("no answer to the link call");
-        let replies = opening.await.map_err(too_late)??;
+    fn paths(&self) -> Paths<'_> {
+        let (gate, link) = (&self.gate, &*self.link);
+        Paths { gate, link }
+    }
 
+    /// Tries the routes of one round. Returns the call on the first one that works.
+    async fn connect(&self, policy: RoutePolicy, refused: &mut LogThrottle) -> Option<Call> {
+        let paths = self.paths();
+        for route in policy.round(paths.relays()) {
+            let path = paths.open(route.clone(), policy.tcp_timeout());
+            let error = match async { self.call(path.await?, rand::random()).await }.await {
+                Ok(call) => return Some(call),
+                Err(error) => error,
+            };
+            self.link.set_reachable(false);
+            if route == Route::Direct && super::is_refusal(&error) {
+                if refused.allow().is_some() {
+                    let reason = Shown::up_to(REASON_CHARS_MAX, error.message());
+                    tracing::warn!(%reason, "a peer refuses this node");
+                }
+                // It would do so on any route.
+                break;
+            }
+            tracing::debug!(?route, error = %super::short(&error), "cannot reach a peer");
+        }
+        None
+    }
+
+    /// Carries requests, on this call and on those that continue it, until the link is down.
+    async fn carry(&self, mut call: Call, policy: &mut RoutePolicy) {
         tracing::info!("link is up");
+        self.note_route(&call.path.route);
         self.link.set_reachable(true);
         // Before the first batch: messages that waited must not reach the peer before the readers are registered again.
         self.gate.router.link_connected(&self.link);
         let _connected = Connected(self);
-        // Fails only if the call has ended, which the replies report.
-        let _ = start_sending.send(());
-        let Err(ended) = self.receive(replies).await;
+        let ended = loop {
+            let (route, since) = (call.path.route.clone(), Instant::now());
+            call = match self.carry_until_moved(call, policy.hold()).await {
+                Ok(next) => next,
+                Err(ended) => {
+                    policy.link_ended(&route, since.elapsed());
+                    break ended;
+                }
+            };
+            self.note_route(&call.path.route);
+        };
         // tonic calls every broken connection a protocol error of h2. Only a status that the peer has sent has no source.
         let is_broken = std::error::Error::source(&ended).is_some();
         tracing::debug!(error = %super::short(&ended), "the call of a link has ended");
@@ -133,39 +164,78 @@ impl Carrier {
         };
         let reason = Shown::up_to(REASON_CHARS_MAX, reason);
         tracing::info!(%reason, "link is down");
-        Ok(())
     }
 
-    /// Connects, makes the call, and stores the keys in the peer's answer. Returns the stream of replies.
-    async fn open(
-        &self,
-        spawner: Spawner,
-        requests: BoxStream<'static, RequestBatch>,
-    ) -> Result<Streaming<ReplyBatch>, Status> {
-        let connector = Connector::new(&self.gate, Some(self.link.node().clone()));
-        let endpoint = endpoint(&self.link.address)?.executor(spawner);
-        let mut client = LinksClient::new(Channel::new(&endpoint, connector))
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let mut call = Request::new(requests);
-        let caller = self.gate.caller().encode_to_vec();
-        insert(call.metadata_mut(), CALLER, &caller);
+    fn note_route(&self, route: &Route) {
+        let was_relayed = self.link.set_relayed(*route != Route::Direct);
+        match route {
+            Route::Via(relay) => tracing::warn!(%relay, address = &*self.link.address,
+                "link is relayed through a third node, because the direct connection fails"),
+            Route::Direct if was_relayed => tracing::info!("link is direct again"),
+            Route::Direct => {}
+        }
+    }
+
+    /// Carries requests on one call. Returns the call on a better route that continues it, or why the link is down.
+    async fn carry_until_moved(&self, mut call: Call, hold: Duration) -> Result<Call, Status> {
+        // Fails only if the call has ended, which the replies report.
+        let _ = call.start.send(());
+        let (paths, route) = (self.paths(), &call.path.route);
+        let carrying = async {
+            let mut receiving = std::pin::pin!(self.receive(call.replies));
+            let better = tokio::select! {
+                biased;
+                ended = &mut receiving => return Err(ended.err().unwrap_or_else(closed)),
+                // Boxed, because it is large and most links never need it.
+                better = paths.better_than(route, hold).boxed() => better,
+            };
+            let _ = call.finish.send(());
+            let too_late = |_| Status::deadline_exceeded("the peer does not end the old call");
+            timeout(MOVE_TIMEOUT, receiving).await.map_err(too_late)??;
+            Ok(better)
+        };
+        let better = call.path.subtasks.run(carrying).await?;
+        drop(call.path);
+        let next = self.call(better, call.id).await?;
+        if !next.is_continued {
+            return Err(Status::aborted("the peer does not continue it"));
+        }
+        Ok(next)
+    }
+
+    /// Makes the call, and stores the keys in the peer's answer.
+    async fn call(&self, mut path: Path, id: LinkId) -> Result<Call, Status> {
+        let ((start, may_send), (finish, finished)) = (oneshot::channel(), oneshot::channel());
+        let mut call = Request::new(self.requests(may_send, finished));
+        metadata::set_caller(call.metadata_mut(), &self.gate.caller());
+        metadata::set(call.metadata_mut(), LINK_ID, &id);
         // Boxed, because the compiler cannot prove otherwise that this future is `Send`.
-        let (answer, replies, _) = client.link(call).boxed().await?.into_parts();
-        let key = |name: &str| answer.get_bin(name)?.to_bytes().ok()?[..].try_into().ok();
+        let calling = in_time(path.client.link(call).boxed());
+        let (answer, replies, _) = path.subtasks.run(calling).await?.into_parts();
         // The keys never change during the life of a link.
-        if let Some(key) = key(TICKET_KEY) {
+        if let Some(key) = metadata::get_array(&answer, TICKET_KEY) {
             let _ = self.link.ticket_key.set(TicketKey(key));
         }
-        if let Some(key) = key(SESSION_KEY) {
+        if let Some(key) = metadata::get_array(&answer, SESSION_KEY) {
             let _ = self.link.session_key.set(key);
         }
-        Ok(replies)
+        Ok(Call {
+            path,
+            id,
+            is_continued: metadata::get_array(&answer, LINK_ID) == Some(id),
+            replies,
+            start,
+            finish,
+        })
     }
 
-    /// Returns the batches of requests, which begin with `may_send`. hyper holds one batch while the peer can take no
-    /// more, and asks for the next only afterwards.
-    fn requests(&self, may_send: oneshot::Receiver<()>) -> BoxStream<'static, RequestBatch> {
+    /// Returns the batches of requests, which begin with `may_send` and end with `finished`. hyper holds one batch while
+    /// the peer can take no more, and asks for the next only afterwards.
+    fn requests(
+        &self,
+        may_send: oneshot::Receiver<()>,
+        finished: oneshot::Receiver<()>,
+    ) -> BoxStream<'static, RequestBatch> {
         let link = Arc::clone(&self.link);
         let queued =
             stream::poll_fn(move |cx| link.poll_batch(cx, BATCH_ITEMS, BATCH_BYTES).map(Some));
@@ -177,17 +247,17 @@ impl Carrier {
             Vec::new()
         });
         first
-            .chain(queued)
+            .chain(queued.take_until(finished))
             .map(|items| Requests::new(items).into_proto())
             .boxed()
     }
 
-    /// Handles the replies until the call ends, and returns the reason.
-    async fn receive(&self, mut replies: Streaming<ReplyBatch>) -> Result<Infallible, Status> {
+    /// Handles the replies until the call ends. `Ok` means that all replies which the peer has sent on it have arrived.
+    async fn receive(&self, mut replies: Streaming<ReplyBatch>) -> Result<(), Status> {
         let (router, link) = (&self.gate.router, &self.link);
         let mut warnings = LogThrottle::default();
-        loop {
-            let batch: Replies = checked(replies.message().await?)?;
+        while let Some(batch) = replies.message().await? {
+            let batch: Replies = checked(batch)?;
             let invalid = batch.refused.into_iter().map(|(seq, error)| {
                 if let Some(count) = warnings.allow() {
                     tracing::warn!(%error, count,
@@ -203,6 +273,8 @@ impl Carrier {
                 router.link_reply(link, reply);
             }
         }
+        // A stream that is reset may look like one that has ended, but it has no trailers.
+        replies.trailers().await?.map(drop).ok_or_else(closed)
     }
 }
 
@@ -219,46 +291,69 @@ impl Drop for Connected<'_> {
 
 // ---- the called node ----------------------------------------------------------------------------
 
-/// For each peer, the token that ends its newest stream. An older stream must end at once, not at its next batch: this
+/// For each peer, its newest stream. An older stream must end at once, not at its next batch: this
 /// node has discarded the state that the peer reported on it, and a peer with nothing to send would not notice. The
 /// peer then connects again and repeats its state. The newer stream may be a call that the peer has already given up.
 ///
 /// The inner lock is held while a batch is handled, so that an old stream never acts after a new one has begun.
-pub(super) type Newest = Mutex<HashMap<NodeId, Arc<Mutex<CancellationToken>>>>;
+pub(super) type Newest = Mutex<HashMap<NodeId, Arc<Mutex<NewestCall>>>>;
+
+/// The newest call of a peer's link.
+#[derive(Default)]
+pub(super) struct NewestCall {
+    /// Ends the call.
+    ended: CancellationToken,
+    /// Set if the peer has ended its requests, and all of them are handled. Its next call may continue the link.
+    suspended: Option<Suspended>,
+}
+
+/// A link between two of its calls.
+struct Suspended {
+    id: LinkId,
+    /// Has the replies that were not sent, and gets those to requests that are still in progress.
+    replies: Arc<ReplyQueue>,
+}
 
 /// The batches of replies on a link.
 pub(super) type ReplyStream = BoxStream<'static, Result<ReplyBatch, Status>>;
-
-/// Returns the node that a call names as its caller.
-pub(super) fn caller(call: &MetadataMap) -> Option<Caller> {
-    Caller::decode(call.get_bin(CALLER)?.to_bytes().ok()?).ok()
-}
 
 /// Accepts the link of `peer`. A subtask handles its requests, until they end or the peer opens a newer link.
 pub(super) fn answer(
     gate: &Arc<Gate>,
     peer: PeerId,
-    requests: Streaming<RequestBatch>,
+    call: Request<Streaming<RequestBatch>>,
     spawner: &Spawner,
 ) -> Response<ReplyStream> {
+    let id: Option<LinkId> = metadata::get_array(call.metadata(), LINK_ID);
     let newest = Arc::clone(locked(&gate.newest).entry(peer.node.clone()).or_default());
-    let ended = CancellationToken::new();
-    std::mem::replace(&mut *locked(&newest), ended.clone()).cancel();
+    let (ended, continued) = {
+        let mut newest = locked(&newest);
+        let old = std::mem::take(&mut *newest);
+        old.ended.cancel();
+        let continued = old.suspended.filter(|old| Some(old.id) == id);
+        (newest.ended.clone(), continued)
+    };
+    let replies = continued.as_ref().map(|old| Arc::clone(&old.replies));
     let link = Arc::new(IncomingLink {
         gate: Arc::clone(gate),
         peer,
         newest,
         ended,
-        replies: Arc::default(),
+        id,
+        is_continued: continued.is_some(),
+        replies: replies.unwrap_or_default(),
         replies_taken: Notify::new(),
     });
     let span = span::link(gate.router.me(), &link.peer.node);
-    spawner.spawn(Arc::clone(&link).run(requests).instrument(span));
+    spawner.spawn(Arc::clone(&link).run(call.into_inner()).instrument(span));
     let mut answer = Response::new(link.into_replies());
     if let Some(key) = gate.router.redirects().ticket_key() {
-        insert(answer.metadata_mut(), TICKET_KEY, &key.0);
+        metadata::set(answer.metadata_mut(), TICKET_KEY, &key.0);
     }
-    insert(answer.metadata_mut(), SESSION_KEY, &gate.session_key);
+    if let Some(continued) = continued {
+        metadata::set(answer.metadata_mut(), LINK_ID, &continued.id);
+    }
+    metadata::set(answer.metadata_mut(), SESSION_KEY, &gate.session_key);
     answer
 }
 
@@ -267,7 +362,11 @@ struct IncomingLink {
     gate: Arc<Gate>,
     peer: PeerId,
     /// The peer's entry in [`Newest`].
-    newest: Arc<Mutex<CancellationToken>>,
+    newest: Arc<Mutex<NewestCall>>,
+    /// `None` if the link cannot move.
+    id: Option<LinkId>,
+    /// The call continues an earlier one, so the state that the peer has reported stays valid.
+    is_continued: bool,
     /// Ends both directions.
     ended: CancellationToken,
     replies: Arc<ReplyQueue>,
@@ -285,20 +384,26 @@ impl IncomingLink {
         self.ended.cancel();
     }
 
-    /// Handles the requests until the call ends, and returns the reason.
-    async fn receive(&self, mut requests: Streaming<RequestBatch>) -> Result<Infallible, Status> {
+    /// Handles the requests until they end, and then suspends the link. After an error it cannot be continued.
+    async fn receive(&self, mut requests: Streaming<RequestBatch>) -> Result<(), Status> {
         let (router, peer) = (&self.gate.router, &self.peer);
-        let mut is_first = true;
+        let mut is_first = !self.is_continued;
         let mut warnings = LogThrottle::default();
         loop {
             while self.replies.len() >= REPLIES_MAX {
                 self.replies_taken.notified().await;
             }
-            let batch: Requests = checked(requests.message().await?)?;
-            let _newest = locked(&self.newest);
+            let batch = requests.message().await?;
+            let batch: Option<Requests> = batch.map(checked).transpose()?;
+            let mut newest = locked(&self.newest);
             if self.ended.is_cancelled() {
                 return Err(Status::aborted("the peer has opened a newer one"));
             }
+            let Some(batch) = batch else {
+                let replies = Arc::clone(&self.replies);
+                newest.suspended = self.id.map(|id| Suspended { id, replies });
+                return Ok(());
+            };
             if std::mem::take(&mut is_first) {
                 // Not before: the peer drops its answers until it knows that the stream is open.
                 router.peer_opened(&peer.node);
@@ -316,17 +421,21 @@ impl IncomingLink {
 
     /// Returns the batches of replies. hyper holds one batch while the peer can take no more.
     fn into_replies(self: Arc<Self>) -> ReplyStream {
-        let ended = self.ended.clone().cancelled_owned();
+        let mut ended = Box::pin(self.ended.clone().cancelled_owned());
         let mut taken = Vec::new().into_iter();
         let batches = stream::poll_fn(move |cx| {
             if taken.as_slice().is_empty() {
+                // Not before: a call that continues this one gets only the replies that are still in the queue.
+                if ended.poll_unpin(cx).is_ready() {
+                    return Poll::Ready(None);
+                }
                 taken = ready!(self.replies.poll_take(cx)).into_iter();
                 self.replies_taken.notify_one();
             }
             let batch = Replies::new(next_batch(&mut taken));
             Poll::Ready(Some(Ok(batch.into_proto())))
         });
-        batches.take_until(ended).boxed()
+        batches.fuse().boxed()
     }
 }
 

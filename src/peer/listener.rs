@@ -10,11 +10,10 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::connection::{PeerInfo, PeerStream};
+use super::connection::{PeerInfo, PeerStream, Socket, Transport};
 use super::server::Server;
 use crate::limits::admission::customer;
 use crate::net::accept::accept_all;
-use crate::net::tls::Socket;
 use crate::util::networks::permits;
 
 /// Time from an accepted connection to the end of its HTTP/2 preface.
@@ -84,6 +83,7 @@ impl Listener {
     /// Authenticates the other end, and reads the HTTP/2 preface. Returns `None` if the other end is not a peer.
     async fn handshake(&self, stream: TcpStream, remote: SocketAddr) -> Option<PeerStream> {
         let gate = &self.server.gate;
+        let stream = Transport::Left(stream);
         let (io, admitted) = match &gate.tls {
             None => (Socket::Left(stream), None),
             Some(tls) => {

@@ -3,15 +3,22 @@
 //! Each node calls every other one twice: [`gossip`] finds out who lives, and [`links`] carry requests. They have separate
 //! connections and threads, so that a full link never makes a healthy node look dead. The [`listener`] accepts both kinds,
 //! the [`server`] answers their calls, and the [`Gate`] checks every caller.
+//!
+//! A link whose direct [`route`] is broken runs through a [`tunnel`] at a third node. Gossip needs none: the failure
+//! detector asks other members to probe a silent one, and its news spread from node to node.
 
 mod channel;
 mod connection;
 mod gossip;
 mod links;
 mod listener;
+mod metadata;
+mod path;
+mod route;
 mod server;
 mod silence;
 mod subtasks;
+mod tunnel;
 
 use std::fmt::Display;
 use std::io;
@@ -19,6 +26,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
@@ -66,6 +74,8 @@ pub(crate) struct Gate {
     /// The key with which other nodes verify the names of this node's sessions.
     session_key: [u8; 32],
     newest: Newest,
+    /// Has a permit for each tunnel that this node may carry.
+    tunnels: Arc<Semaphore>,
     refused: Mutex<LogThrottle>,
     failed: Mutex<LogThrottle>,
     doubted: Mutex<LogThrottle>,
@@ -86,6 +96,7 @@ impl Gate {
             router,
             session_key,
             newest: Newest::default(),
+            tunnels: Arc::new(Semaphore::new(tunnel::TUNNELS_MAX)),
             refused: Mutex::default(),
             failed: Mutex::default(),
             doubted: Mutex::default(),

@@ -20,13 +20,14 @@ use super::connection::{PeerInfo, PeerStream};
 use super::subtasks::{Spawner, Subtasks};
 use super::{
     CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, Gate, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
-    KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, STREAM_WINDOW, links,
+    KEEPALIVE_TIMEOUT, MESSAGE_BYTES_MAX, STREAM_WINDOW, links, metadata, path, tunnel,
 };
+use crate::link::PeerId;
 use crate::membership::Input;
 use crate::runtime::tasks::Tasks;
 use crate::wire::proto::links_server::{Links, LinksServer};
 use crate::wire::proto::peer_server::{Peer, PeerServer};
-use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RequestBatch};
+use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch};
 
 /// Most calls on one connection at the same time.
 const CALLS_MAX: u32 = 256;
@@ -50,7 +51,7 @@ pub(crate) struct Server {
 enum Purpose {
     /// Any number of calls of the service `Peer`.
     Gossip,
-    /// One call of the service `Links`.
+    /// One link or one tunnel. Probes may come before it.
     Link,
 }
 
@@ -134,6 +135,12 @@ impl Connection {
         }
     }
 
+    /// Returns the node that a call names in its metadata, or refuses the call.
+    fn caller_of<T>(&self, call: &Request<T>) -> Result<PeerId, Status> {
+        let caller = metadata::caller(call.metadata());
+        self.gate.check(&self.info, caller.as_ref(), None)
+    }
+
     /// Decides the connection's purpose, or refuses a call that does not fit the earlier ones.
     fn dedicate(&self, purpose: Purpose) -> Result<(), Status> {
         // All calls of a connection run in one task, so nothing happens between these two steps.
@@ -195,13 +202,23 @@ impl Peer for Connection {
 #[tonic::async_trait]
 impl Links for Connection {
     type LinkStream = links::ReplyStream;
+    type TunnelStream = tunnel::ChunkStream;
 
     async fn link(&self, request: Request<Streaming<RequestBatch>>) -> Answered<Self::LinkStream> {
-        let caller = links::caller(request.metadata());
         // First, so that a stranger never gets to the network threads.
-        let peer = self.gate.check(&self.info, caller.as_ref(), None)?;
+        let peer = self.caller_of(&request)?;
         self.dedicate(Purpose::Link)?;
-        let requests = request.into_inner();
-        Ok(links::answer(&self.gate, peer, requests, &self.spawner))
+        Ok(links::answer(&self.gate, peer, request, &self.spawner))
+    }
+
+    async fn tunnel(&self, request: Request<Streaming<RawBytes>>) -> Answered<Self::TunnelStream> {
+        let peer = self.caller_of(&request)?;
+        self.dedicate(Purpose::Link)?;
+        tunnel::answer(&self.gate, &peer, request, &self.spawner).await
+    }
+
+    async fn probe(&self, request: Request<RawBytes>) -> Answered<RawBytes> {
+        self.caller_of(&request)?;
+        Ok(Response::new(path::PROBE))
     }
 }

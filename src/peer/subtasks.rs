@@ -18,23 +18,30 @@ type Subtask = BoxFuture<'static, ()>;
 #[derive(Clone)]
 pub(super) struct Spawner(mpsc::UnboundedSender<Subtask>);
 
-/// Tasks that run only while [`Subtasks::run_until`] is polled, and end when it returns.
+/// Tasks that run only while [`Subtasks::run`] is polled, and end when this is dropped.
 pub(super) struct Subtasks {
     /// Emptied in each poll. The connection's limit of streams bounds the number of tasks.
     spawned: mpsc::UnboundedReceiver<Subtask>,
+    running: FuturesUnordered<Subtask>,
 }
 
 impl Subtasks {
     /// Creates an empty set of tasks, and the handle that adds to it.
     pub fn new() -> (Self, Spawner) {
         let (sender, spawned) = mpsc::unbounded_channel();
-        (Self { spawned }, Spawner(sender))
+        let running = FuturesUnordered::new();
+        (Self { spawned, running }, Spawner(sender))
     }
 
-    /// Runs `main` and the subtasks, and returns the output of `main`.
+    /// Like [`Self::run`], and ends the subtasks afterwards.
     pub async fn run_until<T>(mut self, main: impl Future<Output = T>) -> T {
+        self.run(main).await
+    }
+
+    /// Runs `main` and the subtasks, and returns the output of `main`. The subtasks go on in the next call.
+    pub async fn run<T>(&mut self, main: impl Future<Output = T>) -> T {
         let mut main = pin!(main);
-        let mut running = FuturesUnordered::new();
+        let running = &mut self.running;
         poll_fn(|cx| {
             if let Poll::Ready(output) = main.as_mut().poll(cx) {
                 return Poll::Ready(output);
@@ -50,7 +57,7 @@ impl Subtasks {
 }
 
 impl Spawner {
-    /// Starts a subtask. It is dropped at once if [`Subtasks::run_until`] has returned.
+    /// Starts a subtask. It is dropped at once if the [`Subtasks`] are gone.
     pub fn spawn(&self, subtask: impl Future<Output = ()> + Send + 'static) {
         let _ = self.0.send(Box::pin(subtask));
     }

@@ -3,6 +3,7 @@
 //! `.ci/run tools long` runs all of them, and `cargo test --test nodes_long rooms::` one folder.
 
 mod backup;
+mod broken_links;
 mod centrifugo;
 mod cli;
 mod clients;

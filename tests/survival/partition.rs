@@ -1,5 +1,5 @@
-//! A network partition of three nodes under load, in network namespaces. The clients reach all nodes all the time. The
-//! test is skipped where network namespaces are not available.
+//! A network partition and a broken link among three nodes under load, in network namespaces. The clients reach all nodes
+//! all the time. The tests are skipped where network namespaces are not available.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -84,6 +84,43 @@ fn messages_accepted_on_both_sides_of_a_partition_arrive() {
         println!(
             "round {round}: noticed after {noticed:?}, healed in {healed:?}, merged after {merged:?}"
         );
+    }
+    fleet.finish();
+    drop(nodes);
+    let _ = std::fs::remove_dir_all(&directory);
+}
+
+#[test]
+fn messages_go_through_the_third_node_while_the_frames_between_two_are_dropped() {
+    let _turn = turn();
+    if let Some(why) = Network::impossible() {
+        skipped(&why);
+        return;
+    }
+    let network = Network::new();
+    let directory = log_directory();
+    let mut nodes = network.nodes(&directory);
+    for node in &mut nodes {
+        node.start();
+    }
+    wait_settled(&network, 3 * PATIENCE);
+    let mut fleet = FleetProcess::start(&network.hub_runner());
+    let metrics = |name: &str| [0, 1].map(|index| network.metric(index, name));
+    for ways in [&[(0, 1), (1, 0)][..], &[(0, 1)]] {
+        network.cut(ways);
+        let relayed = wait_until(promised(NOTICED), "both links are relayed", || {
+            metrics("ringpost_links_relayed") == [Some(1); 2]
+        });
+        let enough = metrics("ringpost_accepted_total").map(|count| count.map(|it| it + ALONE));
+        wait_until(3 * PATIENCE, "both nodes accept messages", || {
+            let accepted = metrics("ringpost_accepted_total");
+            accepted[0] >= enough[0] && accepted[1] >= enough[1]
+        });
+        network.heal();
+        let direct = wait_until(promised(3 * HEALED), "both links are direct", || {
+            metrics("ringpost_links_relayed") == [Some(0); 2]
+        });
+        println!("{ways:?}: relayed after {relayed:?}, direct again after {direct:?}");
     }
     fleet.finish();
     drop(nodes);

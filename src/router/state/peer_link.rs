@@ -29,6 +29,8 @@ pub struct PeerLink {
     sender: AtomicWaker,
     /// The last connection has failed.
     broken: AtomicBool,
+    /// The last connection has led through a third node.
+    relayed: AtomicBool,
     /// Cancelled when the peer is no longer a member.
     pub gone: CancellationToken,
     /// Key of tickets for the peer, once the peer has sent it.
@@ -51,6 +53,7 @@ impl PeerLink {
             counters,
             sender: AtomicWaker::new(),
             broken: AtomicBool::new(false),
+            relayed: AtomicBool::new(false),
             gone: CancellationToken::new(),
             ticket_key: OnceLock::new(),
             session_key: OnceLock::new(),
@@ -65,6 +68,21 @@ impl PeerLink {
     /// Returns whether a connection carries the requests now.
     pub fn is_connected(&self) -> bool {
         self.lock().is_connected()
+    }
+
+    /// Returns whether there is a connection, and it leads through no third node.
+    pub fn is_direct(&self) -> bool {
+        self.is_connected() && !self.relayed.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether there is a connection, and it leads through a third node.
+    pub fn is_relayed(&self) -> bool {
+        self.is_connected() && self.relayed.load(Ordering::Relaxed)
+    }
+
+    /// Records whether the new connection leads through a third node. Returns whether the one before it did.
+    pub fn set_relayed(&self, is_relayed: bool) -> bool {
+        self.relayed.swap(is_relayed, Ordering::Relaxed)
     }
 
     /// Returns whether clients may be redirected to the peer. They may until a connection to the peer fails.

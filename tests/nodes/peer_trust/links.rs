@@ -104,6 +104,33 @@ fn a_link_shares_its_connection_with_no_other_call() {
     });
 }
 
+#[test]
+fn only_a_member_gets_a_tunnel_and_only_to_another_member() {
+    const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+    const SETTINGS: u8 = 4;
+    let cluster = Cluster::of(3, &[]);
+    let relay = &cluster.nodes[0];
+    let generation = relay.view().and_then(|view| view.generation("n2"));
+    let member = Caller::new("n2").of_generation(generation.expect("n2 is a member"));
+    let address = cluster.nodes[2].peer.to_string();
+    peer::runtime().block_on(async {
+        for (caller, target, reason) in [
+            (&Caller::new("n9"), "n3", "the caller is not a member"),
+            (&Caller::new("n2"), "n3", "the caller is not a member"),
+            (&member, "n9", "the target is not a member"),
+            (&member, "n1", "the target is not a member"),
+            (&member, &address, "the call names no target"),
+        ] {
+            let refused = peer::tunnel(relay, caller, target, OPENING).await;
+            assert_eq!(refused.expect_err(reason).message(), reason);
+        }
+        let tunnel = peer::tunnel(relay, &member, "n3", OPENING).await;
+        let answer = tunnel.expect("a tunnel").message().await;
+        let answer = answer.expect("it is open").expect("n3 answers");
+        assert_eq!(answer.data[3], SETTINGS);
+    });
+}
+
 /// Returns batches of 1,000 invalid requests each.
 fn invalid(batches: usize) -> impl Iterator<Item = proto::RequestBatch> {
     // Each request has only the number 1.

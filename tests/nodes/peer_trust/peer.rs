@@ -74,6 +74,26 @@ pub async fn link_on(
     Ok(client.link(call).await?.into_inner())
 }
 
+/// Opens a tunnel to the node `target`, sends `bytes` through it, and leaves it open.
+pub async fn tunnel(
+    node: &Node,
+    caller: &Caller,
+    target: &str,
+    bytes: &'static [u8],
+) -> Result<Streaming<proto::RawBytes>, Status> {
+    let chunk = proto::RawBytes { data: bytes.into() };
+    let mut call = Request::new(tokio_stream::once(chunk).chain(tokio_stream::pending()));
+    for (key, value) in [
+        ("caller-bin", &caller.0.encode_to_vec()[..]),
+        ("target-bin", target.as_bytes()),
+    ] {
+        let value = BinaryMetadataValue::from_bytes(value);
+        call.metadata_mut().insert_bin(key, value);
+    }
+    let mut client = LinksClient::new(connect(node, None).await?);
+    Ok(client.tunnel(call).await?.into_inner())
+}
+
 pub async fn connect(node: &Node, tls: Option<TlsConnector>) -> Result<Channel, Status> {
     let name = format!("{}.nodes", node.id);
     let connector = Connector { tls, name };
@@ -151,6 +171,14 @@ impl Caller {
             node: node.to_owned(),
             generation: 1,
             partitions: Partitions::DEFAULT.count().into(),
+        })
+    }
+
+    /// Claims to be this generation of the node.
+    pub fn of_generation(self, generation: u64) -> Self {
+        Self(proto::Caller {
+            generation,
+            ..self.0
         })
     }
 
