@@ -34,12 +34,27 @@ x-settings: &settings
   RINGPOST_DRAIN_TIMEOUT: 30s
   RINGPOST_LOG_FORMAT: json
 
+# Runs only when it is named: docker compose -f deploy/compose.yaml run --rm backup
+x-job: &job
+  image: ringpost:0.1.0
+  profiles: [jobs]
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  healthcheck:
+    disable: true
+  secrets: [api_keys]
+  # The user of the image owns this directory, and so the volume.
+  volumes: ["backups:/var/lib/ringpost"]
+
 services:
   n1:
     <<: *node
     environment:
       <<: *settings
       RINGPOST_ID: n1
+      # The copies of a message go to different zones. That protects nothing until the zones are different machines.
+      RINGPOST_ZONE: a
       RINGPOST_ADVERTISE_URL: ws://localhost:7001
       RINGPOST_ADVERTISE_PEER: n1:7101
     ports: ["127.0.0.1:7001:7001", "127.0.0.1:7201:7201"]
@@ -49,6 +64,7 @@ services:
     environment:
       <<: *settings
       RINGPOST_ID: n2
+      RINGPOST_ZONE: b
       RINGPOST_ADVERTISE_URL: ws://localhost:7002
       RINGPOST_ADVERTISE_PEER: n2:7101
     ports: ["127.0.0.1:7002:7001", "127.0.0.1:7202:7201"]
@@ -58,12 +74,20 @@ services:
     environment:
       <<: *settings
       RINGPOST_ID: n3
+      RINGPOST_ZONE: c
       RINGPOST_ADVERTISE_URL: ws://localhost:7003
       RINGPOST_ADVERTISE_PEER: n3:7101
     ports: ["127.0.0.1:7003:7001", "127.0.0.1:7203:7201"]
     volumes: ["n3:/var/lib/ringpost"]
+  backup:
+    <<: *job
+    command: [backup, "--node=http://n1:7201", --api-key-file=/run/secrets/api_keys, --to=/var/lib/ringpost/latest.backup]
+  restore:
+    <<: *job
+    command: [restore, "--node=http://n1:7201", --api-key-file=/run/secrets/api_keys, --from=/var/lib/ringpost/latest.backup]
 
 volumes:
+  backups:
   n1:
   n2:
   n3:

@@ -98,7 +98,6 @@ spec:
     # Clients inside the cluster are redirected to POD.ringpost-peers.
     - name: clients
       port: 7001
-
 ---
 # Source: ringpost/templates/services.yaml
 # Clients connect here first, to any node that is ready.
@@ -117,7 +116,6 @@ spec:
     - name: clients
       port: 7001
       targetPort: clients
-
 ---
 # Source: ringpost/templates/services.yaml
 # The admin address for backends. Every node answers for the whole cluster, but has only its own metrics. So
@@ -182,7 +180,7 @@ spec:
         fsGroup: 65532
         seccompProfile:
           type: RuntimeDefault
-      # The copies of a message are on different nodes, which should run on different machines.
+      # The copies of a message are on different nodes, which should run on different machines and in different zones.
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
@@ -217,6 +215,11 @@ spec:
                   fieldPath: status.podIP
             - name: RINGPOST_ID
               value: $(POD_NAME)
+            # Kubernetes 1.35 and later copy this label from the machine to the pod. Without it the node has no zone.
+            - name: RINGPOST_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
             - name: RINGPOST_ADVERTISE_URL
               value: "ws://$(POD_NAME).ringpost-peers.$(POD_NAMESPACE).svc:7001"
             # An address and not the pod's name, because DNS returns the old address for a while after a restart.

@@ -55,7 +55,7 @@ publicKey: ""
 existingSecret: ""
 
 # HTTPS on the admin address: the name of a Secret of type kubernetes.io/tls. Its certificate must be for the host name
-# ringpost-admin.NAMESPACE.svc. Empty: plain HTTP.
+# ringpost-admin.NAMESPACE.svc. Backups and the ServiceMonitor need its key `ca.crt`, too. Empty: plain HTTP.
 adminTlsSecret: ""
 
 # Rules for what clients may do: docs/configuration.md, "Access". Set them with --set-file access=access.toml
@@ -87,6 +87,40 @@ storage:
   size: 8Gi
   # The StorageClass. Empty: the default one of your cluster. Fast local disks are best.
   className: ""
+
+# The copies of a message go to different zones: docs/operations.md, "Zones". `nodes` should be a multiple of their number.
+zones:
+  # How a node learns the label topology.kubernetes.io/zone of its machine. `ringpost status` shows the result.
+  # label: from its pod, to which Kubernetes 1.35 and later copy it. On older ones the nodes have no zone.
+  # lookup: an init container asks the API of Kubernetes. Works on all versions. The chart then makes a ClusterRole that
+  #   may read Nodes, and a pod does not start on a machine without the label.
+  # none: the nodes have no zone.
+  source: label
+  # For lookup: an image with sh, curl, grep, head and cut.
+  lookupImage: docker.io/curlimages/curl:8.11.1
+
+# Backups of all stored messages, to a volume: docs/operations.md, "Backup". They are not encrypted.
+backup:
+  enabled: false
+  # A CronJob for each entry, which replaces the file NAME.backup. For older backups add more, such as
+  # weekly: "47 4 * * 0". Names have at most 10 characters. The times should differ, because the jobs share the volume.
+  schedules:
+    daily: "17 3 * * *"
+  # The entry whose file the job for restoring reads.
+  restoreFrom: daily
+  # The size of the volume. It holds a file for each entry, and one that is being written.
+  size: 8Gi
+  # The StorageClass. Empty: the default one of your cluster. Choose one that survives the failure of a zone.
+  className: ""
+  # The name of a PersistentVolumeClaim that you have made. Empty: the chart makes one, which stays after `helm uninstall`.
+  existingClaim: ""
+  # A job that takes longer is ended.
+  deadlineSeconds: 3600
+  resources:
+    requests:
+      cpu: 100m
+    limits:
+      memory: 512Mi
 
 # True if the pods have only IPv6 addresses.
 ipv6: false

@@ -13,6 +13,37 @@ app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end }}
 
+{{/* The labels of backup jobs. Their name differs, so that nothing selects them as nodes. */}}
+{{- define "ringpost.backupLabels" -}}
+app.kubernetes.io/name: {{ .Chart.Name }}-backup
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end }}
+
+{{/* The beginning of the names of CronJobs, which have at most 52 characters. */}}
+{{- define "ringpost.jobPrefix" -}}
+{{ include "ringpost.name" . | trunc 34 | trimSuffix "-" }}
+{{- end }}
+
+{{- define "ringpost.image" -}}
+{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+{{- end }}
+
+{{- define "ringpost.podSecurity" -}}
+runAsNonRoot: true
+runAsUser: 65532
+runAsGroup: 65532
+fsGroup: 65532
+seccompProfile:
+  type: RuntimeDefault
+{{- end }}
+
+{{- define "ringpost.containerSecurity" -}}
+allowPrivilegeEscalation: false
+readOnlyRootFilesystem: true
+capabilities:
+  drop: [ALL]
+{{- end }}
+
 {{- define "ringpost.secret" -}}
 {{ .Values.existingSecret | default (include "ringpost.name" .) }}
 {{- end }}
@@ -74,8 +105,8 @@ ws://$(POD_NAME).{{ include "ringpost.name" . }}-peers.$(POD_NAMESPACE).svc:7001
 {{- $_ := set $settings "webhook_secret_file" (printf "%s/webhook-secret" $secrets) }}
 {{- end }}
 {{- range $key, $value := .Values.settings }}
-{{- if has $key (list "id" "listen" "peer_listen" "admin_listen" "advertise_url" "advertise_peer" "drain_timeout") }}
-{{- fail (printf "settings.%s: the chart sets this itself; for drain_timeout use drainSeconds" $key) }}
+{{- if has $key (list "id" "listen" "peer_listen" "admin_listen" "advertise_url" "advertise_peer" "drain_timeout" "zone") }}
+{{- fail (printf "settings.%s: the chart sets this itself; for drain_timeout use drainSeconds, for zone use zones.source" $key) }}
 {{- end }}
 {{- $_ := set $settings $key $value }}
 {{- end }}

@@ -20,6 +20,14 @@ spec:
         - podSelector:
             matchLabels:
               {{- include "ringpost.labels" . | nindent 14 }}
+    {{- if .Values.backup.enabled }}
+    - ports:
+        - port: admin
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "ringpost.backupLabels" . | nindent 14 }}
+    {{- end }}
     {{- with .Values.networkPolicy.admin }}
     - ports:
         - port: admin

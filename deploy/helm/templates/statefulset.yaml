@@ -1,4 +1,5 @@
 {{- $name := include "ringpost.name" . }}
+{{- $isLookup := eq .Values.zones.source "lookup" }}
 # All nodes have the same configuration: the pod gives a node its id and addresses, and the only seed is one name for
 # all nodes.
 apiVersion: apps/v1
@@ -34,13 +35,8 @@ spec:
       # SIGTERM, so no preStop hook is needed.
       terminationGracePeriodSeconds: {{ add .Values.drainSeconds 15 }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile:
-          type: RuntimeDefault
-      # The copies of a message are on different nodes, which should run on different machines.
+        {{- include "ringpost.podSecurity" . | nindent 8 }}
+      # The copies of a message are on different nodes, which should run on different machines and in different zones.
       topologySpreadConstraints:
         {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
         - maxSkew: 1
@@ -55,10 +51,45 @@ spec:
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
+      {{- if $isLookup }}
+      serviceAccountName: {{ $name }}
+      initContainers:
+        # Writes the settings again, with the zone of the pod's machine.
+        - name: zone
+          image: {{ .Values.zones.lookupImage }}
+          command: ["sh", "-euc"]
+          args:
+            - |
+              account=/etc/ringpost/account
+              machine=$(curl --fail --silent --show-error --max-time 20 --cacert $account/ca.crt \
+                --header "Authorization: Bearer $(cat $account/token)" "https://kubernetes.default.svc/api/v1/nodes/$MACHINE")
+              zone=$(printf %s "$machine" | grep -o '"topology.kubernetes.io/zone": *"[^"]*"' | head -n 1 | cut -d '"' -f 4)
+              [ -n "$zone" ] || { echo "$MACHINE has no label topology.kubernetes.io/zone" >&2; exit 1; }
+              { echo "zone = \"$zone\""; cat /etc/ringpost/config/ringpost.toml; } > /etc/ringpost/with-zone/ringpost.toml
+          env:
+            - name: MACHINE
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
+          resources:
+            requests: {cpu: 10m}
+            limits: {memory: 64Mi}
+          securityContext:
+            {{- include "ringpost.containerSecurity" . | nindent 12 }}
+          volumeMounts:
+            - name: account
+              mountPath: /etc/ringpost/account
+              readOnly: true
+            - name: config
+              mountPath: /etc/ringpost/config
+              readOnly: true
+            - name: with-zone
+              mountPath: /etc/ringpost/with-zone
+      {{- end }}
       containers:
         - name: ringpost
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-          args: ["serve", "--config", "/etc/ringpost/config/ringpost.toml"]
+          image: {{ include "ringpost.image" . }}
+          args: ["serve", "--config", "/etc/ringpost/{{ ternary "with-zone" "config" $isLookup }}/ringpost.toml"]
           env:
             - name: POD_NAME
               valueFrom:
@@ -74,6 +105,13 @@ spec:
                   fieldPath: status.podIP
             - name: RINGPOST_ID
               value: $(POD_NAME)
+            {{- if eq .Values.zones.source "label" }}
+            # Kubernetes 1.35 and later copy this label from the machine to the pod. Without it the node has no zone.
+            - name: RINGPOST_ZONE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['topology.kubernetes.io/zone']
+            {{- end }}
             - name: RINGPOST_ADVERTISE_URL
               value: {{ include "ringpost.url" . | quote }}
             # An address and not the pod's name, because DNS returns the old address for a while after a restart.
@@ -122,10 +160,7 @@ spec:
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
+            {{- include "ringpost.containerSecurity" . | nindent 12 }}
           # Not mounted by subPath, because such files never change, and nodes reload changed secrets and access
           # rules.
           volumeMounts:
@@ -138,6 +173,11 @@ spec:
             {{- if .Values.adminTlsSecret }}
             - name: admin-tls
               mountPath: /etc/ringpost/admin-tls
+              readOnly: true
+            {{- end }}
+            {{- if $isLookup }}
+            - name: with-zone
+              mountPath: /etc/ringpost/with-zone
               readOnly: true
             {{- end }}
             {{- if .Values.storage.size }}
@@ -157,6 +197,15 @@ spec:
           secret:
             secretName: {{ . }}
             defaultMode: 288 # 0440
+        {{- end }}
+        {{- if $isLookup }}
+        - name: with-zone
+          emptyDir: {}
+        - name: account
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
         {{- end }}
   {{- with .Values.storage.size }}
   # Messages are also kept on disk, so all nodes may be restarted at once.

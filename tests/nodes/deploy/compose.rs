@@ -1,10 +1,13 @@
 //! The Compose file, with three nodes on one machine.
 
+use std::collections::BTreeSet;
+
 use serde_yaml_ng::Value;
 
 use super::{
-    Directory, PUBLIC_KEY, SECRET, Variables, assert_fits_into, assert_outlasts_a_drain,
-    assert_safe, assert_waits_for_another, checked, image, ports, read, seconds,
+    Directory, PUBLIC_KEY, SECRET, Variables, assert_fits_into, assert_jobs_copy_a_message,
+    assert_outlasts_a_drain, assert_safe, assert_waits_for_another, checked, image, ports, read,
+    seconds,
 };
 
 fn compose() -> Value {
@@ -26,7 +29,10 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
     let compose = compose();
     let secrets = compose["secrets"].as_mapping().unwrap();
     let services = compose["services"].as_mapping().unwrap();
+    let is_node = |(_, service): &(&Value, &Value)| service["profiles"].is_null();
+    let services: Vec<_> = services.iter().filter(is_node).collect();
     assert_eq!(services.len(), 3);
+    let mut zones = BTreeSet::new();
     let directory = Directory::new();
     for name in secrets.keys().map(|name| name.as_str().unwrap()) {
         let text = if name == "jwt_key" {
@@ -53,6 +59,7 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
         let settings = checked(&["serve"], &variables);
         assert_safe(&settings);
         assert_eq!(settings["id"].as_str(), Some(name));
+        zones.insert(settings["zone"].as_str().unwrap().to_owned());
         let grace = service["stop_grace_period"].as_str().unwrap();
         assert_outlasts_a_drain(seconds(grace), &settings);
         assert_eq!(service["read_only"].as_bool(), Some(true));
@@ -84,6 +91,23 @@ fn each_node_can_start_has_the_advertised_addresses_and_can_drain() {
         assert!(files > connections + 1024, "{files}, {connections}");
     }
     assert_eq!(seeds, peers, "all nodes are seeds");
+    assert_eq!(zones.len(), 3, "{zones:?}");
+}
+
+#[test]
+fn the_jobs_run_only_on_demand_and_restore_what_they_have_saved() {
+    let compose = compose();
+    let jobs = ["backup", "restore"].map(|name| {
+        let job = &compose["services"][name];
+        assert_eq!(list(&job["profiles"]), ["jobs"]);
+        assert_eq!(job["image"], compose["services"]["n1"]["image"]);
+        assert_eq!(list(&job["secrets"]), ["api_keys"]);
+        assert_eq!(list(&job["volumes"]), ["backups:/var/lib/ringpost"]);
+        list(&job["command"])
+    });
+    assert!(compose["volumes"].get("backups").is_some());
+    let (node, keys) = ("http://n1:7201", "/run/secrets/api_keys");
+    assert_jobs_copy_a_message(jobs, node, keys, "/var/lib/ringpost");
 }
 
 fn open_files(service: &Value) -> i64 {

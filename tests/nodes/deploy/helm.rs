@@ -22,6 +22,7 @@ const INSTALLATIONS: [&str; 3] = [
     "
 nodes: 5
 ingress: {host: ws.example.com}
+backup: {enabled: true}
 ",
     "
 ingress: {host: ws.example.com, routing: one-address, tls: false, trustedProxies: [10.1.0.0/16]}
@@ -32,6 +33,7 @@ publicKey: |
   -----END PUBLIC KEY-----
 resources: {limits: {memory: 768Mi}}
 drainSeconds: 90
+zones: {source: lookup}
 ",
     "
 image: {repository: registry.example/ringpost, tag: next}
@@ -54,6 +56,7 @@ nodeSelector: {example.com/a: b}
 tolerations: [{key: a, operator: Exists}]
 affinity: {podAntiAffinity: {}}
 priorityClassName: high
+backup: {enabled: true, schedules: {weekly: '47 4 * * 0'}, restoreFrom: weekly, existingClaim: mine}
 ",
 ];
 
@@ -156,6 +159,11 @@ fn invalid_values_are_refused() {
         ("resources.limits.memory=2G", "/resources/limits/memory"),
         ("tokens=public-key", "set publicKey or existingSecret"),
         ("settings.drain_timeout=10m", "use drainSeconds"),
+        ("settings.zone=a", "use zones.source"),
+        (
+            "backup.enabled=true,backup.restoreFrom=hourly",
+            "has no hourly",
+        ),
     ] {
         let Some(output) = run(&["template", "ringpost", CHART, "--set", value]) else {
             return;

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::sync::LazyLock;
 
 use base64::Engine as _;
@@ -12,14 +13,25 @@ use serde::Deserialize as _;
 use serde_yaml_ng::{Deserializer, Value};
 
 use super::{
-    Directory, PUBLIC_KEY, SECRET, Variables, assert_fits_into, assert_outlasts_a_drain,
-    assert_safe, assert_waits_for_another, checked, helm, image, ports, read, seconds,
+    Directory, PUBLIC_KEY, SECRET, Variables, assert_fits_into, assert_jobs_copy_a_message,
+    assert_outlasts_a_drain, assert_safe, assert_waits_for_another, checked, helm, image, ports,
+    read, seconds,
 };
 
 pub const PLAIN: &str = "deploy/kubernetes.yaml";
 
 /// Directory of the node's files in its container.
 const FILES: &str = "/etc/ringpost";
+
+/// The zone of every pod's machine.
+const ZONE: &str = "eu-west-1a";
+/// Replaces curl in a script. It answers like the API of Kubernetes, if it gets the pod's token and the right URL.
+const API: &str = r#"curl() {
+    case "$*" in *"Bearer the-token https://kubernetes.default.svc/api/v1/nodes/machine-1") ;; *) return 22;; esac
+    echo '{"metadata":{"managedFields":[{"f:topology.kubernetes.io/zone":{}}],
+        "labels":{"a":"b","topology.kubernetes.io/zone": "eu-west-1a","z":"y"}}}'
+}
+"#;
 
 /// All objects of one installation, named `ringpost`, in the namespace `chat`.
 pub struct Objects(pub Vec<Value>);
@@ -96,6 +108,14 @@ impl Objects {
         if let Some(name) = volume["configMap"]["name"].as_str() {
             return texts(&self.object("ConfigMap", name)["data"]).collect();
         }
+        if !volume["emptyDir"].is_null() {
+            return Vec::new();
+        }
+        if let Some(token) =
+            volume["projected"]["sources"][0]["serviceAccountToken"]["path"].as_str()
+        {
+            return vec![(token.to_owned(), "the-token".to_owned())];
+        }
         let name = text(&volume["secret"]["secretName"]);
         match self.find("Secret", name) {
             Some(secret) => {
@@ -129,7 +149,9 @@ impl Objects {
         let directory = Directory::new();
         let here = |text: &str| text.replace(FILES, directory.path());
         let container = self.container();
-        for mount in items(&container["volumeMounts"]) {
+        let first = self.pod()["spec"]["initContainers"].get(0);
+        let containers = first.into_iter().chain([container]);
+        for mount in containers.flat_map(|it| items(&it["volumeMounts"])) {
             if mount["name"] == "data" {
                 let claims = items(&self.set()["volumeClaimTemplates"]);
                 assert_eq!(claims[0]["metadata"]["name"], "data");
@@ -140,6 +162,20 @@ impl Objects {
             for (name, content) in self.volume(text(&mount["name"])) {
                 fs::write(Path::new(&folder).join(name), here(&content)).unwrap();
             }
+        }
+        if let Some(first) = first {
+            let variable = &first["env"][0];
+            assert_eq!(
+                variable["valueFrom"]["fieldRef"]["fieldPath"],
+                "spec.nodeName"
+            );
+            let output = Command::new(text(&first["command"][0]))
+                .arg(text(&first["command"][1]))
+                .arg(API.to_owned() + &here(text(&first["args"][0])))
+                .env(text(&variable["name"]), "machine-1")
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
         }
         let mut variables: Variables = image::variables();
         let declared = items(&container["env"]);
@@ -154,6 +190,7 @@ impl Objects {
                 Some("metadata.name") => pod.to_owned(),
                 Some("metadata.namespace") => "chat".to_owned(),
                 Some("status.podIP") => ip.to_owned(),
+                Some("metadata.labels['topology.kubernetes.io/zone']") => ZONE.to_owned(),
                 Some(other) => panic!("{other}"),
                 None => variables.iter().fold(
                     text(&variable["value"]).to_owned(),
@@ -222,6 +259,7 @@ fn every_pod_can_start_and_its_advertised_url_leads_to_it() {
             let settings = objects.settings(&pod);
             assert_safe(&settings);
             assert_eq!(settings["id"].as_str(), Some(&*pod));
+            assert_eq!(settings["zone"].as_str(), Some(ZONE));
             let [_, peers, _] = ports(&settings);
             let peer = settings["advertise_peer"].as_str().unwrap();
             let addresses = ["10.1.2.3", "[fd00::3]"].map(|ip| format!("{ip}:{peers}"));
@@ -362,4 +400,60 @@ fn the_image_overrides_no_setting_of_the_configuration_file() {
             assert!(!file.contains_key(&key), "{key}");
         }
     }
+}
+
+#[test]
+fn backup_jobs_may_reach_the_nodes_and_are_not_taken_for_nodes() {
+    for objects in installations() {
+        for job in objects.0.iter().filter(|it| it["kind"] == "CronJob") {
+            let pod = &job["spec"]["jobTemplate"]["spec"]["template"];
+            let (labels, spec) = (&pod["metadata"]["labels"], &pod["spec"]);
+            let name = "app.kubernetes.io/name";
+            assert_ne!(labels[name], objects.pod()["metadata"]["labels"][name]);
+            let policy = objects.object("NetworkPolicy", "ringpost");
+            assert!(items(&policy["spec"]["ingress"]).iter().any(|rule| {
+                let from = &rule["from"][0]["podSelector"]["matchLabels"];
+                rule["ports"][0]["port"] == "admin" && from == labels
+            }));
+            let container = &spec["containers"][0];
+            assert_eq!(container["image"], objects.container()["image"]);
+            assert_eq!(
+                spec["securityContext"],
+                objects.pod()["spec"]["securityContext"]
+            );
+            assert_eq!(job["spec"]["suspend"], container["args"][0] == "restore");
+            // Each file that the command names is in a volume.
+            let args = items(&container["args"]).iter();
+            for (_, path) in args.filter_map(|arg| text(arg).split_once("=/")) {
+                let (folder, file) = path.rsplit_once('/').unwrap();
+                let mut mounts = items(&container["volumeMounts"]).iter();
+                let mount = mounts.find(|it| it["mountPath"] == format!("/{folder}"));
+                let mut volumes = items(&spec["volumes"]).iter();
+                let volume = volumes
+                    .find(|it| it["name"] == mount.unwrap()["name"])
+                    .unwrap();
+                match volume["persistentVolumeClaim"]["claimName"].as_str() {
+                    Some("mine") => {}
+                    Some(claim) => assert!(objects.find("PersistentVolumeClaim", claim).is_some()),
+                    None => assert_eq!(volume["secret"]["items"][0]["path"], file),
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_restore_job_restores_what_the_backup_job_has_saved() {
+    // Without helm there is only `kubernetes.yaml`, which has no backups.
+    let Some(objects) = installations().get(1) else {
+        return;
+    };
+    let jobs = ["ringpost-backup-daily", "ringpost-restore"].map(|name| {
+        let job = &objects.object("CronJob", name)["spec"]["jobTemplate"]["spec"];
+        let args = items(&job["template"]["spec"]["containers"][0]["args"]);
+        args.iter().map(|arg| text(arg).to_owned()).collect()
+    });
+    let node = "http://ringpost-admin.chat.svc:7201";
+    let keys = "/etc/ringpost/secrets/api-keys";
+    assert_jobs_copy_a_message(jobs, node, keys, "/var/lib/ringpost");
 }

@@ -15,6 +15,8 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use crate::support::{Client, Cluster, Node, PATIENCE, wait_until};
+
 /// Long enough for a cluster secret and for an API key.
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 /// An Ed25519 public key, from the first test vector of RFC 8032.
@@ -86,6 +88,42 @@ fn checked(args: &[&str], variables: &Variables) -> toml::Table {
         toml::from_str(&String::from_utf8(output.stdout).unwrap()).unwrap();
     settings.extend(volume.map(|path| ("data_dir".to_owned(), path.into())));
     settings
+}
+
+/// Runs the command lines of a backup job and a restore job against two real nodes. Asserts that a message gets from the
+/// first node to the second. `node` is the URL in the command lines, and `keys` the path of their API key. Both write or
+/// read a file in `volume`.
+#[track_caller]
+fn assert_jobs_copy_a_message(jobs: [Vec<String>; 2], node: &str, keys: &str, volume: &str) {
+    let directory = Directory::new();
+    directory.write("keys", SECRET);
+    let key_file = format!("{}/keys", directory.path());
+    let mut cluster = Cluster::reserve(2).with(&["--api-keys-file", &key_file]);
+    let run = |job: &[String], at: &mut Node, before: &dyn Fn(&Node)| {
+        // Each node is a cluster of its own.
+        at.seeds = at.peer.to_string();
+        at.start();
+        wait_until(PATIENCE, "the node is ready", || {
+            at.get_admin("/readyz").status == 200
+        });
+        before(at);
+        let admin = format!("http://{}", at.admin);
+        let here = |arg: &String| {
+            let arg = arg.replace(node, &admin).replace(volume, directory.path());
+            arg.replace(keys, &key_file)
+        };
+        let mut command = Command::new(crate::support::node::BINARY);
+        let output = command.env_clear().args(job.iter().map(here)).output();
+        let output = output.unwrap();
+        assert!(output.status.success(), "{job:?}: {output:?}");
+    };
+    run(&jobs[0], &mut cluster.nodes[0], &|node| {
+        let (mut alice, _) = Client::welcomed(&node.url("alice"));
+        alice.store_accepted("bob", "saved", "1");
+    });
+    run(&jobs[1], &mut cluster.nodes[1], &|_| {});
+    let (mut bob, _) = Client::welcomed(&cluster.nodes[1].url("bob"));
+    bob.expect_messages(&["saved"]);
 }
 
 /// Parses a number of seconds, with or without the unit `s`.

@@ -1,0 +1,112 @@
+{{- if .Values.backup.enabled }}
+{{- $backup := .Values.backup }}
+{{- $claim := $backup.existingClaim | default (printf "%s-backup" (include "ringpost.name" .)) }}
+{{- if not (hasKey $backup.schedules $backup.restoreFrom) }}
+{{- fail (printf "backup.restoreFrom: backup.schedules has no %s" $backup.restoreFrom) }}
+{{- end }}
+{{- if not $backup.existingClaim }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $claim }}
+  labels:
+    {{- include "ringpost.backupLabels" . | nindent 4 }}
+  annotations:
+    # The backups stay after `helm uninstall`.
+    helm.sh/resource-policy: keep
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with $backup.className }}
+  storageClassName: {{ . }}
+  {{- end }}
+  resources:
+    requests:
+      storage: {{ $backup.size }}
+{{- end }}
+{{- $jobs := list }}
+{{- range $file, $schedule := $backup.schedules }}
+{{- $jobs = append $jobs (dict "name" (printf "backup-%s" $file) "schedule" $schedule "command" "backup" "flag" "--to" "file" $file) }}
+{{- end }}
+{{- $jobs = append $jobs (dict "name" "restore" "schedule" "@yearly" "command" "restore" "flag" "--from" "file" $backup.restoreFrom) }}
+{{- range $jobs }}
+{{- $isRestore := eq .command "restore" }}
+---
+{{- if $isRestore }}
+# Never runs by itself. It is the pattern for `kubectl create job --from`.
+{{- else }}
+# Replaces its file only when the new backup is complete.
+{{- end }}
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: {{ include "ringpost.jobPrefix" $ }}-{{ .name }}
+  labels:
+    {{- include "ringpost.backupLabels" $ | nindent 4 }}
+spec:
+  schedule: {{ .schedule | quote }}
+  suspend: {{ $isRestore }}
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: {{ ternary 0 3 $isRestore }}
+      # A job that hangs would prevent all later ones.
+      activeDeadlineSeconds: {{ int $backup.deadlineSeconds }}
+      template:
+        metadata:
+          labels:
+            {{- include "ringpost.backupLabels" $ | nindent 12 }}
+        spec:
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            {{- include "ringpost.podSecurity" $ | nindent 12 }}
+          {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" }}
+          {{- with index $.Values $key }}
+          {{ $key }}: {{ toJson . }}
+          {{- end }}
+          {{- end }}
+          containers:
+            - name: {{ .command }}
+              image: {{ include "ringpost.image" $ }}
+              args:
+                - {{ .command }}
+                - --node={{ include "ringpost.admin" $ }}
+                - --api-key-file=/etc/ringpost/secrets/api-keys
+                {{- if $.Values.adminTlsSecret }}
+                - --ca=/etc/ringpost/admin-tls/ca.crt
+                {{- end }}
+                - {{ .flag }}=/var/lib/ringpost/{{ .file }}.backup
+              resources:
+                {{- toYaml $backup.resources | nindent 16 }}
+              securityContext:
+                {{- include "ringpost.containerSecurity" $ | nindent 16 }}
+              volumeMounts:
+                - name: backups
+                  mountPath: /var/lib/ringpost
+                - name: secrets
+                  mountPath: /etc/ringpost/secrets
+                  readOnly: true
+                {{- if $.Values.adminTlsSecret }}
+                - name: admin-tls
+                  mountPath: /etc/ringpost/admin-tls
+                  readOnly: true
+                {{- end }}
+          # Of the secrets, only what the job needs.
+          volumes:
+            - name: backups
+              persistentVolumeClaim:
+                claimName: {{ $claim }}
+            - name: secrets
+              secret:
+                secretName: {{ include "ringpost.secret" $ }}
+                items: [{key: api-keys, path: api-keys}]
+                defaultMode: 288 # 0440
+            {{- with $.Values.adminTlsSecret }}
+            - name: admin-tls
+              secret:
+                secretName: {{ . }}
+                items: [{key: ca.crt, path: ca.crt}]
+            {{- end }}
+{{- end }}
+{{- end }}
