@@ -80,6 +80,8 @@ impl MembersFile {
             counters: Arc::clone(counters),
         };
         let path = directory.join(FILE);
+        data_dir::restrict(&path);
+        data_dir::restrict(&directory.join(NEXT_FILE));
         if found == Found::Nothing && !path.exists() {
             // Copies must never be there without the file. If this fails, the writer reports it.
             let _ = file.write(Vec::new());
