@@ -405,7 +405,11 @@ impl<T> PartitionSet<T> {
     }
 
     fn next_transfer(&mut self, ctx: &Context<'_>, node: Process) {
-        if self.journal.iter().any(|journal| journal.is_behind()) {
+        if self
+            .journal
+            .iter()
+            .any(|journal| journal.delays_transfers())
+        {
             // A later tick goes on.
             return;
         }

@@ -114,10 +114,12 @@ impl Change {
 const MIB: usize = 1024 * 1024;
 /// Changes are written at once when so many bytes wait.
 const URGENT_BYTES: usize = 2 * MIB;
-/// When so many bytes wait, the writer is *behind*: each sender gets only its share, and copies are not fetched.
+/// When so many bytes wait, the writer is *behind*: each sender gets only its share.
 const BEHIND_BYTES: usize = 8 * MIB;
 /// Bytes that one sender may add between two writes while the writer is behind.
 const SENDER_BYTES: usize = 64 * 1024;
+/// When so many bytes wait, no chunk of a copy is fetched. One sender's flood stays below it, and delays no take-over.
+const TRANSFERS_WAIT_BYTES: usize = 16 * MIB;
 /// When so many bytes wait, a replica acknowledges only what is written. That slows the senders at other owners.
 const ACKS_WAIT_BYTES: usize = 24 * MIB;
 /// When so many bytes wait, an owner takes no new message.
@@ -248,9 +250,14 @@ impl Journal {
         self.has_failed() && (self.is_strict || self.is_disk_required.load(Ordering::Acquire))
     }
 
-    /// Returns true if so much waits that work which can wait, such as fetching a copy, should.
+    /// Returns true if so much waits that senders are slowed down.
     pub fn is_behind(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) >= BEHIND_BYTES
+    }
+
+    /// Returns true if the next chunks of copies have to wait.
+    pub fn delays_transfers(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) >= TRANSFERS_WAIT_BYTES
     }
 
     /// Returns true if a replica may acknowledge only what is written.

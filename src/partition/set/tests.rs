@@ -10,7 +10,7 @@ use crate::partition::{Report, SnapshotChunk};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
-use crate::store::{Chunk, SentMarks, StreamLimits, WhenFull};
+use crate::store::{Ballot, Branch, Chunk, SentMarks, StreamLimits, Version, WhenFull};
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,
@@ -289,4 +289,84 @@ fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the
     let copy = partitions.of(ctx.partition(&inbox)).copy().unwrap();
     let ids: Vec<&str> = copy.messages(&inbox).map(|it| it.message.id()).collect();
     assert_eq!(ids, ["later"]);
+}
+
+/// Returns the partitions of a node whose disk writes nothing by itself.
+fn with_journal(world: &World) -> (PartitionSet<()>, Arc<Journal>) {
+    let me = Process::from(&world.view.members[0]);
+    let mut partitions = PartitionSet::new(me, (0, 1), &world.budget, world.view.partitions);
+    let journal = Arc::new(Journal::new(false));
+    partitions.attach_journal(&journal, &mut BTreeMap::new(), false);
+    (partitions, journal)
+}
+
+#[test]
+fn an_owner_whose_disk_is_behind_is_busy_for_a_flood_and_accepts_other_messages() {
+    let mut world = World::new(&["n1"]);
+    world.budget = Arc::default();
+    let (mut partitions, journal) = with_journal(&world);
+    partitions.on_view(&world.context());
+    let mut send = |from: &str, number: usize| {
+        let from = UserId::new(from).unwrap();
+        let inbox = StreamKey::Inbox(UserId::new(&format!("user{number}")).unwrap());
+        let message = Message::new(&from, "m", &"1".repeat(100_000), 0, false);
+        partitions.append(&world.context(), &inbox, vec![message], None, ());
+        let copy = partitions.of(world.context().partition(&inbox)).copy();
+        copy.unwrap().stream(&inbox).is_some()
+    };
+    let accepted = (0..200).take_while(|number| send("loud", *number)).count();
+    assert!((60..90).contains(&accepted), "{accepted}");
+    assert!(send("quiet", 200) && !send("loud", 201));
+    journal.take(usize::MAX, 0);
+    assert!(send("loud", 201));
+}
+
+#[test]
+fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operations() {
+    let mut world = World::new(&["n1", "n2"]);
+    world.budget = Arc::default();
+    let (mut partitions, journal) = with_journal(&world);
+    let (ctx, partition) = (world.context(), PartitionId(0));
+    let owner = Process::from(&world.view.members[1]);
+    let ballot = Ballot::after(0, owner);
+    let mut branch = Branch::default();
+    branch.history.open(ballot, false);
+    let follow = ReplicaMessage::Follow {
+        ballot,
+        known: vec![branch],
+        whole: 0,
+        at_once: false,
+        forgotten: 0,
+    };
+    partitions.receive(&ctx, owner, partition, vec![follow]);
+    let user = UserId::new("alice").unwrap();
+    let message = Message::new(&user, "m", &"1".repeat(1 << 20), 0, false);
+    let stream = StreamKey::from(&user);
+    let operation = Operation::Append {
+        key: message.key(&stream),
+        stream,
+        message,
+        version: Version::default(),
+        earlier: Vec::new(),
+    };
+    for offset in 1..=60 {
+        let append = ReplicaMessage::Append {
+            attempt: ballot.round,
+            offset,
+            operations: vec![operation.clone()],
+        };
+        partitions.receive(&ctx, owner, partition, vec![append]);
+    }
+    let acked = |partitions: &mut PartitionSet<()>| -> Vec<Offset> {
+        let offsets = effects(partitions).into_iter().filter_map(|it| match it {
+            Effect::Send(_, _, ReplicaMessage::Acked { offset, .. }) => Some(offset),
+            _ => None,
+        });
+        offsets.collect()
+    };
+    assert_eq!(acked(&mut partitions), Vec::from_iter(0..24));
+    assert_eq!(partitions.of(partition).copy().unwrap().end(), 48);
+    journal.set_written(journal.take(usize::MAX, 0).count);
+    partitions.changes_written(&ctx);
+    assert_eq!(acked(&mut partitions), Vec::from_iter(24..=48));
 }

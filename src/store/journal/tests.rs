@@ -84,7 +84,7 @@ fn a_writer_that_is_behind_slows_the_sender_of_a_flood_and_no_other() {
     assert!((0..50).all(|_| journal.admits(&small)));
     journal.take(1, 0);
     assert!(journal.is_behind() && journal.admits(&large));
-    assert!(!journal.delays_acks());
+    assert!(!journal.delays_transfers() && !journal.delays_acks());
 
     fill(&mut copy, || journal.is_full());
     assert!(journal.delays_acks() && !journal.admits(&small));
