@@ -356,3 +356,33 @@ fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
     drop(cluster);
     fs::remove_dir_all(directory).expect("the directory exists");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_node_starts_on_a_full_disk_and_writes_its_messages_once_there_is_space() {
+    let (mut cluster, directory) = node_with_disk("10ms");
+    let node = &mut cluster.nodes[0];
+    node.start();
+    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    alice.store_accepted("bob", "before", "1");
+    drop(alice);
+    node.signal(Signal::Terminate);
+    node.wait_exit(PATIENCE);
+    let script = "trap '' XFSZ; ulimit -S -f 0; exec \"$0\" \"$@\"";
+    node.runner = ["bash", "-c", script].map(str::to_owned).to_vec();
+    node.start();
+    assert!(node.metric("ringpost_disk_errors_total") > 0);
+    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    alice.store_accepted("bob", "during", "2");
+    assert!(!directory.join("complete").exists());
+    let mut prlimit = std::process::Command::new("prlimit");
+    prlimit.args(["--fsize=unlimited:", "--pid", &node.pid().to_string()]);
+    assert!(prlimit.status().expect("prlimit of util-linux").success());
+    node.log_with("the data directory works again");
+    node.signal(Signal::Kill);
+    node.start();
+    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    bob.expect_messages(&["before", "during"]);
+    drop(cluster);
+    fs::remove_dir_all(directory).expect("the directory exists");
+}
