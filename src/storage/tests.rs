@@ -2,6 +2,7 @@
 
 mod compaction;
 mod damage;
+mod format;
 mod node;
 
 use std::time::{Duration, Instant};

@@ -110,7 +110,7 @@ impl Source for Copies {
 
     fn checkpoint(&self, partition: PartitionId) -> Vec<Changes> {
         let copies = self.all.get(&partition).into_iter();
-        self.journal.checkpoint(partition, copies, 0, 0, 1024)
+        self.journal.checkpoint(partition, copies, 1000, 0, 1024)
     }
 }
 
@@ -124,6 +124,17 @@ pub struct Node {
     pub damaged: Vec<String>,
 }
 
+/// Returns the header of these nodes' files. It is the same in all builds.
+pub fn header() -> FileHeader {
+    FileHeader {
+        format: FORMAT,
+        cluster: "ringpost".to_owned(),
+        node: "n1".to_owned(),
+        partitions: 128,
+        ..FileHeader::default()
+    }
+}
+
 fn inbox() -> StreamKey {
     StreamKey::Inbox(UserId::new("bob").unwrap())
 }
@@ -135,11 +146,7 @@ impl Node {
     }
 
     pub fn start_with(directory: &Scratch, is_strict: bool) -> Self {
-        let header = FileHeader {
-            format: FORMAT,
-            partitions: 128,
-            ..FileHeader::default()
-        };
+        let header = header();
         let journal = Arc::new(Journal::new(is_strict));
         let mut replay = Replay::new(&journal, &Arc::default(), 0);
         let found = recovery::read(&directory.0, &header, &mut replay).unwrap();

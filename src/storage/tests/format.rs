@@ -1,0 +1,181 @@
+//! The format on disk is fixed: every version reads the data directory in `tests/data`.
+//!
+//! `cargo test --lib write_the_committed_directory -- --ignored` writes it anew. That is only for a new format, which gets
+//! a directory of its own. If this test fails otherwise, the change would cost users their messages.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::node::{Node, Scratch, header};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::ring::PartitionId;
+use crate::storage::error::FORMAT;
+use crate::storage::recovery;
+use crate::store::{
+    Ballot, Chunk, Journal, Key, Message, Operation, PartitionLog, Position, Process, Replay,
+    StreamHash, Value, Version, Versioned,
+};
+
+const OWNER: Process = Process {
+    started_ms: 1_798_000_000_000,
+    id: 7,
+};
+/// The time of the changes on the node's clock.
+const NOW: u64 = 1000;
+
+fn committed() -> PathBuf {
+    format!("{}/tests/data/format-{FORMAT}", env!("CARGO_MANIFEST_DIR")).into()
+}
+
+fn new_copy(journal: &Arc<Journal>, partition: u16, round: u32) -> PartitionLog {
+    let mut copy = PartitionLog::new(OWNER, &Arc::default());
+    copy.record(NOW, journal, PartitionId(partition));
+    copy.open(Ballot::after(round, OWNER), round > 0);
+    copy
+}
+
+/// Returns every kind of operation, key and value.
+fn operations() -> Vec<Operation> {
+    let alice = UserId::new("alice").unwrap();
+    let inbox = || StreamKey::from(&alice);
+    let room = || StreamKey::Room(RoomName::new("lobby").unwrap());
+    let mut fork = PartitionLog::new(OWNER, &Arc::default());
+    fork.open(Ballot::after(8, OWNER), false);
+    fork.apply(NOW, &Operation::Barrier);
+    let earlier: Vec<Position> = fork.history().operation(1).into_iter().collect();
+    let append = |stream: StreamKey, number: u64| {
+        let (id, body) = (format!("m{number}"), format!("\"text {number}\""));
+        let mut message = Message::new(&alice, &id, &body, 5 * number, number == 3);
+        if number == 4 {
+            message.mark_of_backend();
+        }
+        Operation::Append {
+            key: message.key(&stream),
+            stream,
+            message,
+            version: Version(10 * number),
+            earlier: earlier[..usize::from(number == 4)].to_vec(),
+        }
+    };
+    let put = |key, value| Operation::Put {
+        stream: room(),
+        key,
+        state: Versioned {
+            version: Version(55),
+            value,
+        },
+        through: 6,
+    };
+    let mut all: Vec<_> = (1..=4).map(|number| append(inbox(), number)).collect();
+    all.extend([
+        append(room(), 5),
+        put(Key::Messages, Value::Removed),
+        put(Key::MessagesFrom(alice.clone()), Value::Removed),
+        put(Key::Sent, Value::Deleted),
+        put(Key::Named("data".into()), Value::Data([1, 2].into())),
+        put(Key::Named("maximum".into()), Value::Maximum(9)),
+        Operation::Earlier {
+            stream: inbox(),
+            offset: 3,
+            earlier: earlier.clone(),
+        },
+        Operation::Read {
+            stream: inbox(),
+            through: 3,
+        },
+        Operation::Drop {
+            stream: inbox(),
+            through: 1,
+        },
+        Operation::Evict {
+            stream: inbox(),
+            offsets: vec![2],
+        },
+        Operation::Merged {
+            branches: vec![fork.branch.clone()],
+            missing: vec![StreamHash(99)],
+            ids: vec![Message::new(&alice, "merged", "1", 0, false).key(&room())],
+            forgotten: Some(Version(3)),
+        },
+        Operation::ForgetIds(1),
+        Operation::ForgetFloors(2),
+        Operation::ForgetMarks(6),
+        Operation::ForgetEpochs(1),
+        Operation::Age {
+            by_ms: 60_000,
+            longest_ms: 600_000,
+        },
+        Operation::Barrier,
+    ]);
+    all
+}
+
+/// Writes a directory with every kind of file and change, and returns the node, which still runs.
+fn write(directory: &Scratch) -> Node {
+    let mut node = Node::start(directory);
+    let journal = Arc::clone(&node.copies.journal);
+    // The first copy gets into a checkpoint, and the second one stays in the journal.
+    for partition in [1, 2] {
+        let mut copy = new_copy(&journal, partition, 0);
+        for operation in operations() {
+            copy.apply(NOW, &operation);
+        }
+        node.copies.all.insert(PartitionId(partition), copy);
+        if partition == 1 {
+            node.compact();
+        }
+    }
+    // A replica with a gap gets a chunk, and its earlier copy ends.
+    let owner = &node.copies.all[&PartitionId(1)];
+    let earlier = new_copy(&journal, 3, 4);
+    let mut replica = PartitionLog::new(OWNER, &Arc::default());
+    replica.record(NOW, &journal, PartitionId(3));
+    replica.follow(OWNER, owner.history().clone(), 0);
+    replica.add(NOW, content(owner), true);
+    drop(earlier);
+    node.copies.all.insert(PartitionId(3), replica);
+    node.settle();
+    node
+}
+
+fn content(copy: &PartitionLog) -> Chunk {
+    let keys = copy.changed_after(0);
+    Chunk {
+        streams: (keys.iter().filter_map(|key| copy.state_of(NOW, key))).collect(),
+        keyed: copy.keyed_entries(None).collect(),
+        meta: Some(copy.snapshot_meta(0)),
+    }
+}
+
+#[test]
+fn the_committed_data_directory_is_read_as_it_was_written() {
+    let mut replay = Replay::new(&Arc::default(), &Arc::default(), 0);
+    let found = recovery::read(&committed(), &header(), &mut replay).unwrap();
+    assert_eq!((found.damaged, found.files.len()), (Vec::new(), 2));
+    assert!(!replay.needs_checkpoints());
+    let read = replay.end();
+    let directory = Scratch::new();
+    let expected = write(&directory).copies.all;
+    assert!(read.keys().eq(expected.keys()));
+    let state = |copy: &PartitionLog| (copy.owner, copy.branch.clone(), content(copy));
+    for (partition, copies) in &read {
+        let states: Vec<_> = copies.iter().map(state).collect();
+        assert_eq!(states, [state(&expected[partition])], "{partition:?}");
+        let entries = copies[0].streams().flat_map(|(_, stream)| stream.after(0));
+        let bodies: Vec<_> = entries.map(|entry| entry.message.body()).collect();
+        assert_eq!(bodies, ["\"text 3\"", "\"text 4\""]);
+    }
+}
+
+#[test]
+#[ignore = "changes the repository"]
+fn write_the_committed_directory() {
+    let directory = Scratch::new();
+    drop(write(&directory));
+    let _ = fs::remove_dir_all(committed());
+    fs::create_dir_all(committed()).unwrap();
+    for (name, bytes) in directory.contents() {
+        fs::write(committed().join(name), bytes).unwrap();
+    }
+}
