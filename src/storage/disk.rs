@@ -306,12 +306,11 @@ impl Disk {
 
     fn begin_journal(&mut self, source: &impl Source) -> io::Result<()> {
         let directory = self.settings.directory.clone();
-        match &mut self.lock {
-            Some(lock) => lock.renew(&directory)?,
-            None => {
-                data_dir::create(&directory)?;
-                self.lock = Some(Lock::take(&directory)?);
-            }
+        if let Some(lock) = &mut self.lock {
+            lock.renew(&directory)?;
+        } else {
+            data_dir::create(&directory)?;
+            self.lock = Some(Lock::take(&directory)?);
         }
         self.withdraw_marker()?;
         self.end_journal();

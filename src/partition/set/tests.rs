@@ -347,6 +347,7 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
         stream,
         message,
         version: Version::default(),
+        age_ms: 0,
         earlier: Vec::new(),
     };
     for offset in 1..=60 {

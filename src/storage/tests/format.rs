@@ -55,6 +55,7 @@ fn operations() -> Vec<Operation> {
             stream,
             message,
             version: Version(10 * number),
+            age_ms: 0,
             earlier: earlier[..usize::from(number == 4)].to_vec(),
         }
     };
