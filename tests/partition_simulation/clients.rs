@@ -400,16 +400,7 @@ impl World {
             reader.unrepeated.clear();
         }
         if position.is_none() || resumed.recovered == Some(false) {
-            let senders = self
-                .clients
-                .iter()
-                .enumerate()
-                .filter(|(_, it)| it.reader == index);
-            let open = senders.map(|(client, it)| MessageId {
-                client,
-                number: it.next,
-            });
-            (self.readers[index].warned).extend(open.filter(|id| self.stored.contains_key(id)));
+            self.warn_of_open_messages(index);
         }
         for id in entries {
             self.receive(index, id);
@@ -419,6 +410,20 @@ impl World {
             let operation = self.some_operation(after.offset);
             self.after(0, Event::Enqueue(owner, Item::Apply(partition, operation)));
         }
+    }
+
+    /// Lets a reader that begins anew miss the messages that are stored and have no receipt yet.
+    fn warn_of_open_messages(&mut self, index: usize) {
+        let senders = self
+            .clients
+            .iter()
+            .enumerate()
+            .filter(|(_, it)| it.reader == index);
+        let open = senders.map(|(client, it)| MessageId {
+            client,
+            number: it.next,
+        });
+        (self.readers[index].warned).extend(open.filter(|id| self.stored.contains_key(id)));
     }
 
     /// Gives a message to a reader, and checks the order.

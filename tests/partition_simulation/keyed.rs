@@ -157,7 +157,9 @@ impl World {
         // The removal may cover everything that was stored before it, on any side of a split.
         let stored = self.stored.keys().copied();
         let covered: Vec<MessageId> = stored.filter(|id| self.is_about(&place, *id)).collect();
-        covered.into_iter().for_each(|id| self.may_go(id));
+        for id in covered {
+            self.may_go(id);
+        }
         self.writes.push(Write {
             place,
             state: Versioned { version, value },

@@ -271,6 +271,7 @@ pub struct Outcome {
     pub counts: BTreeMap<&'static str, u64>,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct World {
     pub rng: Rng,
     pub now: Micros,
@@ -896,7 +897,7 @@ impl World {
                             self.answer(id, message, is_accepted.then_some(copies));
                         }
                         Asker::Backend(write) if is_accepted => {
-                            self.check_written(id, write, copies)
+                            self.check_written(id, write, copies);
                         }
                         Asker::Backend(_) => self.count("writes with an unknown outcome"),
                     }
@@ -972,7 +973,7 @@ impl World {
         for (_, partition, what) in disk.waiting.drain(..ready).collect::<Vec<_>>() {
             match what {
                 Unwritten::Flushed(to, message) if to == id => {
-                    self.enqueue(id, Item::Message(partition, id, message))
+                    self.enqueue(id, Item::Message(partition, id, message));
                 }
                 Unwritten::Acked(to, message) | Unwritten::Flushed(to, message) => {
                     self.transmit(id.id, to, Item::Message(partition, id, message));

@@ -134,7 +134,9 @@ impl World {
     /// Notes the partitions that are divided now, and those that have healed.
     pub fn look_for_harm(&mut self) {
         let pids = self.pids();
-        pids.iter().for_each(|pid| self.note_census(*pid));
+        for pid in &pids {
+            self.note_census(*pid);
+        }
         let pairs = pids.iter().flat_map(|a| pids.iter().map(move |b| (*a, *b)));
         let apart: Vec<(Pid, Pid)> = pairs
             .filter(|(a, b)| a != b && !self.can_talk(*a, *b))
