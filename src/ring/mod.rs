@@ -10,6 +10,7 @@
 //!
 //! *Invariant:* zones never change an owner.
 
+pub mod uneven;
 pub mod view;
 pub mod zones;
 

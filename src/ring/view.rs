@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, LazyLock};
 
-use super::zones::UnevenZones;
+use super::uneven::UnevenZones;
 use super::{PartitionId, Partitions, Ring, RingNode, Seed};
 use crate::config::address;
 use crate::id::{Generation, NodeId, ZoneName};
