@@ -490,7 +490,7 @@ impl<T> Partition<T> {
             ReplicaMessage::Fetch { id, known } => {
                 return self.send_snapshot(step, from, id, &known);
             }
-            ReplicaMessage::Snapshot(chunk) => self.handle_snapshot(step, from, chunk),
+            ReplicaMessage::Snapshot(chunk) => self.handle_snapshot(step, from, *chunk),
             ReplicaMessage::Owner { config, known } => {
                 self.handle_owner(step, from, &config, &known);
                 if config.ballot.owner != from {
@@ -693,7 +693,7 @@ impl<T> Partition<T> {
         if !chunk.is_last {
             self.outgoing.insert(to, outgoing);
         }
-        step.send(to, ReplicaMessage::Snapshot(chunk));
+        step.send(to, ReplicaMessage::Snapshot(Box::new(chunk)));
     }
 
     /// Handles a chunk. A replica adds it to its own copy; a candidate or an owner collects the copies to merge them.

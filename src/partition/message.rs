@@ -91,7 +91,7 @@ pub enum ReplicaMessage {
         known: Vec<Branch>,
     },
     /// Answers `Fetch`.
-    Snapshot(SnapshotChunk),
+    Snapshot(Box<SnapshotChunk>),
     /// Makes the receiver a replica, unless it has operations that the owner lacks. It gets all later operations.
     Follow {
         /// The owner's ballot. Each `Follow` has a higher round.

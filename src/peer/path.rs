@@ -107,7 +107,7 @@ impl Paths<'_> {
                 match self.probed(route, hold).await {
                     Ok(path) => return path,
                     Err(error) => {
-                        tracing::trace!(error = %super::short(&error), "a probe has failed")
+                        tracing::trace!(error = %super::short(&error), "a probe has failed");
                     }
                 }
             }

@@ -15,7 +15,7 @@ use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Remove, Request};
 use crate::partition::Partition;
-use crate::store::{Key, Millis, SentMark, Version};
+use crate::store::{Key, Millis, PartitionLog, SentMark, Version};
 use crate::util::lock::locked;
 
 /// Maximum time of one search for the messages of one sender. Sessions on the same thread wait for so long.
@@ -48,7 +48,7 @@ impl Router {
         self.sent.add(millis(self.clock.since_start()), mark);
         let key = Key::MessagesFrom(mark.sender.clone());
         let streams = |partition: &Partition<Waiter>| -> Vec<StreamKey> {
-            let streams = partition.copy().into_iter().flat_map(|copy| copy.streams());
+            let streams = partition.copy().into_iter().flat_map(PartitionLog::streams);
             let theirs = streams.filter(|(_, it)| it.after(0).any(|it| key.is_about(&it.message)));
             let mut keys: Vec<StreamKey> = theirs.map(|(key, _)| key.clone()).collect();
             // The order must not depend on the hash map: simulations with the same seed have to run alike.

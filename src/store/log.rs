@@ -4,7 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::budget::{Budget, Usage};
-use super::history::{Ballot, Branch, Fork, History, Offset, Process};
+use super::history::{Ballot, Branch, Fork, History, Offset, Position, Process};
 use super::journal::{Change, Recorder};
 use super::keyed::{Forgotten, Key, KeyedEntries, KeyedEntry, Versioned};
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
@@ -302,23 +302,8 @@ impl PartitionLog {
                 stream,
                 offset,
                 earlier,
-            } => {
-                self.change(stream, at, |stream, _| {
-                    let mut entries = stream.entries.iter_mut();
-                    if let Some(entry) = entries.find(|entry| entry.offset == *offset) {
-                        entry.add_earlier(earlier);
-                    }
-                });
-            }
-            Operation::Read { stream, through } => {
-                self.change(stream, at, |it, budget| {
-                    for entry in it.read_by(*through) {
-                        let (author, before) = entry.charge(it.history_end(stream));
-                        budget.charge(author, before, Usage::history(before.total()));
-                    }
-                    it.mark_read(*through);
-                });
-            }
+            } => self.add_earlier(stream, at, *offset, earlier),
+            Operation::Read { stream, through } => self.mark_read(stream, at, *through),
             Operation::Drop { stream, through } => self.remove(stream, at, *through, |_| true),
             Operation::Put {
                 stream,
@@ -350,17 +335,7 @@ impl PartitionLog {
                 // An incomplete copy may lack messages of these branches that the owner already had, and an id without
                 // its message would keep the message from being merged. `SnapshotMeta` brings both.
                 if is_complete {
-                    branches.iter().for_each(|it| self.add_fork(it.clone(), at));
-                    if let Some(version) = *forgotten {
-                        self.adopt_forgotten(Forgotten {
-                            through: 0,
-                            offset: at,
-                            version,
-                        });
-                    }
-                    for id in ids {
-                        self.remember(*id, at, Author::UNKNOWN);
-                    }
+                    self.take_merged(at, branches, ids, *forgotten);
                 }
             }
             Operation::ForgetIds(through) => {
@@ -403,6 +378,48 @@ impl PartitionLog {
             budget.charge(author, Usage::NONE, usage);
             stream.append(entry);
         });
+    }
+
+    fn add_earlier(&mut self, key: &StreamKey, at: Offset, offset: Offset, earlier: &[Position]) {
+        self.change(key, at, |stream, _| {
+            let mut entries = stream.entries.iter_mut();
+            if let Some(entry) = entries.find(|entry| entry.offset == offset) {
+                entry.add_earlier(earlier);
+            }
+        });
+    }
+
+    fn mark_read(&mut self, key: &StreamKey, at: Offset, through: Offset) {
+        self.change(key, at, |stream, budget| {
+            for entry in stream.read_by(through) {
+                let (author, before) = entry.charge(stream.history_end(key));
+                budget.charge(author, before, Usage::history(before.total()));
+            }
+            stream.mark_read(through);
+        });
+    }
+
+    /// Takes over what a merged copy knew; see [`Operation::Merged`].
+    fn take_merged(
+        &mut self,
+        at: Offset,
+        branches: &[Branch],
+        ids: &[MessageKey],
+        forgotten: Option<Version>,
+    ) {
+        for branch in branches {
+            self.add_fork(branch.clone(), at);
+        }
+        for id in ids {
+            self.remember(*id, at, Author::UNKNOWN);
+        }
+        if let Some(version) = forgotten {
+            self.adopt_forgotten(Forgotten {
+                through: 0,
+                offset: at,
+                version,
+            });
+        }
     }
 
     /// Removes the messages that a new mark covers; see [`Operation::Put`].
@@ -607,7 +624,9 @@ impl PartitionLog {
             keyed,
             meta,
         } = chunk;
-        keyed.into_iter().for_each(|entry| self.set_keyed(entry));
+        for entry in keyed {
+            self.set_keyed(entry);
+        }
         for state in streams {
             let mut stream = Stream::new(None, state.floor);
             (stream.read, stream.last) = (state.read, state.last);

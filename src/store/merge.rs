@@ -2,6 +2,7 @@
 //!
 //! A merge changes nothing itself. It yields operations, which the owner applies and replicates like any others.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use indexmap::IndexMap;
@@ -126,15 +127,15 @@ impl<'a> Merge<'a> {
     pub fn next_stage(&mut self, copy: &PartitionLog) -> Option<Vec<Operation>> {
         let (stage, count) = (self.stage, self.sources.len());
         self.stage += 1;
-        if stage < count {
-            let mut operations = self.set_own_data_aside(copy, stage);
-            operations.extend(self.keyed_entries(copy, stage));
-            Some(operations)
-        } else if stage == count {
+        match stage.cmp(&count) {
+            Ordering::Less => {
+                let mut operations = self.set_own_data_aside(copy, stage);
+                operations.extend(self.keyed_entries(copy, stage));
+                Some(operations)
+            }
             // After the marks, so that no removed message is sent to the replicas.
-            Some(self.messages(copy))
-        } else {
-            (stage <= 2 * count).then(|| self.rest(copy, stage - count - 1))
+            Ordering::Equal => Some(self.messages(copy)),
+            Ordering::Greater => (stage <= 2 * count).then(|| self.rest(copy, stage - count - 1)),
         }
     }
 

@@ -641,13 +641,13 @@ fn control() -> Vec<ReplicaMessage> {
         }),
         fetch(Vec::new()),
         fetch(vec![Branch::default(), branch()]),
-        ReplicaMessage::Snapshot(SnapshotChunk {
+        ReplicaMessage::Snapshot(Box::new(SnapshotChunk {
             id: 3,
             branch: Some(branch()),
             end: 301,
             content: chunk(),
             is_last: true,
-        }),
+        })),
         ReplicaMessage::Follow {
             ballot: ballot(7),
             known: vec![branch()],

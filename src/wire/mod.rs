@@ -61,7 +61,7 @@ pub mod proto {
 
 /// The protocol version of this node. A change that an older node could misunderstand raises it by two, because that node
 /// also accepts the next version.
-pub const PROTOCOL_VERSION: u32 = 25;
+pub const PROTOCOL_VERSION: u32 = 27;
 
 /// The versions that this node accepts: its own and the next one, so that a cluster can be upgraded node by node.
 pub const PROTOCOL_VERSIONS: RangeInclusive<u32> = PROTOCOL_VERSION..=PROTOCOL_VERSION + 1;

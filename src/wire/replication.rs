@@ -87,7 +87,7 @@ impl Wire for ReplicaMessage {
                 id: it.id,
                 known: Vec::from_proto(it.known)?,
             },
-            Kind::SnapshotChunk(chunk) => Self::Snapshot(Wire::from_proto(chunk)?),
+            Kind::SnapshotChunk(chunk) => Self::Snapshot(Box::new(Wire::from_proto(chunk)?)),
             Kind::Follow(it) => Self::Follow {
                 ballot: required(it.ballot)?,
                 known: Vec::from_proto(it.known)?,

@@ -220,13 +220,13 @@ fn only_one_transfer_at_a_time_runs_with_each_node() {
         }
         let first = fetched(&mut partitions, node);
         assert_eq!(first.len(), 1);
-        let chunk = ReplicaMessage::Snapshot(SnapshotChunk {
+        let chunk = ReplicaMessage::Snapshot(Box::new(SnapshotChunk {
             id: 1,
             branch: None,
             end: 0,
             content: Chunk::default(),
             is_last: true,
-        });
+        }));
         partitions.receive(&world.context(), node, first[0], vec![chunk]);
         let second = fetched(&mut partitions, node);
         assert!(second.len() == 1 && second != first);
@@ -365,9 +365,9 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
         });
         offsets.collect()
     };
-    assert_eq!(acked(&mut partitions), Vec::from_iter(0..24));
+    assert_eq!(acked(&mut partitions), (0..24).collect::<Vec<_>>());
     assert_eq!(partitions.of(partition).copy().unwrap().end(), 48);
     journal.set_written(journal.take(usize::MAX, 0).count);
     partitions.changes_written(&ctx);
-    assert_eq!(acked(&mut partitions), Vec::from_iter(24..=48));
+    assert_eq!(acked(&mut partitions), (24..=48).collect::<Vec<_>>());
 }

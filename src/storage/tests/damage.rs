@@ -97,7 +97,9 @@ proptest! {
         before.remove("complete");
         let names: Vec<&String> = before.keys().collect();
         prop_assert_eq!(names.len(), 5);
-        harms.into_iter().for_each(|(file, harm)| harm.apply(&directory, names[file]));
+        for (file, harm) in harms {
+            harm.apply(&directory, names[file]);
+        }
         let after = directory.contents();
         let harmed: Vec<_> = names.into_iter().filter(|it| before.get(*it) != after.get(*it)).collect();
 

@@ -58,7 +58,9 @@ fn merge_at(now: Millis, copy: &mut PartitionLog, other: PartitionLog) -> usize 
     let others = [other];
     let mut merge = Merge::new(copy, &others, now, DAY_MS);
     while let Some(operations) = merge.next_stage(copy) {
-        operations.iter().for_each(|it| _ = copy.apply(now, it));
+        for operation in &operations {
+            copy.apply(now, operation);
+        }
     }
     merge.set_aside
 }
@@ -260,7 +262,9 @@ fn a_merge_leaves_no_news_although_there_are_more_branches_than_a_copy_keeps() {
     let others = [other];
     let mut merge = Merge::new(&one, &others, 1, DAY_MS);
     while let Some(operations) = merge.next_stage(&one) {
-        operations.iter().for_each(|it| _ = one.apply(1, it));
+        for operation in &operations {
+            one.apply(1, operation);
+        }
     }
     let known: Vec<Branch> = one.known().cloned().collect();
     assert_eq!((known.len(), others[0].new_after(&known)), (65, None));
