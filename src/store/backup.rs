@@ -3,16 +3,17 @@
 //! What is saved has no offsets and no times of a node's own clock, so it means the same in every cluster.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::AddAssign;
 
 use super::history::{Offset, Position};
 use super::keyed::{Key, Versioned, size_of_entry};
 use super::limits::{Author, ENTRY_BYTES, ID_BYTES, Millis, STREAM_BYTES};
 use super::log::PartitionLog;
-use super::message::Message;
+use super::message::{Message, MessageKey};
 use super::operation::Operation;
 use super::sent::SentMarks;
+use super::stream::Stream;
 use super::version::Version;
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -142,6 +143,18 @@ impl AddAssign for Skipped {
     }
 }
 
+/// The unread messages of an inbox that are not in the part that is being restored, if that has acknowledged ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OtherUnread {
+    /// There are none, or they are from earlier parts, and the user acknowledged them while the backup ran.
+    Acked,
+    /// They are older, but the stream has dropped messages, so this part may be a repeat of what preceded them. The
+    /// part is restored as unread: a second delivery is better than a hole or a loss.
+    Unsure,
+    /// One has come meanwhile, or is from a later part.
+    Newer,
+}
+
 impl PartitionLog {
     /// Returns about [`SAVED_BYTES`] of what is committed after a place, and the next place unless that was all.
     pub(crate) fn save(
@@ -247,17 +260,27 @@ impl PartitionLog {
             messages,
             keyed,
         } = saved;
-        let (offsets, has_other_unread) = self.find(&stream, &messages);
+        let keys: Vec<_> = messages.iter().map(|it| it.message.key(&stream)).collect();
+        let offsets = self.find(&stream, &messages, &keys);
+        let there = self.stream(&stream);
+        let other = there.map_or(OtherUnread::Acked, |it| {
+            other_unread(it, &messages, &offsets)
+        });
         // History before a message that is there already was restored, and has been evicted since.
         let last_there = offsets.iter().rposition(Option::is_some);
-        let read = self.stream(&stream).map_or(0, |it| it.read);
+        let read = there.map_or(0, |it| it.read);
         let (mut operations, mut skipped, mut acked) = (Vec::new(), Skipped::default(), read);
-        for (index, (saved, mut offset)) in messages.into_iter().zip(offsets).enumerate() {
+        for (index, (saved, key)) in messages.into_iter().zip(keys).enumerate() {
             let SavedMessage {
                 message, version, ..
             } = saved;
-            let age_ms = unix_ms.saturating_sub(saved.accepted_ms);
-            if offset.is_some() || (saved.is_acked && Some(index) < last_there) {
+            let (mut offset, age_ms) = (offsets[index], unix_ms.saturating_sub(saved.accepted_ms));
+            let is_history = saved.is_acked || stream.is_room();
+            let is_evicted = || {
+                Some(index) < last_there
+                    || there.is_some_and(|it| self.has_evicted(it, &key, version))
+            };
+            if offset.is_some() || (is_history && is_evicted()) {
                 // This is a repeat, but the acknowledgement may be missing.
             } else if age_ms >= age_max_ms {
                 skipped.expired += 1;
@@ -265,16 +288,16 @@ impl PartitionLog {
                 || sent.covers(&message, version)
             {
                 skipped.removed += 1;
-            } else if saved.is_acked && has_other_unread {
+            } else if saved.is_acked && other == OtherUnread::Newer {
                 skipped.overtaken += 1;
             } else {
                 promised_bytes += ID_BYTES;
-                if !saved.is_acked && !stream.is_room() {
+                if !is_history || other == OtherUnread::Unsure {
                     promised_bytes += ENTRY_BYTES + message.size();
                 }
                 operations.push(Operation::Append {
                     stream: stream.clone(),
-                    key: message.key(&stream),
+                    key,
                     message,
                     version,
                     age_ms,
@@ -282,7 +305,7 @@ impl PartitionLog {
                 });
                 offset = Some(self.end() + operations.len() as Offset);
             }
-            if saved.is_acked && !has_other_unread {
+            if saved.is_acked && other == OtherUnread::Acked {
                 acked = acked.max(offset.unwrap_or(0));
             }
         }
@@ -305,27 +328,71 @@ impl PartitionLog {
         Ok((operations, skipped))
     }
 
-    /// Returns the offset that each of these messages has in the stream, and whether the stream has other unread ones. A
-    /// sender may use an id again after the dedupe window, so the version counts, too.
-    fn find(&self, key: &StreamKey, messages: &[SavedMessage]) -> (Vec<Option<Offset>>, bool) {
-        let (mut offsets, mut has_other_unread) = (vec![None; messages.len()], false);
+    /// Returns true if history that a stream lacks precedes what the stream has left after an eviction. Versions rise
+    /// within a stream, except after a merge, so a remembered id counts, too.
+    fn has_evicted(&self, stream: &Stream, key: &MessageKey, version: Version) -> bool {
+        let (first, last) = (stream.entries.front(), stream.entries.back());
+        let is_known = || self.accepted(key).is_some();
+        stream.has_dropped
+            && (first.is_some_and(|it| version < it.version)
+                || (last.is_some_and(|it| version < it.version) && is_known()))
+    }
+
+    /// Returns the offset that each of these messages, with these keys, has in the stream. A sender may use an id again
+    /// after the dedupe window, so the version counts, too.
+    fn find(
+        &self,
+        key: &StreamKey,
+        messages: &[SavedMessage],
+        keys: &[MessageKey],
+    ) -> Vec<Option<Offset>> {
+        let mut offsets = vec![None; messages.len()];
         let Some(stream) = self.stream(key).filter(|_| !messages.is_empty()) else {
-            return (offsets, false);
+            return offsets;
         };
+        // Ids are forgotten in the order of their messages. So while that of the first one is remembered, they show that
+        // a part is new, and a long stream is not searched once for each of its parts.
+        let has_all_ids = (stream.entries.front())
+            .is_some_and(|it| self.accepted(&it.message.key(key)) == Some(it.offset));
+        if has_all_ids && keys.iter().all(|it| self.accepted(it).is_none()) {
+            return offsets;
+        }
         let indexes: HashMap<_, _> = (messages.iter().enumerate())
             .map(|(index, it)| ((it.version, it.message.from(), it.message.id()), index))
             .collect();
         let oldest = messages.iter().map(|it| it.version).min();
-        for entry in stream.after(0) {
-            let name = || (entry.version, entry.message.from(), entry.message.id());
-            // Nearly all entries are from earlier parts, and need no lookup.
-            let index = (Some(entry.version) >= oldest).then(|| indexes.get(&name()));
-            match index.flatten() {
-                Some(index) => offsets[*index] = Some(entry.offset),
-                None => has_other_unread |= entry.offset > stream.read,
+        // Nearly all entries are from earlier parts, and need no lookup.
+        for entry in stream.after(0).filter(|it| Some(it.version) >= oldest) {
+            let name = (entry.version, entry.message.from(), entry.message.id());
+            if let Some(index) = indexes.get(&name) {
+                offsets[*index] = Some(entry.offset);
             }
         }
-        (offsets, has_other_unread)
+        offsets
+    }
+}
+
+/// Compares the unread messages of a stream with a part, whose messages the stream has at `offsets`.
+fn other_unread(
+    stream: &Stream,
+    messages: &[SavedMessage],
+    offsets: &[Option<Offset>],
+) -> OtherUnread {
+    let acked = messages.iter().filter(|it| it.is_acked);
+    let Some(newest) = acked.map(|it| it.version).max() else {
+        return OtherUnread::Acked;
+    };
+    let own: HashSet<Offset> = offsets.iter().flatten().copied().collect();
+    // The newest first, because one of them mostly decides.
+    let unread = stream.after(stream.read).rev();
+    let mut others = unread.filter(|it| !own.contains(&it.offset)).peekable();
+    let is_unsure = stream.has_dropped && others.peek().is_some();
+    if others.any(|it| it.version >= newest) {
+        OtherUnread::Newer
+    } else if is_unsure {
+        OtherUnread::Unsure
+    } else {
+        OtherUnread::Acked
     }
 }
 

@@ -208,6 +208,69 @@ fn a_message_that_has_come_meanwhile_stays_unread() {
     assert_eq!(ids(&restored, &bob), "new b");
 }
 
+/// Returns the parts of a stream with the messages `a` to `f`, two in each. In an inbox all are acknowledged.
+fn three_parts(stream: &StreamKey) -> Vec<SavedStream> {
+    let mut copy = open(0, Budget::default());
+    for id in ["a", "b", "c", "d", "e", "f"] {
+        send(&mut copy, stream, id, SAVED_BYTES / 2);
+    }
+    ack(&mut copy, stream, 6);
+    let parts = saved(&copy);
+    assert_eq!(parts.len(), 3);
+    parts
+}
+
+/// Drops the first messages of a stream.
+fn evict(copy: &mut PartitionLog, stream: &StreamKey, count: usize) {
+    let offsets = copy.messages(stream).take(count).map(|it| it.offset);
+    let (stream, offsets) = (stream.clone(), offsets.collect());
+    copy.apply(0, &Operation::Evict { stream, offsets });
+}
+
+#[test]
+fn a_repeat_does_not_append_evicted_history_behind_later_messages() {
+    for stream in [inbox("bob"), StreamKey::Room(RoomName::new("r").unwrap())] {
+        for (evicted, forgets_ids) in (0..6).flat_map(|it| [(it, false), (it, true)]) {
+            let (parts, mut restored) = (three_parts(&stream), open(1, Budget::default()));
+            restore(&mut restored, &parts).unwrap();
+            evict(&mut restored, &stream, evicted);
+            if forgets_ids {
+                restored.apply(0, &Operation::ForgetIds(restored.end()));
+            }
+            let before = ids(&restored, &stream);
+            assert_eq!(restore(&mut restored, &parts), Ok(Skipped::default()));
+            assert_eq!(ids(&restored, &stream), before, "{evicted} {forgets_ids}");
+        }
+    }
+}
+
+#[test]
+fn an_eviction_does_not_keep_out_later_parts() {
+    let room = StreamKey::Room(RoomName::new("r").unwrap());
+    let (parts, mut restored) = (three_parts(&room), open(1, Budget::default()));
+    restore(&mut restored, &parts[..1]).unwrap();
+    evict(&mut restored, &room, 1);
+    restore(&mut restored, &parts[1..]).unwrap();
+    assert_eq!(ids(&restored, &room), "b c d e f");
+}
+
+#[test]
+fn an_ack_during_the_backup_covers_earlier_parts_and_leaves_no_hole() {
+    let bob = inbox("bob");
+    let mut parts = three_parts(&bob);
+    parts[0].messages[1].is_acked = false;
+    parts[2].messages[1].is_acked = false;
+    for (evicted, expected) in [(0, "a+ b+ c+ d+ e+ f"), (1, "b c d e f")] {
+        let mut restored = open(1, Budget::default());
+        restore(&mut restored, &parts[..1]).unwrap();
+        evict(&mut restored, &bob, evicted);
+        assert_eq!(restore(&mut restored, &parts[1..]), Ok(Skipped::default()));
+        assert_eq!(ids(&restored, &bob), expected);
+        restore(&mut restored, &parts).unwrap();
+        assert_eq!(ids(&restored, &bob), expected);
+    }
+}
+
 #[test]
 fn expired_and_removed_messages_are_counted_and_not_restored() {
     let (mut copy, bob) = (open(0, Budget::default()), inbox("bob"));
