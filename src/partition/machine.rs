@@ -217,6 +217,11 @@ impl<T> Partition<T> {
         self.as_owner().is_some_and(|owner| owner.has_heard_all)
     }
 
+    /// Returns true if this node is the owner and has merged the copies of all live members, however long they take.
+    pub fn has_merged_all(&self, members: &Members<'_>) -> bool {
+        self.as_owner().is_some_and(|it| it.has_merged_all(members))
+    }
+
     /// Returns the newest configuration that this node knows.
     pub fn config(&self) -> Option<&Configuration> {
         self.newest.as_ref()

@@ -345,7 +345,9 @@ impl<T> Owner<T> {
 
     /// Returns true if every live member has reported its copies, and they are merged.
     pub(super) fn has_merged_all(&self, members: &Members<'_>) -> bool {
-        let is_heard = |peer: &Peer| !matches!(peer.state, PeerState::Unheard { .. });
+        let is_heard = |peer: &Peer| {
+            !matches!(peer.state, PeerState::Unheard { .. }) && members.live.contains(&peer.node)
+        };
         self.peers.len() + 1 == members.live.len() && self.peers.iter().all(is_heard)
     }
 

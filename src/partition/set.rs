@@ -856,12 +856,14 @@ impl<T> PartitionSet<T> {
     /// Returns the part of a backup at a cursor.
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, has not heard yet whether
-    /// other members have more of it, or has to wait for a commit.
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, has not merged the copies
+    /// of all live members yet, or has to wait for a commit.
     pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
         let partition = cursor.partition;
-        let served = self.all[self.place(partition)].served();
-        let served = served.filter(|_| ctx.owners.is_ready(partition));
+        let machine = &self.all[self.place(partition)];
+        // A node that returns is no longer absent, some time before the owner has its messages.
+        let has_all = machine.has_merged_all(&members(ctx, &[], &[]));
+        let served = (machine.served()).filter(|_| has_all && ctx.owners.is_ready(partition));
         let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
         let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms);
         let mut listing = self.listings.take(cursor);
@@ -874,11 +876,11 @@ impl<T> PartitionSet<T> {
             }
             self.listings.keep(own_ms, next, listing);
         }
-        let is_after_loss = copy.history().0.last().is_some_and(|epoch| epoch.lossy);
         Ok(Part {
             streams,
             next,
-            may_lack: is_after_loss && ctx.absent() > 0,
+            // What live nodes have lost with their disks will not come back, so it fails no backup.
+            may_lack: ctx.view.census.may_lack && ctx.absent() > 0,
         })
     }
 
@@ -892,7 +894,9 @@ impl<T> PartitionSet<T> {
         streams: Vec<SavedStream>,
         waiter: impl FnOnce(Skipped) -> T,
     ) {
-        let has_keyed = streams.iter().any(|saved| !saved.keyed.is_empty());
+        let has_sent = |saved: &&SavedStream| saved.keyed.iter().any(|it| it.key == Key::Sent);
+        let senders = streams.iter().filter(has_sent);
+        let senders: Vec<StreamKey> = senders.map(|saved| saved.stream.clone()).collect();
         self.change(ctx, partition, |machine, step| {
             let mut skipped = Skipped::default();
             let restored = streams.into_iter().try_fold(0, |_, saved| {
@@ -918,8 +922,27 @@ impl<T> PartitionSet<T> {
                 Err(outcome) => machine.wait(step, waiter(skipped), vec![(0, outcome)]),
             }
         });
-        if has_keyed {
-            self.index_sent_marks(ctx, partition);
+        // A search of all keyed entries for each part would take quadratic time.
+        let (copy, left_ms) = (
+            self.of(partition).copy(),
+            ctx.config.sent_marks_ms(ctx.rules),
+        );
+        let marks = senders.into_iter().filter_map(|inbox| {
+            let version = copy?.keyed(&inbox, &Key::Sent)?.version;
+            match inbox {
+                StreamKey::Inbox(sender) => Some(SentMark {
+                    sender,
+                    version,
+                    left_ms,
+                }),
+                StreamKey::Room(_) => None,
+            }
+        });
+        let new: Vec<_> = marks
+            .filter(|it| ctx.sent.add(millis(ctx.now), it))
+            .collect();
+        if !new.is_empty() {
+            self.effects.push_back(Effect::SentMarks(new));
         }
     }
 

@@ -10,7 +10,7 @@ use crate::partition::{Report, SnapshotChunk};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
-use crate::store::{Ballot, Branch, Chunk, SentMarks, StreamLimits, Version, WhenFull};
+use crate::store::{Ballot, Bookmark, Branch, Chunk, SentMarks, StreamLimits, Version, WhenFull};
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,
@@ -289,6 +289,63 @@ fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the
     let copy = partitions.of(ctx.partition(&inbox)).copy().unwrap();
     let ids: Vec<&str> = copy.messages(&inbox).map(|it| it.message.id()).collect();
     assert_eq!(ids, ["later"]);
+}
+
+/// Returns whether the first part of a backup may lack something.
+fn save(partitions: &mut PartitionSet<()>, world: &World) -> Result<bool, Outcome> {
+    let cursor = Cursor {
+        backup: 1,
+        partition: PartitionId(0),
+        place: Bookmark::Start,
+    };
+    let part = partitions.save(&world.context(), &cursor);
+    part.map(|it| it.may_lack)
+}
+
+#[test]
+fn a_backup_may_lack_what_absent_nodes_have_accepted_alone() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    partitions.tick(&world.context());
+    for (absent, may_lack, expected) in [(1, true, true), (1, false, false), (0, true, false)] {
+        (world.view.census.absent, world.view.census.may_lack) = (absent, may_lack);
+        assert_eq!(save(&mut partitions, &world), Ok(expected));
+    }
+}
+
+#[test]
+fn a_backup_waits_for_the_report_of_a_node_that_has_returned() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    partitions.tick(&world.context());
+    assert_eq!(save(&mut partitions, &world), Ok(false));
+    world.view = view(&[("n1", Alive), ("n2", Alive)]);
+    world.placement = Placement::new(&world.view);
+    assert!(save(&mut partitions, &world).is_err());
+    partitions.on_view(&world.context());
+    for _ in 0..200 {
+        world.now += Duration::from_millis(50);
+        partitions.tick(&world.context());
+        assert!(save(&mut partitions, &world).is_err());
+    }
+}
+
+#[test]
+fn a_restored_mark_about_a_sender_is_passed_on_once() {
+    let world = World::new(&["n1"]);
+    let (mut partitions, ctx) = (world.partitions(), world.context());
+    let inbox = StreamKey::Inbox(UserId::new("ann").unwrap());
+    let partition = ctx.partition(&inbox);
+    let mark = SavedStream::of_entry(inbox, Key::Sent, Versioned::removed(Version(5)));
+    for expected in [1, 0] {
+        partitions.restore(&ctx, partition, vec![mark.clone()], |_| ());
+        let effects = effects(&mut partitions).into_iter();
+        let passed = effects.filter(|it| matches!(it, Effect::SentMarks(_)));
+        assert_eq!(
+            (passed.count(), world.sent.newest()),
+            (expected, Version(5))
+        );
+    }
 }
 
 /// Returns the partitions of a node whose disk writes nothing by itself.
