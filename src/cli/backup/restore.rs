@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::Seek as _;
 use std::process::ExitCode;
 
-use ringpost::protocol::api::backup::{RestoreRequest, RestoreStep};
-use ringpost::store::Skipped;
+use ringpost::protocol::api::backup::{Block, RestoreRequest, RestoreStep};
+use ringpost::store::{Key, SavedStream, Skipped};
 
 use super::file::{FileError, Reader, Totals};
 use super::node::{CallError, Node};
@@ -14,13 +14,21 @@ use crate::cli::args::RestoreArgs;
 use crate::cli::outcome::{Failure, Outcome};
 use crate::cli::output::{complain, complain_as, print};
 
+/// Maximum number of marks about senders in one block. They take up to 1 MiB.
+const MARKS_MAX: usize = 2048;
+
 /// `ringpost restore`. After any failure the same command goes on where this one has ended.
 pub async fn restore(args: RestoreArgs) -> Outcome {
     let (mut node, from) = (Node::new(&args.node)?, args.from.display());
     let unusable = |error: FileError| format!("{from} cannot be used: {error}");
     let unchanged = |error| format!("{}; nothing was restored", unusable(error));
     let file = File::open(&args.from).map_err(|error| unchanged(error.into()))?;
-    let all = verify(&file).map_err(unchanged)?;
+    let (all, marks) = verify(&file).map_err(unchanged)?;
+    // For each new mark about a sender every node searches all its messages, so these go first, while there are none.
+    // They change nothing when they come again at their places in the file.
+    let first = marks.chunks(MARKS_MAX);
+    let ahead = first.len() as u64;
+    let blocks = ahead + all.blocks;
     let mut reader = Reader::open(&file).map_err(unchanged)?;
     let backup = reader.header.id;
     let mut step = async |step| node.restore(RestoreRequest { backup, step }).await;
@@ -30,16 +38,22 @@ pub async fn restore(args: RestoreArgs) -> Outcome {
     if done > 0 {
         complain_as(
             "",
-            &format!(
-                "an earlier restore has done {done} of {} blocks",
-                all.blocks
-            ),
+            &format!("an earlier restore has done {done} of {blocks} blocks"),
         );
     }
     let (mut progress, mut skipped) = (Progress::new("restored"), Skipped::default());
     let mut restored = reader.totals;
+    for (number, some) in (0..).zip(first) {
+        if number >= done {
+            let block = Block(some.to_vec());
+            let reply = step(RestoreStep::Block { number, block }).await;
+            done = reply
+                .map_err(|error| stopped(&error, restored, all))?
+                .blocks;
+        }
+    }
     while let Some(block) = reader.next_block().map_err(unusable)? {
-        let number = restored.blocks;
+        let number = ahead + restored.blocks;
         if number >= done {
             let reply = step(RestoreStep::Block { number, block }).await;
             let reply = reply.map_err(|error| stopped(&error, restored, all))?;
@@ -49,7 +63,7 @@ pub async fn restore(args: RestoreArgs) -> Outcome {
         restored = reader.totals;
         progress.show(100 * restored.bytes / all.bytes, restored);
     }
-    let finished = step(RestoreStep::Finish { blocks: all.blocks }).await;
+    let finished = step(RestoreStep::Finish { blocks }).await;
     finished.map_err(|error| stopped(&error, restored, all))?;
     progress.show(100, all);
     print(&format!("{from} is restored: {}", summary(all)));
@@ -68,20 +82,25 @@ pub async fn restore(args: RestoreArgs) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads a whole file, and goes back to its beginning. Returns what it has.
-fn verify(mut file: &File) -> Result<Totals, FileError> {
+/// Reads a whole file, and goes back to its beginning. Returns how much it has, and its marks about senders.
+fn verify(mut file: &File) -> Result<(Totals, Vec<SavedStream>), FileError> {
     let bytes = file.metadata()?.len().max(1);
     let (mut reader, mut progress) = (Reader::open(file)?, Progress::new("checked"));
-    while reader.next_block()?.is_some() {
+    let mut marks = Vec::new();
+    while let Some(block) = reader.next_block()? {
+        for SavedStream { stream, keyed, .. } in block.0 {
+            let sent = keyed.into_iter().filter(|it| it.key == Key::Sent);
+            marks.extend(sent.map(|it| SavedStream::of_entry(stream.clone(), it.key, it.state)));
+        }
         progress.show(100 * reader.totals.bytes / bytes, reader.totals);
     }
     if reader.may_lack {
-        complain("the backup was made with --allow-incomplete: absent nodes may have had more");
+        complain("the backup was made with --allow-incomplete: it may lack messages");
     }
     let totals = reader.totals;
     progress.show(100, totals);
     file.rewind()?;
-    Ok(totals)
+    Ok((totals, marks))
 }
 
 /// Says how much is missing after a failure, and how to go on.
