@@ -233,7 +233,7 @@ pub struct BackupArgs {
     #[arg(long, value_name = "FILE")]
     pub to: PathBuf,
 
-    /// Save what is left, although nodes are absent that may have had the only copies of some messages
+    /// Save what is left, although nodes are absent that may have had the only copies of some messages, or a restore is not finished
     #[arg(long)]
     pub allow_incomplete: bool,
 }

@@ -57,6 +57,12 @@ pub(crate) enum BackupError {
     /// A part of a block may be restored. A retry may succeed.
     #[error("the partition {0} has no owner that answers, or too few copies")]
     Unanswered(u16),
+    /// A retry succeeds once the nodes are back with their data.
+    #[error(
+        "nodes that may have the only copies of some messages are absent or have lost their data: bring them back, or \
+         restore into new nodes"
+    )]
+    MayLack,
     /// A part of the block may be restored.
     #[error("a node has no memory left for more messages (--max-node-inbox-bytes)")]
     Full,
@@ -80,7 +86,9 @@ impl From<BackupError> for Fault {
         let message = error.to_string();
         match error {
             Error::InvalidCursor | Error::InvalidBody => Self::new(ErrorCode::BadRequest, message),
-            Error::NotReady(_) | Error::Unanswered(_) => Self::new(ErrorCode::Unreachable, message),
+            Error::NotReady(_) | Error::Unanswered(_) | Error::MayLack => {
+                Self::new(ErrorCode::Unreachable, message)
+            }
             Error::Full => Self::new(ErrorCode::InboxFull, message),
             Error::NotEmpty | Error::Finished | Error::OtherRestore | Error::OutOfOrder => {
                 Self::with_status(409, ErrorCode::NotAllowed, message)
@@ -112,6 +120,22 @@ impl BackupService {
 
     /// Returns the page of a backup that follows `after`, or the first one.
     pub async fn page(&self, after: Option<&str>) -> Result<BackupPage, BackupError> {
+        // A restore may end or begin while the page is read.
+        let was_restoring = after.is_none() && self.is_restoring().await?;
+        let mut page = self.read_page(after).await?;
+        page.is_restoring = was_restoring || self.is_restoring().await?;
+        Ok(page)
+    }
+
+    /// Returns true if a restore has begun and is not finished. For a new id, each restore is that of another backup.
+    async fn is_restoring(&self) -> Result<bool, BackupError> {
+        match self.progress(rand::random()).await {
+            Err(BackupError::OtherRestore) => Ok(true),
+            progress => progress.map(|_| false),
+        }
+    }
+
+    async fn read_page(&self, after: Option<&str>) -> Result<BackupPage, BackupError> {
         let partitions = u32::from(self.router.topology().view.partitions.count());
         let cursor = match after {
             None => Some(Cursor {
@@ -182,6 +206,7 @@ impl BackupService {
     /// Carries out one step of a restore.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
         let RestoreRequest { backup, step } = request;
+        self.check_nothing_lost()?;
         let (progress, mut skipped) = (self.progress(backup).await?, Skipped::default());
         let blocks = match (step, progress) {
             (RestoreStep::Begin, Progress::NotBegun) => {
@@ -210,12 +235,12 @@ impl BackupService {
     async fn check_empty(&self) -> Result<(), BackupError> {
         let mut after = None;
         loop {
-            let page = self.page(after.as_deref()).await?;
+            let page = self.read_page(after.as_deref()).await?;
             if !page.block.0.is_empty() {
                 return Err(BackupError::NotEmpty);
             }
             if page.may_lack {
-                return Err(BackupError::NotReady("absent nodes may store messages"));
+                return Err(BackupError::MayLack);
             }
             let Some(next) = page.next else {
                 return Ok(());
@@ -255,6 +280,7 @@ impl BackupService {
     /// Stores the progress of a restore. All its states have one version, so the greater number wins, and the mark wins over
     /// all numbers, whichever node's clock is wrong. The mark is forgotten like any other.
     async fn record(&self, backup: u64, value: Value) -> Result<(), BackupError> {
+        self.check_nothing_lost()?;
         let version = Version(1);
         let state = Versioned { version, value };
         let entry = SavedStream::of_entry(progress_room(), progress_key(backup), state);
@@ -322,6 +348,14 @@ impl BackupService {
                 _ => self.pause(deadline, partition).await?,
             }
         }
+    }
+
+    /// Fails if the blocks that the progress counts may be gone with their nodes.
+    fn check_nothing_lost(&self) -> Result<(), BackupError> {
+        if self.router.topology().view.census.may_lack {
+            return Err(BackupError::MayLack);
+        }
+        Ok(())
     }
 
     fn check_ready(&self) -> Result<(), BackupError> {

@@ -157,6 +157,7 @@ impl Wire for BackupPage {
             block: Some(self.block.into_proto()),
             next: self.next.unwrap_or_default(),
             percent: self.percent,
+            is_restoring: self.is_restoring,
             may_lack: self.may_lack,
         }
     }
@@ -171,6 +172,7 @@ impl Wire for BackupPage {
             block: required(proto.block)?,
             next: Some(proto.next).filter(|next| !next.is_empty()),
             percent: proto.percent,
+            is_restoring: proto.is_restoring,
             may_lack: proto.may_lack,
         })
     }

@@ -255,6 +255,8 @@ fn a_damaged_file_or_a_cluster_that_is_not_empty_changes_nothing() {
         fs::write(&bad, bytes).expect("the file can be written");
         restore(node, &bad).failed_with(words);
     }
+    backup(node, &shelf.file()).failed_with("the cluster is empty");
+    assert!(fs::read(shelf.file()).expect("the file is there") == whole);
     send(node, "ann", &[json!({"room": "lobby"})], 1, 1);
     restore(node, &shelf.file()).failed_with("the cluster is not empty");
     assert!(content(node).iter().all(Vec::is_empty));
@@ -266,7 +268,9 @@ fn a_backup_is_complete_although_an_owner_dies_and_fails_at_a_node_that_is_left_
         let (shelf, mut old) = (Shelf::new(), Cluster::of(3, flags));
         fill(&old.nodes[0]);
         let before = content(&old.nodes[0]);
-        let saving = command("backup", &old.nodes[0], &shelf.file());
+        let mut saving = command("backup", &old.nodes[0], &shelf.file());
+        // With one copy, the others cannot know that the absent node does not go on accepting messages.
+        saving.args((!flags.is_empty()).then_some("--allow-incomplete"));
         let (mut process, lines) = stopped_after("saved", saving);
         old.nodes[1].signal(Signal::Kill);
         signal(&process, "-CONT");
@@ -309,6 +313,7 @@ fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
     let mut new = new.with(&["--max-node-inbox-bytes", "3000000"]).started();
     restore(&new.nodes[0], &shelf.file()).failed_with("of 400 messages do not fit");
     restore(&new.nodes[0], &shelf.0.join("other")).failed_with("another backup");
+    backup(&new.nodes[0], &shelf.file()).failed_with("is not finished");
     new.nodes[0].signal(Signal::Kill);
     *new.nodes[0].args.last_mut().expect("the budget") = "100000000".to_owned();
     let new = new.started();

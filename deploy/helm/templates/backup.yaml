@@ -34,7 +34,7 @@ spec:
 {{- if $isRestore }}
 # Never runs by itself. It is the pattern for `kubectl create job --from`.
 {{- else }}
-# Replaces its file only when the new backup is complete.
+# Replaces its file only when the new backup is complete. Fails during a restore, and if only the file has anything.
 {{- end }}
 apiVersion: batch/v1
 kind: CronJob

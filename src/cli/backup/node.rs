@@ -64,7 +64,7 @@ impl Node {
         })
     }
 
-    /// Returns the page after a cursor. Unless `may_lack`, it waits for nodes that may have more.
+    /// Returns the page after a cursor. Unless `may_lack`, it waits for nodes that may have more, and fails during a restore.
     pub async fn page(
         &mut self,
         after: Option<&str>,
@@ -73,6 +73,12 @@ impl Node {
         let query = after.map(|it| format!("?after={it}")).unwrap_or_default();
         let (path, node) = (format!("/v1/backup{query}"), self.target.clone());
         let read = |body: &[u8]| match BackupPage::decode(body) {
+            // Not `Passing`: the pages before may be from the middle of that restore.
+            Ok(page) if page.is_restoring && !may_lack => {
+                Err(Setback::Final(CallError::Other(Failure::from(format!(
+                    "a restore into the cluster of {node} is not finished: finish it, or give --allow-incomplete"
+                )))))
+            }
             Ok(page) if page.may_lack && !may_lack => {
                 Err(Setback::Passing(Failure::from(format!(
                     "{node} misses nodes that may have messages which no other node has: bring them back, ask another \

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::file::Writer;
+use super::file::{FileError, Reader, Writer};
 use super::node::Node;
 use super::progress::{Progress, summary};
 use crate::cli::args::BackupArgs;
@@ -14,7 +14,8 @@ use crate::cli::outcome::{Failure, Outcome, refused};
 use crate::cli::output::{complain, print};
 use crate::cli::signals::signals;
 
-/// `ringpost backup`. Leaves an earlier file at `--to` as it is, unless the new one is whole.
+/// `ringpost backup`. Leaves an earlier file at `--to` as it is, unless the new one is whole. An empty backup does not
+/// replace one with messages.
 pub async fn backup(args: BackupArgs) -> Outcome {
     let mut signals = signals();
     tokio::select! {
@@ -37,19 +38,56 @@ async fn save(args: &BackupArgs) -> Outcome {
     loop {
         let page = node.page(after.as_deref(), args.allow_incomplete).await;
         let page = page.map_err(|error| format!("{error}; no backup was written"))?;
-        may_lack |= page.may_lack;
+        may_lack |= page.may_lack || page.is_restoring;
         writer.add(page.block).map_err(unwritten)?;
         progress.show(page.percent.into(), writer.totals);
         let Some(next) = page.next else { break };
         after = Some(next);
     }
     let totals = writer.finish(may_lack).map_err(unwritten)?;
+    // A cluster that has lost everything looks like this, and then the earlier file is all that is left.
+    if totals.blocks == 0 {
+        let unread = |error| {
+            format!(
+                "the cluster is empty, and {to} cannot be checked: {error}; no backup was written"
+            )
+        };
+        let messages = messages_in(&draft.target).map_err(unread)?;
+        if messages > 0 {
+            return Err(format!(
+                "the cluster is empty, and {to} has {messages} messages; no backup was written. Restore that file, or \
+                 delete it if an empty backup is what you want"
+            )
+            .into());
+        }
+    }
     draft.publish().map_err(unwritten)?;
     if may_lack {
-        complain("the backup may be incomplete: absent nodes may have more");
+        complain(
+            "the backup may be incomplete: absent nodes may have more, or a restore is not finished",
+        );
     }
     print(&format!("{to} has {}", summary(totals)));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the number of messages in an earlier backup: 0 if there is no such file, or no restore would take it.
+fn messages_in(path: &Path) -> Result<u64, FileError> {
+    let count = || {
+        let mut reader = Reader::open(File::open(path)?)?;
+        while reader.next_block()?.is_some() {}
+        Ok(reader.totals.messages)
+    };
+    match count() {
+        Err(FileError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(0),
+        Err(
+            FileError::NoBackup
+            | FileError::CutOff(_)
+            | FileError::Damaged(_)
+            | FileError::Invalid(..),
+        ) => Ok(0),
+        result @ (Ok(_) | Err(FileError::Io(_) | FileError::Format(_))) => result,
+    }
 }
 
 /// A file beside the one that it is to replace. It is removed on drop, unless it was published.

@@ -22,6 +22,8 @@ pub struct BackupPage {
     pub percent: u32,
     /// Nodes that are absent may have data that belongs into this page.
     pub may_lack: bool,
+    /// A restore into this cluster has begun, and is not finished.
+    pub is_restoring: bool,
 }
 
 /// A step in the restore of one backup. Each may be repeated.
