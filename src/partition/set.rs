@@ -405,21 +405,18 @@ impl<T> PartitionSet<T> {
     }
 
     fn next_transfer(&mut self, ctx: &Context<'_>, node: Process) {
-        if self
-            .journal
-            .iter()
-            .any(|journal| journal.delays_transfers())
-        {
-            // A later tick goes on.
-            return;
-        }
         let now = millis(ctx.now);
         while let Some(transfers) = self.transfers.get_mut(&node) {
             let is_recent = |(_, since): (PartitionId, Millis)| now < since + TRANSFER_MS;
             if transfers.under_way.is_some_and(is_recent) {
                 return;
             }
-            let next = transfers.waiting.pop_front();
+            // A partition without an owner does not wait for the disk. For the others a later tick goes on.
+            let is_delayed = self.journal.iter().any(|it| it.delays_transfers());
+            let may_go =
+                |id: &PartitionId| !is_delayed || self.all[id.get() / self.step].owner().is_none();
+            let place = transfers.waiting.iter().position(may_go);
+            let next = place.and_then(|place| transfers.waiting.remove(place));
             transfers.under_way = next.map(|next| (next, now));
             let Some(next) = next else {
                 return;
@@ -430,6 +427,8 @@ impl<T> PartitionSet<T> {
             });
             if !has_begun {
                 self.transfers.entry(node).or_default().under_way = None;
+            } else if let Some(journal) = &self.journal {
+                journal.count_chunk(CHUNK_BYTES);
             }
         }
     }

@@ -118,8 +118,10 @@ const URGENT_BYTES: usize = 2 * MIB;
 const BEHIND_BYTES: usize = 8 * MIB;
 /// Bytes that one sender may add between two writes while the writer is behind.
 const SENDER_BYTES: usize = 64 * 1024;
-/// When so many bytes wait, no chunk of a copy is fetched. One sender's flood stays below it, and delays no take-over.
+/// When so many bytes wait, transfers of copies get only their share. One sender's flood stays below it.
 const TRANSFERS_WAIT_BYTES: usize = 16 * MIB;
+/// The share of transfers: bytes that they may request between two writes. Without it a steady load would stop them.
+const TRANSFER_BYTES: usize = MIB;
 /// When so many bytes wait, a replica acknowledges only what is written. That slows the senders at other owners.
 const ACKS_WAIT_BYTES: usize = 24 * MIB;
 /// When so many bytes wait, an owner takes no new message.
@@ -141,6 +143,8 @@ pub struct Journal {
     count: AtomicU64,
     /// Size of the changes that wait.
     bytes: AtomicUsize,
+    /// Bytes that transfers have requested since the last write.
+    requested: AtomicUsize,
     written: AtomicU64,
     /// True if messages are accepted only when they are on disk.
     pub is_strict: bool,
@@ -257,7 +261,13 @@ impl Journal {
 
     /// Returns true if the next chunks of copies have to wait.
     pub fn delays_transfers(&self) -> bool {
-        self.bytes.load(Ordering::Relaxed) >= TRANSFERS_WAIT_BYTES
+        let has_share = self.requested.load(Ordering::Relaxed) < TRANSFER_BYTES && !self.is_full();
+        !has_share && self.bytes.load(Ordering::Relaxed) >= TRANSFERS_WAIT_BYTES
+    }
+
+    /// Counts a requested chunk of about this size in the share of transfers.
+    pub fn count_chunk(&self, bytes: usize) {
+        self.requested.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Returns true if a replica may acknowledge only what is written.
@@ -302,6 +312,7 @@ impl Journal {
         }
         self.bytes.fetch_sub(bytes, Ordering::Relaxed);
         waiting.senders = HashMap::new();
+        self.requested.store(0, Ordering::Relaxed);
         let left = waiting.changes.len();
         if left == 0 {
             (waiting.changes).shrink_to(URGENT_BYTES / size_of::<Queued>());

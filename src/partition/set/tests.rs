@@ -428,3 +428,33 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
     partitions.changes_written(&ctx);
     assert_eq!(acked(&mut partitions), (24..=48).collect::<Vec<_>>());
 }
+
+#[test]
+fn a_candidate_fetches_although_its_disk_is_behind() {
+    let world = World::new(&["n1", "n2"]);
+    let (mut partitions, journal) = with_journal(&world);
+    let (ctx, other) = (world.context(), Process::from(&world.view.members[1]));
+    let mut copy = PartitionLog::new(other, &Arc::default());
+    while !journal.is_full() {
+        copy.record(0, &journal, PartitionId(0));
+    }
+    assert!(journal.delays_transfers());
+    partitions.on_view(&ctx);
+    let asked = effects(&mut partitions)
+        .into_iter()
+        .find_map(|it| match it {
+            Effect::Send(_, id, ReplicaMessage::Prepare { ballot, .. }) => Some((id, ballot)),
+            _ => None,
+        });
+    let (partition, promised) = asked.unwrap();
+    let report = ReplicaMessage::Report(Report {
+        promised,
+        newest: None,
+        branch: None,
+        has_more: true,
+        is_refusal: false,
+    });
+    partitions.receive(&ctx, other, partition, vec![report]);
+    let is_fetch = |it: &Effect<()>| matches!(it, Effect::Send(_, _, ReplicaMessage::Fetch { .. }));
+    assert!(effects(&mut partitions).iter().any(is_fetch));
+}

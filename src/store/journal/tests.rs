@@ -94,6 +94,21 @@ fn a_writer_that_is_behind_slows_the_sender_of_a_flood_and_no_other() {
 }
 
 #[test]
+fn transfers_get_a_share_of_each_write_until_the_journal_is_full() {
+    let journal = Arc::new(Journal::new(false));
+    let mut copy = opened(&journal);
+    fill(&mut copy, || journal.delays_acks());
+    for _ in 0..3 {
+        assert!(!journal.delays_transfers());
+        journal.count_chunk(TRANSFER_BYTES);
+        assert!(journal.delays_transfers());
+        journal.take(1, 0);
+    }
+    fill(&mut copy, || journal.is_full());
+    assert!(journal.delays_transfers());
+}
+
+#[test]
 fn dropped_changes_are_not_taken_and_do_not_count() {
     let journal = Arc::new(Journal::new(true));
     let mut copy = opened(&journal);
