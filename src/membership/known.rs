@@ -23,6 +23,9 @@ const STEP_MAX: Duration = Duration::from_secs(2);
 /// `--max-absence`. A crash makes an absence that much longer.
 const SAVE_MIN: Duration = Duration::from_millis(500);
 const SAVE_MAX: Duration = Duration::from_secs(60);
+/// Number of members that a node with seeds assumes while its records are lost: the fewest among which it must not
+/// accept a message alone.
+const ASSUMED_MEMBERS: usize = 3;
 
 /// What a node knows about a member. Nodes exchange these records, and keep them in their data directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +71,8 @@ pub struct KnownConfig {
     pub min_copies: MinCopies,
     /// `--max-absence`.
     pub absence: Duration,
+    /// True if a seed is not this node's own address.
+    pub has_other_seeds: bool,
 }
 
 impl Default for KnownConfig {
@@ -76,6 +81,7 @@ impl Default for KnownConfig {
         Self {
             min_copies: MinCopies::Auto,
             absence: Duration::MAX,
+            has_other_seeds: false,
         }
     }
 }
@@ -107,6 +113,8 @@ pub struct KnownMembers {
     entries: BTreeMap<NodeId, Entry>,
     /// The records on the disk were lost, and no other node has replaced them yet.
     is_lost: bool,
+    /// See [`Self::note_taken_over`].
+    has_taken_over: bool,
     /// Another node knows that this one has left.
     has_departed: bool,
     /// The highest `--replicas` of the live members.
@@ -126,6 +134,7 @@ impl KnownMembers {
             has_disk: remembered.is_some(),
             entries: BTreeMap::new(),
             is_lost: remembered.as_ref().is_some_and(|it| it.members.is_none()),
+            has_taken_over: false,
             has_departed: false,
             replicas: 1,
             observed: Duration::ZERO,
@@ -218,7 +227,7 @@ impl KnownMembers {
             presence: Presence::Down,
         });
         let is_new = record.generation != member.generation;
-        if is_new {
+        if is_new || disk != record.disk {
             let has_its_data = disk.is_some() && disk == record.disk;
             let is_lost = *presence == Presence::Awaited && !record.has_left && !has_its_data;
             record.lost_min_copies = is_lost.then_some(record.min_copies);
@@ -235,6 +244,19 @@ impl KnownMembers {
             own.record.has_left = true;
             self.note_change();
         }
+    }
+
+    /// Records that this node's partitions are open. Their epochs say by now whether messages may be missing, so the
+    /// disk no longer has to keep the evidence.
+    pub fn note_taken_over(&mut self) {
+        if !std::mem::replace(&mut self.has_taken_over, true) {
+            self.note_change();
+        }
+    }
+
+    /// Returns true if the lost records still decide how this node, or its next process, takes over partitions.
+    fn awaits_records(&self) -> bool {
+        self.is_lost && !self.has_taken_over
     }
 
     /// Takes over what another node knows better. [`Self::observe`] has to follow.
@@ -325,22 +347,37 @@ impl KnownMembers {
         };
         let missing = self.entries.values().filter_map(min_copies_if_missing);
         let fewest = missing.clone().min();
-        let absent = self.counted().filter(|it| it.presence != Presence::Live);
+        let live = self.counted().filter(|it| it.presence == Presence::Live);
+        let mut known = self.counted().count();
+        if self.awaits_records() && self.config.has_other_seeds {
+            known = known.max(ASSUMED_MEMBERS);
+        }
         Census {
-            known: self.counted().count(),
-            absent: absent.count(),
+            known,
+            absent: known - live.count(),
             may_lack: self.is_lost || fewest.is_some_and(|it| usize::from(it) <= missing.count()),
             has_departed: self.has_departed,
         }
     }
 
     /// Returns the records of the other members if they are due for the disk: after a change, and from time to time.
+    /// Until the take-over, the next process finds every loss that this one has found.
     pub fn take_due(&mut self) -> Option<Vec<KnownMember>> {
-        if !self.has_disk || self.observed < self.save_at {
+        if !self.has_disk || self.awaits_records() || self.observed < self.save_at {
             return None;
         }
         self.save_at = self.observed + (self.config.absence / 8).clamp(SAVE_MIN, SAVE_MAX);
         let others = self.entries.values().filter(|it| it.record.id != self.me);
-        Some(others.map(|entry| entry.record.clone()).collect())
+        let saved = |Entry { record, .. }: &Entry| match record.lost_min_copies {
+            // No directory passes for the one that this member has lost.
+            Some(lost) if !self.has_taken_over => KnownMember {
+                disk: None,
+                min_copies: lost.min(record.min_copies),
+                has_left: false,
+                ..record.clone()
+            },
+            _ => record.clone(),
+        };
+        Some(others.map(saved).collect())
     }
 }

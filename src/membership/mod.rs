@@ -477,6 +477,11 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self
     }
 
+    /// Records that this node has taken over its partitions; see [`KnownMembers::note_taken_over`].
+    pub fn note_taken_over(&mut self) {
+        self.known.note_taken_over();
+    }
+
     /// Returns the known members if they are due for the data directory.
     pub fn take_known(&mut self) -> Option<Vec<KnownMember>> {
         self.known.take_due()

@@ -529,6 +529,7 @@ fn membership(
     let known = KnownConfig {
         min_copies: config.min_copies,
         absence: config.max_absence,
+        has_other_seeds: config.seeds.iter().any(|seed| **seed != *me.peer),
     };
     let identity = Identity::new(me);
     let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());

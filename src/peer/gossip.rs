@@ -192,6 +192,9 @@ impl Driver {
         if let Some(refused) = self.membership.take_refused() {
             gate.doubt(refused.count, refused.node, refused.reason);
         }
+        if gate.router.has_taken_over() {
+            self.membership.note_taken_over();
+        }
         if let Some(known) = self.membership.take_known() {
             self.known.send_replace(known);
         }

@@ -5,6 +5,7 @@ use crate::ring::view::{Disk, DiskState};
 const CONFIG: KnownConfig = KnownConfig {
     min_copies: MinCopies::Auto,
     absence: Duration::from_secs(100),
+    has_other_seeds: false,
 };
 
 /// Returns the process `generation` of the node `n`, with the disk `n`.
@@ -267,6 +268,51 @@ fn a_node_whose_records_are_lost_trusts_its_copies_only_after_an_exchange() {
     assert_eq!(n1.census(), (1, 0, true));
     n1.see(vec![member(1, 2), member(2, 1), member(3, 1)]);
     n1.ask(&mut Node::of(2, &[2, 3]));
+    assert_eq!(n1.census(), (3, 0, false));
+}
+
+#[test]
+fn a_node_with_seeds_whose_records_are_lost_assumes_three_members_until_an_exchange() {
+    let mut n1 = Node::start(member(1, 2), 0, None);
+    n1.known.config.has_other_seeds = true;
+    n1.run(200);
+    assert_eq!(n1.census(), (3, 2, true));
+    n1.see(vec![member(1, 2), member(2, 1)]);
+    n1.ask(&mut Node::of(2, &[1, 2]));
+    assert_eq!(n1.census(), (2, 0, false));
+    assert!(n1.known.take_due().is_some());
+}
+
+#[test]
+fn lost_records_stay_lost_on_the_disk_until_the_take_over() {
+    let mut n1 = Node::start(member(1, 1), 0, None).restart(1, 10);
+    n1.known.config.has_other_seeds = true;
+    assert_eq!(n1.census(), (3, 2, true));
+    // As with `--min-copies 1`.
+    n1.known.note_taken_over();
+    assert_eq!(n1.census(), (1, 0, true));
+    assert_eq!(n1.restart(1, 10).census(), (1, 0, false));
+}
+
+#[test]
+fn the_disk_remembers_members_that_have_lost_their_data_until_the_take_over() {
+    let wiped = |generation| {
+        let blank = |n: u64| Member {
+            disk: member(10 + n, 1).disk,
+            ..member(n, generation)
+        };
+        vec![member(1, 2), blank(2), blank(3)]
+    };
+    let mut n1 = Node::of(1, &[1, 2, 3]).restart(1, 10);
+    // The others restart with this node, or go on running.
+    for generation in [2, 3, 3, 4] {
+        n1 = n1.restart(1, 10);
+        n1.see(wiped(generation));
+        assert_eq!(n1.census(), (3, 0, true), "{generation}");
+    }
+    n1.known.note_taken_over();
+    let mut n1 = n1.restart(1, 10);
+    n1.see(wiped(5));
     assert_eq!(n1.census(), (3, 0, false));
 }
 
