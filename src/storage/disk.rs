@@ -36,6 +36,8 @@ const STEP_BYTES: u64 = MIB;
 const PACE: u64 = 2;
 /// A checkpoint is synced whenever so much of it is not, because one long sync would hold up commits.
 const UNSYNCED_BYTES_MAX: u64 = 4 * MIB;
+/// Shortest time between two periodic checks that no file was deleted.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The node whose copies are written.
 pub(super) trait Source {
@@ -138,6 +140,8 @@ pub(super) struct Disk {
     needs_repair: bool,
     /// Time at which a compaction has to begin, because the files have content that is gone from the copies.
     erase_at: Option<Duration>,
+    /// Time of the next check that no file was deleted.
+    check_at: Duration,
     request: Option<Request>,
     /// True from the beginning of a compaction until one has finished, also in a later process.
     is_compacting: bool,
@@ -172,6 +176,7 @@ impl Disk {
             needs_repair: has_gaps,
             // Nobody knows how long that content has been gone.
             erase_at: found.has_erased.then_some(Duration::ZERO),
+            check_at: Duration::ZERO,
             request: None,
             is_compacting: found.has_erased,
             compaction: None,
@@ -199,6 +204,10 @@ impl Disk {
             self.fail();
             self.begin_compaction(source, None)?;
         }
+        if source.now() >= self.check_at {
+            self.check_at = source.now() + CHECK_INTERVAL;
+            self.check_files()?;
+        }
         let number = self.settings.requests.requested.load(Ordering::Acquire);
         if self.request.is_none() && number > self.last_request_begun() {
             let after_count = journal.count();
@@ -217,6 +226,7 @@ impl Disk {
         }
         let request = self.request.filter(|it| it.after_count <= taken.count);
         if self.compaction.is_none() && (request.is_some() || self.is_compaction_due(source)) {
+            self.check_files()?;
             self.begin_compaction(source, request.map(|it| it.number))?;
             self.request.take_if(|_| request.is_some());
         }
@@ -258,6 +268,7 @@ impl Disk {
 
     /// Records the exact length of the journal, and that nothing is missing. All changes must be written.
     pub fn close(&mut self, source: &impl Source) -> io::Result<()> {
+        self.check_files()?;
         self.abandon_compaction();
         self.end_journal();
         self.write_manifest(source)?;
@@ -288,10 +299,7 @@ impl Disk {
         }
         // Writing to a deleted file succeeds.
         let name = current.name.to_string();
-        if !self.path(&name).try_exists()? {
-            return Err(io::Error::other(format!("its file was deleted: {name}")));
-        }
-        Ok(())
+        self.check_file(&name)
     }
 
     /// Ends the journal that grows at what is synced of it, and returns its name.
@@ -455,6 +463,23 @@ impl Disk {
         let path = self.path(&name.to_string());
         let writer = RecordWriter::create(&path, name.number(), &self.settings.header)?;
         Ok(OpenFile { name, writer })
+    }
+
+    /// Fails if a file that counts was deleted. During a repair some are known to be missing.
+    fn check_files(&self) -> io::Result<()> {
+        if self.needs_repair {
+            return Ok(());
+        }
+        let names = self.files.keys().map(FileName::to_string);
+        (names.chain([MANIFEST.to_owned()])).try_for_each(|name| self.check_file(&name))
+    }
+
+    fn check_file(&self, name: &str) -> io::Result<()> {
+        if self.path(name).try_exists()? {
+            Ok(())
+        } else {
+            Err(io::Error::other(format!("its file was deleted: {name}")))
+        }
     }
 
     /// Takes files off the list. They go with the next manifest.

@@ -106,6 +106,21 @@ async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     ticks.abort();
 }
 
+#[tokio::test]
+async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
+    let mut config = Config::new(NodeId::new("n1").unwrap());
+    let directory = Scratch::new();
+    config.data_dir = Some(directory.0.clone());
+    let (first, journal_writer) = open(node(&config), &config).unwrap();
+    std::fs::remove_file(directory.0.join(&directory.names("journal")[0])).unwrap();
+    let stop = CancellationToken::new();
+    stop.cancel();
+    journal_writer.unwrap().run(stop).await;
+    assert_eq!(first.counters().disk_errors.get(), 1);
+    let (_, journal_writer) = open(node(&config), &config).unwrap();
+    assert_eq!(journal_writer.unwrap().found, Found::All);
+}
+
 #[test]
 fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
     let mut config = Config::new(NodeId::new("n1").unwrap());

@@ -74,8 +74,12 @@ impl JournalWriter {
                 }
             }
         }
-        if let Err(error) = self.finish().await {
-            self.report(&error);
+        // The second attempt repairs what the first one has found, such as a deleted file.
+        for _ in 0..2 {
+            match self.finish().await {
+                Ok(()) => return,
+                Err(error) => self.report(&error),
+            }
         }
     }
 

@@ -160,3 +160,35 @@ fn a_repair_writes_the_checkpoints_again_that_were_deleted() {
     let node = Node::start(&directory);
     assert_eq!((node.bodies(), node.loss), (before, None));
 }
+
+#[test]
+fn a_deleted_file_is_noticed_in_time_and_by_a_compaction_and_at_the_end() {
+    let notices: [fn(&mut Node) -> bool; 3] = [
+        |node| {
+            node.copies.now += INTERVAL / 10;
+            node.disk.commit(&node.copies).is_err()
+        },
+        |node| {
+            node.request_compaction();
+            node.disk.commit(&node.copies).is_err()
+        },
+        |node| node.disk.close(&node.copies).is_err(),
+    ];
+    for prefix in ["checkpoint", "journal", "manifest"] {
+        for notices in notices {
+            let directory = Scratch::new();
+            let mut node = Node::start(&directory);
+            node.send(1, "in a checkpoint");
+            node.compact();
+            node.send(2, "in the journal");
+            node.settle();
+            fs::remove_file(directory.0.join(&directory.names(prefix)[0])).unwrap();
+            assert!(notices(&mut node), "{prefix}");
+            node.disk.fail();
+            let before = node.bodies();
+            node.stop();
+            let node = Node::start(&directory);
+            assert_eq!((node.bodies(), node.loss), (before, None));
+        }
+    }
+}
