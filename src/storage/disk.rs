@@ -230,8 +230,8 @@ impl Disk {
             self.begin_compaction(source, request.map(|it| it.number))?;
             self.request.take_if(|_| request.is_some());
         }
-        // A commit may come a tenth of the interval late.
-        let (now_s, age_max) = (unix_s(source), self.settings.compact_interval / 10 * 9);
+        // Such a file may have text that was removed half an interval before, and a commit may come a tenth late.
+        let (now_s, age_max) = (unix_s(source), self.settings.compact_interval / 10 * 4);
         (self.set_aside).delete(|at_s| now_s.abs_diff(at_s) >= age_max.as_secs())?;
         Ok(Commit {
             written,

@@ -104,6 +104,7 @@ pub(super) fn read(
         };
         (found.damaged).extend(damage.map(|damage| (name.to_string(), damage)));
     }
+    found.has_erased |= replay.is_ahead_of_journal();
     if !found.damaged.is_empty() {
         replay.mark_damaged();
         found.loss = Some(Loss::Damage);

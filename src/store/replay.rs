@@ -118,6 +118,12 @@ impl Replay {
         self.is_damaged || self.partitions.values().any(|it| it.seen > it.applied)
     }
 
+    /// Returns true if a checkpoint includes changes that never reached the journal, which has earlier ones of that
+    /// partition. They may have removed what the journal still has.
+    pub fn is_ahead_of_journal(&self) -> bool {
+        (self.partitions.values()).any(|it| (1..it.applied).contains(&it.seen))
+    }
+
     /// Returns all copies that have not ended. Their next changes are recorded.
     pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
         let skipped = u64::from(self.needs_checkpoints()) * SKIPPED_NUMBERS;

@@ -76,6 +76,23 @@ fn text_that_was_removed_before_a_restart_leaves_the_files_at_once() {
 }
 
 #[test]
+fn text_whose_removal_has_reached_only_a_checkpoint_leaves_the_journal_after_a_crash() {
+    let directory = Scratch::new();
+    let mut node = Node::start(&directory);
+    node.send(1, "early");
+    node.request_compaction();
+    node.disk.commit(&node.copies).unwrap();
+    node.send(1, "secret");
+    node.disk.commit(&node.copies).unwrap();
+    node.remove(1, 0);
+    while !node.disk.compact(&node.copies).unwrap() {}
+    drop(node);
+    assert!(directory.has_text("secret"));
+    Node::start(&directory).settle();
+    assert!(!directory.has_text("secret"));
+}
+
+#[test]
 fn a_request_also_erases_what_was_not_written_yet() {
     let directory = Scratch::new();
     let mut node = Node::start(&directory);
