@@ -9,8 +9,9 @@ use std::os::unix::fs::{
 use std::path::Path;
 
 /// Creates the directory with mode 700, or takes the rights of others away from one that exists. Missing parents get
-/// the usual mode, because other users may have directories there, too.
+/// the usual mode, because other users may have directories there, too. The new names are on disk afterwards.
 pub(crate) fn create(directory: &Path) -> io::Result<()> {
+    let changed = parents_of_missing(directory);
     if let Some(parent) = directory.parent() {
         fs::create_dir_all(parent)?;
     }
@@ -19,7 +20,27 @@ pub(crate) fn create(directory: &Path) -> io::Result<()> {
     builder.mode(0o700);
     builder.recursive(true).create(directory)?;
     restrict(directory);
-    Ok(())
+    changed
+        .into_iter()
+        .try_for_each(|parent| match sync(parent) {
+            // A directory that the node may write, but not list, cannot be opened.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+            synced => synced,
+        })
+}
+
+/// Returns the directories that get a new entry when this one is created.
+pub(super) fn parents_of_missing(directory: &Path) -> Vec<&Path> {
+    let here = |path| {
+        if path == Path::new("") {
+            Path::new(".")
+        } else {
+            path
+        }
+    };
+    let all = directory.ancestors().map(here);
+    let missing = all.clone().take_while(|path| !path.exists()).count();
+    all.skip(1).take(missing).collect()
 }
 
 /// Opens a file for reading and writing. Creates it with mode 600, or takes the rights of others away.

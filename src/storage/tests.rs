@@ -145,3 +145,14 @@ fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
     std::fs::write(directory.0.join("ringpost.redb"), "redb").unwrap();
     assert_refused("an earlier version has written ringpost.redb");
 }
+
+#[test]
+fn each_directory_that_gets_a_new_entry_is_synced() {
+    let directory = Scratch::new();
+    let (parent, new) = (directory.0.join("a"), directory.0.join("a/b"));
+    assert_eq!(data_dir::parents_of_missing(&new), [&parent, &directory.0]);
+    data_dir::create(&new).unwrap();
+    assert!(data_dir::parents_of_missing(&new).is_empty());
+    let relative = data_dir::parents_of_missing(Path::new("no such directory"));
+    assert_eq!(relative, [Path::new(".")]);
+}
