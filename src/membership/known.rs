@@ -103,16 +103,23 @@ struct Entry {
     presence: Presence,
 }
 
+/// What the data directory has of the records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stored {
+    /// Without a data directory a node knows only the members that it has met.
+    NoDisk,
+    /// The records on the disk were lost, and no other node has replaced them yet.
+    Lost,
+    Kept,
+}
+
 /// The records of one node, its own included.
 #[derive(Debug)]
 pub struct KnownMembers {
     me: NodeId,
     config: KnownConfig,
-    /// Without a data directory a node knows only the members that it has met.
-    has_disk: bool,
+    stored: Stored,
     entries: BTreeMap<NodeId, Entry>,
-    /// The records on the disk were lost, and no other node has replaced them yet.
-    is_lost: bool,
     /// See [`Self::note_taken_over`].
     has_taken_over: bool,
     /// Another node knows that this one has left.
@@ -131,9 +138,12 @@ impl KnownMembers {
         let mut known = Self {
             me,
             config,
-            has_disk: remembered.is_some(),
+            stored: match &remembered {
+                None => Stored::NoDisk,
+                Some(Remembered { members: None, .. }) => Stored::Lost,
+                Some(_) => Stored::Kept,
+            },
             entries: BTreeMap::new(),
-            is_lost: remembered.as_ref().is_some_and(|it| it.members.is_none()),
             has_taken_over: false,
             has_departed: false,
             replicas: 1,
@@ -256,16 +266,19 @@ impl KnownMembers {
 
     /// Returns true if the lost records still decide how this node, or its next process, takes over partitions.
     fn awaits_records(&self) -> bool {
-        self.is_lost && !self.has_taken_over
+        self.stored == Stored::Lost && !self.has_taken_over
     }
 
     /// Takes over what another node knows better. [`Self::observe`] has to follow.
     pub fn merge(&mut self, records: Vec<KnownMember>) {
         let absence_ms = self.absence_ms();
-        let mut has_changed = std::mem::take(&mut self.is_lost);
+        let mut has_changed = self.stored == Stored::Lost;
+        if has_changed {
+            self.stored = Stored::Kept;
+        }
         for theirs in records {
             let Some(Entry { record, presence }) = self.entries.get_mut(&theirs.id) else {
-                has_changed |= self.has_disk && self.adopt(theirs);
+                has_changed |= self.stored != Stored::NoDisk && self.adopt(theirs);
                 continue;
             };
             let lasting = |it: &KnownMember| (it.generation, it.min_copies, it.counts(absence_ms));
@@ -355,7 +368,8 @@ impl KnownMembers {
         Census {
             known,
             absent: known - live.count(),
-            may_lack: self.is_lost || fewest.is_some_and(|it| usize::from(it) <= missing.count()),
+            may_lack: self.stored == Stored::Lost
+                || fewest.is_some_and(|it| usize::from(it) <= missing.count()),
             has_departed: self.has_departed,
         }
     }
@@ -363,7 +377,7 @@ impl KnownMembers {
     /// Returns the records of the other members if they are due for the disk: after a change, and from time to time.
     /// Until the take-over, the next process finds every loss that this one has found.
     pub fn take_due(&mut self) -> Option<Vec<KnownMember>> {
-        if !self.has_disk || self.awaits_records() || self.observed < self.save_at {
+        if self.stored == Stored::NoDisk || self.awaits_records() || self.observed < self.save_at {
             return None;
         }
         self.save_at = self.observed + (self.config.absence / 8).clamp(SAVE_MIN, SAVE_MAX);
