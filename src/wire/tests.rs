@@ -104,6 +104,25 @@ fn the_encoding_of_all_messages_is_unchanged() {
     assert!(found == include_str!("golden.txt"), "found:\n{found}");
 }
 
+/// Unlike `golden.txt`, this file is never written again: it has what nodes of the first fixed version send.
+#[test]
+fn the_messages_of_protocol_version_27_are_understood() {
+    let digit = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
+    for line in include_str!("../../tests/data/protocol-27.txt").lines() {
+        let (kind, hex) = line.split_once(": ").unwrap();
+        let bytes: Vec<u8> = hex.as_bytes().chunks(2).map(digit).collect();
+        let again = match kind {
+            "request" => <(u64, Request)>::decode(&bytes).map(Wire::encode_to_vec),
+            "reply" => Reply::decode(&bytes).map(Wire::encode_to_vec),
+            "gossip" => Header::decode(&bytes).map(Wire::encode_to_vec),
+            "record" => Record::decode(&bytes).map(Wire::encode_to_vec),
+            _ => panic!("{line}"),
+        };
+        // No field was skipped, or read as something else.
+        assert_eq!(again, Ok(bytes), "{line}");
+    }
+}
+
 #[test]
 fn newer_fields_are_skipped_and_newer_requests_are_refused() {
     // Field 15 with one byte.
