@@ -223,9 +223,11 @@ fn namespaces_pass_and_drop_frames_as_configured() {
         assert!(!reaches(2), "n3 still reaches n2");
         network.lose(50, &[(2, 1)]);
         // A try takes up to 3 s, and fails by chance when several of its frames are lost. So there must be many.
-        wait_until(12 * PATIENCE, "half of the frames are lost, not all", || {
-            reaches(2) && network.dropped() > 0
-        });
+        wait_until(
+            12 * PATIENCE,
+            "half of the frames are lost, not all",
+            || reaches(2) && network.dropped() > 0,
+        );
         network.heal();
         wait_until(PATIENCE, "both reach n2 again", || reaches(0) && reaches(2));
     }));

@@ -108,13 +108,13 @@ fn the_encoding_of_all_messages_is_unchanged() {
 #[test]
 fn the_messages_of_protocol_version_27_are_understood() {
     let digit = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
-    for line in include_str!("../../tests/data/protocol-27.txt").lines() {
+    for line in include_str!("protocol-27.txt").lines() {
         let (kind, hex) = line.split_once(": ").unwrap();
         let bytes: Vec<u8> = hex.as_bytes().chunks(2).map(digit).collect();
         let again = match kind {
             "request" => <(u64, Request)>::decode(&bytes).map(Wire::encode_to_vec),
             "reply" => Reply::decode(&bytes).map(Wire::encode_to_vec),
-            "gossip" => Header::decode(&bytes).map(Wire::encode_to_vec),
+            "gossip" => foca::Header::<Identity>::decode(&bytes).map(Wire::encode_to_vec),
             "record" => Record::decode(&bytes).map(Wire::encode_to_vec),
             _ => panic!("{line}"),
         };
