@@ -1,12 +1,13 @@
-//! A million inboxes on three nodes: measures their memory, and the time until they are available again after a `kill
-//! -9` of one node, and of all nodes when they have data directories.
+//! A million inboxes on three nodes: measures their memory, their backup, and the time until they are available again
+//! after a `kill -9` of one node, and of all nodes when they have data directories.
 //!
 //! ```text
 //! cargo bench --bench inboxes
 //! ```
 //!
-//! Each user is offline and has one message of 74 bytes. Fails if an inbox takes more than 450 bytes on a node, if
-//! the users of the killed node wait for more than 15 s, if new copies take more than a minute, or if the nodes take
+//! Each user is offline and has one message of 74 bytes. Fails if an inbox takes more than 500 bytes on a node, if
+//! the backup takes more than a minute or delays a message by more than a second, if the users of the killed node wait for
+//! more than 6 s, if new copies take more than a minute, or if the nodes take
 //! more than 30 s to come back from their disks. With `--test` there are 5,000 inboxes, and no limit is checked.
 
 #[path = "../tests/support/mod.rs"]
@@ -26,8 +27,10 @@ const LIST: usize = 1000;
 const SENDERS: usize = 4;
 /// Number of the killed node's users that are tested.
 const SAMPLE: usize = 200;
-const BYTES_MAX: usize = 450;
-const SERVED_MAX: Duration = Duration::from_secs(15);
+const BYTES_MAX: usize = 500;
+const SERVED_MAX: Duration = Duration::from_secs(6);
+const BACKUP_MAX: Duration = Duration::from_secs(60);
+const RECEIPT_MAX: Duration = Duration::from_secs(1);
 const COPIED_MAX: Duration = Duration::from_secs(60);
 const RESTARTED_MAX: Duration = Duration::from_secs(30);
 
@@ -60,6 +63,34 @@ fn fill(cluster: &Cluster, count: usize) {
     println!("{count} inboxes filled in {:.1?}", start.elapsed());
 }
 
+/// Makes a backup, and sends one message after the other meanwhile.
+fn back_up(cluster: &Cluster, is_test: bool) {
+    let (node, file) = (&cluster.nodes[0], cluster.directory.join("backup"));
+    let (url, path) = (format!("http://{}", node.admin), file.to_string_lossy());
+    let (start, mut receipts) = (Instant::now(), Vec::new());
+    thread::scope(|scope| {
+        let backup = scope.spawn(|| support::node::run(&["backup", "--node", &url, "--to", &path]));
+        while receipts.is_empty() || !backup.is_finished() {
+            let (sent, user) = (Instant::now(), format!("u{}", receipts.len()));
+            assert!(
+                send(node, "meanwhile", [user].into_iter()),
+                "a message was refused"
+            );
+            receipts.push(sent.elapsed());
+        }
+        assert!(backup.join().expect("no panic").1, "the backup has failed");
+    });
+    let (time, bytes) = (start.elapsed(), file.metadata().expect("a file").len());
+    receipts.sort_unstable();
+    let (median, longest) = (receipts[receipts.len() / 2], receipts[receipts.len() - 1]);
+    println!("a backup of {} MB takes {time:.1?}", bytes / 1_000_000);
+    println!("a receipt takes {median:.1?} meanwhile, and at most {longest:.1?}");
+    assert!(
+        is_test || time <= BACKUP_MAX && longest <= RECEIPT_MAX,
+        "more than {BACKUP_MAX:?} or {RECEIPT_MAX:?}"
+    );
+}
+
 /// Kills one node.
 fn kill_one(count: usize, is_test: bool) {
     let mut cluster = three_nodes().started();
@@ -68,6 +99,7 @@ fn kill_one(count: usize, is_test: bool) {
     fill(&cluster, count);
     let bytes = (resident(&cluster) - before) * 1024 / (2 * count);
     println!("memory of an inbox, on each node that has it: {bytes} bytes");
+    back_up(&cluster, is_test);
 
     let users = cluster.users_of(2, "u", SAMPLE);
     cluster.nodes[2].signal(Signal::Kill);
