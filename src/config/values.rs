@@ -82,7 +82,7 @@ impl FromStr for WebhookEvent {
 pub enum ValueError {
     /// Not a duration, or one with a fraction of a millisecond.
     #[error(
-        "it must be a duration in whole milliseconds, such as 500ms, 30s or 5m, or a number of seconds"
+        "it must be a duration in whole milliseconds, such as 500ms, 30s, 5m or 720h, or a number of seconds"
     )]
     Duration,
     /// Not a value of `--sync`.
