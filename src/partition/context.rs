@@ -15,7 +15,7 @@ use crate::store::{
 /// The settings that all partitions of a node share.
 #[derive(Debug, Clone, Copy)]
 pub struct PartitionConfig {
-    /// Number of copies below which new messages are refused. [`Context::min_copies`] has the number in force.
+    /// Number of copies below which new messages are refused. `Context::min_copies` has the number in force.
     pub min_copies: MinCopies,
     /// Limits of an inbox.
     pub inboxes: StreamLimits,

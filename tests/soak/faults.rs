@@ -134,7 +134,7 @@ fn wait_settled(nodes: &[&Node]) {
         let members = views
             .iter()
             .flatten()
-            .flat_map(|it| it.0["members"].as_array());
+            .filter_map(|it| it.0["members"].as_array());
         let mut members = members.flatten();
         let is_ready =
             |node: &&Node| http::get(node.admin, "/readyz").is_ok_and(|it| it.status == 200);

@@ -213,7 +213,7 @@ impl Users {
                 if let Some(joined) = joined.take() {
                     joined.send(()).expect("the start waits for all users");
                 }
-                if user % TRAVELLERS != 0 || !self.pause(STAY_MS).await {
+                if !user.is_multiple_of(TRAVELLERS) || !self.pause(STAY_MS).await {
                     std::future::pending::<()>().await;
                 }
                 self.set_client(user, None);
@@ -299,6 +299,6 @@ impl Users {
             }
         }
         // The messages of this user count as lost from now on.
-        std::future::pending().await
+        std::future::pending::<()>().await;
     }
 }

@@ -118,12 +118,12 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
     let ledger: &SharedLedger = &load.ledger;
     let remover = Remover::new(&cluster, &load);
     let began = Instant::now();
-    let sampler = Sampler::new(&cluster, ledger, began);
+    let observer = Sampler::new(&cluster, ledger, began);
     let (is_over, mut faults) = (AtomicBool::new(false), Vec::<Fault>::new());
     load.send_for(settings.duration);
 
     let (samples, ran) = thread::scope(|scope| {
-        let samples = scope.spawn(|| sampler.run(&is_over));
+        let samples = scope.spawn(|| observer.run(&is_over));
         scope.spawn(|| remover.run(&is_over));
         let ran = catch_unwind(AssertUnwindSafe(|| {
             let _over = SetOnDrop(&is_over);

@@ -142,13 +142,13 @@ async fn relay(
     bytes: Arc<AtomicU64>,
 ) -> io::Result<()> {
     gate.pass().await;
-    let called = TcpStream::connect(peer).await?;
+    let target = TcpStream::connect(peer).await?;
     caller.set_nodelay(true)?;
-    called.set_nodelay(true)?;
+    target.set_nodelay(true)?;
     let (from_caller, to_caller) = caller.into_split();
-    let (from_called, to_called) = called.into_split();
-    let there = copy(from_caller, to_called, gate.clone(), &bytes);
-    let back = copy(from_called, to_caller, gate, &bytes);
+    let (from_target, to_target) = target.into_split();
+    let there = copy(from_caller, to_target, gate.clone(), &bytes);
+    let back = copy(from_target, to_caller, gate, &bytes);
     tokio::try_join!(there, back).map(drop)
 }
 

@@ -103,13 +103,13 @@ async fn forward(
     let found = tokio::time::timeout(Duration::from_secs(2), found).await;
     found.ok()?.map(drop).ok()?;
     let way = (from?, to);
-    let mut callee = TcpStream::connect(target).await.ok()?;
+    let mut onward = TcpStream::connect(target).await.ok()?;
     caller.set_nodelay(true).ok()?;
-    callee.set_nodelay(true).ok()?;
+    onward.set_nodelay(true).ok()?;
     let fault = tokio::select! {
         biased;
         state = state.wait_for(|state| state.faults.contains_key(&way)) => state.ok()?.faults[&way],
-        _ = copy_bidirectional(&mut caller, &mut callee) => return None,
+        _ = copy_bidirectional(&mut caller, &mut onward) => return None,
     };
     if fault == Fault::Drop {
         std::future::pending::<()>().await;

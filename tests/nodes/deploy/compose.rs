@@ -107,7 +107,7 @@ fn the_jobs_run_only_on_demand_and_restore_what_they_have_saved() {
     });
     assert!(compose["volumes"].get("backups").is_some());
     let (node, keys) = ("http://n1:7201", "/run/secrets/api_keys");
-    assert_jobs_copy_a_message(jobs, node, keys, "/var/lib/ringpost");
+    assert_jobs_copy_a_message(&jobs, node, keys, "/var/lib/ringpost");
 }
 
 fn open_files(service: &Value) -> i64 {

@@ -455,5 +455,5 @@ fn the_restore_job_restores_what_the_backup_job_has_saved() {
     });
     let node = "http://ringpost-admin.chat.svc:7201";
     let keys = "/etc/ringpost/secrets/api-keys";
-    assert_jobs_copy_a_message(jobs, node, keys, "/var/lib/ringpost");
+    assert_jobs_copy_a_message(&jobs, node, keys, "/var/lib/ringpost");
 }

@@ -94,7 +94,7 @@ fn checked(args: &[&str], variables: &Variables) -> toml::Table {
 /// first node to the second. `node` is the URL in the command lines, and `keys` the path of their API key. Both write or
 /// read a file in `volume`.
 #[track_caller]
-fn assert_jobs_copy_a_message(jobs: [Vec<String>; 2], node: &str, keys: &str, volume: &str) {
+fn assert_jobs_copy_a_message(jobs: &[Vec<String>; 2], node: &str, keys: &str, volume: &str) {
     let directory = Directory::new();
     directory.write("keys", SECRET);
     let key_file = format!("{}/keys", directory.path());
