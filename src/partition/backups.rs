@@ -2,8 +2,11 @@
 
 use std::collections::VecDeque;
 
+use super::context::Context;
+use crate::config::millis;
+use crate::error::Outcome;
 use crate::ring::PartitionId;
-use crate::store::{Cursor, Listing, Millis};
+use crate::store::{Cursor, Listing, Millis, Moment, Offset, Part, PartitionLog};
 
 /// Maximum number of listings in a shard. One more replaces the oldest.
 const LISTINGS_MAX: usize = 4;
@@ -23,8 +26,37 @@ struct Kept {
 pub(super) struct Listings(VecDeque<Kept>);
 
 impl Listings {
+    /// Returns the part of a copy at a cursor. It has `may_lack` set, because a copy does not know what others have.
+    ///
+    /// # Errors
+    /// [`Outcome::Busy`] if the next entry is not committed.
+    pub fn read(
+        &mut self,
+        ctx: &Context<'_>,
+        copy: &PartitionLog,
+        committed: Offset,
+        cursor: &Cursor,
+    ) -> Result<Part, Outcome> {
+        let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms);
+        let mut listing = self.take(cursor);
+        let now = Moment { own_ms, unix_ms };
+        let (streams, next) = copy.save(now, committed, cursor.place.clone(), &mut listing);
+        let next = next.map(|place| Cursor { place, ..*cursor });
+        if let Some(next) = &next {
+            if next == cursor {
+                return Err(Outcome::Busy);
+            }
+            self.keep(own_ms, next, listing);
+        }
+        Ok(Part {
+            streams,
+            next,
+            may_lack: true,
+        })
+    }
+
     /// Removes and returns the listing for a cursor, or an empty one. That of another backup would lack newer streams.
-    pub fn take(&mut self, cursor: &Cursor) -> Listing {
+    fn take(&mut self, cursor: &Cursor) -> Listing {
         let fits = |it: &Kept| (it.backup, it.partition) == (cursor.backup, cursor.partition);
         let kept = self
             .0
@@ -35,7 +67,7 @@ impl Listings {
     }
 
     /// Keeps a listing for the next part.
-    pub fn keep(&mut self, now: Millis, next: &Cursor, listing: Listing) {
+    fn keep(&mut self, now: Millis, next: &Cursor, listing: Listing) {
         if self.0.len() >= LISTINGS_MAX {
             self.0.pop_front();
         }

@@ -15,9 +15,9 @@ use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::{
-    Budget, Cursor, Eviction, Journal, Key, Message, MessageKey, Millis, Moment, Offset, Operation,
-    Part, PartitionLog, Position, Process, Resume, Resumed, Retention, SavedStream, SentMark,
-    Served, Skipped, StreamHistory, Sweep, Value, Version, Versioned, next_messages, size_of_entry,
+    Budget, Cursor, Eviction, Journal, Key, Message, MessageKey, Millis, Offset, Operation, Part,
+    PartitionLog, Position, Process, Resume, Resumed, Retention, SavedStream, SentMark, Served,
+    Skipped, StreamHistory, Sweep, Value, Version, Versioned, next_messages, size_of_entry,
 };
 
 /// Each partition has its turn in every fifth tick, so every 250 ms.
@@ -864,23 +864,22 @@ impl<T> PartitionSet<T> {
         let has_all = machine.has_merged_all(&members(ctx, &[], &[]));
         let served = (machine.served()).filter(|_| has_all && ctx.owners.is_ready(partition));
         let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
-        let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms);
-        let mut listing = self.listings.take(cursor);
-        let now = Moment { own_ms, unix_ms };
-        let (streams, next) = copy.save(now, committed, cursor.place.clone(), &mut listing);
-        let next = next.map(|place| Cursor { place, ..*cursor });
-        if let Some(next) = &next {
-            if next == cursor {
-                return Err(Outcome::Busy);
-            }
-            self.listings.keep(own_ms, next, listing);
+        // What live nodes have lost with their disks will not come back, so it fails no backup.
+        let may_lack = ctx.view.census.may_lack && ctx.absent() > 0;
+        let part = self.listings.read(ctx, copy, committed, cursor)?;
+        Ok(Part { may_lack, ..part })
+    }
+
+    /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best copy, which may lack data.
+    pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
+        match self.all[self.place(cursor.partition)].copy() {
+            Some(copy) => self.listings.read(ctx, copy, copy.end(), cursor),
+            None => Ok(Part {
+                streams: Vec::new(),
+                next: None,
+                may_lack: true,
+            }),
         }
-        Ok(Part {
-            streams,
-            next,
-            // What live nodes have lost with their disks will not come back, so it fails no backup.
-            may_lack: ctx.view.census.may_lack && ctx.absent() > 0,
-        })
     }
 
     /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of messages that are left out.

@@ -43,10 +43,20 @@ impl Router {
         answer
     }
 
-    /// Answers with the next part of a partition that this node serves.
+    /// Answers with the next part of a partition that this node serves. A node that has restarted, and takes over nothing
+    /// for lack of members, answers with what its disk had.
     pub(super) fn save_here(&self, cursor: &Cursor, reply_to: ReplyTo) {
         let shard = self.mutex_of(cursor.partition);
-        match self.with_locked(shard, |shard, ctx, _| shard.streams.save(ctx, cursor)) {
+        let is_stranded =
+            self.takeover.is_deferred() && self.lacks_members() && !self.waits_for_absent();
+        let saved = self.with_locked(shard, |shard, ctx, _| {
+            if is_stranded {
+                shard.streams.save_unserved(ctx, cursor)
+            } else {
+                shard.streams.save(ctx, cursor)
+            }
+        });
+        match saved {
             Ok(part) => reply_to.answer(Outcome::Done, Answer::Saved(Box::new(part))),
             Err(outcome) => reply_to.answer(outcome, Answer::None),
         }

@@ -58,6 +58,11 @@ impl Router {
         (topology.placement).is_cut_off(&topology.view, self.config.streams.min_copies)
     }
 
+    /// Returns whether this node is not ready until more members come: it is cut off, or waits for `--min-members`.
+    pub(crate) fn lacks_members(&self) -> bool {
+        self.is_cut_off() || !(self.has_taken_over() || self.has_min_members())
+    }
+
     /// Returns whether enough members that stay could store a message without this node.
     pub(crate) fn others_can_store(&self) -> bool {
         let topology = self.topology.load();

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt as _, stream};
 
-use super::readiness::Readiness;
+use super::readiness::{NotReady, Readiness};
 use crate::error::{ErrorCode, Outcome};
 use crate::id::{RoomName, StreamKey};
 use crate::link::Answer;
@@ -194,9 +194,10 @@ impl BackupService {
             // This node answers for its own partitions at once, and other tasks of this thread need their turns.
             tokio::task::yield_now().await;
             let answer = self.router.save_and_wait(cursor.clone(), deadline).await;
-            // A node that is cut off takes over all partitions, with what little it has of them.
-            self.check_ready()?;
-            if let Ok((Outcome::Done, Answer::Saved(part))) = answer {
+            self.check_readable()?;
+            if let Ok((Outcome::Done, Answer::Saved(mut part))) = answer {
+                // A node that is cut off takes over all partitions, with what little it has of them.
+                part.may_lack |= self.router.lacks_members();
                 return Ok(*part);
             }
             self.pause(deadline, cursor.partition).await?;
@@ -208,6 +209,7 @@ impl BackupService {
         let RestoreRequest { backup, step } = request;
         self.check_nothing_lost()?;
         let (progress, mut skipped) = (self.progress(backup).await?, Skipped::default());
+        self.check_ready()?;
         let blocks = match (step, progress) {
             (RestoreStep::Begin, Progress::NotBegun) => {
                 self.check_empty().await?;
@@ -361,6 +363,14 @@ impl BackupService {
     fn check_ready(&self) -> Result<(), BackupError> {
         let why = self.readiness.why_not_ready();
         why.map_or(Ok(()), |why| Err(BackupError::NotReady(why)))
+    }
+
+    /// Like [`Self::check_ready`], but passes where the node waits for an operator, who may want a backup first.
+    fn check_readable(&self) -> Result<(), BackupError> {
+        match self.readiness.not_ready() {
+            None | Some(NotReady::CutOff | NotReady::TooFewMembers | NotReady::DiskFails) => Ok(()),
+            Some(why) => Err(BackupError::NotReady(why.as_str())),
+        }
     }
 
     /// Waits before the next try. Fails if the deadline is too close.

@@ -8,6 +8,40 @@ use crate::ring::view::DiskState;
 use crate::router::Router;
 use crate::util::lock::locked;
 
+/// Why a node is not ready for clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NotReady {
+    /// With the verdict of the watchdog.
+    Unhealthy(&'static str),
+    Draining,
+    WrongClock,
+    NotJoined,
+    DiskFails,
+    CutOff,
+    TooFewMembers,
+    WaitsForAbsent,
+    TakesOver,
+}
+
+impl NotReady {
+    /// Returns the reason as `/readyz` gives it.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Unhealthy(why) => why,
+            Self::Draining => "draining",
+            Self::WrongClock => {
+                "the clocks of this node and of the other nodes differ by more than a day"
+            }
+            Self::NotJoined => "no other node has answered yet",
+            Self::DiskFails => "the data directory cannot be written",
+            Self::CutOff => "fewer members are alive than --min-copies",
+            Self::TooFewMembers => "fewer members are alive than --min-members",
+            Self::WaitsForAbsent => "members that the data directory names are not back yet",
+            Self::TakesOver => "streams are being taken over",
+        }
+    }
+}
+
 /// Judges a node by what the watchdog, gossip and the router know.
 #[derive(Debug)]
 pub(crate) struct Readiness {
@@ -40,27 +74,32 @@ impl Readiness {
     /// partitions, it stays ready until it drains or can accept no message: trouble on some other nodes is no reason
     /// to avoid this one.
     pub fn why_not_ready(&self) -> Option<&'static str> {
+        self.not_ready().map(NotReady::as_str)
+    }
+
+    /// Like [`Self::why_not_ready`], for a caller that tells the reasons apart.
+    pub(super) fn not_ready(&self) -> Option<NotReady> {
         let router = &self.router;
         if let Some(why) = self.liveness.why_not_healthy() {
-            Some(why)
+            Some(NotReady::Unhealthy(why))
         } else if router.is_draining() {
-            Some("draining")
+            Some(NotReady::Draining)
         } else if self.has_wrong_clock() {
-            Some("the clocks of this node and of the other nodes differ by more than a day")
+            Some(NotReady::WrongClock)
         } else if !router.has_joined() {
-            Some("no other node has answered yet")
+            Some(NotReady::NotJoined)
         } else if router.disk_state() == Some(DiskState::Refusing) && !router.others_can_store() {
-            Some("the data directory cannot be written")
+            Some(NotReady::DiskFails)
         } else if router.is_cut_off() {
-            Some("fewer members are alive than --min-copies")
+            Some(NotReady::CutOff)
         } else if router.has_taken_over() {
             None
         } else if !router.has_min_members() {
-            Some("fewer members are alive than --min-members")
+            Some(NotReady::TooFewMembers)
         } else if router.waits_for_absent() {
-            Some("members that the data directory names are not back yet")
+            Some(NotReady::WaitsForAbsent)
         } else {
-            Some("streams are being taken over")
+            Some(NotReady::TakesOver)
         }
     }
 

@@ -286,17 +286,88 @@ fn a_backup_is_complete_although_an_owner_dies_and_fails_at_a_node_that_is_left_
         run(alone.args(["--timeout", "8s"])).failed_with("no backup was written");
         assert!(fs::read(shelf.file()).expect("the file is there") == good);
         assert_eq!(fs::read_dir(&shelf.0).expect("a directory").count(), 1);
-        if !flags.is_empty() {
-            let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
-            let saved = run(rest.arg("--allow-incomplete")).succeeded();
-            assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
-        }
+        let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
+        let saved = run(rest.arg("--allow-incomplete")).succeeded();
+        assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
         drop(old);
 
         let new = Cluster::of(1, &[]);
         restore(&new.nodes[0], &shelf.file()).succeeded();
         assert!(content(&new.nodes[0]) == before);
     }
+}
+
+#[test]
+fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart() {
+    let shelf = Shelf::new();
+    // So the survivor has a copy of everything.
+    let old = Cluster::reserve(3).with(&["--replicas", "3"]);
+    let mut old = old.with_disks("always").started();
+    let users: Vec<_> = (0..INBOXES)
+        .map(|n| json!({"user": format!("u{n}")}))
+        .collect();
+    send(&old.nodes[0], "shop", &users, 2, 1);
+    call(&old.nodes[0], "DELETE", "/v1/users/u0/messages", "");
+    old.wait_settled(promised(3 * PATIENCE));
+    let before = content(&old.nodes[0]);
+    old.nodes[1].signal(Signal::Kill);
+    old.nodes[2].signal(Signal::Kill);
+    let save = |node: &Node, file: &Path| {
+        wait_until(promised(3 * PATIENCE), "the node is cut off", || {
+            let ready = http::call(node.admin, ("GET", "/readyz"), &[], b"");
+            ready.is_ok_and(|it| it.text().contains("--min-copies"))
+        });
+        let saved = run(command("backup", node, file).arg("--allow-incomplete")).succeeded();
+        assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+        let mut strict = command("backup", node, file);
+        run(strict.args(["--timeout", "3s"]))
+            .failed_with("--allow-incomplete; no backup was written");
+    };
+    let files = ["running", "restarted"].map(|name| shelf.0.join(name));
+    let survivor = &mut old.nodes[0];
+    save(survivor, &files[0]);
+    survivor.signal(Signal::Kill);
+    // It does not become ready.
+    let restarted = survivor
+        .command()
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
+    let restarted = Killed(restarted.expect("the program starts"));
+    save(survivor, &files[1]);
+    drop((restarted, old));
+
+    for file in files {
+        let new = Cluster::of(1, &[]);
+        let restored = restore(&new.nodes[0], &file).succeeded();
+        assert!(
+            restored.errors.contains("it may lack messages"),
+            "{restored:?}"
+        );
+        assert_eq!(content(&new.nodes[0]), before, "{file:?}");
+    }
+}
+
+#[test]
+fn a_node_whose_disk_has_failed_is_saved_from_its_memory() {
+    let (shelf, old) = (
+        Shelf::new(),
+        Cluster::reserve(1).with_disks("always").started(),
+    );
+    let node = &old.nodes[0];
+    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    alice.store_accepted("bob", "before", "1");
+    fs::remove_dir_all(old.directory.join(&node.id)).expect("the directory exists");
+    alice.send_stored("bob", "during", "2");
+    wait_until(PATIENCE, "the node is not ready", || {
+        node.get_admin("/readyz").status == 503
+    });
+    backup(node, &shelf.file()).succeeded();
+    drop((alice, old));
+
+    let new = Cluster::of(1, &[]);
+    restore(&new.nodes[0], &shelf.file()).succeeded();
+    assert_eq!(stored(&new.nodes[0], "users/bob")[0][1], "before");
 }
 
 #[test]

@@ -81,8 +81,8 @@ impl Node {
             }
             Ok(page) if page.may_lack && !may_lack => {
                 Err(Setback::Passing(Failure::from(format!(
-                    "{node} misses nodes that may have messages which no other node has: bring them back, ask another \
-                 node, or give --allow-incomplete"
+                    "{node} does not reach nodes that may have the only copies of some messages: bring them back, ask \
+                     another node, or save what is left with --allow-incomplete"
                 ))))
             }
             page => page.map_err(|error| not_understood(&node, error)),
