@@ -224,12 +224,12 @@ pub struct BackupNode {
 Example:
   ringpost backup --node http://127.0.0.1:7201 --to ringpost.backup
 
-Exit codes: 0 written, 1 nothing was written, 2 the file cannot be created.")]
+Exit codes: 0 written, 1 nothing was written, 2 the file cannot be created, or is not a backup.")]
 pub struct BackupArgs {
     #[command(flatten)]
     pub node: BackupNode,
 
-    /// The file to write
+    /// The file to write. It replaces only an earlier backup or an empty file; a symbolic link is followed
     #[arg(long, value_name = "FILE")]
     pub to: PathBuf,
 

@@ -1,7 +1,7 @@
 //! `ringpost backup` and `ringpost restore`, between clusters of real processes.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -260,6 +260,65 @@ fn a_damaged_file_or_a_cluster_that_is_not_empty_changes_nothing() {
     send(node, "ann", &[json!({"room": "lobby"})], 1, 1);
     restore(node, &shelf.file()).failed_with("the cluster is not empty");
     assert!(content(node).iter().all(Vec::is_empty));
+}
+
+#[test]
+fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
+    let (shelf, cluster) = (Shelf::new(), Cluster::of(1, &[]));
+    let (node, path) = (&cluster.nodes[0], |name: &str| shelf.0.join(name));
+    send(node, "ann", &[json!({"user": "bob"})], 1, 1);
+    let read = |name: &str| fs::read(path(name)).expect("the file is there");
+    let links = [
+        ("to-notes", "notes"),
+        ("loop", "loop"),
+        ("latest", "today"),
+        ("today", "directory/new"),
+    ];
+    for (link, target) in links {
+        symlink(target, path(link)).expect("our own directory");
+    }
+    for (name, text) in [
+        ("notes", "precious"),
+        ("empty", ""),
+        ("cut-off", "Ringpost backup\n1"),
+    ] {
+        fs::write(path(name), text).expect("our own directory");
+    }
+    fs::create_dir(path("directory")).expect("our own directory");
+    run(Command::new("mkfifo").arg(path("fifo"))).succeeded();
+
+    for (name, words) in [
+        ("notes", "is not a backup"),
+        ("to-notes", "is not a backup"),
+        ("directory", "not a regular file"),
+        ("fifo", "not a regular file"),
+        ("loop", "symbolic links"),
+    ] {
+        let ended = backup(node, &path(name));
+        assert!(
+            ended.code == Some(2) && ended.errors.contains(words),
+            "{name}: {ended:?}"
+        );
+    }
+    assert_eq!(read("notes"), b"precious");
+    assert!(
+        path("fifo")
+            .metadata()
+            .is_ok_and(|it| it.file_type().is_fifo())
+    );
+
+    // The links lead to nothing at first, and then to a backup.
+    for (name, written) in [
+        ("latest", "directory/new"),
+        ("latest", "directory/new"),
+        ("empty", "empty"),
+        ("cut-off", "cut-off"),
+    ] {
+        let before = fs::read(path(written)).ok();
+        backup(node, &path(name)).succeeded();
+        assert_ne!(Some(read(written)), before, "{name}");
+    }
+    assert!(links.iter().all(|(link, _)| path(link).is_symlink()));
 }
 
 #[test]

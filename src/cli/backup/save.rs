@@ -14,7 +14,10 @@ use crate::cli::outcome::{Failure, Outcome, refused};
 use crate::cli::output::{complain, print};
 use crate::cli::signals::signals;
 
-/// `ringpost backup`. Leaves an earlier file at `--to` as it is, unless the new one is whole. An empty backup does not
+/// Maximum length of a chain of symbolic links, as in Linux.
+const LINKS_MAX: usize = 40;
+
+/// `ringpost backup`. Leaves an earlier backup at `--to` as it is, unless the new one is whole. An empty backup does not
 /// replace one with messages.
 pub async fn backup(args: BackupArgs) -> Outcome {
     let mut signals = signals();
@@ -90,6 +93,44 @@ fn messages_in(path: &Path) -> Result<u64, FileError> {
     }
 }
 
+/// Fails unless a path leads to nothing, to an empty file, or to an earlier backup, which may be damaged.
+fn check_replaceable(path: &Path) -> io::Result<()> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(error),
+        // A rename would replace a device or a FIFO, instead of writing to it.
+        Ok(there) if !there.is_file() => Err(io::Error::other("it is not a regular file")),
+        Ok(there) if there.len() == 0 => Ok(()),
+        Ok(_) => match Reader::open(File::open(path)?) {
+            Err(FileError::NoBackup) => Err(io::Error::other(
+                "it exists, and is not a backup of Ringpost; delete it, or choose another name",
+            )),
+            Err(FileError::Io(error)) => Err(error),
+            Ok(_)
+            | Err(
+                FileError::Format(_)
+                | FileError::CutOff(_)
+                | FileError::Damaged(_)
+                | FileError::Invalid(..),
+            ) => Ok(()),
+        },
+    }
+}
+
+/// Returns the absolute path at the end of a chain of symbolic links. Unlike [`fs::canonicalize`], it needs no file there.
+fn follow_links(path: &Path) -> io::Result<PathBuf> {
+    let mut path = std::path::absolute(path)?;
+    for _ in 0..=LINKS_MAX {
+        if !path.is_symlink() {
+            return Ok(path);
+        }
+        let next = fs::read_link(&path)?;
+        path.pop();
+        path.push(next);
+    }
+    Err(io::Error::other("it leads through too many symbolic links"))
+}
+
 /// A file beside the one that it is to replace. It is removed on drop, unless it was published.
 struct Draft {
     file: File,
@@ -100,11 +141,8 @@ struct Draft {
 impl Draft {
     /// Creates a file that only its owner can read. `id` makes its name unique.
     fn create(target: &Path, id: u64) -> io::Result<Self> {
-        // A rename would replace a link or a device, instead of writing to it.
-        if fs::metadata(target).is_ok_and(|it| !it.is_file()) {
-            return Err(io::Error::other("it is not a regular file"));
-        }
-        let target = fs::canonicalize(target).or_else(|_| std::path::absolute(target))?;
+        check_replaceable(target)?;
+        let target = follow_links(target)?;
         let mut path = target.clone().into_os_string();
         path.push(format!(".{id:016x}.partial"));
         let mut options = File::options();
@@ -120,6 +158,8 @@ impl Draft {
     /// Gives the file its name, so that both survive a power failure.
     fn publish(self) -> io::Result<()> {
         self.file.sync_all()?;
+        // A backup may take minutes.
+        check_replaceable(&self.target)?;
         fs::rename(&self.path, &self.target)?;
         match self.target.parent() {
             Some(directory) if cfg!(unix) => File::open(directory)?.sync_all(),
