@@ -295,13 +295,15 @@ impl PartitionLog {
                 if !is_history || other == OtherUnread::Unsure {
                     promised_bytes += ENTRY_BYTES + message.size();
                 }
+                // The first message of each part is enough for `Entry::is_restored`.
+                let earlier = operations.is_empty().then_some(Position::START);
                 operations.push(Operation::Append {
                     stream: stream.clone(),
                     key,
                     message,
                     version,
                     age_ms,
-                    earlier: Vec::new(),
+                    earlier: earlier.into_iter().collect(),
                 });
                 offset = Some(self.end() + operations.len() as Offset);
             }

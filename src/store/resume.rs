@@ -121,7 +121,11 @@ impl PartitionLog {
             } else {
                 self.floor(key)
             };
-            let has_gap = floor > position.offset || main.has_loss_after(position);
+            // The old cluster had this position, too. A backup has neither what was dropped before it, nor what came later.
+            let is_restored = || stream.is_some_and(|it| it.after(0).any(Entry::is_restored));
+            let has_gap = floor > position.offset
+                || main.has_loss_after(position)
+                || (position == Position::START && !is_reader && is_restored());
             return after(position.offset, Some(!has_gap), None);
         }
         // Everything that the client has seen must be merged first. A new position would not cover the rest.

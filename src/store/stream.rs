@@ -67,10 +67,17 @@ impl Entry {
         self.earlier.as_ref().map_or(&[], |earlier| earlier)
     }
 
+    /// Returns true for the first message of each part of a stream that came from a backup. Its earlier position, in the
+    /// old cluster, is unknown. [`Position::START`] stands for it, which is in no epoch and so means nothing to a merge.
+    pub(super) fn is_restored(&self) -> bool {
+        self.earlier().contains(&Position::START)
+    }
+
     /// Adds those of the positions that the entry does not have yet.
     pub(super) fn add_earlier(&mut self, positions: &[Position]) {
         if !positions.is_empty() {
             let earlier = self.earlier.get_or_insert_default();
+            earlier.reserve_exact(positions.len());
             for at in positions {
                 if !earlier.contains(at) {
                     earlier.push(*at);

@@ -224,6 +224,8 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
         client.assert_quiet_and_alive();
         let ahead = node.url("bob") + &Position::of(&messages[3]).query();
         assert_eq!(Client::welcomed(&ahead).1["recovered"], false);
+        let page = call(node, "GET", "/v1/rooms/lobby/messages?since=0:0", "");
+        assert_eq!(page["recovered"], false, "{page}");
         let repeat = send(node, "ann", std::slice::from_ref(&bob), 1, 1);
         assert_eq!(repeat[0]["duplicate"], true);
         // The marks are there, too, and the progress of the restore is not saved.

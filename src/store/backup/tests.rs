@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::id::{RoomName, UserId};
-use crate::store::{Ballot, Budget, Process, SentMark};
+use crate::store::{Ballot, Budget, Merge, Process, Resume, SentMark};
 
 const HOUR_MS: Millis = 3_600_000;
 /// The node that saves, and the one that restores a minute later. Their own clocks have nothing in common.
@@ -310,4 +310,49 @@ fn unread_messages_that_do_not_fit_are_refused() {
     let outcome = restore(&mut restored, &saved(&copy));
     assert_eq!(outcome, Err(Outcome::NodeFull));
     assert_eq!(restored.streams().len(), 2);
+}
+
+fn is_recovered(copy: &PartitionLog, stream: &StreamKey, position: Position) -> bool {
+    let resumed = copy.resume(stream, Resume::After(position), copy.end(), false);
+    resumed.unwrap().recovered.unwrap()
+}
+
+#[test]
+fn a_restored_stream_is_not_recovered_from_the_start_but_from_a_new_position() {
+    for stream in [inbox("bob"), StreamKey::Room(RoomName::new("r").unwrap())] {
+        let (mut copy, mut restored) = (open(0, Budget::default()), open(1, Budget::default()));
+        for id in ["a", "b", "c"] {
+            send(&mut copy, &stream, id, 1);
+        }
+        evict(&mut copy, &stream, 1);
+        assert!(!is_recovered(&copy, &stream, Position::START));
+        restore(&mut restored, &saved(&copy)).unwrap();
+        assert!(!is_recovered(&restored, &stream, Position::START));
+        assert!(is_recovered(
+            &restored,
+            &stream,
+            restored.history().position(0)
+        ));
+        send(&mut restored, &inbox("new"), "a", 1);
+        assert!(is_recovered(&restored, &inbox("new"), Position::START));
+        evict(&mut restored, &stream, 1);
+        assert!(!is_recovered(&restored, &stream, Position::START));
+    }
+}
+
+#[test]
+fn a_merge_takes_over_restored_messages_and_that_they_are_restored() {
+    let (mut copy, bob) = (open(0, Budget::default()), inbox("bob"));
+    send(&mut copy, &bob, "a", 1);
+    let (mut others, mut owner) = ([open(1, Budget::default())], open(2, Budget::default()));
+    restore(&mut others[0], &saved(&copy)).unwrap();
+    send(&mut owner, &bob, "new", 1);
+    let mut merge = Merge::new(&owner, &others, RESTORED.own_ms, HOUR_MS);
+    while let Some(operations) = merge.next_stage(&owner) {
+        for operation in &operations {
+            owner.apply(RESTORED.own_ms, operation);
+        }
+    }
+    assert_eq!(ids(&owner, &bob), "new a");
+    assert!(!is_recovered(&owner, &bob, Position::START));
 }
