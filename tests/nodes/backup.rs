@@ -200,7 +200,9 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
 
     let saved = backup(&old.nodes[1], &shelf.file()).succeeded();
     assert!(
-        saved.out.contains("408 messages, 4 other entries"),
+        saved
+            .out
+            .contains("408 messages, 4 marks of removal, 8.0 MB"),
         "{saved:?}"
     );
     assert!(saved.errors.contains("100% saved"), "{saved:?}");
@@ -231,7 +233,9 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
         // The marks are there, too, and the progress of the restore is not saved.
         let again = backup(node, &new.directory.join("again")).succeeded();
         assert!(
-            again.out.contains("408 messages, 4 other entries"),
+            again
+                .out
+                .contains("408 messages, 4 marks of removal, 8.0 MB"),
             "{again:?}"
         );
         restore(node, &shelf.file()).failed_with("has been restored into it");

@@ -41,7 +41,35 @@ pub fn summary(totals: Totals) -> String {
         bytes,
         ..
     } = totals;
-    let tenths = bytes.div_ceil(100_000);
-    let (whole, tenth) = (tenths / 10, tenths % 10);
-    format!("{messages} messages, {keyed} other entries, {whole}.{tenth} MB")
+    let messages = counted(messages, "message");
+    // So far, all keyed entries in a backup are marks.
+    let marks = counted(keyed, "mark");
+    format!("{messages}, {marks} of removal, {}", size(bytes))
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// Formats a size in the largest decimal unit that it reaches, rounded down.
+fn size(bytes: u64) -> String {
+    let units = [(1_000_000_000, "GB"), (1_000_000, "MB"), (1000, "kB")];
+    match units.into_iter().find(|(unit, _)| bytes >= *unit) {
+        Some((unit, name)) => format!("{}.{} {name}", bytes / unit, bytes % unit * 10 / unit),
+        None => counted(bytes, "byte"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_size_has_the_unit_that_fits_it() {
+        let sizes = [999, 3472, 999_999, 147_000_000, 2_500_000_000].map(size);
+        assert_eq!(
+            sizes,
+            ["999 bytes", "3.4 kB", "999.9 kB", "147.0 MB", "2.5 GB"]
+        );
+    }
 }
