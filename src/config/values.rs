@@ -233,6 +233,13 @@ mod tests {
     }
 
     #[test]
+    fn an_empty_zone_means_none_and_a_blank_one_is_refused() {
+        assert_eq!(zone("").unwrap(), None);
+        assert_eq!(zone("eu-1a").unwrap(), ZoneName::new("eu-1a").ok());
+        assert!(zone(" ").is_err());
+    }
+
+    #[test]
     fn webhook_events_are_parsed_from_their_names() {
         for name in ["connected", "disconnected", "offline_message", "inbox_full"] {
             assert_eq!(name.parse().map(WebhookEvent::as_str), Ok(name));
