@@ -4,16 +4,47 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use crate::support::cluster::{free_addresses, log_directory};
+use crate::support::cluster::free_addresses;
 use crate::support::{Client, Cluster, Node, PATIENCE, Position, Signal, http, wait_until};
 
-/// Returns a node with a data directory, not started yet, and the directory.
+/// Returns a cluster of one node with a data directory, not started yet, and the directory.
 fn node_with_disk(sync: &str) -> (Cluster, PathBuf) {
-    let (directory, mut cluster) = (log_directory(), Cluster::reserve(1));
-    let disk = directory.to_str().expect("a plain path");
-    let flags = ["--data-dir", disk, "--sync", sync];
-    cluster.nodes[0].args.extend(flags.map(str::to_owned));
+    let cluster = Cluster::reserve(1).with_disks(sync);
+    let directory = cluster.directory.join("n1");
     (cluster, directory)
+}
+
+/// Like [`node_with_disk`], and starts the node.
+fn started_with_disk(sync: &str) -> (Cluster, PathBuf) {
+    let (mut cluster, directory) = node_with_disk(sync);
+    cluster.nodes[0].start();
+    (cluster, directory)
+}
+
+#[track_caller]
+fn connect(node: &Node, user: &str) -> Client {
+    Client::welcomed(&node.url(user)).0
+}
+
+/// Ends a node with a drain.
+#[track_caller]
+fn stop(node: &mut Node) {
+    node.signal(Signal::Terminate);
+    node.wait_exit(PATIENCE);
+}
+
+/// Kills a node, starts it again, and checks that bob gets these messages.
+#[track_caller]
+fn assert_a_crash_leaves(node: &mut Node, ids: &[&str]) {
+    node.signal(Signal::Kill);
+    node.start();
+    connect(node, "bob").expect_messages(ids);
+}
+
+/// Lets a node run under a `ulimit` for the size of files, from its next start on.
+fn limit_files(node: &mut Node, limit: &str) {
+    let script = format!("trap '' XFSZ; ulimit {limit}; exec \"$0\" \"$@\"");
+    node.runner = ["bash", "-c", &script].map(str::to_owned).to_vec();
 }
 
 /// Returns the files of a directory whose names begin like this, sorted.
@@ -28,11 +59,10 @@ fn files(directory: &Path, prefix: &str) -> Vec<PathBuf> {
 
 #[test]
 fn a_node_has_its_messages_and_read_positions_after_a_crash() {
-    let (mut cluster, directory) = node_with_disk("always");
+    let (mut cluster, _) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
-    node.start();
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
-    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    let mut alice = connect(node, "alice");
+    let mut bob = connect(node, "bob");
     alice.store_accepted("bob", "read", "1");
     let read = bob.expect_messages(&["read"]).remove(0);
     bob.ack(&read);
@@ -50,21 +80,18 @@ fn a_node_has_its_messages_and_read_positions_after_a_crash() {
         let (mut bob, welcome) = Client::welcomed(&url);
         assert_eq!(welcome["recovered"], true, "{welcome}");
         bob.expect_messages(&["missed"]);
-        let (mut again, _) = Client::welcomed(&node.url("bob"));
+        let mut again = connect(node, "bob");
         again.expect_messages(&["seen", "missed"]);
-        let (mut alice, _) = Client::welcomed(&node.url("alice"));
+        let mut alice = connect(node, "alice");
         let receipt = alice.store("bob", "missed", "3");
         assert_eq!(receipt["duplicate"], true, "{receipt}");
     }
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
 }
 
 #[test]
 fn the_directory_of_another_node_is_refused() {
-    let (mut cluster, directory) = node_with_disk("always");
+    let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
-    node.start();
     let args = node.args.clone();
     let refusal = |id: &str| {
         let ip = Ipv4Addr::LOCALHOST.into();
@@ -79,21 +106,17 @@ fn the_directory_of_another_node_is_refused() {
     node.signal(Signal::Kill);
     let strange = refusal("n2");
     assert!(strange.contains("it belongs to the node n1"), "{strange}");
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
 }
 
 #[test]
 fn entries_before_a_damaged_one_are_restored() {
-    let (mut cluster, directory) = node_with_disk("always");
+    let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
-    node.start();
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    let mut alice = connect(node, "alice");
     alice.store_accepted("bob", "before", "\"a good one\"");
     alice.store_accepted("bob", "damaged", "\"a flipped bit\"");
     drop(alice);
-    node.signal(Signal::Terminate);
-    node.wait_exit(PATIENCE);
+    stop(node);
     let journal = files(&directory, "journal").remove(0);
     let mut bytes = fs::read(&journal).expect("a readable file");
     let text = b"a flipped bit";
@@ -112,19 +135,16 @@ fn entries_before_a_damaged_one_are_restored() {
     wait_until(PATIENCE, "the file is set aside", || {
         files(&directory, "damaged").len() == 1
     });
-    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    let mut bob = connect(node, "bob");
     bob.expect_messages(&["before"]);
     bob.assert_quiet_and_alive();
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
 }
 
 #[test]
 fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
-    let (mut cluster, directory) = node_with_disk("always");
+    let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
-    node.start();
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    let mut alice = connect(node, "alice");
     alice.store_accepted("bob", "before", "1");
     fs::remove_dir_all(&directory).expect("the directory exists");
     alice.send_stored("bob", "during", "2");
@@ -136,29 +156,22 @@ fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
     let receipt = alice.find(2 * PATIENCE, |reply| reply["id"] == "during");
     let receipt = receipt.expect("the message has an outcome");
     assert_eq!(receipt["status"], "accepted", "{receipt}");
-    node.signal(Signal::Kill);
-    node.start();
-    let (mut bob, _) = Client::welcomed(&node.url("bob"));
-    bob.expect_messages(&["before", "during"]);
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
+    assert_a_crash_leaves(node, &["before", "during"]);
 }
 
 /// Starts a node that can write at most 3 MB to a file.
-fn with_a_small_disk(sync: &str) -> (Cluster, PathBuf) {
-    let (mut cluster, directory) = node_with_disk(sync);
-    let script = "trap '' XFSZ; ulimit -f 3000; exec \"$0\" \"$@\"";
-    let runner = ["bash", "-c", script];
-    cluster.nodes[0].runner = runner.map(str::to_owned).to_vec();
+fn with_a_small_disk(sync: &str) -> Cluster {
+    let (mut cluster, _) = node_with_disk(sync);
+    limit_files(&mut cluster.nodes[0], "-f 3000");
     cluster.nodes[0].start();
-    (cluster, directory)
+    cluster
 }
 
 #[test]
 fn with_immediate_sync_a_node_is_not_ready_if_its_disk_is_full() {
-    let (cluster, directory) = with_a_small_disk("always");
+    let cluster = with_a_small_disk("always");
     let node = &cluster.nodes[0];
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    let mut alice = connect(node, "alice");
     let body = format!("\"{}\"", "x".repeat(50_000));
     let mut accepted = 0;
     wait_until(PATIENCE, "the disk is full", || {
@@ -176,15 +189,13 @@ fn with_immediate_sync_a_node_is_not_ready_if_its_disk_is_full() {
         ready.status == 503 && text.contains("the data directory cannot be written")
     });
     assert_eq!(node.get_admin("/healthz").status, 200);
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
 }
 
 #[test]
 fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
-    let (cluster, directory) = with_a_small_disk("10ms");
+    let cluster = with_a_small_disk("10ms");
     let node = &cluster.nodes[0];
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    let mut alice = connect(node, "alice");
     let body = format!("\"{}\"", "x".repeat(50_000));
     let mut count = 0;
     wait_until(PATIENCE, "the disk is full", || {
@@ -194,10 +205,8 @@ fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
     });
     alice.store_accepted("bob", "later", "1");
     assert_eq!(node.get_admin("/readyz").status, 200);
-    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    let mut bob = connect(node, "bob");
     bob.expect_messages(&["later"]);
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
 }
 
 #[cfg(unix)]
@@ -205,8 +214,7 @@ fn with_delayed_sync_messages_are_accepted_if_the_disk_is_full() {
 fn the_directory_and_its_files_are_private_also_if_they_were_not() {
     use std::os::unix::fs::PermissionsExt as _;
 
-    let mut cluster = Cluster::reserve(1).with_disks("always");
-    let directory = cluster.directory.join("n1");
+    let (mut cluster, directory) = node_with_disk("always");
     let mode = |path: &Path| path.metadata().expect("it exists").permissions().mode() & 0o777;
     let mut modes_after_start = || {
         cluster.nodes[0].start();
@@ -329,11 +337,10 @@ fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
 
 #[test]
 fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
-    let (mut cluster, directory) = node_with_disk("always");
+    let (mut cluster, directory) = started_with_disk("always");
     let node = &mut cluster.nodes[0];
-    node.start();
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
-    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    let mut alice = connect(node, "alice");
+    let mut bob = connect(node, "bob");
     alice.store_accepted("bob", "seen", "1");
     let seen = bob.expect_messages(&["seen"]).remove(0);
     drop(bob);
@@ -353,36 +360,26 @@ fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
         assert_eq!(welcome["recovered"], false, "{welcome}");
         node.signal(Signal::Kill);
     }
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
 }
 
 #[cfg(target_os = "linux")]
 #[test]
 fn a_node_starts_on_a_full_disk_and_writes_its_messages_once_there_is_space() {
-    let (mut cluster, directory) = node_with_disk("10ms");
+    let (mut cluster, directory) = started_with_disk("10ms");
     let node = &mut cluster.nodes[0];
-    node.start();
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    let mut alice = connect(node, "alice");
     alice.store_accepted("bob", "before", "1");
     drop(alice);
-    node.signal(Signal::Terminate);
-    node.wait_exit(PATIENCE);
-    let script = "trap '' XFSZ; ulimit -S -f 0; exec \"$0\" \"$@\"";
-    node.runner = ["bash", "-c", script].map(str::to_owned).to_vec();
+    stop(node);
+    limit_files(node, "-S -f 0");
     node.start();
     assert!(node.metric("ringpost_disk_errors_total") > 0);
-    let (mut alice, _) = Client::welcomed(&node.url("alice"));
+    let mut alice = connect(node, "alice");
     alice.store_accepted("bob", "during", "2");
     assert!(!directory.join("complete").exists());
     let mut prlimit = std::process::Command::new("prlimit");
     prlimit.args(["--fsize=unlimited:", "--pid", &node.pid().to_string()]);
     assert!(prlimit.status().expect("prlimit of util-linux").success());
     node.log_with("the data directory works again");
-    node.signal(Signal::Kill);
-    node.start();
-    let (mut bob, _) = Client::welcomed(&node.url("bob"));
-    bob.expect_messages(&["before", "during"]);
-    drop(cluster);
-    fs::remove_dir_all(directory).expect("the directory exists");
+    assert_a_crash_leaves(node, &["before", "during"]);
 }

@@ -38,60 +38,69 @@ const OF_BOTH_SIDES: Promises = Promises {
 
 #[test]
 fn messages_accepted_on_both_sides_of_a_partition_arrive() {
-    let _turn = turn();
-    if let Some(why) = Network::impossible() {
-        skipped(&why);
-        return;
-    }
-    let network = Network::new();
-    let directory = log_directory();
-    let mut nodes = network.nodes(&directory);
-    for node in &mut nodes {
-        // By default a node that is alone accepts nothing.
-        node.args.extend(["--min-copies", "1"].map(str::to_owned));
-        node.start();
-    }
-    wait_settled(&network, 3 * PATIENCE);
-    let mut fleet = FleetProcess::start(&network.hub_runner());
-    let one_and_two: Vec<Way> = vec![(0, 1), (1, 0), (0, 2), (2, 0)];
-    for round in 0..rounds(1) {
-        network.cut(&one_and_two);
-        let what = "both sides report the other side as down";
-        let noticed = wait_until(promised(NOTICED), what, || {
-            let down = |by: usize, of: &str| {
-                let view = network.view(by);
-                view.is_some_and(|view| view.state(of) == "down")
+    // By default a node that is alone accepts nothing.
+    under_load(&["--min-copies", "1"], |network| {
+        let one_and_two: Vec<Way> = vec![(0, 1), (1, 0), (0, 2), (2, 0)];
+        for round in 0..rounds(1) {
+            network.cut(&one_and_two);
+            let what = "both sides report the other side as down";
+            let noticed = wait_until(promised(NOTICED), what, || {
+                let down = |by: usize, of: &str| {
+                    let view = network.view(by);
+                    view.is_some_and(|view| view.state(of) == "down")
+                };
+                down(0, "n2") && down(0, "n3") && down(1, "n1") && down(2, "n1")
+            });
+            let accepted = |index| {
+                network
+                    .metric(index, "ringpost_accepted_total")
+                    .unwrap_or(0)
             };
-            down(0, "n2") && down(0, "n3") && down(1, "n1") && down(2, "n1")
-        });
-        let accepted = |index| {
-            network
-                .metric(index, "ringpost_accepted_total")
-                .unwrap_or(0)
-        };
-        let before = [0, 1, 2].map(accepted);
-        wait_until(3 * PATIENCE, "all nodes accept messages", || {
-            [0, 1, 2]
-                .iter()
-                .all(|&index| accepted(index) >= before[index] + ALONE)
-        });
-        assert!(network.dropped() > 0, "the partition has dropped no frames");
-        network.heal();
-        let healed = wait_until(promised(HEALED), "all nodes see each other again", || {
-            agree(&network.views(), &IDS)
-        });
-        let merged = wait_settled(&network, promised(MERGED));
-        println!(
-            "round {round}: noticed after {noticed:?}, healed in {healed:?}, merged after {merged:?}"
-        );
-    }
-    fleet.finish();
-    drop(nodes);
-    let _ = std::fs::remove_dir_all(&directory);
+            let before = [0, 1, 2].map(accepted);
+            wait_until(3 * PATIENCE, "all nodes accept messages", || {
+                [0, 1, 2]
+                    .iter()
+                    .all(|&index| accepted(index) >= before[index] + ALONE)
+            });
+            assert!(network.dropped() > 0, "the partition has dropped no frames");
+            network.heal();
+            let healed = wait_until(promised(HEALED), "all nodes see each other again", || {
+                agree(network.views(), &IDS)
+            });
+            let merged = wait_settled(network, promised(MERGED));
+            println!(
+                "round {round}: noticed after {noticed:?}, healed in {healed:?}, merged after {merged:?}"
+            );
+        }
+    });
 }
 
 #[test]
 fn messages_go_through_the_third_node_while_the_frames_between_two_are_dropped() {
+    under_load(&[], |network| {
+        let metrics = |name: &str| [0, 1].map(|index| network.metric(index, name));
+        for ways in [&[(0, 1), (1, 0)][..], &[(0, 1)]] {
+            network.cut(ways);
+            let relayed = wait_until(promised(NOTICED), "both links are relayed", || {
+                metrics("ringpost_links_relayed") == [Some(1); 2]
+            });
+            let enough = metrics("ringpost_accepted_total").map(|count| count.map(|it| it + ALONE));
+            wait_until(3 * PATIENCE, "both nodes accept messages", || {
+                let accepted = metrics("ringpost_accepted_total");
+                accepted[0] >= enough[0] && accepted[1] >= enough[1]
+            });
+            network.heal();
+            let direct = wait_until(promised(3 * HEALED), "both links are direct", || {
+                metrics("ringpost_links_relayed") == [Some(0); 2]
+            });
+            println!("{ways:?}: relayed after {relayed:?}, direct again after {direct:?}");
+        }
+    });
+}
+
+/// Starts three nodes with these flags and a fleet of clients, lets `faults` act on the network, and has the fleet check
+/// what it has received.
+fn under_load(flags: &[&str], faults: impl FnOnce(&Network)) {
     let _turn = turn();
     if let Some(why) = Network::impossible() {
         skipped(&why);
@@ -101,27 +110,12 @@ fn messages_go_through_the_third_node_while_the_frames_between_two_are_dropped()
     let directory = log_directory();
     let mut nodes = network.nodes(&directory);
     for node in &mut nodes {
+        node.args.extend(flags.iter().map(ToString::to_string));
         node.start();
     }
     wait_settled(&network, 3 * PATIENCE);
     let mut fleet = FleetProcess::start(&network.hub_runner());
-    let metrics = |name: &str| [0, 1].map(|index| network.metric(index, name));
-    for ways in [&[(0, 1), (1, 0)][..], &[(0, 1)]] {
-        network.cut(ways);
-        let relayed = wait_until(promised(NOTICED), "both links are relayed", || {
-            metrics("ringpost_links_relayed") == [Some(1); 2]
-        });
-        let enough = metrics("ringpost_accepted_total").map(|count| count.map(|it| it + ALONE));
-        wait_until(3 * PATIENCE, "both nodes accept messages", || {
-            let accepted = metrics("ringpost_accepted_total");
-            accepted[0] >= enough[0] && accepted[1] >= enough[1]
-        });
-        network.heal();
-        let direct = wait_until(promised(3 * HEALED), "both links are direct", || {
-            metrics("ringpost_links_relayed") == [Some(0); 2]
-        });
-        println!("{ways:?}: relayed after {relayed:?}, direct again after {direct:?}");
-    }
+    faults(&network);
     fleet.finish();
     drop(nodes);
     let _ = std::fs::remove_dir_all(&directory);

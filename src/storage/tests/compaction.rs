@@ -4,12 +4,27 @@ use std::fs;
 
 use super::node::{INTERVAL, Node, Scratch};
 
+/// Starts a node in a new directory.
+fn started() -> (Scratch, Node) {
+    let directory = Scratch::new();
+    let node = Node::start(&directory);
+    (directory, node)
+}
+
+/// Ends a node with `end`. Checks that the next one has the same messages, and knows of no loss.
+#[track_caller]
+fn assert_nothing_is_lost(node: Node, directory: &Scratch, end: fn(Node)) {
+    let before = node.bodies();
+    end(node);
+    let node = Node::start(directory);
+    assert_eq!((node.bodies(), node.loss), (before, None));
+}
+
 #[test]
 fn a_crash_at_any_step_of_a_compaction_loses_nothing_of_a_copy_that_keeps_changing() {
     let large = "1".repeat(50_000);
     for steps in 1.. {
-        let directory = Scratch::new();
-        let mut node = Node::start(&directory);
+        let (directory, mut node) = started();
         (0..70).for_each(|_| node.send(1, &large));
         for partition in [0, 2, 65] {
             node.send(partition, "early");
@@ -41,8 +56,7 @@ fn a_crash_at_any_step_of_a_compaction_loses_nothing_of_a_copy_that_keeps_changi
 
 #[test]
 fn removed_text_leaves_the_files_within_the_interval_and_only_changed_groups_are_written() {
-    let directory = Scratch::new();
-    let mut node = Node::start(&directory);
+    let (directory, mut node) = started();
     node.send(1, "in a checkpoint");
     node.send(2, "stays");
     node.compact();
@@ -66,8 +80,7 @@ fn removed_text_leaves_the_files_within_the_interval_and_only_changed_groups_are
 
 #[test]
 fn text_that_was_removed_before_a_restart_leaves_the_files_at_once() {
-    let directory = Scratch::new();
-    let mut node = Node::start(&directory);
+    let (directory, mut node) = started();
     node.send(1, "secret");
     node.remove(1, 0);
     node.stop();
@@ -77,8 +90,7 @@ fn text_that_was_removed_before_a_restart_leaves_the_files_at_once() {
 
 #[test]
 fn text_whose_removal_has_reached_only_a_checkpoint_leaves_the_journal_after_a_crash() {
-    let directory = Scratch::new();
-    let mut node = Node::start(&directory);
+    let (directory, mut node) = started();
     node.send(1, "early");
     node.request_compaction();
     node.disk.commit(&node.copies).unwrap();
@@ -94,8 +106,7 @@ fn text_whose_removal_has_reached_only_a_checkpoint_leaves_the_journal_after_a_c
 
 #[test]
 fn a_request_also_erases_what_was_not_written_yet() {
-    let directory = Scratch::new();
-    let mut node = Node::start(&directory);
+    let (directory, mut node) = started();
     let large = "1".repeat(50_000);
     (0..100).for_each(|_| node.send(0, &large));
     node.send(1, "secret");
@@ -107,8 +118,7 @@ fn a_request_also_erases_what_was_not_written_yet() {
 
 #[test]
 fn under_steady_load_the_files_stay_within_a_bound() {
-    let directory = Scratch::new();
-    let mut node = Node::start(&directory);
+    let (directory, mut node) = started();
     let large = "1".repeat(50_000);
     let mut most = 0;
     // 150 MB pass through 8 MB of copies.
@@ -132,8 +142,7 @@ fn many_restarts_leave_few_files() {
 
 #[test]
 fn after_a_failure_nothing_counts_as_written_until_the_dropped_changes_are_in_checkpoints() {
-    let directory = Scratch::new();
-    let mut node = Node::start(&directory);
+    let (directory, mut node) = started();
     (0..4).for_each(|partition| node.send(partition, "before"));
     node.settle();
     let written = node.copies.journal.written();
@@ -152,16 +161,12 @@ fn after_a_failure_nothing_counts_as_written_until_the_dropped_changes_are_in_ch
     assert_eq!(crashed.bodies()[&3], ["before"]);
 
     node.settle();
-    let before = node.bodies();
-    drop(node);
-    let node = Node::start(&directory);
-    assert_eq!((node.bodies(), node.loss), (before, None));
+    assert_nothing_is_lost(node, &directory, drop);
 }
 
 #[test]
 fn a_repair_writes_the_checkpoints_again_that_were_deleted() {
-    let directory = Scratch::new();
-    let mut node = Node::start(&directory);
+    let (directory, mut node) = started();
     node.send(1, "old");
     node.compact();
     fs::remove_dir_all(&directory.0).unwrap();
@@ -172,10 +177,7 @@ fn a_repair_writes_the_checkpoints_again_that_were_deleted() {
     }
     fs::create_dir(&directory.0).unwrap();
     node.settle();
-    let before = node.bodies();
-    drop(node);
-    let node = Node::start(&directory);
-    assert_eq!((node.bodies(), node.loss), (before, None));
+    assert_nothing_is_lost(node, &directory, drop);
 }
 
 #[test]
@@ -193,8 +195,7 @@ fn a_deleted_file_is_noticed_in_time_and_by_a_compaction_and_at_the_end() {
     ];
     for prefix in ["checkpoint", "journal", "manifest"] {
         for notices in notices {
-            let directory = Scratch::new();
-            let mut node = Node::start(&directory);
+            let (directory, mut node) = started();
             node.send(1, "in a checkpoint");
             node.compact();
             node.send(2, "in the journal");
@@ -202,10 +203,7 @@ fn a_deleted_file_is_noticed_in_time_and_by_a_compaction_and_at_the_end() {
             fs::remove_file(directory.0.join(&directory.names(prefix)[0])).unwrap();
             assert!(notices(&mut node), "{prefix}");
             node.disk.fail();
-            let before = node.bodies();
-            node.stop();
-            let node = Node::start(&directory);
-            assert_eq!((node.bodies(), node.loss), (before, None));
+            assert_nothing_is_lost(node, &directory, Node::stop);
         }
     }
 }
