@@ -1,16 +1,20 @@
 use std::time::Duration;
 
+use super::transfers::TRANSFER_MS;
 use super::*;
 use crate::auth::access::Rules;
 use crate::config::{MinCopies, Shares};
 use crate::id::{Generation, NodeId};
 use crate::partition::context::PartitionConfig;
 use crate::partition::placement::{Owners, Placement};
-use crate::partition::{Report, SnapshotChunk};
+use crate::partition::{LocalDisk, Report, SnapshotChunk};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
-use crate::store::{Ballot, Bookmark, Branch, Chunk, SentMarks, StreamLimits, Version, WhenFull};
+use crate::store::{
+    Ballot, Bookmark, Branch, Chunk, Cursor, Key, Message, Offset, SavedStream, SentMarks,
+    StreamLimits, Version, Versioned, WhenFull,
+};
 
 const LIMITS: StreamLimits = StreamLimits {
     waiting_max: 100,

@@ -1,0 +1,103 @@
+//! Saves and restores the streams of a partition.
+
+use super::{Effect, PartitionSet, members, refusal};
+use crate::config::millis;
+use crate::error::Outcome;
+use crate::id::StreamKey;
+use crate::partition::context::Context;
+use crate::ring::PartitionId;
+use crate::store::{Cursor, Key, Offset, Part, SavedStream, SentMark, Skipped};
+
+impl<T> PartitionSet<T> {
+    /// Returns the part of a backup at a cursor.
+    ///
+    /// # Errors
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, has not merged the copies
+    /// of all live members yet, or has to wait for a commit.
+    pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
+        let partition = cursor.partition;
+        let machine = &self.all[self.place(partition)];
+        // A node that returns is no longer absent, some time before the owner has its messages.
+        let has_all = machine.has_merged_all(&members(ctx, &[], &[]));
+        let served = (machine.served()).filter(|_| has_all && ctx.owners.is_ready(partition));
+        let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
+        // What live nodes have lost with their disks will not come back, so it fails no backup.
+        let may_lack = ctx.view.census.may_lack && ctx.absent() > 0;
+        let part = self.listings.read(ctx, copy, committed, cursor)?;
+        Ok(Part { may_lack, ..part })
+    }
+
+    /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best copy, which may lack data.
+    pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
+        match self.all[self.place(cursor.partition)].copy() {
+            Some(copy) => self.listings.read(ctx, copy, copy.end(), cursor),
+            None => Ok(Part {
+                streams: Vec::new(),
+                next: None,
+                may_lack: true,
+            }),
+        }
+    }
+
+    /// Restores parts of streams, which belong to this partition. `waiter` gets the numbers of messages that are left out.
+    /// The sender that it returns is answered once enough disks have the rest. After any other outcome than
+    /// [`Outcome::Done`] some streams may be restored, and a repeat does no harm.
+    pub fn restore(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        streams: Vec<SavedStream>,
+        waiter: impl FnOnce(Skipped) -> T,
+    ) {
+        let has_sent = |saved: &&SavedStream| saved.keyed.iter().any(|it| it.key == Key::Sent);
+        let senders = streams.iter().filter(has_sent);
+        let senders: Vec<StreamKey> = senders.map(|saved| saved.stream.clone()).collect();
+        self.change(ctx, partition, |machine, step| {
+            let mut skipped = Skipped::default();
+            let restored = streams.into_iter().try_fold(0, |_, saved| {
+                let serving = machine.served().and(machine.accepting());
+                let (copy, copies) = serving.ok_or_else(|| refusal(ctx, partition))?;
+                if copies < step.min_copies || ctx.partition(&saved.stream) != partition {
+                    return Err(Outcome::Unreachable);
+                }
+                let age_max_ms = ctx.limits(&saved.stream).age_max_ms;
+                let (operations, more) =
+                    copy.restoring(saved, ctx.unix_ms, age_max_ms, ctx.sent)?;
+                // A repeat adds nothing, but has to wait for the copies of the first attempt.
+                let end = copy.end() + operations.len() as Offset;
+                skipped += more;
+                for operation in &operations {
+                    machine.append(step, operation);
+                }
+                Ok(end)
+            });
+            match restored {
+                Ok(0) => machine.wait(step, waiter(skipped), vec![(0, Outcome::Done)]),
+                Ok(end) => machine.wait_for_disks(step, waiter(skipped), end),
+                Err(outcome) => machine.wait(step, waiter(skipped), vec![(0, outcome)]),
+            }
+        });
+        // A search of all keyed entries for each part would take quadratic time.
+        let (copy, left_ms) = (
+            self.of(partition).copy(),
+            ctx.config.sent_marks_ms(ctx.rules),
+        );
+        let marks = senders.into_iter().filter_map(|inbox| {
+            let version = copy?.keyed(&inbox, &Key::Sent)?.version;
+            match inbox {
+                StreamKey::Inbox(sender) => Some(SentMark {
+                    sender,
+                    version,
+                    left_ms,
+                }),
+                StreamKey::Room(_) => None,
+            }
+        });
+        let new: Vec<_> = marks
+            .filter(|it| ctx.sent.add(millis(ctx.now), it))
+            .collect();
+        if !new.is_empty() {
+            self.effects.push_back(Effect::SentMarks(new));
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Serves readers: the place from which they go on, and pages of history.
+
+use super::{PartitionSet, refusal};
+use crate::error::Outcome;
+use crate::id::StreamKey;
+use crate::partition::context::Context;
+use crate::store::{Position, Resume, Resumed, Served, StreamHistory, next_messages};
+
+impl<T> PartitionSet<T> {
+    /// Returns the place from which a reader of this stream starts; see [`PartitionLog::resume`].
+    pub fn subscribe(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        resume: Resume,
+        is_reader: bool,
+    ) -> Result<Resumed, Outcome> {
+        let partition = ctx.partition(key);
+        let mut resumed = self.of(partition).subscribe(key, resume, is_reader);
+        if let Ok(resumed) = &mut resumed
+            && !is_reader
+            && (ctx.placement).is_cut_off(ctx.view, ctx.config.min_copies)
+        {
+            // The others may have gone on without this node. A reader that stays gets their messages after the merge.
+            resumed.recovered = resumed.recovered.map(|_| false);
+        }
+        resumed.map_err(|outcome| match outcome {
+            Outcome::NotOwner => refusal(ctx, partition),
+            outcome => outcome,
+        })
+    }
+
+    /// Returns the messages after a position: about `bytes_max` bytes, and at least one message if there is any.
+    pub fn history(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        resume: Resume,
+        bytes_max: usize,
+    ) -> Result<StreamHistory, Outcome> {
+        let resumed = self.subscribe(ctx, key, resume, false)?;
+        let served = self.served(ctx, key).ok_or(Outcome::Busy)?;
+        let (messages, cursor) = next_messages(&served, &resumed, resumed.cursor, bytes_max);
+        Ok(StreamHistory {
+            position: served.position(resumed.cursor),
+            recovered: resumed.recovered.unwrap_or(true),
+            upto: served.position(cursor),
+            messages,
+        })
+    }
+
+    /// Returns the last messages before a position, or of all if the position is unknown: at most `count`, and about
+    /// `bytes_max` bytes. The offset of the result's position is 0 if there are no older messages.
+    pub fn latest(
+        &self,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        before: Option<Position>,
+        (count, bytes_max): (usize, usize),
+    ) -> Result<StreamHistory, Outcome> {
+        let served = self.served(ctx, key);
+        let served = served.ok_or_else(|| refusal(ctx, ctx.partition(key)))?;
+        let before = before.filter(|at| served.copy.history().knows(*at));
+        let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
+        let end = end.min(served.committed);
+        let entries = served.stream.into_iter().flat_map(|stream| stream.after(0));
+        let mut older = entries.rev().skip_while(|entry| entry.offset > end);
+        let (mut messages, mut bytes) = (Vec::new(), 0);
+        let next = older.find(|entry| {
+            let is_full = messages.len() >= count || bytes >= bytes_max;
+            if !is_full {
+                bytes += entry.message.size();
+                messages.push((entry.offset, entry.message.clone()));
+            }
+            is_full
+        });
+        messages.reverse();
+        Ok(StreamHistory {
+            position: next.map_or(Position::START, |entry| served.position(entry.offset)),
+            recovered: true,
+            messages,
+            upto: served.position(end),
+        })
+    }
+
+    /// Returns a stream that this node serves, or `None` while its readers have to subscribe again.
+    pub fn served(&self, ctx: &Context<'_>, key: &StreamKey) -> Option<Served<'_>> {
+        let partition = ctx.partition(key);
+        let (copy, committed) = self.of(partition).served()?;
+        let is_open = !self.opened.contains(&partition);
+        is_open.then(|| Served {
+            copy,
+            stream: copy.stream(key),
+            committed,
+        })
+    }
+}

@@ -1,0 +1,227 @@
+//! Accepts messages and read positions, and drops what is too old or too much.
+
+use super::{Effect, PartitionSet, can_age, members, refusal};
+use crate::config::millis;
+use crate::error::Outcome;
+use crate::id::StreamKey;
+use crate::partition::context::Context;
+use crate::partition::machine::Partition;
+use crate::partition::step::LocalDisk;
+use crate::ring::PartitionId;
+use crate::store::{
+    Eviction, Journal, Message, MessageKey, Offset, Operation, Position, Sweep, Version,
+};
+
+impl<T> PartitionSet<T> {
+    /// Appends messages of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
+    /// `previous` is the sender's message before these, if that had no outcome yet.
+    pub fn append(
+        &mut self,
+        ctx: &Context<'_>,
+        stream: &StreamKey,
+        messages: Vec<Message>,
+        mut previous: Option<MessageKey>,
+        sender: T,
+    ) {
+        let journal = self.journal.clone();
+        let mut displaced_count = 0;
+        self.change(ctx, ctx.partition(stream), |machine, step| {
+            let mut outcomes = Vec::with_capacity(messages.len());
+            for message in messages {
+                let key = message.key(stream);
+                let checked = check(
+                    ctx,
+                    machine,
+                    journal.as_deref(),
+                    stream,
+                    key,
+                    &message,
+                    previous,
+                );
+                outcomes.push(match checked {
+                    Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
+                    Ok(Admission::New {
+                        version,
+                        displaced: offsets,
+                    }) => {
+                        if !offsets.is_empty() {
+                            displaced_count += offsets.len();
+                            let stream = stream.clone();
+                            machine.append(step, &Operation::Evict { stream, offsets });
+                        }
+                        let operation = Operation::Append {
+                            stream: stream.clone(),
+                            key,
+                            message,
+                            version,
+                            age_ms: 0,
+                            earlier: Vec::new(),
+                        };
+                        let offset = machine.append(step, &operation);
+                        offset.map_or((0, Outcome::Unknown), |offset| (offset, Outcome::Done))
+                    }
+                    Err(outcome) => {
+                        // No new message may overtake this one, which the sender may repeat.
+                        previous = Some(key);
+                        (0, outcome)
+                    }
+                });
+            }
+            machine.wait(step, sender, outcomes);
+        });
+        if displaced_count > 0 {
+            self.effects.push_back(Effect::Displaced(displaced_count));
+        }
+    }
+
+    /// Marks an inbox as read up to a position.
+    pub fn ack(&mut self, ctx: &Context<'_>, inbox: &StreamKey, position: Position) {
+        let partition = ctx.partition(inbox);
+        let Some((copy, committed)) = self.of(partition).served() else {
+            return;
+        };
+        let through = copy.read_at(inbox, position, committed);
+        let (Some(through), Some(stream)) = (through, copy.stream(inbox)) else {
+            return;
+        };
+        if stream.read_by(through).next().is_none() {
+            return;
+        }
+        let noticed = stream.read_by(through).filter(|entry| entry.message.notify);
+        let noticed = noticed.map(|entry| {
+            let (sender, id) = (entry.message.sender(), entry.message.id().into());
+            Effect::Read(sender, id, inbox.clone())
+        });
+        self.effects.extend(noticed.collect::<Vec<_>>());
+        let stream = inbox.clone();
+        self.apply(ctx, partition, vec![Operation::Read { stream, through }]);
+        self.trim(ctx, partition, inbox);
+    }
+
+    /// Records that every node with members has a room's messages up to `through`. From now on they are history.
+    pub fn delivered(&mut self, ctx: &Context<'_>, room: &StreamKey, through: Offset) {
+        let partition = ctx.partition(room);
+        let place = self.place(partition);
+        if self.all[place].mark_delivered(room, through) {
+            self.trim(ctx, partition, room);
+        }
+    }
+
+    /// Drops the oldest read messages if there are too many.
+    fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
+        let served = self.of(partition).served();
+        let stream = served.and_then(|(copy, _)| copy.stream(key));
+        if let Some(through) = stream.and_then(|stream| stream.surplus(&ctx.limits(key))) {
+            let operation = Operation::Drop {
+                stream: key.clone(),
+                through,
+            };
+            self.apply(ctx, partition, vec![operation]);
+        }
+    }
+
+    /// Drops what is too old.
+    pub(super) fn sweep(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        let machine = &self.all[self.place(partition)];
+        let may_forget = machine.may_forget(&members(ctx, &[], &[]));
+        let served = machine.served();
+        let Some((copy, committed)) = served.filter(|(copy, _)| can_age(copy)) else {
+            self.retention.remove(&partition);
+            return;
+        };
+        let retention = self.retention.entry(partition).or_default();
+        let (now, policy) = (millis(ctx.now), ctx.retention_policy());
+        let Sweep {
+            operations,
+            expired,
+        } = retention.sweep(now, copy, committed, &policy, may_forget, |key| {
+            ctx.limits(key)
+        });
+        self.apply(ctx, partition, operations);
+        if expired > 0 {
+            self.effects.push_back(Effect::Expired(expired));
+        }
+    }
+
+    /// Removes history as a node asks, if this node owns the partition. `is_empty` is true for a room that has no members
+    /// on any node. A new owner has not seen the deliveries of such a room, and there will be none.
+    pub fn evict(
+        &mut self,
+        ctx: &Context<'_>,
+        eviction: &Eviction,
+        is_empty: impl Fn(&StreamKey) -> bool,
+    ) {
+        let Some((copy, committed)) = self.of(eviction.partition).served() else {
+            return;
+        };
+        let operations = eviction.operations(copy, |key, stream| {
+            if key.is_room() && is_empty(key) {
+                committed
+            } else {
+                stream.read
+            }
+        });
+        let count = operations.iter().map(|operation| match operation {
+            Operation::Evict { offsets, .. } => offsets.len(),
+            _ => 0,
+        });
+        self.effects.push_back(Effect::Evicted(count.sum()));
+        self.apply(ctx, eviction.partition, operations);
+    }
+}
+
+/// The way in which a message is accepted.
+enum Admission {
+    /// The message was accepted before, at this offset.
+    Repeat(Offset),
+    /// The message is stored in place of the unread ones at these offsets, which are mostly none.
+    New {
+        version: Version,
+        displaced: Vec<Offset>,
+    },
+}
+
+/// Checks whether a message can be accepted.
+fn check<T>(
+    ctx: &Context<'_>,
+    machine: &Partition<T>,
+    journal: Option<&Journal>,
+    stream: &StreamKey,
+    key: MessageKey,
+    message: &Message,
+    previous: Option<MessageKey>,
+) -> Result<Admission, Outcome> {
+    let accepting = machine.accepting();
+    let (copy, copies) = accepting.ok_or_else(|| refusal(ctx, ctx.partition(stream)))?;
+    if let Some(offset) = copy.accepted(&key) {
+        return Ok(Admission::Repeat(offset));
+    }
+    // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
+    // and not only the first one. A refused message breaks no order.
+    let own = usize::from(ctx.disk != LocalDisk::Refusing);
+    if own + ctx.placement.others_storing < ctx.min_copies() {
+        return Err(Outcome::Unreachable);
+    }
+    if own + (copies - 1) < ctx.min_copies() {
+        // Another member is about to become a replica, so the send queue tries again.
+        return Err(Outcome::Busy);
+    }
+    copy.budget.takes(message.charge())?;
+    let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
+    if let Some(there) = copy.stream(stream) {
+        displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
+    }
+    let committed = machine.served().map(|(_, committed)| committed);
+    if displaced.last().copied() > committed {
+        // Not even a connected reader has had the chance to get that message.
+        return Err(Outcome::Busy);
+    }
+    if previous.is_some_and(|previous| copy.accepted(&previous).is_none()) {
+        return Err(Outcome::OutOfOrder);
+    }
+    if journal.is_some_and(|journal| !journal.admits(message)) {
+        return Err(Outcome::Busy);
+    }
+    let version = copy.next_version(ctx.clock());
+    Ok(Admission::New { version, displaced })
+}
