@@ -5,6 +5,10 @@ use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use ringpost::id::{StreamKey, UserId};
+use ringpost::protocol::api::backup::{Block, MEDIA_TYPE, RestoreRequest, RestoreStep};
+use ringpost::store::{Message, SavedMessage, SavedStream, Version};
+use ringpost::wire::Wire as _;
 use serde_json::{Value, json};
 
 use crate::support::node::BINARY;
@@ -362,6 +366,46 @@ fn a_backup_is_complete_although_an_owner_dies_and_fails_at_a_node_that_is_left_
     }
 }
 
+/// Starts a node that will not become ready.
+fn start_without_waiting(node: &Node) -> Killed {
+    let child = node
+        .command()
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn();
+    Killed(child.expect("the program starts"))
+}
+
+#[track_caller]
+fn wait_not_ready(node: &Node, why: &str) {
+    wait_until(promised(3 * PATIENCE), why, || {
+        let ready = http::call(node.admin, ("GET", "/readyz"), &[], b"");
+        ready.is_ok_and(|it| it.text().contains(why))
+    });
+}
+
+/// Makes a backup with `--allow-incomplete`. Checks that one without the flag is refused, and names the flag.
+#[track_caller]
+fn save_incomplete(node: &Node, file: &Path) {
+    let saved = run(command("backup", node, file).arg("--allow-incomplete")).succeeded();
+    assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+    let strict = run(command("backup", node, file).args(["--timeout", "3s"]));
+    strict.failed_with("--allow-incomplete; no backup was written");
+}
+
+#[test]
+fn a_node_that_has_never_met_its_cluster_is_saved_only_with_allow_incomplete() {
+    let (shelf, mut with_seeds) = (Shelf::new(), Cluster::reserve(2));
+    with_seeds.nodes[0].start();
+    save_incomplete(&with_seeds.nodes[0], &shelf.file());
+    drop(with_seeds);
+
+    let too_small = Cluster::reserve(1).with(&["--min-members", "2"]);
+    let _process = start_without_waiting(&too_small.nodes[0]);
+    wait_not_ready(&too_small.nodes[0], "--min-members");
+    save_incomplete(&too_small.nodes[0], &shelf.file());
+}
+
 #[test]
 fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart() {
     let shelf = Shelf::new();
@@ -378,27 +422,14 @@ fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart(
     old.nodes[1].signal(Signal::Kill);
     old.nodes[2].signal(Signal::Kill);
     let save = |node: &Node, file: &Path| {
-        wait_until(promised(3 * PATIENCE), "the node is cut off", || {
-            let ready = http::call(node.admin, ("GET", "/readyz"), &[], b"");
-            ready.is_ok_and(|it| it.text().contains("--min-copies"))
-        });
-        let saved = run(command("backup", node, file).arg("--allow-incomplete")).succeeded();
-        assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
-        let mut strict = command("backup", node, file);
-        run(strict.args(["--timeout", "3s"]))
-            .failed_with("--allow-incomplete; no backup was written");
+        wait_not_ready(node, "--min-copies");
+        save_incomplete(node, file);
     };
     let files = ["running", "restarted"].map(|name| shelf.0.join(name));
     let survivor = &mut old.nodes[0];
     save(survivor, &files[0]);
     survivor.signal(Signal::Kill);
-    // It does not become ready.
-    let restarted = survivor
-        .command()
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn();
-    let restarted = Killed(restarted.expect("the program starts"));
+    let restarted = start_without_waiting(survivor);
     save(survivor, &files[1]);
     drop((restarted, old));
 
@@ -452,8 +483,8 @@ fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
     backup(&new.nodes[0], &shelf.file()).failed_with("is not finished");
     new.nodes[0].signal(Signal::Kill);
     *new.nodes[0].args.last_mut().expect("the budget") = "100000000".to_owned();
-    let new = new.started();
-    let node = &new.nodes[0];
+    let mut new = new.started();
+    let node = &mut new.nodes[0];
     drop(stopped_after(
         "restored:",
         command("restore", node, &shelf.file()),
@@ -463,7 +494,49 @@ fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
         restored.errors.contains("an earlier restore"),
         "{restored:?}"
     );
+    node.signal(Signal::Kill);
+    node.start();
     assert!(content(node) == before);
+}
+
+#[test]
+fn a_block_is_refused_if_a_body_is_not_json_or_earlier_blocks_may_be_lost() {
+    let mut cluster = Cluster::of(2, &[]);
+    let bob = UserId::new("bob").expect("a valid name");
+    let block = |body| {
+        let messages = vec![SavedMessage {
+            message: Message::new(&bob, "m", body, 0, false),
+            version: Version(1),
+            accepted_ms: 0,
+            is_acked: false,
+        }];
+        let (stream, keyed) = (StreamKey::from(&bob), Vec::new());
+        let block = Block(vec![SavedStream {
+            stream,
+            messages,
+            keyed,
+        }]);
+        RestoreStep::Block { number: 0, block }
+    };
+    let admin = cluster.nodes[0].admin;
+    let expect = |step, status, words: &str| {
+        let body = RestoreRequest { backup: 1, step }.encode_to_vec();
+        let headers = [("Content-Type", MEDIA_TYPE)];
+        let answer = http::call(admin, ("POST", "/v1/restore"), &headers, &body);
+        let answer = answer.expect("the node answers");
+        let text = String::from_utf8_lossy(&answer.body);
+        assert!(
+            answer.status == status && text.contains(words),
+            "{}: {text}",
+            answer.status
+        );
+    };
+    expect(RestoreStep::Begin, 200, "");
+    expect(block(r#"1,"from":"admin""#), 400, "not JSON");
+    // One of two nodes accepts messages alone, so it may have the only copy of a block.
+    cluster.nodes[1].signal(Signal::Kill);
+    cluster.wait_down("n2", promised(PATIENCE));
+    expect(block("1"), 503, "are absent");
 }
 
 #[test]
