@@ -4,7 +4,7 @@ use super::transfers::TRANSFER_MS;
 use super::*;
 use crate::auth::access::Rules;
 use crate::config::{MinCopies, Shares};
-use crate::id::{Generation, NodeId};
+use crate::id::{Generation, NodeId, ZoneName};
 use crate::partition::context::PartitionConfig;
 use crate::partition::placement::{Owners, Placement};
 use crate::partition::{LocalDisk, Report, SnapshotChunk};
@@ -113,6 +113,18 @@ impl World {
 
 fn effects(partitions: &mut PartitionSet<()>) -> Vec<Effect<()>> {
     std::iter::from_fn(|| partitions.next_effect()).collect()
+}
+
+#[test]
+fn the_zones_of_the_view_decide_which_node_stands_in_for_a_silent_one() {
+    let mut world = World::new(&["n1", "n2", "n3", "n4"]);
+    for (member, zone) in world.view.members.iter_mut().zip(["a", "b", "a", "b"]) {
+        member.zone = ZoneName::new(zone).ok();
+    }
+    world.placement = Placement::new(&world.view);
+    let all = &world.placement.live;
+    let wanted = members(&world.context(), all, &[]).wanted_without(&[all[1]]);
+    assert_eq!(wanted, [all[0], all[3]]);
 }
 
 #[test]
