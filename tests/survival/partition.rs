@@ -65,7 +65,7 @@ fn messages_accepted_on_both_sides_of_a_partition_arrive() {
             assert!(network.dropped() > 0, "the partition has dropped no frames");
             network.heal();
             let healed = wait_until(promised(HEALED), "all nodes see each other again", || {
-                agree(network.views(), &IDS)
+                agree(&network.views(), &IDS)
             });
             let merged = wait_settled(network, promised(MERGED));
             println!(
