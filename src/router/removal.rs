@@ -15,7 +15,7 @@ use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Remove, Request};
 use crate::partition::Partition;
-use crate::store::{Key, Millis, PartitionLog, SentMark, Version};
+use crate::store::{Key, Millis, PartitionLog, SearchStep, SentMark, Version};
 use crate::util::lock::locked;
 
 /// Maximum time of one search for the messages of one sender. Sessions on the same thread wait for so long.
@@ -45,7 +45,8 @@ impl Router {
     /// streams, so the answer says where to go on.
     fn search(&self, mark: &SentMark, from: u32, part: &RemovalPart) -> Outcome {
         // From now on, a partition that this node begins to serve loses these messages by itself.
-        self.sent.add(millis(self.clock.since_start()), mark);
+        let now = millis(self.clock.since_start());
+        self.sent.add(now, mark);
         let key = Key::MessagesFrom(mark.sender.clone());
         let streams = |partition: &Partition<Waiter>| -> Vec<StreamKey> {
             let streams = partition.copy().into_iter().flat_map(PartitionLog::streams);
@@ -56,7 +57,8 @@ impl Router {
             keys
         };
         let (until, mut outcome) = (self.clock.now() + SEARCH_TIME, Outcome::Done);
-        for (next, partition) in (1u32..).zip(self.partitions()).skip(from as usize) {
+        let mut next = None;
+        for (following, partition) in (1u32..).zip(self.partitions()).skip(from as usize) {
             for stream in self.look_at(partition, streams) {
                 match self.remove_from(&stream, key.clone(), part) {
                     // The other owners are asked as well.
@@ -64,11 +66,18 @@ impl Router {
                     failure => outcome = failure,
                 }
             }
-            if self.clock.now() >= until && next < u32::from(self.owners.partitions.count()) {
-                part.removing.next.store(next, Ordering::Relaxed);
+            if self.clock.now() >= until && following < u32::from(self.owners.partitions.count()) {
+                next = Some(following);
                 break;
             }
         }
+        (part.removing.next).store(next.unwrap_or(0), Ordering::Relaxed);
+        let step = SearchStep {
+            from,
+            next,
+            has_failed: outcome != Outcome::Done,
+        };
+        self.sent.note_search(now, mark, step);
         outcome
     }
 
@@ -116,14 +125,18 @@ impl Router {
     /// Handles marks from another node.
     pub(super) fn take_sent_marks(&self, marks: &[SentMark]) {
         let now = millis(self.clock.since_start());
-        if marks.iter().filter(|mark| self.sent.add(now, mark)).count() > 0 {
+        let is_due =
+            |mark: &&SentMark| self.sent.add(now, mark) || self.sent.is_searching(&mark.sender);
+        if marks.iter().filter(is_due).count() > 0 {
             self.with_each_shard(|shard, ctx, _| shard.streams.remove_sent(ctx));
         }
     }
 
-    /// Passes on and applies the marks that partitions have brought into the index, and forgets old ones.
+    /// Passes on and applies the marks that partitions have brought into the index, and those of abandoned searches.
+    /// Forgets old marks.
     pub(super) fn tick_sent_marks(&self) {
-        let mut new = Vec::new();
+        let now = millis(self.clock.since_start());
+        let mut new = self.sent.take_abandoned(now);
         for shard in &self.shards {
             new.append(&mut locked(shard).new_sent_marks);
         }
@@ -133,6 +146,6 @@ impl Router {
             }
             self.with_each_shard(|shard, ctx, _| shard.streams.remove_sent(ctx));
         }
-        self.sent.expire(millis(self.clock.since_start()));
+        self.sent.expire(now);
     }
 }

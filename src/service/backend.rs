@@ -187,8 +187,9 @@ impl BackendService {
                 removed += messages;
                 is_done &= has_searched_all;
             }
-            // A new view may have changed the owners of streams.
-            if is_done && Arc::ptr_eq(&self.router.topology(), &topology) {
+            // A new view may have changed the owners of streams. A node that is cut off has asked nobody who matters.
+            let is_same = Arc::ptr_eq(&self.router.topology(), &topology);
+            if is_done && is_same && !self.router.is_cut_off() {
                 return Ok(removed);
             }
             self.pause(deadline, ErrorCode::Unknown).await?;

@@ -58,7 +58,7 @@ pub(crate) use self::read::{Served, next_messages};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
 pub use self::retention::{MayForget, Retention, RetentionPolicy, Sweep};
-pub use self::sent::{SentMark, SentMarks};
+pub use self::sent::{SearchStep, SentMark, SentMarks};
 pub use self::snapshot::{Chunk, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};
 pub use self::timeline::{Point, Timeline};

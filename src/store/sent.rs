@@ -4,6 +4,9 @@
 //! once, as [`Key::Sent`] in the user's inbox, and each node keeps an index of all these marks in memory. Nodes pass their
 //! indexes to each other when they meet. An owner that finds a message which the index covers removes it by an ordinary
 //! mark in the message's stream.
+//!
+//! *Invariant:* a mark in the index is applied to all partitions that the node serves, or its search is still open. The
+//! node that leads a search may lose this one at any step, so an open search is taken over.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
@@ -19,6 +22,8 @@ use crate::util::lock::locked;
 
 /// Interval at which the index is searched for old marks.
 const EXPIRE_MS: Millis = 5000;
+/// Time without a step after which a search counts as abandoned. Steps follow each other within a round trip.
+const ABANDONED_MS: Millis = 1000;
 
 /// Removes the messages of a sender in all streams, up to a version.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,10 +40,32 @@ struct Indexed {
     until_ms: Millis,
 }
 
+/// One step of a search for a sender's messages in the partitions of a node.
+#[derive(Debug, Clone, Copy)]
+pub struct SearchStep {
+    /// Place of the first partition that was searched.
+    pub from: u32,
+    /// Place of the partition at which the search has to go on, or `None` after the last one.
+    pub next: Option<u32>,
+    /// True if some of the messages that it has found are still there.
+    pub has_failed: bool,
+}
+
+/// A search that has not reached its end without a failure.
+#[derive(Debug)]
+struct OpenSearch {
+    mark: SentMark,
+    /// The partitions before this place are done.
+    reached: u32,
+    stepped_ms: Millis,
+}
+
 /// A node's index of [`SentMark`]s. It has at most one for each mark that the budget of some node has paid for.
 #[derive(Debug, Default)]
 pub struct SentMarks {
     by_sender: Mutex<HashMap<UserId, Indexed>>,
+    /// The open searches, by sender. Each stays for at most [`ABANDONED_MS`] after its last step.
+    searches: Mutex<BTreeMap<UserId, OpenSearch>>,
     /// The highest version of all marks so far.
     newest: AtomicU64,
     /// Time before which [`Self::expire`] does not look at the marks again.
@@ -56,6 +83,44 @@ impl SentMarks {
             self.newest.fetch_max(version.0, Ordering::Relaxed);
         }
         is_new
+    }
+
+    /// Records a step of the search for the messages that a mark covers.
+    pub fn note_search(&self, now: Millis, mark: &SentMark, step: SearchStep) {
+        let mut searches = locked(&self.searches);
+        let search = searches.entry(mark.sender.clone());
+        let search = search.or_insert_with(|| OpenSearch {
+            mark: mark.clone(),
+            reached: 0,
+            stepped_ms: now,
+        });
+        if search.mark.version < mark.version {
+            (search.mark, search.reached) = (mark.clone(), 0);
+        }
+        search.stepped_ms = now;
+        if step.has_failed || step.from > search.reached || mark.version < search.mark.version {
+            return;
+        }
+        match step.next {
+            Some(next) => search.reached = search.reached.max(next),
+            None => _ = searches.remove(&mark.sender),
+        }
+    }
+
+    /// Ends the searches that nobody continues. Returns their marks, which the caller has to apply to all partitions.
+    pub fn take_abandoned(&self, now: Millis) -> Vec<SentMark> {
+        let mut abandoned = Vec::new();
+        locked(&self.searches).retain(|_, search| {
+            let goes_on = now < search.stepped_ms + ABANDONED_MS;
+            abandoned.extend((!goes_on).then(|| search.mark.clone()));
+            goes_on
+        });
+        abandoned
+    }
+
+    /// Returns true if the search for this sender's messages is open.
+    pub fn is_searching(&self, sender: &UserId) -> bool {
+        locked(&self.searches).contains_key(sender)
     }
 
     /// Adds the marks in the inboxes of a copy, each for `left_ms`. Returns those that are new.
@@ -126,5 +191,43 @@ impl SentMarks {
             }
         }
         needed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A step as (version, from, next, has failed).
+    type Step = (u64, u32, Option<u32>, bool);
+
+    fn is_left_open_by(steps: &[Step]) -> bool {
+        let marks = SentMarks::default();
+        for &(version, from, next, has_failed) in steps {
+            let mark = SentMark {
+                sender: UserId::new("ann").unwrap(),
+                version: Version(version),
+                left_ms: 1,
+            };
+            let step = SearchStep {
+                from,
+                next,
+                has_failed,
+            };
+            marks.note_search(0, &mark, step);
+        }
+        assert_eq!(marks.take_abandoned(ABANDONED_MS - 1), []);
+        !marks.take_abandoned(ABANDONED_MS).is_empty()
+    }
+
+    #[test]
+    fn a_search_ends_only_when_all_its_steps_have_succeeded() {
+        let (first, last) = ((1, 0, Some(5), false), (1, 5, None, false));
+        let failed = (1, 0, Some(5), true);
+        assert!(!is_left_open_by(&[first, last]));
+        assert!(is_left_open_by(&[first]));
+        assert!(is_left_open_by(&[failed, last]));
+        assert!(!is_left_open_by(&[failed, last, first, last]));
+        assert!(is_left_open_by(&[first, (2, 0, Some(5), false), last]));
     }
 }

@@ -12,12 +12,13 @@ use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Remove};
 use crate::protocol::api::user::Removal;
 use crate::protocol::{Qos, Recipient, SendRequest};
+use crate::router::Router;
 use crate::router::state::removal::RemovalPart;
 use crate::router::state::replies::ReplyTo;
 use crate::runtime::clock::NodeClock;
 use crate::runtime::clock::{Clock, SystemClock};
 use crate::service::BackendService;
-use crate::store::Version;
+use crate::store::{SentMark, Version};
 
 /// A clock that advances by a millisecond with each call.
 #[derive(Debug)]
@@ -35,8 +36,9 @@ impl Clock for Looked {
 
 const INBOXES: u64 = 100;
 
-#[tokio::test]
-async fn the_messages_of_one_sender_are_removed_in_small_steps() {
+/// Returns a node with a message of one sender in each of [`INBOXES`] inboxes, after the first step of their removal; the
+/// mark of that removal; and the number of messages that the step has removed.
+fn after_the_first_step() -> (Router, SentMark, u64) {
     let (mut router, _) = starting_with(1 << 20);
     router.join();
     let spammer = UserId::new("spammer").unwrap();
@@ -54,17 +56,45 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
         router.send(&sender, &send);
     }
     router.clock = NodeClock::start(Arc::new(Looked(SystemClock.now(), AtomicU64::new(0))));
-    let mark = router.sent_mark(spammer.clone(), Version(1));
-    let removal = Removal::SentBy(spammer);
-    let (reply_to, first) = oneshot::channel();
-    router.remove_here(Remove::Search { mark, from: 0 }, ReplyTo::Task(reply_to));
-    let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first.await else {
+    let version = Version::at_ms(router.clock.unix_ms() + 1);
+    let mark = router.sent_mark(spammer, version);
+    let search = Remove::Search {
+        mark: mark.clone(),
+        from: 0,
+    };
+    let first = router.remove_and_wait(search).try_recv();
+    let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first else {
         panic!("the first step has failed");
     };
     assert!(messages < INBOXES && next > 0);
+    (router, mark, messages)
+}
+
+#[tokio::test]
+async fn the_messages_of_one_sender_are_removed_in_small_steps() {
+    let (router, mark, removed) = after_the_first_step();
+    let removal = Removal::SentBy(mark.sender);
     let service = BackendService::new(Arc::new(router));
-    assert_eq!(service.remove(&removal).await, Ok(INBOXES - messages));
+    assert_eq!(service.remove(&removal).await, Ok(INBOXES - removed));
     assert_eq!(service.remove(&removal).await, Ok(0));
+}
+
+#[test]
+fn a_node_finishes_a_search_that_nobody_continues() {
+    let (router, ..) = after_the_first_step();
+    router.tick_sent_marks();
+    assert_ne!(router.stream_counts().held, 0);
+    let in_a_second = router.clock.now() + Duration::from_secs(1);
+    while router.clock.now() < in_a_second {}
+    router.tick_sent_marks();
+    assert_eq!(router.stream_counts().held, 0);
+}
+
+#[test]
+fn a_node_finishes_an_open_search_when_another_one_passes_its_mark_on() {
+    let (router, mark, _) = after_the_first_step();
+    router.take_sent_marks(&[mark]);
+    assert_eq!(router.stream_counts().held, 0);
 }
 
 #[test]
