@@ -672,7 +672,9 @@ impl PartitionLog {
         self.forks = meta.forks;
     }
 
-    /// Returns this copy without everything after its gap, so that it can become the owner's.
+    /// Returns this copy without everything after its gap, so that it can become the owner's. The whole copy has to be
+    /// merged into the result: chunks and later operations have replaced streams and keyed entries, so the result is not
+    /// the state that other copies had at its last offset.
     pub(crate) fn before_gap(&self) -> Self {
         let mut copy = Self::new(self.owner, &self.budget);
         copy.branch = self.branch.clone();
@@ -685,7 +687,9 @@ impl PartitionLog {
         for (key, stream) in self.streams() {
             // The read position and the floor may come from operations after the gap.
             let mut before = Stream::new(None, stream.floor.min(end));
-            (before.read, before.last) = (stream.read.min(end), stream.last.min(end));
+            before.read = stream.read.min(end);
+            // A replica that has all operations up to `end` must still fetch a stream that has changed since.
+            before.last = stream.last.min(end + 1);
             before.has_dropped = stream.has_dropped;
             let entries = stream.entries.iter().filter(|entry| entry.offset <= end);
             entries.for_each(|entry| before.push(entry.clone()));
@@ -698,9 +702,15 @@ impl PartitionLog {
         let keyed = self.keyed_entries(None).filter(|entry| entry.offset <= end);
         keyed.for_each(|entry| copy.set_keyed(entry));
         copy.clock = self.clock;
-        if self.forgotten.offset <= end {
-            copy.forgotten = self.forgotten;
+        if end > 0 {
+            copy.forgotten = Forgotten {
+                through: self.forgotten.through.min(end),
+                offset: self.forgotten.offset.min(end),
+                version: self.forgotten.version,
+            };
         }
+        let forks = self.forks.iter().filter(|fork| fork.merged <= end);
+        copy.forks = forks.cloned().collect();
         let points = self.timeline.0.iter().filter(|point| point.offset <= end);
         copy.timeline = Timeline(points.copied().collect());
         let ids = self.ids.iter().filter(|(_, accepted)| accepted.at <= end);

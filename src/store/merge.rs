@@ -32,11 +32,16 @@ impl PartitionLog {
     pub(crate) fn new_after(&self, known: &[Branch]) -> Option<Offset> {
         let main = known.first()?;
         let has_news = main.has_gap() || self.news_for(known).next().is_some();
-        has_news.then(|| match self.outdates(known) {
+        has_news.then(|| self.changes_after(known))
+    }
+
+    /// Returns the offset after which the changes of this copy matter to a copy with the branches `known`.
+    fn changes_after(&self, known: &[Branch]) -> Offset {
+        match (known.first(), self.outdates(known)) {
+            (Some(main), None) => main.history.common(self.history()).min(main.whole),
             // Only the whole copy shows what was removed.
-            Some(_) => 0,
-            None => main.history.common(self.history()).min(main.whole),
-        })
+            _ => 0,
+        }
     }
 
     /// Returns the highest version of the marks that this copy has forgotten, if a copy with the branches `known` has not
@@ -102,7 +107,9 @@ impl<'a> Merge<'a> {
     ) -> Self {
         let known: Vec<Branch> = copy.known().cloned().collect();
         let source = |other: &'a PartitionLog| {
-            let since = other.new_after(&known)?;
+            // Chunks may have brought changes that the branch does not claim yet.
+            let unclaimed = || (!other.is_complete()).then(|| other.changes_after(&known));
+            let since = other.new_after(&known).or_else(unclaimed)?;
             let theirs: Vec<Branch> = other.known().cloned().collect();
             let all = others.iter().chain([copy]);
             Some(Source {
