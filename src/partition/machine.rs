@@ -222,6 +222,13 @@ impl<T> Partition<T> {
         self.as_owner().is_some_and(|it| it.has_merged_all(members))
     }
 
+    /// Returns true if this owner has just met nodes that may have confirmed removals without it, and has not merged their
+    /// copies yet. Until then it shows no old message to a new reader. Silent members are waited for only a few seconds.
+    pub fn awaits_removals(&self) -> bool {
+        let waits = |owner: &Owner<T>| !owner.has_heard_all || !self.incoming.is_empty();
+        (self.as_owner()).is_some_and(|owner| owner.is_meeting() && waits(owner))
+    }
+
     /// Returns the newest configuration that this node knows.
     pub fn config(&self) -> Option<&Configuration> {
         self.newest.as_ref()
@@ -279,7 +286,8 @@ impl<T> Partition<T> {
     /// Returns the place from which a client reads on; see [`PartitionLog::resume`].
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`], and [`Outcome::Busy`] while a merge of other copies may make the position known.
+    /// [`Outcome::NotOwner`], and [`Outcome::Busy`] while a merge of other copies may make the position known, or
+    /// may [remove messages](Self::awaits_removals).
     pub fn subscribe(
         &self,
         stream: &StreamKey,
@@ -291,6 +299,9 @@ impl<T> Partition<T> {
         // The client may have read further at another owner. An older position would bring these messages again.
         let is_ahead = |at: Position| Some(at.offset) > owner.committed && copy.history().knows(at);
         if !owner.is_serving() || matches!(from, Resume::After(at) if is_ahead(at)) {
+            return Err(Outcome::Busy);
+        }
+        if !is_reader && from != Resume::Now && self.awaits_removals() {
             return Err(Outcome::Busy);
         }
         let committed = owner.committed.unwrap_or_default();

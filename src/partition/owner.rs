@@ -39,6 +39,18 @@ struct Peer {
     state: PeerState,
     /// The member cannot become a replica before this time, because it did not acknowledge.
     retry_at: Millis,
+    /// The member has not reported since it became live.
+    is_new: bool,
+}
+
+/// Whether other nodes may have gone on without this owner, and have confirmed removals that it lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Contact {
+    Together,
+    /// They may have, and none of them is back.
+    Apart,
+    /// They may have, and some that are back have not reported yet.
+    Meeting,
 }
 
 /// What the owner knows about a member's copy.
@@ -158,6 +170,7 @@ pub(super) struct Owner<T> {
     peers: Vec<Peer>,
     /// True if every live member has reported its copies or has had [`PATIENCE_MS`] to do so.
     pub(super) has_heard_all: bool,
+    contact: Contact,
     /// Senders whose messages are not committed yet, in the order of their arrival.
     pub(super) waiters: VecDeque<Waiter<T>>,
     /// Those who wait until their operations are also on enough disks.
@@ -198,6 +211,7 @@ impl<T> Owner<T> {
             copy,
             peers: Vec::new(),
             has_heard_all: false,
+            contact: Contact::Together,
             waiters: VecDeque::new(),
             flushes: Flushes::default(),
             changed: VecDeque::new(),
@@ -373,6 +387,7 @@ impl<T> Owner<T> {
             }
         } else {
             peer.state = PeerState::Idle { copy, merged };
+            peer.is_new = false;
         }
     }
 
@@ -445,6 +460,7 @@ impl<T> Owner<T> {
                     node,
                     state: PeerState::unheard(now),
                     retry_at: 0,
+                    is_new: true,
                 });
             }
         }
@@ -464,6 +480,7 @@ impl<T> Owner<T> {
         let is_unheard = |peer: &Peer| matches!(peer.state, PeerState::Unheard { .. });
         let mut peers = self.peers.iter();
         self.has_heard_all = peers.all(|peer| !is_unheard(peer) || is_silent(peer, PATIENCE_MS));
+        self.update_contact(step);
         // The ring's next node replaces one that does not answer.
         let is_out = |peer: &&Peer| now < peer.retry_at || is_silent(peer, SILENT_MS);
         let silent = self.peers.iter().filter(is_out);
@@ -497,6 +514,21 @@ impl<T> Owner<T> {
         }
         let first = home.first().copied();
         self.hand_over(now, first.filter(|&first| has_all && first != me))
+    }
+
+    fn update_contact(&mut self, members: &Members<'_>) {
+        let has_new = self.peers.iter().any(|peer| peer.is_new);
+        self.contact = match self.contact {
+            Contact::Together if !members.may_lack => Contact::Together,
+            _ if has_new => Contact::Meeting,
+            Contact::Meeting if !members.may_lack => Contact::Together,
+            _ => Contact::Apart,
+        };
+    }
+
+    /// Returns true if members that may have removed messages without this owner are back, and have not reported yet.
+    pub(super) fn is_meeting(&self) -> bool {
+        self.contact == Contact::Meeting
     }
 
     /// Returns true if everything is committed, and exactly the wanted nodes have complete copies.

@@ -797,6 +797,65 @@ fn a_removal_is_answered_only_when_enough_disks_have_it() {
 }
 
 #[test]
+fn a_node_that_has_missed_a_removal_shows_no_message_once_it_meets_the_other_side() {
+    let mut cluster = Cluster::new(2);
+    cluster.send(1);
+    cluster.run(100);
+    cluster.may_lack = true;
+    cluster.block(1, 2);
+    for id in [1, 2] {
+        cluster.views.insert(id, vec![cluster.nodes[&id].0]);
+    }
+    cluster.run(3000);
+    cluster.put(2, Key::Messages, Value::Removed);
+    let shows_it = |cluster: &Cluster| {
+        let partition = &cluster.nodes[&2].1;
+        let is_open = partition.subscribe(&inbox(), Resume::Unread, false).is_ok();
+        is_open && cluster.copy(2).stream(&inbox()).is_some()
+    };
+    assert!(shows_it(&cluster));
+    cluster.may_lack = false;
+    cluster.see_all();
+    // The connection comes a while after the membership.
+    for step in 0..100 {
+        cluster.change(2, Partition::tick);
+        assert!(!shows_it(&cluster), "at {step}");
+        if step == 20 {
+            cluster.blocked.clear();
+        }
+        cluster.run(100);
+    }
+    assert_eq!(cluster.read(Position::START).0, [0; 0]);
+}
+
+#[test]
+fn an_owner_whose_transfer_was_cut_short_keeps_the_marks_and_its_replicas_get_them() {
+    let mut cluster = Cluster::new(3);
+    cluster.put(1, Key::Named("member".into()), Value::Maximum(1));
+    cluster.send(2);
+    cluster.run(100);
+    cluster.block(1, 2);
+    cluster.unwanted.insert(3);
+    cluster.put(3, Key::Named("member".into()), Value::Maximum(2));
+    cluster.run(2000);
+    // The replica gets the first chunk, which has only the entry.
+    cluster.chunk_bytes = 1;
+    cluster.blocked.clear();
+    let key = Key::Named("member".into());
+    let value = |cluster: &Cluster, id| Some(cluster.copy(id).keyed(&inbox(), &key)?.value.clone());
+    while value(&cluster, 2) != Some(Value::Maximum(2)) {
+        cluster.run(10);
+    }
+    assert!(!cluster.copy(2).is_complete());
+    cluster.unwanted.clear();
+    cluster.kill(1);
+    cluster.run(8000);
+    for id in [2, 3] {
+        assert_eq!(value(&cluster, id), Some(Value::Maximum(2)));
+    }
+}
+
+#[test]
 fn a_new_replica_gets_keyed_entries_in_many_chunks() {
     let mut cluster = Cluster::new(2);
     cluster.chunk_bytes = 500;
