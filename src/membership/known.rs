@@ -26,6 +26,9 @@ const SAVE_MAX: Duration = Duration::from_secs(60);
 /// Number of members that a node with seeds assumes while its records are lost: the fewest among which it must not
 /// accept a message alone.
 const ASSUMED_MEMBERS: usize = 3;
+/// Members whose absences begin within this time went missing together. The members behind a split are found down within
+/// about a second of each other. After a death, it takes more than 2 s to notice one that comes later.
+const TOGETHER_MS: u64 = 2000;
 
 /// What a node knows about a member. Nodes exchange these records, and keep them in their data directories.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -361,17 +364,35 @@ impl KnownMembers {
         let missing = self.entries.values().filter_map(min_copies_if_missing);
         let fewest = missing.clone().min();
         let live = self.counted().filter(|it| it.presence == Presence::Live);
+        let live = live.count();
         let mut known = self.counted().count();
         if self.awaits_records() && self.config.has_other_seeds {
             known = known.max(ASSUMED_MEMBERS);
         }
         Census {
             known,
-            absent: known - live.count(),
+            absent: known - live,
+            is_minority: self.has_lost_together(live),
             may_lack: self.stored == Stored::Lost
                 || fewest.is_some_and(|it| usize::from(it) <= missing.count()),
             has_departed: self.has_departed,
         }
+    }
+
+    /// Returns true if at least so many members went missing together, and are enough to accept messages.
+    ///
+    /// Members that go missing one after the other have most likely died, since each time the others went on together (as
+    /// in dynamic voting: Jajodia and Mutchler, 1990). With one copy a single node can accept messages, and no death could be
+    /// told from a split.
+    fn has_lost_together(&self, count: usize) -> bool {
+        let absent = self.counted().filter(|it| it.presence != Presence::Live);
+        let absent = absent.map(|it| &it.record).filter(|it| it.min_copies > 1);
+        let mut absent: Vec<&KnownMember> = absent.collect();
+        absent.sort_unstable_by_key(|it| it.absent_ms);
+        absent.iter().enumerate().any(|(place, last)| {
+            let is_near = |it: &&KnownMember| it.absent_ms < last.absent_ms + TOGETHER_MS;
+            absent[place..].partition_point(is_near) >= count.max(last.min_copies.into())
+        })
     }
 
     /// Returns the records of the other members if they are due for the disk: after a change, and from time to time.

@@ -76,6 +76,9 @@ pub struct Census {
     pub absent: usize,
     /// True if nodes that are not live may have accepted messages which no live node has on its disk.
     pub may_lack: bool,
+    /// True if at least as many members as are live went missing together, and they can accept messages with two copies
+    /// among themselves. This node is then probably on the smaller side of a split, or on one of two equal ones.
+    pub is_minority: bool,
     /// This node has left by a drain, and another one has confirmed that.
     pub has_departed: bool,
 }

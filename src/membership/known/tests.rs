@@ -343,3 +343,23 @@ fn records_go_to_the_disk_after_a_change_and_from_time_to_time() {
     n1.see(members(&[1, 2, 3], 1));
     assert_eq!(n1.known.take_due().map(|all| all.len()), Some(2));
 }
+
+#[test]
+fn a_node_is_in_the_minority_if_at_least_half_of_the_members_went_missing_together() {
+    for (all, pause_s, is_minority) in [
+        (&[1, 2, 3, 4][..], 1, true),
+        (&[1, 2, 3, 4], 3, false),
+        (&[1, 2, 3, 4, 5], 0, false),
+    ] {
+        let mut node = Node::of(1, all);
+        node.see(members(&all[..all.len() - 1], 1));
+        node.run(pause_s);
+        assert!(!node.known.census().is_minority);
+        node.see(members(&all[..all.len() - 2], 1));
+        node.run(10);
+        let found = node.known.census().is_minority;
+        assert_eq!(found, is_minority, "{all:?} {pause_s}");
+        node.run(100);
+        assert!(!node.known.census().is_minority);
+    }
+}

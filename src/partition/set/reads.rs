@@ -17,9 +17,10 @@ impl<T> PartitionSet<T> {
     ) -> Result<Resumed, Outcome> {
         let partition = ctx.partition(key);
         let mut resumed = self.of(partition).subscribe(key, resume, is_reader);
+        let is_cut_off = (ctx.placement).is_cut_off(ctx.view, ctx.config.min_copies);
         if let Ok(resumed) = &mut resumed
             && !is_reader
-            && (ctx.placement).is_cut_off(ctx.view, ctx.config.min_copies)
+            && (is_cut_off || ctx.view.census.is_minority)
         {
             // The others may have gone on without this node. A reader that stays gets their messages after the merge.
             resumed.recovered = resumed.recovered.map(|_| false);
@@ -58,8 +59,10 @@ impl<T> PartitionSet<T> {
         before: Option<Position>,
         (count, bytes_max): (usize, usize),
     ) -> Result<StreamHistory, Outcome> {
+        let partition = ctx.partition(key);
         let served = self.served(ctx, key);
-        let served = served.ok_or_else(|| refusal(ctx, ctx.partition(key)))?;
+        let served = served.filter(|_| !self.of(partition).awaits_removals());
+        let served = served.ok_or_else(|| refusal(ctx, partition))?;
         let before = before.filter(|at| served.copy.history().knows(*at));
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
         let end = end.min(served.committed);
