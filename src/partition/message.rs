@@ -23,7 +23,7 @@ pub struct Configuration {
 
 impl Configuration {
     /// Returns true if `node` has everything that was committed under this configuration.
-    pub(super) fn includes(&self, node: Process) -> bool {
+    pub fn includes(&self, node: Process) -> bool {
         self.ballot.owner == node || self.replicas.iter().any(|replica| replica.node == node)
     }
 

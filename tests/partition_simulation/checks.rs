@@ -3,11 +3,17 @@
 use std::collections::{BTreeSet, HashSet};
 
 use ringpost::partition::Partition;
-use ringpost::store::{PartitionLog, Process as Id};
+use ringpost::store::{KeyedEntry, PartitionLog, Process as Id};
 
 use super::clients::{MessageId, Sent, messages_in};
 use super::difference::difference;
 use super::world::{PARTITIONS, Process, World};
+
+/// Returns the messages and keyed entries of a copy.
+fn data_of(copy: &PartitionLog) -> (BTreeSet<MessageId>, Vec<KeyedEntry>) {
+    let messages = MessageId::all_in([copy].into_iter());
+    (messages.collect(), copy.keyed_entries(None).collect())
+}
 
 impl World {
     pub fn bury(&mut self, process: Process) {
@@ -108,6 +114,9 @@ impl World {
         if self.now % 2_000_000 < 100_000 {
             self.check_stored();
         }
+        if self.now % 500_000 < 100_000 {
+            self.check_replicas_agree();
+        }
         let living = self.live_ids();
         let is_noticed = |process: &Process| {
             let live: BTreeSet<Id> = process.view.live.iter().copied().collect();
@@ -151,6 +160,40 @@ impl World {
             }
         }
         self.is_restored |= is_restored;
+        if is_restored {
+            self.spoilt
+                .retain(|node| !self.processes.contains_key(node));
+        }
+    }
+
+    /// Checks that a complete replica which has all operations of its owner also has the same data. At the end alone that
+    /// would show little, because later operations hide a difference.
+    fn check_replicas_agree(&mut self) {
+        let mut wrong = None;
+        for partition in 0..PARTITIONS {
+            let machines = || {
+                self.processes
+                    .values()
+                    .map(|it| (it.id, &it.partitions[partition]))
+            };
+            let owners = machines().filter(|(_, machine)| machine.is_owner());
+            for (owner, own) in owners.filter_map(|(id, it)| Some((id, it.copy()?))) {
+                let others = machines().filter(|(node, _)| *node != owner);
+                let others = others.filter_map(|(node, it)| Some((node, it.copy()?)));
+                for (node, copy) in others.filter(|(_, it)| it.branch == own.branch) {
+                    if data_of(copy) != data_of(own) {
+                        wrong = Some(format!(
+                            "a replica differs from its owner: p{partition} {node:?} {:?} {:?}",
+                            data_of(copy),
+                            data_of(own)
+                        ));
+                    }
+                }
+            }
+        }
+        if let Some(wrong) = wrong {
+            self.fail(wrong);
+        }
     }
 
     /// Returns whether two processes see each other and can exchange messages.

@@ -351,11 +351,13 @@ impl World {
             format!("p{partition} {stream:?} reader at {position:?} {owner:?} {:?} now {after:?} gets {entries:?}",
                 resumed.recovered)
         });
+        // Another owner has accepted such a message, and its sender has repeated it here. The reader gets it with the commit.
+        let uncommitted = copy.messages(&stream).filter(|it| it.offset > committed);
+        let uncommitted = uncommitted.map(MessageId::of);
+        let repeated: Vec<MessageId> = uncommitted.filter(|id| self.stored[id].times > 1).collect();
         let reader = &self.readers[index];
-        let missed = reader
-            .expected
-            .iter()
-            .filter(|(id, _)| !entries.contains(id));
+        let missed = reader.expected.iter();
+        let missed = missed.filter(|(id, _)| !entries.contains(id) && !repeated.contains(id));
         let missed = missed.map(|(id, is_warned)| (*id, *is_warned, is_dropped_here(id)));
         let missed: Vec<(MessageId, bool, bool)> = missed.collect();
         let repeats = entries.iter().filter(|id| reader.unrepeated.contains(id));

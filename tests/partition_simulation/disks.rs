@@ -89,6 +89,7 @@ impl World {
         }
         self.note_loss(&whole, &copies);
         self.disk_lost_at = Some(self.now);
+        self.spoilt.insert(node);
         self.shelves.insert(node, copies);
         self.check_writes_stored(true);
         let copies = self.shelves.remove(&node).unwrap_or_default();

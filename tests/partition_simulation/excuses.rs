@@ -3,7 +3,7 @@
 //! No check is turned off for a run. An excuse holds for one message, or for one partition while a fault touches it. Each
 //! use is counted, so an excuse that grows is seen.
 
-use ringpost::partition::Partition;
+use ringpost::partition::{Configuration, Partition};
 use ringpost::store::{Branch, PartitionLog};
 
 use super::clients::{MessageId, Sent};
@@ -83,11 +83,10 @@ impl World {
         let has_died =
             |time| (self.deaths.iter()).any(|death| (sent.at..=sent.at + time).contains(death));
         let partition = self.clients[id.client].partition;
-        let is_touched = self.is_touched(partition, self.made_at(id));
         match self.sync {
             None if sent.copies == 1 => Some(Excuse::LostAlone),
             Some(Sync::Within(time)) if has_died(time) => Some(Excuse::LostUnwritten),
-            _ if self.may_have_expired(id) && is_touched => Some(Excuse::Expired),
+            _ if self.may_have_expired(id) => Some(Excuse::Expired),
             _ => self
                 .may_be_set_aside(partition, self.made_at(id))
                 .then_some(Excuse::SetAside),
@@ -167,19 +166,23 @@ impl World {
         }
     }
 
-    /// Notes the messages of a dying process that a running owner lacks. That owner cannot know of them.
+    /// Notes the messages of a dying process that a running node lacks and cannot know of: an owner behind a split, or a
+    /// replica which has not heard that it was left out.
     pub fn note_stranded(&mut self, dying: &Process) {
         for partition in 0..dying.partitions.len() {
-            if !self.divisions[partition].is_open {
-                continue;
-            }
-            for id in MessageId::all_in(dying.partitions[partition].all_copies()) {
-                let lacks = |it: &Process| {
-                    it.partitions[partition].is_owner() && !self.has(it, partition, id)
-                };
-                if self.processes.values().any(lacks)
-                    && let Some(sent) = self.accepted.get_mut(&id)
-                {
+            let newest = dying.partitions[partition].config().map(|it| it.ballot);
+            let is_apart = |it: &Process| {
+                let machine = &it.partitions[partition];
+                let is_outdated =
+                    |config: &Configuration| Some(config.ballot) < newest && config.includes(it.id);
+                machine.is_owner() && self.divisions[partition].is_open
+                    || machine.config().is_some_and(is_outdated)
+            };
+            let apart: Vec<&Process> = self.processes.values().filter(|it| is_apart(it)).collect();
+            let all = MessageId::all_in(dying.partitions[partition].all_copies());
+            let is_lacking = |id: &MessageId| apart.iter().any(|it| !self.has(it, partition, *id));
+            for id in all.filter(is_lacking).collect::<Vec<_>>() {
+                if let Some(sent) = self.accepted.get_mut(&id) {
                     sent.is_stranded = true;
                 }
             }

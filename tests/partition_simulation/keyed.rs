@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use ringpost::id::StreamKey;
 use ringpost::partition::Partition;
-use ringpost::store::{Key, Offset, PartitionLog, Process as Id, Value, Versioned};
+use ringpost::store::{
+    Branch, Key, Offset, PartitionLog, Position, Process as Id, Value, Versioned,
+};
 
 use super::clients::{Asker, MessageId, stream, user_id};
 use super::disks::partition_id;
@@ -30,6 +32,8 @@ pub struct Write {
     /// The value that was written, with the version that the owner gave it.
     state: Versioned,
     at: Micros,
+    /// Its operation.
+    position: Position,
     /// The entry at the owner before.
     replaced: Option<Versioned>,
     /// The committed messages that a removal found at its owner.
@@ -41,13 +45,22 @@ pub struct Write {
 impl Write {
     /// Returns whether a copy has this write, or something that has replaced it, or has forgotten marks of its time.
     fn is_in(&self, copy: &PartitionLog) -> bool {
+        self.is_kept_by(copy) || self.is_forgotten_by(copy)
+    }
+
+    /// Returns whether a copy has received this write. One that has forgotten later marks of its own need not have.
+    fn has_reached(&self, copy: &PartitionLog) -> bool {
+        let has = |it: &Branch| it.history.has(self.position) && self.position.offset <= it.whole;
+        self.is_kept_by(copy) || copy.known().any(has)
+    }
+
+    fn is_kept_by(&self, copy: &PartitionLog) -> bool {
         let state = copy.keyed(&self.place.stream, &self.place.key);
-        let has_it = state.is_some_and(|state| match (&state.value, &self.state.value) {
+        state.is_some_and(|state| match (&state.value, &self.state.value) {
             (Value::Maximum(there), Value::Maximum(mine)) => there >= mine,
             (there, Value::Deleted) if *there != Value::Deleted => false,
             _ => state.version >= self.state.version,
-        });
-        has_it || self.is_forgotten_by(copy)
+        })
     }
 
     /// Returns whether the entry is in the gap of a copy, where it may go with an unfinished transfer.
@@ -148,6 +161,8 @@ impl World {
             put = machine.put(step, &place.stream, place.key.clone(), value.clone());
         });
         let (offset, version) = put.expect("the owner serves");
+        let copy = self.processes[&node.id].partitions[partition].copy();
+        let position = copy.expect("an owner has one").history().position(offset);
         let index = self.writes.len();
         self.log(|| {
             format!(
@@ -164,6 +179,7 @@ impl World {
             place,
             state: Versioned { version, value },
             at: now,
+            position,
             replaced,
             found,
             copies: None,
@@ -244,21 +260,13 @@ impl World {
             let partition = write.place.partition;
             let machines = self.processes.values().map(|it| &it.partitions[partition]);
             let copies = machines.flat_map(Partition::all_copies);
-            // A mark is promised only for `--max-absence`. `check_keyed` still looks at what it has done.
-            let mut later = self.writes[index..]
-                .iter()
-                .filter(|it| it.place == write.place);
-            if write.copies.is_none()
-                || !has_lost_disk
-                    && later
-                        .any(|it| it.state.value.is_mark() && it.at + self.plan.absence <= self.now)
-                || copies
-                    .chain(self.shelved(partition))
-                    .any(|copy| write.is_in(copy) && !(has_lost_disk && write.is_in_gap_of(copy)))
-            {
+            // An entry in the gap of a copy does not make up for the one that was promised.
+            let is_alone = self.sync.is_none() && write.copies == Some(1);
+            let may_go = |copy| (has_lost_disk || is_alone) && write.is_in_gap_of(copy);
+            let is_held = |copy| write.is_in(copy) && !may_go(copy);
+            if write.copies.is_none() || copies.chain(self.shelved(partition)).any(is_held) {
                 continue;
             }
-            let is_alone = self.sync.is_none() && write.copies == Some(1);
             if !self.excuse(Excuse::LostAlone, is_alone)
                 && !self.excuse(Excuse::LostWithDisk, has_lost_disk)
             {
@@ -294,7 +302,7 @@ impl World {
                 continue;
             };
             let copy = self.processes[&node.id].partitions[partition].copy();
-            let has_met = copy.is_some_and(|copy| write.is_in(copy));
+            let has_met = copy.is_some_and(|copy| write.has_reached(copy));
             let text = format!("a removed message is back: p{partition} {node:?} {id:?} {write:?}");
             if !self.excuse(
                 Excuse::StaleBehindSplit,

@@ -291,6 +291,8 @@ pub struct World {
     pub old_disks: BTreeMap<u32, Vec<Changes>>,
     /// Nodes may start from old or damaged disks.
     pub has_bad_disks: bool,
+    /// Nodes that have started from such a disk since the copies were last complete.
+    pub spoilt: BTreeSet<u32>,
     /// The last time when a disk has lost copies: it was spoilt, or its node has left for good.
     pub disk_lost_at: Option<Micros>,
     /// Nodes that have left by a drain.
@@ -356,6 +358,7 @@ pub fn run(seed: u64, is_traced: bool) -> Outcome {
         shelves: BTreeMap::new(),
         old_disks: BTreeMap::new(),
         has_bad_disks: false,
+        spoilt: BTreeSet::new(),
         disk_lost_at: None,
         departed: BTreeSet::new(),
         set_aside_at: Default::default(),
@@ -819,9 +822,13 @@ impl World {
         let missing = away
             .clone()
             .filter(|node| counts(node) || heard(node).is_none());
+        // A node that has come back without its data does not replace the process that this one is waiting for.
+        let is_first_met = |it: &Id| !members.keys().any(|old| old.id == it.id && old < it);
+        let spoilt = live.iter().filter(|it| self.spoilt.contains(&it.id));
+        let spoilt = spoilt.filter(|it| **it == id || is_first_met(it));
         (
             away.filter(counts).count(),
-            self.sync.is_some() && missing.count() >= self.min_copies,
+            self.sync.is_some() && missing.count() + spoilt.count() >= self.min_copies,
         )
     }
 
@@ -939,8 +946,8 @@ impl World {
         let longest = match self.sync {
             // A change may have to wait for the previous write, too.
             Some(Sync::Within(time)) => time / 2,
-            // Some disks stall.
-            _ if self.rng.one_in(2000) => 8_000_000,
+            // Some disks stall, but not so late that the cluster cannot settle.
+            _ if self.rng.one_in(2000) && self.now < self.plan.quiet => 8_000_000,
             _ => 5000,
         };
         let delay = self.rng.below(longest);
