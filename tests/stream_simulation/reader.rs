@@ -243,6 +243,7 @@ impl World {
                     .is_accepted(number, copies, self.scenario.replicas);
                 self.clients[client].pending.retain(|sent| *sent != number);
                 if copies == 1 && self.scenario.min_copies == MinCopies::Auto {
+                    self.look_for_harm();
                     let is_small =
                         self.harms.small_at >= Some(self.ledger.messages[number].made_at);
                     if !self.excuse(Excuse::AloneInSmallCluster, is_small) {
