@@ -14,7 +14,8 @@ use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
 const SEED: Seed = Seed(7);
-const PARTITIONS: Partitions = Partitions(6);
+/// 16 partitions: a few for each node, and several streams in most. Each costs its ticks, whether it has streams or not.
+const PARTITIONS: Partitions = Partitions(4);
 
 /// Difference between the generations of two starts on a machine. More than the milliseconds of a run.
 const STARTS_APART: u64 = 1_000_000;

@@ -33,6 +33,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use run::{Run, run};
 
+/// The allocator of a node.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Number of seeds in a normal run, which takes a few seconds.
 const RUNS: u64 = if cfg!(debug_assertions) { 8 } else { 100 };
 

@@ -108,8 +108,8 @@ pub struct Router {
 }
 
 impl Router {
-    /// Number of shards, so large that two threads rarely need the same one.
-    const SHARDS: usize = 64;
+    /// Number of shards, so large that two threads rarely need the same one. There are fewer only with fewer partitions.
+    const SHARDS_MAX: usize = 64;
 
     /// Creates the router of a node without peers. `first_session` is random, so that session ids reveal nothing.
     pub fn new(
@@ -125,8 +125,9 @@ impl Router {
         let streams = &config.streams;
         let budget = Budget::new(streams.node_bytes_max, streams.shares.user_of_node);
         let (budget, owners) = (Arc::new(budget), Arc::new(Owners::new(partitions)));
+        let shards = Self::SHARDS_MAX.min(partitions.count().into());
         let shard = |index| {
-            let streams = PartitionSet::new(process, (index, Self::SHARDS), &budget, partitions);
+            let streams = PartitionSet::new(process, (index, shards), &budget, partitions);
             Mutex::new(Shard::new(me.clone(), streams))
         };
         let clock = NodeClock::start(clock);
@@ -135,7 +136,7 @@ impl Router {
             counters: Arc::default(),
             timings: Timings::default(),
             hooks: Hooks::default(),
-            shards: (0..Self::SHARDS).map(shard).collect(),
+            shards: (0..shards).map(shard).collect(),
             evictor: Mutex::default(),
             sent: SentMarks::default(),
             journal: None,
@@ -248,7 +249,7 @@ impl Router {
 
     /// Returns the shard of a partition.
     pub(super) fn mutex_of(&self, id: PartitionId) -> &Locked {
-        &self.shards[id.get() % Self::SHARDS]
+        &self.shards[id.get() % self.shards.len()]
     }
 
     /// Sends a request to another node. Returns the origin if there is no connection or the queue is full.
