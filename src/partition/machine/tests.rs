@@ -822,6 +822,10 @@ fn a_node_that_has_missed_a_removal_shows_no_message_once_it_meets_the_other_sid
         assert!(!shows_it(&cluster), "at {step}");
         if step == 20 {
             cluster.blocked.clear();
+            for (id, other) in [(1, 2), (2, 1)] {
+                let other = cluster.nodes[&other].0;
+                cluster.change(id, |partition, step| partition.connected(step, other));
+            }
         }
         cluster.run(100);
     }
@@ -844,6 +848,7 @@ fn an_owner_whose_transfer_was_cut_short_keeps_the_marks_and_its_replicas_get_th
     let key = Key::Named("member".into());
     let value = |cluster: &Cluster, id| Some(cluster.copy(id).keyed(&inbox(), &key)?.value.clone());
     while value(&cluster, 2) != Some(Value::Maximum(2)) {
+        assert!(cluster.now < 60_000, "the replica has got no chunk");
         cluster.run(10);
     }
     assert!(!cluster.copy(2).is_complete());

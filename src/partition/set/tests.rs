@@ -12,7 +12,7 @@ use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
 use crate::store::{
-    Ballot, Bookmark, Branch, Chunk, Cursor, Key, Message, Offset, SavedStream, SentMarks,
+    Ballot, Bookmark, Branch, Chunk, Cursor, Key, Message, Offset, Resume, SavedStream, SentMarks,
     StreamLimits, Version, Versioned, WhenFull,
 };
 
@@ -473,4 +473,18 @@ fn a_candidate_fetches_although_its_disk_is_behind() {
     partitions.receive(&ctx, other, partition, vec![report]);
     let is_fetch = |it: &Effect<()>| matches!(it, Effect::Send(_, _, ReplicaMessage::Fetch { .. }));
     assert!(effects(&mut partitions).iter().any(is_fetch));
+}
+
+#[test]
+fn in_a_minority_only_readers_that_stay_are_recovered() {
+    let mut world = World::new(&["n1"]);
+    let mut partitions = world.partitions();
+    partitions.tick(&world.context());
+    let inbox = StreamKey::from(&UserId::new("alice").unwrap());
+    for (is_minority, is_reader) in [(false, false), (true, false), (true, true)] {
+        world.view.census.is_minority = is_minority;
+        let from = Resume::After(Position::START);
+        let resumed = partitions.subscribe(&world.context(), &inbox, from, is_reader);
+        assert_eq!(resumed.unwrap().recovered, Some(is_reader || !is_minority));
+    }
 }
