@@ -301,13 +301,14 @@ impl<T> Partition<T> {
         if !owner.is_serving() || matches!(from, Resume::After(at) if is_ahead(at)) {
             return Err(Outcome::Busy);
         }
-        if !is_reader && from != Resume::Now && self.awaits_removals() {
+        let awaits_removals = self.awaits_removals();
+        if !is_reader && from != Resume::Now && awaits_removals {
             return Err(Outcome::Busy);
         }
         let committed = owner.committed.unwrap_or_default();
         let resumed = copy.resume(stream, from, committed, is_reader);
         // No other copy can make the position known any more, so the client gets everything.
-        let unknown = owner.has_heard_all.then_some(Resume::Unknown);
+        let unknown = (owner.has_heard_all && !awaits_removals).then_some(Resume::Unknown);
         let resumed = resumed.or_else(|| copy.resume(stream, unknown?, committed, false));
         resumed.ok_or(Outcome::Busy)
     }
