@@ -705,7 +705,8 @@ impl PartitionLog {
         if end > 0 {
             copy.forgotten = Forgotten {
                 through: self.forgotten.through.min(end),
-                offset: self.forgotten.offset.min(end),
+                // Copies that end here have not received marks that came in a chunk.
+                offset: self.forgotten.offset.min(end + 1),
                 version: self.forgotten.version,
             };
         }
