@@ -22,8 +22,8 @@ use crate::util::lock::locked;
 
 /// Interval at which the index is searched for old marks.
 const EXPIRE_MS: Millis = 5000;
-/// Time without a step after which a search counts as abandoned. Steps follow each other within a round trip.
-const ABANDONED_MS: Millis = 1000;
+/// Time without a step after which a search counts as abandoned. The answer to a step may wait 5 s for disks.
+const ABANDONED_MS: Millis = 6000;
 
 /// Removes the messages of a sender in all streams, up to a version.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -84,8 +84,9 @@ fn a_node_finishes_a_search_that_nobody_continues() {
     let (router, ..) = after_the_first_step();
     router.tick_sent_marks();
     assert_ne!(router.stream_counts().held, 0);
-    let in_a_second = router.clock.now() + Duration::from_secs(1);
-    while router.clock.now() < in_a_second {}
+    // Each look moves this clock on.
+    let later = router.clock.now() + Duration::from_secs(6);
+    while router.clock.now() < later {}
     router.tick_sent_marks();
     assert_eq!(router.stream_counts().held, 0);
 }
