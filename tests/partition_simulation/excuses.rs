@@ -83,10 +83,13 @@ impl World {
         let has_died =
             |time| (self.deaths.iter()).any(|death| (sent.at..=sent.at + time).contains(death));
         let partition = self.clients[id.client].partition;
+        // Copies are merged after a division, and after the death of their owner.
+        let is_merged = self.is_touched(partition, self.made_at(id))
+            || self.deaths.last() >= Some(&sent.accepted_at);
         match self.sync {
             None if sent.copies == 1 => Some(Excuse::LostAlone),
             Some(Sync::Within(time)) if has_died(time) => Some(Excuse::LostUnwritten),
-            _ if self.may_have_expired(id) => Some(Excuse::Expired),
+            _ if self.may_have_expired(id) && is_merged => Some(Excuse::Expired),
             _ => self
                 .may_be_set_aside(partition, self.made_at(id))
                 .then_some(Excuse::SetAside),
@@ -170,11 +173,15 @@ impl World {
     /// replica which has not heard that it was left out.
     pub fn note_stranded(&mut self, dying: &Process) {
         for partition in 0..dying.partitions.len() {
-            let newest = dying.partitions[partition].config().map(|it| it.ballot);
+            let newest = dying.partitions[partition].config();
             let is_apart = |it: &Process| {
                 let machine = &it.partitions[partition];
-                let is_outdated =
-                    |config: &Configuration| Some(config.ballot) < newest && config.includes(it.id);
+                let is_outdated = |config: &Configuration| {
+                    let is_out = |newest: &Configuration| {
+                        config.ballot < newest.ballot && !newest.includes(it.id)
+                    };
+                    config.includes(it.id) && newest.is_some_and(is_out)
+                };
                 machine.is_owner() && self.divisions[partition].is_open
                     || machine.config().is_some_and(is_outdated)
             };
