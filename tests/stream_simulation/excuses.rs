@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use ringpost::config::MinCopies;
 use ringpost::id::StreamKey;
+use ringpost::partition::Configuration;
 use ringpost::ring::PartitionId;
 use ringpost::router::Router;
 use ringpost::store::{MessageKey, PartitionLog, Process};
@@ -23,6 +24,8 @@ pub enum Excuse {
     GapAfterDivision,
     /// `recovered:false`: the partition's last complete copy has died.
     GapAfterLoss,
+    /// `recovered:false`: an owner has crashed before any replica followed it, so nobody knows what it has accepted.
+    GapAfterLoneOwner,
     /// `recovered:false`: a node that needs two copies sees no other one, so the others may have gone on without it.
     GapWhileCutOff,
     /// `recovered:false`: the stream has dropped messages: for its limits, for lack of memory, or by a removal.
@@ -72,6 +75,8 @@ pub enum Harm {
     Torn,
     /// The last complete copy has died, in a scenario that does not wait for copies. Or it was empty, and has left.
     Lost,
+    /// The owner has crashed while its configuration had no replica.
+    Orphaned,
 }
 
 /// How a node ends.
@@ -193,6 +198,12 @@ impl World {
             if end == End::Torn {
                 self.harms.open.insert((id, Harm::Torn));
             }
+            let is_alone = |it: &Configuration| it.replicas.is_empty();
+            let owns_alone =
+                router.look_at(id, |it| it.is_owner() && it.config().is_some_and(is_alone));
+            if end != End::Drain && owns_alone {
+                self.harms.open.insert((id, Harm::Orphaned));
+            }
             // A careful scenario crashes only when nothing may be lost, and a drain may lose only an empty history.
             let may_lose = match end {
                 End::Drain => router.look_at(id, |it| it.all_copies().all(PartitionLog::is_empty)),
@@ -233,10 +244,12 @@ impl World {
     pub fn may_have_gap(&mut self, stream: Target, since: u64) -> bool {
         let is_divided = self.is_harmed(stream, Harm::Divided, since);
         let is_lost = self.is_harmed(stream, Harm::Lost, since);
+        let is_orphaned = self.is_harmed(stream, Harm::Orphaned, since);
         let has_dropped =
             (self.may_forget(stream) || self.has_removal(stream)) && self.has_floor(stream);
         self.excuse(Excuse::GapAfterDivision, is_divided)
             || self.excuse(Excuse::GapAfterLoss, is_lost)
+            || self.excuse(Excuse::GapAfterLoneOwner, is_orphaned)
             || self.excuse(Excuse::GapWhileCutOff, self.harms.lone_at >= Some(since))
             || self.excuse(Excuse::GapAfterDrop, has_dropped)
     }
