@@ -92,7 +92,7 @@ pub struct Config {
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub weight: u16,
 
-    /// The zone of this node, such as a rack or an availability zone: up to 64 of A-Z a-z 0-9 . _ - Default, or empty: none
+    /// The zone of this node, such as a rack or an availability zone: up to 64 of A-Z a-z 0-9 . _ -, or empty for none. Default: none
     ///
     /// The copies of a message go to different zones, so that it survives the failure of a whole zone. Give every node a
     /// zone, and every zone the same weight. Kubernetes gives an empty name for a label that a pod does not have.
