@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use crate::error::Outcome;
-use crate::id::{NodeId, SessionId, StreamKey};
+use crate::id::{Generation, NodeId, SessionId, StreamKey};
 use crate::link::{Delivery, Registration};
 use crate::store::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
 use crate::util::map::{Map, Set};
@@ -33,6 +33,8 @@ pub struct Directory<S> {
     pub turned: Set<StreamKey>,
     /// Number of sessions on other nodes whose users this node owns.
     pub guests: usize,
+    /// The last nonce. They begin at the node's generation, which counts milliseconds, so that a delivery for an earlier
+    /// process fits no registration of this one. All processes subscribe to a room under the same session id.
     nonces: u64,
 }
 
@@ -75,15 +77,16 @@ impl<S> Default for Entry<S> {
 }
 
 impl<S> Directory<S> {
-    /// Creates the empty directory of the node `me`.
-    pub fn new(me: NodeId) -> Self {
+    /// Creates the empty directory of the node `me` in this generation.
+    pub fn new(me: NodeId, generation: Generation) -> Self {
         Self {
             me,
             by_key: Map::default(),
             unregistered: Set::default(),
             turned: Set::default(),
             guests: 0,
-            nonces: 0,
+            // The remainder leaves space below the greatest number that a link carries.
+            nonces: generation.0 % (1 << 48),
         }
     }
 

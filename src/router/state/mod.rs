@@ -128,7 +128,7 @@ impl Router {
         let shards = Self::SHARDS_MAX.min(partitions.count().into());
         let shard = |index| {
             let streams = PartitionSet::new(process, (index, shards), &budget, partitions);
-            Mutex::new(Shard::new(me.clone(), streams))
+            Mutex::new(Shard::new(me.clone(), generation, streams))
         };
         let clock = NodeClock::start(clock);
         let node = &config.node;

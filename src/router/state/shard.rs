@@ -7,7 +7,7 @@ use super::join::JoinTicket;
 use super::origin::Waiter;
 use super::senders::{Sender, TransientSender};
 use crate::error::CloseCode;
-use crate::id::{NodeId, SessionId, StreamKey};
+use crate::id::{Generation, NodeId, SessionId, StreamKey};
 use crate::limits::user_work::UserBudgets;
 use crate::link::{Envelope, SendQueues};
 use crate::partition::PartitionSet;
@@ -69,9 +69,9 @@ pub struct Shard {
 
 impl Shard {
     /// Creates a shard of the node `me` without readers.
-    pub fn new(me: NodeId, streams: PartitionSet<Waiter>) -> Self {
+    pub fn new(me: NodeId, generation: Generation, streams: PartitionSet<Waiter>) -> Self {
         Self {
-            directory: Directory::new(me),
+            directory: Directory::new(me, generation),
             streams,
             send_queues: SendQueues::default(),
             rooms: LocalRooms::default(),

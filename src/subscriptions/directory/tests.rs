@@ -12,7 +12,7 @@ fn node(name: &str) -> NodeId {
 
 /// Returns the directory of node `n1`.
 fn directory() -> Directory<char> {
-    Directory::new(node("n1"))
+    Directory::new(node("n1"), Generation(SINCE))
 }
 
 fn open(directory: &mut Directory<char>, (name, id): (&str, u64), owner: &str) -> Registration {
@@ -162,4 +162,13 @@ fn deliveries_to_a_slow_client_wait_longer_each_time() {
     assert_eq!(waits, [50, 100, 200, 400, 800, 1000, 1000]);
     wait(Outcome::Done);
     assert_eq!(wait(Outcome::Busy), 50, "the wait starts over");
+}
+
+#[test]
+fn a_restarted_node_does_not_repeat_the_nonces_of_its_earlier_process() {
+    let first_nonce = |generation| {
+        let mut directory = Directory::new(node("n1"), Generation(generation));
+        open(&mut directory, ("bob", 1), "n2").nonce
+    };
+    assert!(first_nonce(SINCE + 1000) > first_nonce(SINCE));
 }
