@@ -7,6 +7,7 @@ mod broken_links;
 mod centrifugo;
 mod cli;
 mod clients;
+mod conversations;
 mod copies;
 mod demo;
 mod deploy;

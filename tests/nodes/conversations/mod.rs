@@ -1,0 +1,1 @@
+//! Conversations: members, unread counts, and messages that change.
