@@ -122,7 +122,7 @@ pub struct Append {
     pub trace: Option<Box<TraceContext>>,
 }
 
-/// A reader that registers at the owner of its stream: a session for an inbox, or a node for its members of a room.
+/// A reader that registers at the owner of its stream: a session for an inbox, or a node for its listeners of a room.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Registration {
     pub key: StreamKey,

@@ -1,4 +1,4 @@
-//! Members of a room catch up: they fetch the messages that they have missed, page by page.
+//! Listeners of a room catch up: they fetch the messages that they have missed, page by page.
 //!
 //! A page that a client has asked for with `since` is a *replay*, and counts for its user. Other pages are needed because
 //! of what others send. They count against one budget of the node, which each tick refills. The rooms of a session take
@@ -37,8 +37,8 @@ const FETCH_WORK: u32 = 4 * work::PAGE;
 const JOINING_DEBT_MAX: Duration = Duration::from_secs(1);
 
 impl Router {
-    /// Lets members in and fetches missed messages, as far as possible: for all members, or only for `one`. Returns
-    /// whether a member has to wait for a page.
+    /// Lets listeners in and fetches missed messages, as far as possible: for all listeners, or only for `one`. Returns
+    /// whether a listener has to wait for a page.
     pub(super) fn settle_room(
         &self,
         shard: &mut Shard,
@@ -48,13 +48,13 @@ impl Router {
     ) -> bool {
         let key = StreamKey::Room(room.clone());
         let (mut progress, waits) = (true, Cell::new(false));
-        // Members can join only after this node has subscribed to the room.
+        // Listeners can join only after this node has subscribed to the room.
         while let (true, Some(live)) = (progress, shard.directory.live_position(&key)) {
             progress = false;
             let Some(known) = shard.rooms.by_name.get(room) else {
                 return false;
             };
-            // One member after the other, so that each page is charged before the next one is allowed.
+            // One listener after the other, so that each page is charged before the next one is allowed.
             for id in one.map_or_else(|| known.waiting().collect(), |id| vec![id]) {
                 let is_claimed = is_claimed(shard, room, id);
                 let has_room = |session: &Arc<Session>, purpose| {
@@ -78,11 +78,11 @@ impl Router {
         waits.get()
     }
 
-    /// Fetches messages that a member has missed. Returns whether they have arrived already.
+    /// Fetches messages that a listener has missed. Returns whether they have arrived already.
     fn fetch(&self, shard: &mut Shard, ctx: &Context<'_>, room: &RoomName, fetch: Fetch) -> bool {
         let key = StreamKey::Room(room.clone());
         let known = shard.rooms.by_name.get(room);
-        let Some(session) = known.and_then(|it| it.member(fetch.session)).cloned() else {
+        let Some(session) = known.and_then(|it| it.listener(fetch.session)).cloned() else {
             return false;
         };
         let Some(owner) = ctx.owner_elsewhere(ctx.partition(&key)) else {
@@ -199,20 +199,20 @@ impl Router {
         true
     }
 
-    /// Tells all live members of a room that messages may be missing.
+    /// Tells all live listeners of a room that messages may be missing.
     pub(super) fn room_has_gap(&self, rooms: &LocalRooms, key: &StreamKey) {
         let StreamKey::Room(name) = key else { return };
-        let members = rooms.by_name.get(name).into_iter().flat_map(Room::live);
-        self.send_gap(name, members.map(|(session, _)| session));
+        let listeners = rooms.by_name.get(name).into_iter().flat_map(Room::live);
+        self.send_gap(name, listeners.map(|(session, _)| session));
     }
 
-    fn send_gap<'a>(&self, room: &RoomName, members: impl IntoIterator<Item = &'a Arc<Session>>) {
+    fn send_gap<'a>(&self, room: &RoomName, listeners: impl IntoIterator<Item = &'a Arc<Session>>) {
         let message = format!("messages of the room {room} may be missing");
         let error = Outgoing::from(Event::RoomError {
             room: room.clone(),
             refusal: Refusal::new(ErrorCode::Unknown, message),
         });
-        for session in members {
+        for session in listeners {
             session.push(error.clone());
         }
         self.counters.room_gaps.add();
@@ -220,7 +220,7 @@ impl Router {
             let partition = self.topology().view.partition(room.as_str());
             let _span = span::partition(&self.me, partition.0).entered();
             tracing::warn!(room = %Shown::new(room.as_str()), count,
-                "members of a room may have missed messages");
+                "listeners of a room may have missed messages");
         }
     }
 
@@ -341,7 +341,7 @@ impl Router {
     }
 }
 
-/// Returns whether a member waits for the join of its token's rooms. That must not wait for space in the outbox, which drains
+/// Returns whether a listener waits for the join of its token's rooms. That must not wait for space in the outbox, which drains
 /// only after the answer. It adds at most one page there: that of the last room.
 fn is_claimed(shard: &Shard, room: &RoomName, id: SessionId) -> bool {
     let join = shard.rooms.by_name.get(room).and_then(|it| it.join_of(id));

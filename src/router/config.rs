@@ -19,7 +19,7 @@ pub struct RouterConfig {
     pub node: Config,
     /// Settings for storage and replication of inboxes and rooms, made from those of the node.
     pub streams: PartitionConfig,
-    /// Maximum work of one turn in which a room's messages go to its members.
+    /// Maximum work of one turn in which a room's messages go to its listeners.
     pub fan_out_work: usize,
     /// Access rules and options of single rooms. They can change while the node runs.
     pub access: Arc<ArcSwap<Access>>,
@@ -30,7 +30,7 @@ pub struct RouterConfig {
 /// With so many queued bytes, a session gets no earlier messages of rooms until its client has read more. With half of
 /// them, it gets no stored messages of its inbox.
 pub const FEED_BYTES: usize = 2 * DELIVERY_BYTES;
-/// Maximum number of a room's messages that a node with members has not received, a guess. At this limit senders wait.
+/// Maximum number of a room's messages that a node with listeners has not received, a guess. At this limit senders wait.
 const ROOM_UNDELIVERED_MAX: usize = 8192;
 /// Maximum size of these messages.
 const ROOM_UNDELIVERED_BYTES_MAX: usize = 8 * 1024 * 1024;

@@ -9,7 +9,7 @@ use super::config::FEED_BYTES;
 use super::session::Session;
 use super::state::Router;
 use super::state::origin::Origin;
-use super::state::shard::{Shard, members_moved, room_at};
+use super::state::shard::{Shard, listeners_moved, room_at};
 use crate::error::Outcome;
 use crate::id::{NodeId, SessionId, StreamKey};
 use crate::limits::work;
@@ -58,7 +58,7 @@ impl Router {
             shard.to_feed.insert(key.clone());
             return;
         }
-        // Messages that all nodes with members have received are history.
+        // Messages that all nodes with listeners have received are history.
         let subscribers = shard.directory.subscribers(key).iter();
         let cursors = subscribers.filter_map(|it| it.progress.as_ref().map(Progress::cursor));
         let upto = cursors.min().unwrap_or(served.committed);
@@ -144,7 +144,7 @@ impl Router {
                 })));
             (self.counters).handed(u64::from(taken), count, bytes);
         } else {
-            members_moved(&mut shard.rooms, key, Resume::After(at), delivery.position);
+            listeners_moved(&mut shard.rooms, key, Resume::After(at), delivery.position);
             self.post(&mut shard.rooms, key, |room| {
                 for (message, at) in new {
                     room.post(Content::Stored(message.clone(), None), Some(at), None);
@@ -183,7 +183,7 @@ impl Router {
             }
         }
         if key.is_room() {
-            shard.await_members(ctx.now, key.clone());
+            shard.await_listeners(ctx.now, key.clone());
         }
     }
 

@@ -1,6 +1,6 @@
-//! Gives the messages of a room to its members on this node.
+//! Gives the messages of a room to its listeners on this node.
 //!
-//! A message to many members takes several turns, and others can use the lock and the thread in between.
+//! A message to many listeners takes several turns, and others can use the lock and the thread in between.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use crate::protocol::{Outgoing, Shared, StoredMessages};
 use crate::subscriptions::rooms::{Content, Posted};
 
 impl Router {
-    /// Posts messages to a room, and sends them to as many members as one turn allows.
+    /// Posts messages to a room, and sends them to as many listeners as one turn allows.
     pub(super) fn post(
         &self,
         rooms: &mut LocalRooms,
@@ -35,7 +35,7 @@ impl Router {
         }
     }
 
-    /// Posts a `qos` 0 message to a room. The sender gets the receipt once the members have the message, so it cannot
+    /// Posts a `qos` 0 message to a room. The sender gets the receipt once the listeners have the message, so it cannot
     /// send faster than they receive. If the room is full, the message is refused. Returns whether it was posted.
     pub(super) fn post_transient(
         &self,
@@ -50,9 +50,9 @@ impl Router {
         }
         self.post(rooms, &envelope.to, |room| {
             let messages = envelope.messages();
-            // Members that still catch up get nothing from the queue.
+            // Listeners that still catch up get nothing from the queue.
             for session in room.behind(JoinTicket::let_in) {
-                let taken = self.offer_to_member(session, envelope);
+                let taken = self.offer_to_listener(session, envelope);
                 (self.counters).handed(taken.into(), messages, envelope.body_bytes());
             }
             let content = Content::Transient(envelope.clone(), messages);
@@ -61,13 +61,13 @@ impl Router {
         true
     }
 
-    /// Gives the messages of an envelope to a member, unless it has sent them or reads too slowly. Returns whether it did.
-    fn offer_to_member(&self, session: &Session, envelope: &Envelope) -> bool {
+    /// Gives the messages of an envelope to a listener, unless it has sent them or reads too slowly. Returns whether it did.
+    fn offer_to_listener(&self, session: &Session, envelope: &Envelope) -> bool {
         envelope.except != Some(session.id())
             && session.offer_payload(&envelope.payload, &self.counters) == Queued::Yes
     }
 
-    /// Runs one turn of a room. If members are left, queues the room for its next one.
+    /// Runs one turn of a room. If listeners are left, queues the room for its next one.
     pub(super) fn fan_out(&self, rooms: &mut LocalRooms, key: &StreamKey) {
         let Some(room) = room_at(rooms, key) else {
             return;
@@ -85,7 +85,7 @@ impl Router {
                     (is_taken, 1, message.body_len())
                 }
                 Content::Transient(it, messages) => (
-                    self.offer_to_member(session, it),
+                    self.offer_to_listener(session, it),
                     *messages,
                     it.body_bytes(),
                 ),

@@ -19,7 +19,7 @@
 //! | `publish`, `batch` | a message begins its way |
 //! | `shard_lock` | work under a shard's lock, and its effects |
 //! | `append`, `deliver` | stored messages: to the owner, and from there to the readers |
-//! | `transient`, `fan_out` | transient messages; any message to the members of a room |
+//! | `transient`, `fan_out` | transient messages; any message to the listeners of a room |
 //! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
 //! | `anonymous` | the limits of anonymous clients |
 //! | `state/` | [`Router`] and its parts |

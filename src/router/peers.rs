@@ -20,13 +20,13 @@ use crate::util::lock::locked;
 
 impl Router {
     /// Handles a new connection from a peer, which registers everything again. So the peer's earlier readers and
-    /// presence subscriptions are removed, and its room members are in doubt. The peer may have removed those of this node, too.
+    /// presence subscriptions are removed, and its listeners of rooms are in doubt. The peer may have removed those of this node, too.
     pub fn peer_opened(&self, peer: &NodeId) {
         let now = self.clock.since_start();
         for shard in &self.shards {
             let shard = &mut *locked(shard);
             for room in shard.directory.retain_nodes(|node| node != peer) {
-                shard.await_members(now, room);
+                shard.await_listeners(now, room);
             }
             shard.rosters.doubt(now, peer);
             // The peer subscribes again to what it still needs. This also corrects a lost request to end one.
@@ -53,7 +53,7 @@ impl Router {
         }
     }
 
-    /// Registers this node's readers, room members and presence subscriptions again after a new connection in either
+    /// Registers this node's readers, listeners of rooms and presence subscriptions again after a new connection in either
     /// direction, and repeats replication messages, because earlier ones may be lost.
     fn register_again(&self, peer: &NodeId) {
         self.with_each_shard(|shard, ctx, _| {
@@ -183,7 +183,7 @@ impl Router {
             } => {
                 let key = StreamKey::Room(room.clone());
                 outcome = self.with_shard(&key, |shard, ctx, _| {
-                    self.take_members(shard, ctx, peer, &room, (extent, &members))
+                    self.take_report(shard, ctx, peer, &room, (extent, &members))
                 });
             }
             Request::Clients(changes) => {

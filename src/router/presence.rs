@@ -1,5 +1,5 @@
 //! Subscriptions to presence. Owners report changes to the nodes of subscribed sessions, and joins and leaves to the
-//! members of a room.
+//! listeners of a room.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The readers of streams: sessions that read an inbox, and the members of a room on one node together. A reader is
+//! The readers of streams: sessions that read an inbox, and the listeners of a room on one node together. A reader is
 //! registered at the owner of its stream, which keeps it as a subscriber and sends it the messages. If this node is the
 //! owner, the same requests are handled at once, without a link.
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::session::{Recovery, Session};
 use super::state::Router;
 use super::state::origin::Origin;
-use super::state::shard::{Shard, members_moved, room_at};
+use super::state::shard::{Shard, listeners_moved, room_at};
 use crate::config::AtSessionLimit;
 use crate::error::{CloseCode, ErrorCode, Outcome};
 use crate::id::{NodeId, SessionId, StreamKey};
@@ -135,7 +135,7 @@ impl Router {
                 (Ok(_) | Err(Outcome::Busy), _) if !it.new || is_known && !key.is_room() => {
                     reply.0 = Outcome::Busy;
                     if key.is_room() {
-                        shard.await_members(ctx.now, key.clone());
+                        shard.await_listeners(ctx.now, key.clone());
                     }
                 }
                 (resumed, _) => return (resumed.err().unwrap_or(Outcome::Busy), Answer::None),
@@ -269,7 +269,7 @@ impl Router {
             Some(session) => send_position(ctx, key, start, [&session]),
             None => {
                 if let (Some(before), Some((position, _))) = (before, start) {
-                    members_moved(&mut shard.rooms, key, before, position);
+                    listeners_moved(&mut shard.rooms, key, before, position);
                 }
                 if has_gap {
                     self.room_has_gap(&shard.rooms, key);

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use super::session::Session;
 use super::state::Router;
 use super::state::join::{JoinAnswer, JoinRequest, JoinTicket, Joining, Outcomes};
-use super::state::shard::{LocalRoom, MEMBERS, Shard, other_subscriptions};
+use super::state::shard::{LISTENERS, LocalRoom, Shard, other_subscriptions};
 use super::state::topology::Topology;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
@@ -172,7 +172,7 @@ impl Router {
             let known = shard.rooms.by_name.get(&room);
             let (is_first, is_new) = (
                 known.is_none(),
-                known.is_none_or(|it| it.member(id).is_none()),
+                known.is_none_or(|it| it.listener(id).is_none()),
             );
             session.set_room_info(&room, profile.room_info.clone());
             if is_new && profile.follows && self.is_announced(&room, &profile) {
@@ -192,13 +192,13 @@ impl Router {
                 known.report_of(id).filter(|_| is_new || is_changed)
             });
             if is_first {
-                let (reader, resume) = ((MEMBERS, self.clock.unix_ms()), Some(Resume::Now));
+                let (reader, resume) = ((LISTENERS, self.clock.unix_ms()), Some(Resume::Now));
                 (shard.directory).open(&key, reader, None, resume);
-                self.register(shard, ctx, &key, MEMBERS);
+                self.register(shard, ctx, &key, LISTENERS);
                 shard.rooms.set_holders(&room, self.holders(ctx, &room));
                 self.send_reports(shard, ctx);
-            } else if let Some(member) = report {
-                self.report_member(shard, ctx, &room, (id, &member));
+            } else if let Some(listener) = report {
+                self.report_listener(shard, ctx, &room, (id, &listener));
             }
             // Settle only this session: the others wait for something else, and there may be many.
             self.settle_room(shard, ctx, &room, Some(id));
@@ -210,7 +210,7 @@ impl Router {
     pub(crate) fn leave(&self, session: &Session, room: &RoomName) -> bool {
         let was_there = session.leave(room);
         if was_there {
-            self.remove_member(session, room, Standing::Left);
+            self.remove_listener(session, room, Standing::Left);
         }
         was_there
     }
@@ -225,7 +225,7 @@ impl Router {
     pub(super) fn leave_all(&self, session: &Session) {
         let (rooms, watched) = session.take_rooms();
         for room in rooms {
-            self.remove_member(session, &room, Standing::Gone);
+            self.remove_listener(session, &room, Standing::Gone);
         }
         for key in watched {
             self.unwatch(session, &key);
@@ -233,16 +233,16 @@ impl Router {
     }
 
     /// Removes a session from a room that it has left, or because it has ended.
-    pub(crate) fn remove_member(&self, session: &Session, room: &RoomName, standing: Standing) {
+    pub(crate) fn remove_listener(&self, session: &Session, room: &RoomName, standing: Standing) {
         self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
             // The session may have joined again meanwhile.
             if !session.is_in(room) {
-                self.remove_member_in(shard, ctx, (session, standing), room);
+                self.remove_listener_in(shard, ctx, (session, standing), room);
             }
         });
     }
 
-    fn remove_member_in(
+    fn remove_listener_in(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
@@ -251,7 +251,7 @@ impl Router {
     ) {
         if shard.rooms.leave(room, session.id()).is_some() {
             let known = shard.rooms.by_name.get(room);
-            let member = MemberReport {
+            let listener = MemberReport {
                 user: session.user().clone(),
                 standing: (known.and_then(|it| it.standing(session.user()))).unwrap_or(standing),
                 client: Some(ClientReport {
@@ -261,7 +261,7 @@ impl Router {
                     infos_follow: false,
                 }),
             };
-            self.report_member(shard, ctx, room, (session.id(), &member));
+            self.report_listener(shard, ctx, room, (session.id(), &listener));
         }
         let is_empty = |it: &LocalRoom| it.sessions().len() == 0;
         if shard.rooms.by_name.get(room).is_some_and(is_empty) {
@@ -269,7 +269,7 @@ impl Router {
             // The senders of queued messages still need their receipts.
             self.fan_out(&mut shard.rooms, &key);
             shard.rooms.by_name.swap_remove(room);
-            self.close_reader(shard, &key, MEMBERS);
+            self.close_reader(shard, &key, LISTENERS);
         }
     }
 
@@ -282,7 +282,7 @@ impl Router {
             let late = known.map(|known| known.late(|ticket| ticket.give_up(now)));
             for session in late.into_iter().flatten() {
                 let who = (&*session, Standing::Gone);
-                self.remove_member_in(shard, ctx, who, &room);
+                self.remove_listener_in(shard, ctx, who, &room);
             }
             self.settle_room(shard, ctx, &room, None);
         }
@@ -313,7 +313,7 @@ impl Router {
         (shard.watches).ask_again(|key, owner| owner != Some(&topology.owner(key.as_str())));
     }
 
-    /// Returns the state of each room that has members here or for which this node is a holder.
+    /// Returns the state of each room that has listeners here or for which this node is a holder.
     pub fn room_reports(&self) -> BTreeMap<RoomName, RoomReport> {
         let mut reports: BTreeMap<RoomName, RoomReport> = BTreeMap::new();
         for shard in &self.shards {

@@ -26,7 +26,7 @@ impl Router {
     }
 
     /// Tells the holders of a room that a session has joined it, has left it, or has another profile.
-    pub(super) fn report_member(
+    pub(super) fn report_listener(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
@@ -39,7 +39,7 @@ impl Router {
                 to,
                 room: room.clone(),
                 extent: Extent::Changes,
-                members: vec![member.clone()],
+                listeners: vec![member.clone()],
                 sequel: Sequel::One(session),
             };
             self.report(shard, ctx, report);
@@ -85,7 +85,7 @@ impl Router {
             if known.set_profile(id, fields.into())
                 && let Some(member) = known.report_of(id)
             {
-                self.report_member(shard, ctx, room, (id, &member));
+                self.report_listener(shard, ctx, room, (id, &member));
             }
         });
     }
@@ -104,7 +104,7 @@ impl Router {
                 to: holder,
                 room,
                 extent,
-                members,
+                listeners: members,
                 sequel,
             } = report;
             let sent = SentReport {
@@ -120,7 +120,7 @@ impl Router {
                 node: self.me.clone(),
                 generation: Generation::default(),
             };
-            let outcome = self.take_members(shard, ctx, &me, &sent.room, (extent, &members));
+            let outcome = self.take_report(shard, ctx, &me, &sent.room, (extent, &members));
             match (shard.rooms).answered((sent.room, sent.holder), sent.sequel, outcome) {
                 Some(next) => report = next,
                 None => return,
@@ -175,7 +175,7 @@ impl Router {
     }
 
     /// Applies the report of a node about its sessions in a room. If another node must announce them, returns `NotOwner`.
-    pub(super) fn take_members(
+    pub(super) fn take_report(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,

@@ -124,7 +124,7 @@ impl Router {
         {
             let shard = &mut *locked(self.mutex_of(partition));
             for reader in shard.directory.readers(to) {
-                // The members of a room may get the message later, so the room takes the sender and answers it then.
+                // The listeners of a room may get the message later, so the room takes the sender and answers it then.
                 if let Some(session) = &reader.session {
                     match session.offer_payload(&envelope.payload, &self.counters) {
                         Queued::Yes => handed += 1,
@@ -187,7 +187,7 @@ impl Router {
         until: Option<Instant>,
     ) -> Option<(Envelope, Option<TransientSender>)> {
         let to = &envelope.to;
-        // A user who is online may get the message at once, but a room may have members everywhere.
+        // A user who is online may get the message at once, but a room may have listeners everywhere.
         let has_reader = || !to.is_room() && self.shard(to).directory.is_read(to);
         if envelope.to_guests || self.owners.is_ready(partition) || has_reader() {
             return Some((envelope, sender));

@@ -271,7 +271,7 @@ impl Rights {
     fn withdraw(&self, session: &Arc<Session>, leased: &Leased, refusal: Refusal) {
         match leased {
             Leased::Room(room) => {
-                self.router.remove_member(session, room, Standing::Left);
+                self.router.remove_listener(session, room, Standing::Left);
                 let (room, user) = (room.clone(), session.user().clone());
                 session.push(Event::Member {
                     room: room.clone(),

@@ -1,4 +1,4 @@
-//! The readers of streams. Each session that reads an inbox, and all members of a room on one node together, are a
+//! The readers of streams. Each session that reads an inbox, and all listeners of a room on one node together, are a
 //! *reader* on their node and a *subscriber* at the stream's owner, also if that is the same node.
 //!
 //! Entries are filed by *key*: an inbox or a room. A node has one directory for each shard of the keys, each with its own
@@ -46,13 +46,13 @@ struct Entry<S> {
     subscribers: Vec<Subscriber>,
 }
 
-/// A reader on this node: a session, or all members of a room together.
+/// A reader on this node: a session, or all listeners of a room together.
 ///
 /// `since_ms` and `new` are as in [`Registration`].
 #[derive(Debug)]
 pub struct Reader<S> {
     pub id: SessionId,
-    /// The session, or `None` for all members of a room.
+    /// The session, or `None` for all listeners of a room.
     pub session: Option<S>,
     /// The owner at which the reader was registered last, which may be this node.
     pub owner: Option<NodeId>,
@@ -347,7 +347,7 @@ impl<S> Directory<S> {
     }
 }
 
-/// Returns 1 for a session on another node. Members of rooms do not count.
+/// Returns 1 for a session on another node. Listeners of rooms do not count.
 fn of_guest(key: &StreamKey, node: &NodeId, me: &NodeId) -> usize {
     usize::from(!key.is_room() && node != me)
 }

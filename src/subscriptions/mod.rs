@@ -1,4 +1,4 @@
-//! Who reads what: the readers of streams, the members of rooms, and subscriptions to presence.
+//! Who reads what: the readers of streams, the listeners of rooms, and subscriptions to presence.
 
 pub(crate) mod directory;
 pub(crate) mod quotas;

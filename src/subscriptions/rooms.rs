@@ -1,20 +1,20 @@
 //! The sessions of this node that are in rooms, for one shard of the rooms.
 //!
-//! A node subscribes to a room once for all its members, so each message crosses the link once. The directory knows the
-//! position of that subscription.
+//! A node subscribes to a room once for all its listeners, so each message crosses the link once. The directory knows the
+//! position of that subscription. A *listener* is a session of this node that gets the messages of a room.
 //!
-//! A member is first *joining*, until the node is subscribed and the owner knows the session. If the client wants older
-//! messages, it then *catches up* page by page. In the end it is *live*. A member gets no message of the room before
-//! the answer to its `join`. A member that reads too slowly catches up again, from the room's history.
+//! A listener is first *joining*, until the node is subscribed and the owner knows the session. If the client wants older
+//! messages, it then *catches up* page by page. In the end it is *live*. A listener gets no message of the room before
+//! the answer to its `join`. A listener that reads too slowly catches up again, from the room's history.
 //!
 //! The owner and the replicas of a room are its *holders*: they know its sessions ([`super::roster`]). This node reports
 //! each session that comes or goes to them. A holder gets a full report when it becomes or stops being a holder, on each new
-//! connection, and after a report has failed. If the infos of the members are large, most of them follow it, part by part. A
+//! connection, and after a report has failed. If the infos of the listeners are large, most of them follow it, part by part. A
 //! full report and these parts are a *chain*. Each holder of a room gets one chain at a time.
 //!
-//! Messages wait in the queue of the room until all members have them (*fan-out*). A round gives the first batch of them
-//! to every member, in small steps. It goes through the map from the end, since the last member takes the place of one
-//! that leaves, so no member is skipped. Members know the number of their next message, so none gets a message twice.
+//! Messages wait in the queue of the room until all listeners have them (*fan-out*). A round gives the first batch of them
+//! to every listener, in small steps. It goes through the map from the end, since the last listener takes the place of one
+//! that leaves, so no listener is skipped. Listeners know the number of their next message, so none gets a message twice.
 //!
 //! `H` is the handle by which the shell reaches a session, `J` answers its `join`, and `R` is the receipt of a message.
 
@@ -44,18 +44,18 @@ const BATCH_BYTES: usize = 64 * 1024;
 /// space. A guess: a burst of one sender.
 const WAITING_BYTES: usize = 1024 * 1024;
 /// Maximum number of stored messages in the queue. For the owner they count as delivered, so the stream may drop them.
-/// It must be far below `--max-room-messages`, or a member that reconnects would miss some.
+/// It must be far below `--max-room-messages`, or a listener that reconnects would miss some.
 const WAITING_STORED: usize = 256;
-/// The work to wake up a member, in addition to 1 for each message.
-const MEMBER: usize = 16;
-/// Maximum size of the infos in one report without the last member's, in bytes. It is half a batch of a link.
+/// The work to wake up a listener, in addition to 1 for each message.
+const LISTENER: usize = 16;
+/// Maximum size of the infos in one report without the last listener's, in bytes. It is half a batch of a link.
 const REPORT_INFO_BYTES: usize = 128 * 1024;
 
-/// The rooms that have members on this node, for one shard.
+/// The rooms that have listeners on this node, for one shard.
 #[derive(Debug)]
 pub struct Rooms<H, J, R = ()> {
     pub by_name: Map<RoomName, Room<H, J, R>>,
-    /// Rooms with members that are not live. The caller takes these, advances each, and calls [`Self::settled`].
+    /// Rooms with listeners that are not live. The caller takes these, advances each, and calls [`Self::settled`].
     pub restless: Set<RoomName>,
     /// Nodes that need a full report about a room.
     outdated: Set<(RoomName, NodeId)>,
@@ -65,19 +65,19 @@ pub struct Rooms<H, J, R = ()> {
     chains_begun: u64,
 }
 
-/// One room on this node: its members here, and the messages that they still have to get.
+/// One room on this node: its listeners here, and the messages that they still have to get.
 #[derive(Debug)]
 pub struct Room<H, J, R = ()> {
-    members: Map<SessionId, Member<H, J>>,
-    /// Members that are not live.
+    listeners: Map<SessionId, Listener<H, J>>,
+    /// Listeners that are not live.
     waiting: Set<SessionId>,
-    /// Members that are told which clients join and leave.
+    /// Listeners that are told which clients join and leave.
     followers: Set<SessionId>,
     seats: Map<UserId, Seat>,
     /// The nodes that know the users in the room, the owner first.
     pub holders: Vec<NodeId>,
     fetches: u64,
-    /// Messages that some members still need.
+    /// Messages that some listeners still need.
     queue: VecDeque<Posted<R>>,
     fan_out: FanOut,
 }
@@ -90,7 +90,7 @@ struct Seat {
 }
 
 #[derive(Debug)]
-struct Member<H, J> {
+struct Listener<H, J> {
     handle: H,
     user: UserId,
     profile: Profile,
@@ -101,7 +101,7 @@ struct Member<H, J> {
     join: Option<J>,
     /// Number of the fetch in flight, or 0.
     fetch: u64,
-    /// The position of the node when the client asked for earlier messages, until the member is live.
+    /// The position of the node when the client asked for earlier messages, until the listener is live.
     replay_until: Option<Position>,
 }
 
@@ -109,12 +109,12 @@ struct Member<H, J> {
 enum Stage {
     /// The `join` has no outcome for this room. The client wants all messages after `since`.
     Joining { since: Option<Resume> },
-    /// The member has all messages up to this position. It gets the others once its `join` is answered for all rooms.
+    /// The listener has all messages up to this position. It gets the others once its `join` is answered for all rooms.
     CatchingUp { at: Position },
     Live {
-        /// The member already has the waiting messages up to this position.
+        /// The listener already has the waiting messages up to this position.
         after: Option<Position>,
-        /// Number of the next message for the member.
+        /// Number of the next message for the listener.
         next: u64,
     },
 }
@@ -125,14 +125,14 @@ pub struct Posted<R> {
     pub content: Content,
     pub at: Option<Position>,
     number: u64,
-    /// Returned when all members have the message.
+    /// Returned when all listeners have the message.
     receipt: Option<R>,
 }
 
 /// The messages of an entry in the queue.
 #[derive(Debug)]
 pub enum Content {
-    /// A stored message, and the form that all members share, which is made on first use.
+    /// A stored message, and the form that all listeners share, which is made on first use.
     Stored(Message, Option<Shared<StoredMessages>>),
     /// Transient messages, and their number.
     Transient(Envelope, u64),
@@ -145,11 +145,11 @@ struct FanOut {
     stored: usize,
     next: u64,
     batch: usize,
-    /// The members before this index still need the batch.
+    /// The listeners before this index still need the batch.
     left: usize,
 }
 
-/// A task for the shell: fetch messages that a member has missed.
+/// A task for the shell: fetch messages that a listener has missed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fetch {
     pub session: SessionId,
@@ -161,14 +161,14 @@ pub struct Fetch {
     pub purpose: Purpose,
 }
 
-/// Why a member needs a page.
+/// Why a listener needs a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// The first page after the client's position, which decides the outcome of its `join`.
     Join,
     /// More of the messages that were sent before the `join`.
     Replay,
-    /// Messages that were sent after the `join`, while the member was not live.
+    /// Messages that were sent after the `join`, while the listener was not live.
     Lag,
 }
 
@@ -178,7 +178,7 @@ pub struct Report {
     pub to: NodeId,
     pub room: RoomName,
     pub extent: Extent,
-    pub members: Vec<MemberReport>,
+    pub listeners: Vec<MemberReport>,
     pub sequel: Sequel,
 }
 
@@ -197,7 +197,7 @@ pub struct Chain {
     number: u64,
     /// The part is the full report, so the holder knows all sessions then.
     is_first: bool,
-    /// The members whose infos are still to be sent, from the last to the first.
+    /// The listeners whose infos are still to be sent, from the last to the first.
     unsent: Vec<SessionId>,
 }
 
@@ -214,7 +214,7 @@ impl<H, J, R> Default for Rooms<H, J, R> {
 }
 
 impl<H: Clone, J, R> Rooms<H, J, R> {
-    /// Adds a session to a room, or lets a member join again. The member gets all messages after `since`, if given. If
+    /// Adds a session to a room, or lets a listener join again. The listener gets all messages after `since`, if given. If
     /// an earlier `join` has no outcome yet, and wants no other position, `join` takes it over.
     pub fn join(
         &mut self,
@@ -224,8 +224,8 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
         join: impl FnOnce(Option<J>) -> J,
     ) {
         let room = (self.by_name.entry(name.clone())).or_insert_with(|| Room {
-            // Many rooms have one member, and a map would allocate three places.
-            members: Map::with_capacity_and_hasher(1, RandomState::new()),
+            // Many rooms have one listener, and a map would allocate three places.
+            listeners: Map::with_capacity_and_hasher(1, RandomState::new()),
             waiting: Set::default(),
             followers: Set::default(),
             seats: Map::with_capacity_and_hasher(1, RandomState::new()),
@@ -234,18 +234,18 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             queue: VecDeque::new(),
             fan_out: FanOut::default(),
         });
-        if let Some(member) = room.members.get_mut(&id)
-            && let Stage::Joining { since: wanted } = &mut member.stage
+        if let Some(listener) = room.listeners.get_mut(&id)
+            && let Stage::Joining { since: wanted } = &mut listener.stage
             && (wanted.is_none() || since.is_none() || since == *wanted)
         {
             *wanted = wanted.or(since);
-            member.join = Some(join(member.join.take()));
+            listener.join = Some(join(listener.join.take()));
             return;
         }
-        // A member that joins again still needs the messages that it has not got.
+        // A listener that joins again still needs the messages that it has not got.
         let since = since.or_else(|| room.had_by(id).map(Resume::After));
-        let known = room.members.get(&id);
-        let member = Member {
+        let known = room.listeners.get(&id);
+        let listener = Listener {
             handle,
             user: user.clone(),
             profile: known.map(|it| it.profile.clone()).unwrap_or_default(),
@@ -255,28 +255,28 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             fetch: 0,
             replay_until: None,
         };
-        if room.members.insert(id, member).is_none() {
+        if room.listeners.insert(id, listener).is_none() {
             room.seats.entry(user.clone()).or_default().sessions += 1;
         }
         room.waiting.insert(id);
     }
 
-    /// Removes a session. Returns whether it was the last one of its user in the room, or `None` if it was no member.
+    /// Removes a session. Returns whether it was the last one of its user in the room, or `None` if it was no listener.
     pub fn leave(&mut self, name: &RoomName, id: SessionId) -> Option<bool> {
         let room = self.by_name.get_mut(name)?;
-        let member = room.members.swap_remove(&id)?;
+        let listener = room.listeners.swap_remove(&id)?;
         room.waiting.swap_remove(&id);
         room.followers.swap_remove(&id);
-        let seat = room.seats.get_mut(&member.user)?;
+        let seat = room.seats.get_mut(&listener.user)?;
         seat.sessions -= 1;
         let is_last = seat.sessions == 0;
         if is_last {
-            room.seats.swap_remove(&member.user);
+            room.seats.swap_remove(&listener.user);
         }
         Some(is_last)
     }
 
-    /// The members of a room were advanced. If some are still not live, the room is remembered.
+    /// The listeners of a room were advanced. If some are still not live, the room is remembered.
     pub fn settled(&mut self, name: &RoomName) {
         match self.by_name.get_mut(name) {
             Some(room) if room.waiting.is_empty() => room.waiting.shrink_to_fit(),
@@ -285,20 +285,20 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
         }
     }
 
-    /// The node has left the epoch of the stream in which it was at `from`. A member that was further must fetch from
+    /// The node has left the epoch of the stream in which it was at `from`. A listener that was further must fetch from
     /// its own position, since only the owner can compare positions of different epochs.
     pub fn node_moved(&mut self, name: &RoomName, from: Position) {
         let Some(room) = self.by_name.get_mut(name) else {
             return;
         };
-        // All members have the messages before the queue.
+        // All listeners have the messages before the queue.
         let from = room.before_first(|_| true).unwrap_or(from);
-        for (id, member) in &mut room.members {
-            if let Stage::Live { after, .. } = &mut member.stage
+        for (id, listener) in &mut room.listeners {
+            if let Stage::Live { after, .. } = &mut listener.stage
                 && let Some(at) = after.take()
                 && (at.epoch != from.epoch || at.offset > from.offset)
             {
-                member.stage = Stage::CatchingUp { at };
+                listener.stage = Stage::CatchingUp { at };
                 room.waiting.insert(*id);
             }
         }
@@ -349,23 +349,23 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
         reports
     }
 
-    /// Returns the first part of a chain: all members, with the infos that fit. A node that is no holder any more gets an
-    /// empty report, because it would not hear when the members leave.
+    /// Returns the first part of a chain: all listeners, with the infos that fit. A node that is no holder any more gets an
+    /// empty report, because it would not hear when the listeners leave.
     fn full_report(&self, (room, to): (RoomName, NodeId), number: u64) -> Report {
         let mut unsent = Vec::new();
-        let (extent, members) = match self.by_name.get(&room) {
+        let (extent, listeners) = match self.by_name.get(&room) {
             None => (Extent::Whole, Vec::new()),
             Some(known) if !known.holders.contains(&to) => (Extent::Released, Vec::new()),
             Some(known) => {
-                let with_infos = known.members.iter();
+                let with_infos = known.listeners.iter();
                 let with_infos = with_infos.filter(|(_, it)| it.profile.info_bytes() > 0);
                 unsent.extend(with_infos.map(|(id, _)| *id));
                 // A join is announced only with its infos, so these go first.
-                unsent.sort_by_cached_key(|id| known.members[id].standing == Standing::Came);
+                unsent.sort_by_cached_key(|id| known.listeners[id].standing == Standing::Came);
                 let part = known.take_part(&mut unsent);
-                let all = known.members.iter().map(|(id, member)| {
-                    let infos_follow = member.profile.info_bytes() > 0 && !part.contains(id);
-                    known.report(*id, member, infos_follow)
+                let all = known.listeners.iter().map(|(id, listener)| {
+                    let infos_follow = listener.profile.info_bytes() > 0 && !part.contains(id);
+                    known.report(*id, listener, infos_follow)
                 });
                 (Extent::Whole, all.collect())
             }
@@ -379,7 +379,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             to,
             room,
             extent,
-            members,
+            listeners,
             sequel: Sequel::Chain(chain),
         }
     }
@@ -422,7 +422,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             room: key.0,
             to: key.1,
             extent: Extent::Changes,
-            members: part.filter_map(|id| known.report_of(id)).collect(),
+            listeners: part.filter_map(|id| known.report_of(id)).collect(),
             sequel: Sequel::Chain(chain),
         })
     }
@@ -440,14 +440,15 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.seats.get(user).map(|seat| seat.standing)
     }
 
-    /// Returns the profile of a member.
+    /// Returns the profile of a listener.
     pub fn profile(&self, id: SessionId) -> Option<&Profile> {
-        self.members.get(&id).map(|member| &member.profile)
+        self.listeners.get(&id).map(|listener| &listener.profile)
     }
 
-    /// Replaces the profile of a member. Returns whether that is a change, which the holders have to know.
+    /// Replaces the profile of a listener. Returns whether that is a change, which the holders have to know.
     pub fn set_profile(&mut self, id: SessionId, profile: Profile) -> bool {
-        let Some(member) = (self.members.get_mut(&id)).filter(|it| it.profile != profile) else {
+        let Some(listener) = (self.listeners.get_mut(&id)).filter(|it| it.profile != profile)
+        else {
             return false;
         };
         if profile.follows {
@@ -455,44 +456,44 @@ impl<H: Clone, J, R> Room<H, J, R> {
         } else {
             self.followers.swap_remove(&id);
         }
-        member.profile = profile;
+        listener.profile = profile;
         true
     }
 
-    /// Returns the members that are told which clients join and leave.
+    /// Returns the listeners that are told which clients join and leave.
     pub fn followers(&self) -> impl Iterator<Item = &H> {
-        self.followers.iter().filter_map(|id| self.member(*id))
+        self.followers.iter().filter_map(|id| self.listener(*id))
     }
 
-    /// Returns the report about a member.
+    /// Returns the report about a listener.
     pub fn report_of(&self, id: SessionId) -> Option<MemberReport> {
-        Some(self.report(id, self.members.get(&id)?, false))
+        Some(self.report(id, self.listeners.get(&id)?, false))
     }
 
     fn report(
         &self,
         session: SessionId,
-        member: &Member<H, J>,
+        listener: &Listener<H, J>,
         infos_follow: bool,
     ) -> MemberReport {
         let profile = if infos_follow {
-            member.profile.with_infos_of(&ProfileFields::default())
+            listener.profile.with_infos_of(&ProfileFields::default())
         } else {
-            member.profile.clone()
+            listener.profile.clone()
         };
         MemberReport {
-            user: member.user.clone(),
-            standing: self.standing(&member.user).unwrap_or_default(),
+            user: listener.user.clone(),
+            standing: self.standing(&listener.user).unwrap_or_default(),
             client: Some(ClientReport {
                 session,
-                standing: member.standing,
+                standing: listener.standing,
                 profile: Some(profile),
                 infos_follow,
             }),
         }
     }
 
-    /// Takes members from the end of `unsent` until their infos fill a report.
+    /// Takes listeners from the end of `unsent` until their infos fill a report.
     fn take_part(&self, unsent: &mut Vec<SessionId>) -> Set<SessionId> {
         let (mut part, mut bytes) = (Set::default(), 0);
         while bytes < REPORT_INFO_BYTES
@@ -506,80 +507,82 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// The owner has taken the report about this session, or a full report.
     pub fn mark_reported(&mut self, session: Option<SessionId>) {
-        let Self { members, seats, .. } = self;
-        let mark_reported = |member: &mut Member<H, J>| {
-            member.standing = Standing::There;
-            if let Some(seat) = seats.get_mut(&member.user) {
+        let Self {
+            listeners, seats, ..
+        } = self;
+        let mark_reported = |listener: &mut Listener<H, J>| {
+            listener.standing = Standing::There;
+            if let Some(seat) = seats.get_mut(&listener.user) {
                 seat.standing = Standing::There;
             }
         };
         match session {
-            None => members.values_mut().for_each(mark_reported),
-            Some(id) => members.get_mut(&id).into_iter().for_each(mark_reported),
+            None => listeners.values_mut().for_each(mark_reported),
+            Some(id) => listeners.get_mut(&id).into_iter().for_each(mark_reported),
         }
     }
 
-    /// The members whose `join` has waited too long, as `give_up` decides.
+    /// The listeners whose `join` has waited too long, as `give_up` decides.
     pub fn late(&self, give_up: impl Fn(&J) -> bool) -> Vec<H> {
-        let waiting = self.waiting.iter().filter_map(|id| self.members.get(id));
-        let joining = waiting.filter(|member| matches!(member.stage, Stage::Joining { .. }));
-        let late = joining.filter(|member| member.join.as_ref().is_some_and(&give_up));
-        late.map(|member| member.handle.clone()).collect()
+        let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
+        let joining = waiting.filter(|listener| matches!(listener.stage, Stage::Joining { .. }));
+        let late = joining.filter(|listener| listener.join.as_ref().is_some_and(&give_up));
+        late.map(|listener| listener.handle.clone()).collect()
     }
 
-    /// Returns whether all members are live and have all messages.
+    /// Returns whether all listeners are live and have all messages.
     pub fn is_settled(&self) -> bool {
         self.waiting.is_empty() && self.is_quiet()
     }
 
-    /// Returns the sessions of all members, also those that are still joining.
+    /// Returns the sessions of all listeners, also those that are still joining.
     pub fn sessions(&self) -> impl ExactSizeIterator<Item = SessionId> {
-        self.members.keys().copied()
+        self.listeners.keys().copied()
     }
 
-    /// Returns whether a session is a member whose `join` is answered.
+    /// Returns whether a session is a listener whose `join` is answered.
     pub fn has_joined(&self, id: SessionId) -> bool {
-        self.members.get(&id).is_some_and(|it| it.join.is_none())
+        self.listeners.get(&id).is_some_and(|it| it.join.is_none())
     }
 
-    /// Returns the `join` of a member, until it is answered.
+    /// Returns the `join` of a listener, until it is answered.
     pub fn join_of(&self, id: SessionId) -> Option<&J> {
-        self.members.get(&id)?.join.as_ref()
+        self.listeners.get(&id)?.join.as_ref()
     }
 
-    /// Returns the handle of a member.
-    pub fn member(&self, id: SessionId) -> Option<&H> {
-        self.members.get(&id).map(|member| &member.handle)
+    /// Returns the handle of a listener.
+    pub fn listener(&self, id: SessionId) -> Option<&H> {
+        self.listeners.get(&id).map(|listener| &listener.handle)
     }
 
-    /// Returns the members that get new messages from the queue, each with its user.
+    /// Returns the listeners that get new messages from the queue, each with its user.
     pub fn live(&self) -> impl Iterator<Item = (&H, &UserId)> {
-        let members = self.members.values();
-        let live = members.filter(|member| matches!(member.stage, Stage::Live { .. }));
-        live.map(|member| (&member.handle, &member.user))
+        let listeners = self.listeners.values();
+        let live = listeners.filter(|listener| matches!(listener.stage, Stage::Live { .. }));
+        live.map(|listener| (&listener.handle, &listener.user))
     }
 
-    /// Returns the members whose `join` is answered, and that still catch up. They get no messages from the queue.
+    /// Returns the listeners whose `join` is answered, and that still catch up. They get no messages from the queue.
     pub fn behind(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
-        let waiting = self.waiting.iter().filter_map(|id| self.members.get(id));
+        let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
         let behind =
             waiting.filter(move |it| it.join.as_ref().is_none_or(|join| let_in(join, None)));
-        behind.map(|member| &member.handle)
+        behind.map(|listener| &listener.handle)
     }
 
-    /// Returns the members that are not live.
+    /// Returns the listeners that are not live.
     pub fn waiting(&self) -> impl Iterator<Item = SessionId> {
         self.waiting.iter().copied()
     }
 
-    /// Returns the number of members that are not live.
+    /// Returns the number of listeners that are not live.
     pub fn behind_count(&self) -> usize {
         self.waiting.len()
     }
 
     // ---- from `join` to live --------------------------------------------------------------------
 
-    /// Advances all members that are not live, or only `one`, and returns the necessary fetches.
+    /// Advances all listeners that are not live, or only `one`, and returns the necessary fetches.
     ///
     /// `live` is the position of this node in the stream. `has_room` returns whether a session may fetch a page now.
     /// `let_in` gives a `join` its outcome for this room, and returns whether the `join` is answered.
@@ -602,32 +605,32 @@ impl<H: Clone, J, R> Room<H, J, R> {
         has_room: impl Fn(&H, Purpose) -> bool,
         let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<Fetch> {
-        let member = self.members.get_mut(&id)?;
-        if member.fetch > 0 || member.standing != Standing::There {
+        let listener = self.listeners.get_mut(&id)?;
+        if listener.fetch > 0 || listener.standing != Standing::There {
             return None;
         }
-        let (from, purpose) = match member.stage {
+        let (from, purpose) = match listener.stage {
             Stage::Joining { since: Some(since) } => {
-                member.replay_until = Some(live);
+                listener.replay_until = Some(live);
                 (since, Purpose::Join)
             }
             Stage::Joining { since: None } => {
-                if member.is_answered(Some((live, None)), let_in) {
+                if listener.is_answered(Some((live, None)), let_in) {
                     // The queued messages are older than `live`.
                     let (after, next) = (None, self.fan_out.next);
-                    member.stage = Stage::Live { after, next };
+                    listener.stage = Stage::Live { after, next };
                     self.waiting.swap_remove(&id);
                 } else {
-                    member.stage = Stage::CatchingUp { at: live };
+                    listener.stage = Stage::CatchingUp { at: live };
                 }
                 return None;
             }
             Stage::CatchingUp { at } => {
-                if !member.is_answered(None, let_in) {
+                if !listener.is_answered(None, let_in) {
                     return None;
                 }
                 let is_ahead = |it: Position| it.epoch != at.epoch || it.offset > at.offset;
-                if member.replay_until.is_some_and(is_ahead) {
+                if listener.replay_until.is_some_and(is_ahead) {
                     (Resume::After(at), Purpose::Replay)
                 } else {
                     (Resume::After(at), Purpose::Lag)
@@ -635,14 +638,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
             }
             Stage::Live { .. } => return None,
         };
-        if !has_room(&member.handle, purpose) {
+        if !has_room(&listener.handle, purpose) {
             return None;
         }
         self.fetches += 1;
-        member.fetch = self.fetches;
+        listener.fetch = self.fetches;
         Some(Fetch {
             session: id,
-            number: member.fetch,
+            number: listener.fetch,
             from,
             live,
             purpose,
@@ -650,9 +653,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
     }
 
     /// Handles the result of a fetch: a page, or `None` if the fetch has failed and has to be repeated. Returns the
-    /// member's handle if the member takes the page, and whether to report a gap. `let_in` is as in [`Self::advance`].
+    /// listener's handle if the listener takes the page, and whether to report a gap. `let_in` is as in [`Self::advance`].
     ///
-    /// The member is live once the owner has no more messages for it, and the last page reaches the position of the
+    /// The listener is live once the owner has no more messages for it, and the last page reaches the position of the
     /// node. If their epochs differ, the positions cannot be compared. Then an empty page is enough if the node has not
     /// moved since the start of the fetch.
     pub fn fetched(
@@ -662,16 +665,16 @@ impl<H: Clone, J, R> Room<H, J, R> {
         live: Option<Position>,
         let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<(H, bool)> {
-        let member = self.members.get_mut(&fetch.session)?;
-        if member.fetch != fetch.number {
+        let listener = self.listeners.get_mut(&fetch.session)?;
+        if listener.fetch != fetch.number {
             return None;
         }
-        member.fetch = 0;
+        listener.fetch = 0;
         let page = page?;
-        let is_joining = matches!(member.stage, Stage::Joining { .. });
+        let is_joining = matches!(listener.stage, Stage::Joining { .. });
         let joined = (page.position, Some(page.recovered));
-        if is_joining && !member.is_answered(Some(joined), let_in) {
-            member.stage = Stage::CatchingUp { at: page.position };
+        if is_joining && !listener.is_answered(Some(joined), let_in) {
+            listener.stage = Stage::CatchingUp { at: page.position };
             return None;
         }
         let upto = page.upto;
@@ -682,20 +685,20 @@ impl<H: Clone, J, R> Room<H, J, R> {
             is_last && live.epoch == upto.epoch && live.offset <= upto.offset
                 || live == fetch.live && page.messages.is_empty()
         };
-        member.stage = if live.is_some_and(reaches) {
+        listener.stage = if live.is_some_and(reaches) {
             self.waiting.swap_remove(&fetch.session);
-            member.replay_until = None;
+            listener.replay_until = None;
             let (after, next) = (Some(upto), self.fan_out.next);
             Stage::Live { after, next }
         } else {
             Stage::CatchingUp { at: upto }
         };
-        Some((member.handle.clone(), !is_joining && !page.recovered))
+        Some((listener.handle.clone(), !is_joining && !page.recovered))
     }
 
     // ---- fan-out --------------------------------------------------------------------------------
 
-    /// Returns true if no message waits for members.
+    /// Returns true if no message waits for listeners.
     pub fn is_quiet(&self) -> bool {
         self.queue.is_empty()
     }
@@ -705,9 +708,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
         position_before(self.queue.iter().filter(|posted| which(posted)))
     }
 
-    /// The last position that a member has, if it still needs stored messages.
+    /// The last position that a listener has, if it still needs stored messages.
     fn had_by(&self, id: SessionId) -> Option<Position> {
-        match self.members.get(&id)?.stage {
+        match self.listeners.get(&id)?.stage {
             Stage::Joining { .. } => None,
             Stage::CatchingUp { at } => Some(at),
             Stage::Live { after, next } => self.before_first(|it| it.is_for(after, next)),
@@ -724,7 +727,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.fan_out.bytes < WAITING_BYTES / 2
     }
 
-    /// Queues a message for the present members. [`Self::fan_out`] returns `receipt` when all have it.
+    /// Queues a message for the present listeners. [`Self::fan_out`] returns `receipt` when all have it.
     pub fn post(&mut self, content: Content, at: Option<Position>, receipt: Option<R>) {
         let posted = Posted {
             content,
@@ -738,10 +741,10 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.queue.push_back(posted);
     }
 
-    /// Gives queued messages to members until this amount of `work` is done, where a message is 1. `sent` takes the
-    /// receipts. Returns whether the queue still has messages, which it never has without members.
+    /// Gives queued messages to listeners until this amount of `work` is done, where a message is 1. `sent` takes the
+    /// receipts. Returns whether the queue still has messages, which it never has without listeners.
     ///
-    /// A member that `is_lagging` gets no stored messages, and has to catch up. The caller then calls [`Rooms::settled`].
+    /// A listener that `is_lagging` gets no stored messages, and has to catch up. The caller then calls [`Rooms::settled`].
     pub fn fan_out(
         &mut self,
         work: usize,
@@ -750,7 +753,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         mut sent: impl FnMut(R),
     ) -> bool {
         let mut done = 0;
-        while done < work || self.members.is_empty() {
+        while done < work || self.listeners.is_empty() {
             done += 1;
             let Some(index) = self.fan_out.left.checked_sub(1) else {
                 self.next_round(&mut sent);
@@ -760,43 +763,43 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 continue;
             };
             self.fan_out.left = index;
-            let Some((id, member)) = self.members.get_index_mut(index) else {
+            let Some((id, listener)) = self.listeners.get_index_mut(index) else {
                 continue;
             };
-            let Stage::Live { after, next } = &mut member.stage else {
+            let Stage::Live { after, next } = &mut listener.stage else {
                 continue;
             };
-            if self.fan_out.stored > 0 && is_lagging(&member.handle) {
+            if self.fan_out.stored > 0 && is_lagging(&listener.handle) {
                 let wanted = self.queue.iter().filter(|it| it.is_for(*after, *next));
                 if let Some(at) = position_before(wanted) {
                     // It gets nothing from the queue from now on, and cannot fetch transient messages.
                     let transient = self.queue.iter_mut().filter(|it| it.at.is_none());
                     for posted in transient.filter(|it| it.is_for(*after, *next)) {
-                        give(&member.handle, posted);
+                        give(&listener.handle, posted);
                         done += 1;
                     }
-                    member.stage = Stage::CatchingUp { at };
+                    listener.stage = Stage::CatchingUp { at };
                     self.waiting.insert(*id);
                     continue;
                 }
             }
             for posted in self.queue.iter_mut().take(self.fan_out.batch) {
                 if posted.is_for(*after, *next) {
-                    give(&member.handle, posted);
+                    give(&listener.handle, posted);
                     done += 1;
                     if posted.at.is_some() {
-                        // The member has passed this position, so it must not fetch from there later.
+                        // The listener has passed this position, so it must not fetch from there later.
                         *after = None;
                     }
                 }
                 *next = (*next).max(posted.number + 1);
             }
-            done += MEMBER;
+            done += LISTENER;
         }
         true
     }
 
-    /// Removes the messages that all members have, and begins the next batch.
+    /// Removes the messages that all listeners have, and begins the next batch.
     fn next_round(&mut self, sent: &mut impl FnMut(R)) {
         let round = &mut self.fan_out;
         for posted in self.queue.drain(..round.batch) {
@@ -813,7 +816,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             fits
         };
         round.batch = self.queue.iter().take(BATCH).take_while(fits).count();
-        round.left = self.members.len();
+        round.left = self.listeners.len();
         if self.queue.is_empty() {
             // Free the memory of a quiet room.
             self.queue = VecDeque::new();
@@ -842,7 +845,7 @@ impl<R> Posted<R> {
         }
     }
 
-    /// Returns whether a live member needs the message. The arguments are as in [`Stage::Live`].
+    /// Returns whether a live listener needs the message. The arguments are as in [`Stage::Live`].
     fn is_for(&self, after: Option<Position>, next: u64) -> bool {
         let had =
             |at: Position| after.is_some_and(|it| it.epoch == at.epoch && it.offset >= at.offset);
@@ -850,7 +853,7 @@ impl<R> Posted<R> {
     }
 }
 
-impl<H, J> Member<H, J> {
+impl<H, J> Listener<H, J> {
     /// Gives the `join` its outcome for this room, if there is one. Returns whether the `join` is answered.
     fn is_answered(
         &mut self,

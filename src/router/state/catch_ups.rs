@@ -1,4 +1,4 @@
-//! The node's budget for members of rooms that have fallen behind.
+//! The node's budget for listeners of rooms that have fallen behind.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use crate::id::StreamKey;
 use crate::util::lock::locked;
 
-/// Rooms whose members have not got all messages yet. Each room is here at most once, which bounds the queue.
+/// Rooms whose listeners have not got all messages yet. Each room is here at most once, which bounds the queue.
 #[derive(Debug, Default)]
 pub struct FanOutQueue {
     rooms: Mutex<VecDeque<StreamKey>>,

@@ -109,7 +109,7 @@ pub struct Router {
     // The log
     /// Limits how often the log names a user who has filled the share of a node.
     pub(super) share_warnings: Mutex<LogThrottle>,
-    /// Limits how often the log says that members of a room have missed messages.
+    /// Limits how often the log says that listeners of a room have missed messages.
     pub(super) gap_warnings: Mutex<LogThrottle>,
     /// Limits how often the log says that an outdated copy was set aside.
     pub(super) set_aside_warnings: Mutex<LogThrottle>,

@@ -80,7 +80,7 @@ pub struct SentReport {
     pub sequel: Sequel,
 }
 
-/// A request for messages that a member of a room has missed.
+/// A request for messages that a listener of a room has missed.
 #[derive(Debug)]
 pub struct SentFetch {
     pub room: RoomName,

@@ -22,12 +22,12 @@ use crate::subscriptions::roster::Rosters;
 use crate::subscriptions::watch::Watches;
 use crate::util::map::{Map, Set};
 
-/// Id of the reader that all members of a room share. Session ids are smaller.
-pub const MEMBERS: SessionId = SessionId(u64::MAX);
-/// Time in which a node registers its room members again after a lost registration or a new connection. A guess.
+/// Id of the reader that all listeners of a room share. Session ids are smaller.
+pub const LISTENERS: SessionId = SessionId(u64::MAX);
+/// Time in which a node registers its room listeners again after a lost registration or a new connection. A guess.
 const REGISTER_TIME: Duration = Duration::from_secs(1);
 
-/// The rooms of a shard that have members on this node.
+/// The rooms of a shard that have listeners on this node.
 pub type LocalRooms = Rooms<Arc<Session>, JoinTicket, Box<TransientSender>>;
 
 /// One of [`LocalRooms`].
@@ -59,7 +59,7 @@ pub struct Shard {
     pub watchers: Set<(StreamKey, NodeId)>,
     /// Streams to feed again on the next tick, because a delivery has failed or a room has lost a subscriber.
     pub to_feed: Set<StreamKey>,
-    /// Rooms that wait, until the given time, for nodes to register their members again. Until then, undelivered
+    /// Rooms that wait, until the given time, for nodes to register their listeners again. Until then, undelivered
     /// messages must not count as history.
     pub awaited: Map<StreamKey, Duration>,
     /// The operation whose replication time is being measured. Only one is measured at a time.
@@ -94,7 +94,7 @@ impl Shard {
     }
 
     /// Keeps undelivered messages of a room that has lost a subscriber, because its node may register it again.
-    pub fn await_members(&mut self, now: Duration, room: StreamKey) {
+    pub fn await_listeners(&mut self, now: Duration, room: StreamKey) {
         self.to_feed.insert(room.clone());
         self.awaited.insert(room, now + REGISTER_TIME);
     }
@@ -125,8 +125,8 @@ pub fn other_subscriptions(shard: &Shard, session: &Session) -> Subscriptions {
     sum
 }
 
-/// Tells a room that this node continues in another epoch of the stream. Its members may have to catch up.
-pub fn members_moved(rooms: &mut LocalRooms, key: &StreamKey, from: Resume, to: Position) {
+/// Tells a room that this node continues in another epoch of the stream. Its listeners may have to catch up.
+pub fn listeners_moved(rooms: &mut LocalRooms, key: &StreamKey, from: Resume, to: Position) {
     if let (StreamKey::Room(name), Some(from)) = (key, from.position())
         && from.epoch != to.epoch
     {
@@ -134,7 +134,7 @@ pub fn members_moved(rooms: &mut LocalRooms, key: &StreamKey, from: Resume, to: 
     }
 }
 
-/// Returns a room with members on this node. Inboxes have none.
+/// Returns a room with listeners on this node. Inboxes have none.
 pub fn room_at<'r>(rooms: &'r mut LocalRooms, key: &StreamKey) -> Option<&'r mut LocalRoom> {
     match key {
         StreamKey::Room(name) => rooms.by_name.get_mut(name),

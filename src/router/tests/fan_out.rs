@@ -6,7 +6,7 @@ use super::{later, session, starting_with};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 
-const MEMBERS: u64 = 500;
+const LISTENERS: u64 = 500;
 const TURN_MAX: u64 = 100;
 
 #[test]
@@ -16,7 +16,7 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
     later(&router, &clock, Duration::from_millis(250));
     let room = RoomName::new("lobby").unwrap();
     let join = |number| {
-        let member = session(&router, &UserId::new(&format!("u{number}")).unwrap());
+        let listener = session(&router, &UserId::new(&format!("u{number}")).unwrap());
         let join = Join {
             id: "j".into(),
             rooms: vec![JoinRoom::new(room.clone(), None)],
@@ -25,12 +25,12 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
             token_data: None,
         };
         let mut joining = router
-            .begin_join(&member, join)
+            .begin_join(&listener, join)
             .expect("the session may join");
         while router.join_next(&mut joining) {}
-        member
+        listener
     };
-    let members: Vec<_> = (0..MEMBERS).map(join).collect();
+    let listeners: Vec<_> = (0..LISTENERS).map(join).collect();
     let handed = || router.counters.messages_out.get();
     for (id, qos) in [("m1", Qos::AtLeastOnce), ("m2", Qos::AtMostOnce)] {
         let before = handed();
@@ -43,16 +43,16 @@ fn a_message_to_a_large_room_is_distributed_in_small_turns() {
             echo: true,
             meta: SendMeta::default(),
         };
-        router.send(&members[0], &send);
+        router.send(&listeners[0], &send);
         let mut last = before;
         loop {
             let new = handed() - last;
-            assert!(new <= TURN_MAX, "{new} members in one turn");
+            assert!(new <= TURN_MAX, "{new} listeners in one turn");
             last += new;
             if !router.fan_out_next() {
                 break;
             }
         }
-        assert_eq!(last - before, MEMBERS);
+        assert_eq!(last - before, LISTENERS);
     }
 }

@@ -41,7 +41,7 @@ fn crowd_comes(router: &Router, room: &RoomName, has_follower: bool) {
         generation: Generation(1),
     };
     router.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
-        router.take_members(shard, ctx, &peer, room, (Extent::Changes, &members));
+        router.take_report(shard, ctx, &peer, room, (Extent::Changes, &members));
     });
 }
 

@@ -21,7 +21,7 @@ struct Node {
     router: Router,
     clock: Arc<ManualClock>,
     sender: Arc<Session>,
-    /// A member of the lobby.
+    /// A listener of the lobby.
     reader: Arc<Session>,
 }
 
@@ -146,7 +146,7 @@ fn only_transient_messages_that_the_user_gets_count_as_sent() {
 }
 
 #[test]
-fn a_member_that_lags_gets_all_stored_messages_from_the_history() {
+fn a_listener_that_lags_gets_all_stored_messages_from_the_history() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     assert!(node.reader.outbox().bytes() < 2 * OUTBOX_BYTES);
@@ -157,7 +157,7 @@ fn a_member_that_lags_gets_all_stored_messages_from_the_history() {
 }
 
 #[test]
-fn a_member_that_lags_behind_the_history_is_told_of_the_gap_and_stays() {
+fn a_listener_that_lags_behind_the_history_is_told_of_the_gap_and_stays() {
     let node = Node::new();
     node.send(200, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     let got = node.catch_up();
@@ -254,7 +254,7 @@ fn drain(node: &Node) -> Vec<Value> {
 }
 
 #[test]
-fn a_member_that_lags_catches_up_whatever_work_its_user_has_caused() {
+fn a_listener_that_lags_catches_up_whatever_work_its_user_has_caused() {
     let node = Node::new();
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
     node.router.charge_user(&node.reader, u32::MAX);
@@ -312,29 +312,29 @@ fn the_rooms_and_the_inbox_of_a_session_take_turns_when_its_outbox_drains() {
 }
 
 #[test]
-fn members_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
+fn listeners_that_lag_share_a_budget_of_pages_for_each_tick_in_turn() {
     let node = Node::new();
-    let member = |n| session(&node.router, &UserId::new(&format!("m{n}")).unwrap());
-    let members: Vec<_> = (0..150).map(member).collect();
-    for member in &members {
-        node.join(member, None);
+    let listener = |n| session(&node.router, &UserId::new(&format!("m{n}")).unwrap());
+    let listeners: Vec<_> = (0..150).map(listener).collect();
+    for listener in &listeners {
+        node.join(listener, None);
     }
     node.send(60, &Recipient::from(&lobby()), Qos::AtLeastOnce);
-    let take = |member: &Arc<Session>| {
-        let bytes = member.outbox().bytes();
+    let take = |listener: &Arc<Session>| {
+        let bytes = listener.outbox().bytes();
         let cx = Context::from_waker(Waker::noop());
-        while let Poll::Ready(taken) = member.outbox().poll_take(&cx) {
-            member.outbox().written(taken.bytes);
+        while let Poll::Ready(taken) = listener.outbox().poll_take(&cx) {
+            listener.outbox().written(taken.bytes);
         }
         bytes > 0
     };
-    assert!(members.iter().all(take));
-    let mut pages = vec![0; members.len()];
+    assert!(listeners.iter().all(take));
+    let mut pages = vec![0; listeners.len()];
     for _ in 0..4 {
         node.router.tick();
         let before: usize = pages.iter().sum();
-        for (member, pages) in members.iter().zip(&mut pages) {
-            *pages += usize::from(take(member));
+        for (listener, pages) in listeners.iter().zip(&mut pages) {
+            *pages += usize::from(take(listener));
         }
         // The first tick also has the unused budget of the one before.
         assert!(pages.iter().sum::<usize>() - before <= if before == 0 { 128 } else { 64 });

@@ -52,12 +52,12 @@ fn nodes(names: &[&str]) -> Vec<NodeId> {
     names.iter().map(|name| node(name)).collect()
 }
 
-/// Adds a member to a room that this node owns. Returns the ticket for the answer.
+/// Adds a listener to a room that this node owns. Returns the ticket for the answer.
 fn join(rooms: &mut TestRooms, number: u64, name: &str, since: Option<Resume>) -> Ticket {
     let handle = char::from_digit(u32::try_from(number).unwrap(), 10).unwrap();
-    let member = (SessionId(number), handle, &user(name));
+    let listener = (SessionId(number), handle, &user(name));
     let ticket = Ticket::default();
-    rooms.join(&lobby(), member, since, |_| ticket.clone());
+    rooms.join(&lobby(), listener, since, |_| ticket.clone());
     report_all(rooms);
     ticket
 }
@@ -116,7 +116,7 @@ fn fetched(
     room(rooms).fetched(fetch, Some(page), Some(live), Ticket::let_in)
 }
 
-/// Posts a message at this offset. Returns the members that get it.
+/// Posts a message at this offset. Returns the listeners that get it.
 fn wanting(rooms: &mut TestRooms, offset: u64) -> String {
     room(rooms).post(Content::Stored(message(), None), Some(at(offset)), None);
     let mut got = Vec::new();
@@ -130,7 +130,7 @@ fn message() -> Message {
 }
 
 #[test]
-fn a_member_without_a_position_starts_at_the_position_of_the_node() {
+fn a_listener_without_a_position_starts_at_the_position_of_the_node() {
     let mut rooms = TestRooms::default();
     let tickets = [(1, "a"), (2, "b")].map(|(number, name)| join(&mut rooms, number, name, None));
     assert_eq!(wanting(&mut rooms, 7), "");
@@ -142,7 +142,7 @@ fn a_member_without_a_position_starts_at_the_position_of_the_node() {
 }
 
 #[test]
-fn a_member_catches_up_in_pages_without_gaps_or_repeats() {
+fn a_listener_catches_up_in_pages_without_gaps_or_repeats() {
     let mut rooms = TestRooms::default();
     let ticket = join(&mut rooms, 1, "a", Some(Resume::After(at(2))));
     let first = fetch(&mut rooms, at(9));
@@ -167,7 +167,7 @@ fn a_member_catches_up_in_pages_without_gaps_or_repeats() {
         None,
         "the page counts once"
     );
-    assert_eq!(wanting(&mut rooms, 10), "", "the member is catching up");
+    assert_eq!(wanting(&mut rooms, 10), "", "the listener is catching up");
     let next = fetch(&mut rooms, at(9));
     assert_eq!(next.from, Resume::After(at(5)));
     let last = page(at(11), false);
@@ -175,7 +175,7 @@ fn a_member_catches_up_in_pages_without_gaps_or_repeats() {
         fetched(&mut rooms, &next, &last, at(10)),
         Some(('1', false))
     );
-    assert_eq!(wanting(&mut rooms, 11), "", "the member has this message");
+    assert_eq!(wanting(&mut rooms, 11), "", "the listener has this message");
     assert_eq!(wanting(&mut rooms, 12), "1");
 }
 
@@ -207,11 +207,11 @@ fn a_room_in_a_list_stays_silent_until_all_rooms_are_joined() {
 }
 
 #[test]
-fn a_member_is_live_only_after_the_last_page() {
+fn a_listener_is_live_only_after_the_last_page() {
     let mut rooms = TestRooms::default();
     join(&mut rooms, 1, "a", Some(Resume::After(at(0))));
     let first = fetch(&mut rooms, at(0));
-    // The owner may omit later messages that the members before this one have seen.
+    // The owner may omit later messages that the listeners before this one have seen.
     fetched(&mut rooms, &first, &full_page(5), at(0));
     let second = fetch(&mut rooms, at(0));
     fetched(&mut rooms, &second, &page(at(7), true), at(0));
@@ -220,7 +220,7 @@ fn a_member_is_live_only_after_the_last_page() {
 }
 
 #[test]
-fn a_member_that_joins_again_while_it_catches_up_misses_nothing() {
+fn a_listener_that_joins_again_while_it_catches_up_misses_nothing() {
     let mut rooms = TestRooms::default();
     join(&mut rooms, 1, "a", Some(Resume::After(at(0))));
     let first = fetch(&mut rooms, at(100));
@@ -267,7 +267,7 @@ fn elsewhere(offset: u64) -> Position {
 }
 
 #[test]
-fn a_member_continues_to_catch_up_after_a_page_of_another_epoch() {
+fn a_listener_continues_to_catch_up_after_a_page_of_another_epoch() {
     let mut rooms = TestRooms::default();
     join(&mut rooms, 1, "a", Some(Resume::Unknown));
     let first = fetch(&mut rooms, at(1));
@@ -310,25 +310,25 @@ fn a_join_with_a_position_waits_while_many_pages_are_under_way() {
 }
 
 #[test]
-fn after_a_change_of_epoch_a_member_ahead_of_the_node_fetches_again() {
+fn after_a_change_of_epoch_a_listener_ahead_of_the_node_fetches_again() {
     let mut rooms = TestRooms::default();
     join(&mut rooms, 1, "a", Some(Resume::After(at(2))));
     join(&mut rooms, 2, "b", None);
     let first = fetch(&mut rooms, at(7));
     fetched(&mut rooms, &first, &page(at(9), false), at(7));
-    assert_eq!(wanting(&mut rooms, 8), "2", "member 1 already has it");
+    assert_eq!(wanting(&mut rooms, 8), "2", "listener 1 already has it");
     rooms.node_moved(&lobby(), at(7));
     assert_eq!(wanting(&mut rooms, 8), "2");
     let next = fetch(&mut rooms, at(7));
     assert_eq!(next.from, Resume::After(at(9)));
-    // A member that is not ahead stays live.
+    // A listener that is not ahead stays live.
     fetched(&mut rooms, &next, &page(at(9), true), at(7));
     rooms.node_moved(&lobby(), at(9));
     assert_eq!(wanting(&mut rooms, 8), "12");
 }
 
 #[test]
-fn a_single_member_can_be_advanced() {
+fn a_single_listener_can_be_advanced() {
     let mut rooms = TestRooms::default();
     let tickets = [1, 2].map(|number| join(&mut rooms, number, "a", None));
     for _ in 0..2 {
@@ -344,7 +344,7 @@ fn a_single_member_can_be_advanced() {
 fn reports(rooms: &mut TestRooms) -> Vec<(String, Vec<(String, Standing)>)> {
     let reports = rooms.take_reports().into_iter().map(|report| {
         assert!(rooms.abandon(&(lobby(), report.to.clone()), &report.sequel));
-        let users = report.members.iter();
+        let users = report.listeners.iter();
         let users = users.map(|it| (it.user.as_str().to_owned(), it.standing));
         (report.to.as_str().to_owned(), users.collect())
     });
@@ -360,8 +360,8 @@ fn report(to: &str, users: &[(&str, Standing)]) -> (String, Vec<(String, Standin
 fn a_join_waits_until_the_owner_knows_the_user() {
     let mut rooms = TestRooms::default();
     let ticket = Ticket::default();
-    let member = (SessionId(1), '1', &user("a"));
-    rooms.join(&lobby(), member, None, |_| ticket.clone());
+    let listener = (SessionId(1), '1', &user("a"));
+    rooms.join(&lobby(), listener, None, |_| ticket.clone());
     rooms.set_holders(&lobby(), nodes(&["n1", "n2"]));
     let new = [("a", Standing::Came)];
     assert_eq!(
@@ -415,8 +415,8 @@ fn a_second_session_of_a_user_waits_until_the_owner_knows_it_too() {
     let mut rooms = TestRooms::default();
     join(&mut rooms, 1, "a", None);
     let ticket = Ticket::default();
-    let member = (SessionId(2), '2', &user("a"));
-    rooms.join(&lobby(), member, None, |_| ticket.clone());
+    let listener = (SessionId(2), '2', &user("a"));
+    rooms.join(&lobby(), listener, None, |_| ticket.clone());
     let report = room(&mut rooms).report_of(SessionId(2)).unwrap();
     let standings = (report.standing, report.client.unwrap().standing);
     assert_eq!(standings, (Standing::There, Standing::Came));
@@ -427,7 +427,7 @@ fn a_second_session_of_a_user_waits_until_the_owner_knows_it_too() {
     assert_eq!(ticket.outcome.get(), Some((at(1), None)));
 }
 
-/// Returns a room at the owner `n1` with 200 followers, whose infos need four reports. Only the member 1 has just come.
+/// Returns a room at the owner `n1` with 200 followers, whose infos need four reports. Only the listener 1 has just come.
 fn with_large_infos() -> Rooms<u64, Ticket> {
     let mut rooms = Rooms::<u64, Ticket>::default();
     let profile = Profile::from(ProfileFields {
@@ -454,9 +454,12 @@ fn answer(rooms: &mut Rooms<u64, Ticket>, report: Report, outcome: Outcome) -> O
     rooms.answered((report.room, report.to), report.sequel, outcome)
 }
 
-/// Returns the members whose infos a report has.
+/// Returns the listeners whose infos a report has.
 fn described(report: &Report) -> Vec<u64> {
-    let clients = report.members.iter().map(|it| it.client.as_ref().unwrap());
+    let clients = report
+        .listeners
+        .iter()
+        .map(|it| it.client.as_ref().unwrap());
     let with_infos = clients.filter(|client| {
         let profile = client.profile.as_ref().unwrap();
         assert!(profile.follows && client.infos_follow == (profile.info_bytes() == 0));
@@ -466,24 +469,24 @@ fn described(report: &Report) -> Vec<u64> {
 }
 
 #[test]
-fn a_full_report_has_all_members_and_large_infos_follow_it_in_bounded_parts() {
+fn a_full_report_has_all_listeners_and_large_infos_follow_it_in_bounded_parts() {
     let mut rooms = with_large_infos();
     let first = rooms.take_reports().remove(0);
-    assert_eq!((first.extent, first.members.len()), (Extent::Whole, 200));
+    assert_eq!((first.extent, first.listeners.len()), (Extent::Whole, 200));
     let mut all = described(&first);
     assert!(all.contains(&1) && all.len() * 2048 <= REPORT_INFO_BYTES);
-    // This member leaves before its info is sent.
+    // This listener leaves before its info is sent.
     rooms.leave(&lobby(), SessionId(0));
     let mut next = answer(&mut rooms, first, Outcome::Done);
-    let member = &rooms.by_name[&lobby()].members[&SessionId(1)];
+    let listener = &rooms.by_name[&lobby()].listeners[&SessionId(1)];
     assert_eq!(
-        member.standing,
+        listener.standing,
         Standing::There,
         "a join waits for no infos"
     );
     while let Some(part) = next {
         assert_eq!(part.extent, Extent::Changes);
-        assert!(part.members.len() * 2048 <= REPORT_INFO_BYTES);
+        assert!(part.listeners.len() * 2048 <= REPORT_INFO_BYTES);
         all.extend(described(&part));
         next = answer(&mut rooms, part, Outcome::Done);
     }
@@ -525,7 +528,7 @@ fn a_join_that_waits_too_long_is_returned_as_late() {
 }
 
 #[test]
-fn a_member_that_has_queued_messages_already_fetches_after_a_change_of_epoch() {
+fn a_listener_that_has_queued_messages_already_fetches_after_a_change_of_epoch() {
     let mut rooms = TestRooms::default();
     join(&mut rooms, 1, "a", Some(Resume::After(at(2))));
     join(&mut rooms, 2, "b", None);
@@ -557,7 +560,7 @@ fn a_partly_distributed_message_is_not_repeated_after_a_change_of_epoch() {
         room(&mut rooms).post(Content::Stored(message(), None), Some(at(offset)), None);
     }
     let mut got = Vec::new();
-    // The first turn serves only the last member.
+    // The first turn serves only the last listener.
     assert!(room(&mut rooms).fan_out(
         2,
         |_| false,
@@ -570,10 +573,10 @@ fn a_partly_distributed_message_is_not_repeated_after_a_change_of_epoch() {
 }
 
 #[test]
-fn without_members_the_queue_is_emptied_at_once() {
+fn without_listeners_the_queue_is_emptied_at_once() {
     let mut rooms = Rooms::<char, Ticket, u8>::default();
-    let member = (SessionId(1), '1', &user("a"));
-    rooms.join(&lobby(), member, None, |_| Ticket::default());
+    let listener = (SessionId(1), '1', &user("a"));
+    rooms.join(&lobby(), listener, None, |_| Ticket::default());
     rooms.leave(&lobby(), SessionId(1));
     let room = rooms.by_name.get_mut(&lobby()).unwrap();
     (0..200).for_each(|number| room.post(Content::Stored(message(), None), None, Some(number)));
@@ -581,18 +584,18 @@ fn without_members_the_queue_is_emptied_at_once() {
     assert!(!room.fan_out(
         1,
         |_| false,
-        |_, _| panic!("no members"),
+        |_, _| panic!("no listeners"),
         |it| receipts.push(it)
     ));
     assert!(receipts.into_iter().eq(0..200));
 }
 
 #[test]
-fn the_work_of_one_turn_does_not_grow_with_the_number_of_members() {
+fn the_work_of_one_turn_does_not_grow_with_the_number_of_listeners() {
     let mut rooms = Rooms::<u64, Ticket>::default();
     for number in 0..2000 {
-        let member = (SessionId(number), number, &user(&format!("u{number}")));
-        rooms.join(&lobby(), member, None, |_| Ticket::default());
+        let listener = (SessionId(number), number, &user(&format!("u{number}")));
+        rooms.join(&lobby(), listener, None, |_| Ticket::default());
     }
     report_all(&mut rooms);
     let room = rooms.by_name.get_mut(&lobby()).unwrap();
@@ -636,15 +639,15 @@ fn event() -> impl Strategy<Value = Event> {
 
 proptest! {
     #[test]
-    fn a_member_gets_all_messages_since_its_join_once_and_in_order(events in vec(event(), 0..200)) {
+    fn a_listener_gets_all_messages_since_its_join_once_and_in_order(events in vec(event(), 0..200)) {
         let mut rooms = Rooms::<u64, Ticket>::default();
-        // For each member, the offset of the last message that it has or had before it joined.
-        let mut members = BTreeMap::new();
+        // For each listener, the offset of the last message that it has or had before it joined.
+        let mut listeners = BTreeMap::new();
         let mut posted = 0;
-        let turn = |room: &mut Room<u64, Ticket>, members: &mut BTreeMap<u64, u64>| {
-            let give = |member: &u64, posted: &mut Posted<()>| {
-                let last = members.get_mut(member).expect("a member");
-                assert_eq!(posted.at, Some(at(*last + 1)), "member {member}");
+        let turn = |room: &mut Room<u64, Ticket>, listeners: &mut BTreeMap<u64, u64>| {
+            let give = |listener: &u64, posted: &mut Posted<()>| {
+                let last = listeners.get_mut(listener).expect("a listener");
+                assert_eq!(posted.at, Some(at(*last + 1)), "listener {listener}");
                 *last += 1;
             };
             room.fan_out(1, |_| false, give, drop)
@@ -652,35 +655,35 @@ proptest! {
         for event in events {
             match event {
                 Event::Joins(number) => {
-                    let member = (SessionId(number), number, &user(&format!("u{number}")));
-                    rooms.join(&lobby(), member, None, |_| Ticket::default());
+                    let listener = (SessionId(number), number, &user(&format!("u{number}")));
+                    rooms.join(&lobby(), listener, None, |_| Ticket::default());
                     report_all(&mut rooms);
                     let room = rooms.by_name.get_mut(&lobby()).unwrap();
                     for fetch in room.advance((at(posted), None), |_, _| true, Ticket::let_in) {
-                        // The session was a member and has queued messages.
-                        let had = at(members[&number]);
+                        // The session was a listener and has queued messages.
+                        let had = at(listeners[&number]);
                         assert_eq!(fetch.from, Resume::After(had));
                         let page = page(at(posted), false);
                         room.fetched(&fetch, Some(&page), Some(at(posted)), Ticket::let_in);
                     }
-                    members.insert(number, posted);
+                    listeners.insert(number, posted);
                 }
                 Event::Leaves(number) => {
                     rooms.leave(&lobby(), SessionId(number));
-                    members.remove(&number);
+                    listeners.remove(&number);
                 }
                 Event::Message => if let Some(room) = rooms.by_name.get_mut(&lobby()) {
                     posted += 1;
                     room.post(Content::Stored(message(), None), Some(at(posted)), None);
                 }
                 Event::Turn => if let Some(room) = rooms.by_name.get_mut(&lobby()) {
-                    turn(room, &mut members);
+                    turn(room, &mut listeners);
                 }
             }
         }
         if let Some(room) = rooms.by_name.get_mut(&lobby()) {
-            while turn(room, &mut members) {}
+            while turn(room, &mut listeners) {}
         }
-        prop_assert!(members.values().all(|last| *last == posted), "{members:?} of {posted}");
+        prop_assert!(listeners.values().all(|last| *last == posted), "{listeners:?} of {posted}");
     }
 }
