@@ -6,7 +6,7 @@
 import { createConnections } from "./connections.js";
 import { outcomeUnknown, refusal, RingpostError } from "./errors.js";
 import { Inbox } from "./inbox.js";
-import { createMemberships } from "./memberships.js";
+import { createSubscriptions } from "./subscriptions.js";
 import { positionOf } from "./position.js";
 import { Seen } from "./seen.js";
 import { keyOf } from "./watches.js";
@@ -65,8 +65,8 @@ export function createMachine(settings, host) {
   /** Pending requests by id, in the order of their creation. @type {Map<string, Request>} */
   const requests = new Map();
   let requestNumber = 0;
-  const memberships = createMemberships(host);
-  const { rooms, watches } = memberships;
+  const subscriptions = createSubscriptions(host);
+  const { rooms, watches } = subscriptions;
   const inbox = new Inbox(settings, host.now);
   /** @type {"running" | "closing" | "ended"} */
   let phase = "running";
@@ -88,8 +88,8 @@ export function createMachine(settings, host) {
     welcomed,
     said,
     lost,
-    dependsOn: (link) => memberships.isAsking() || onlyOn(link).length > 0,
-    offline: memberships.offline,
+    dependsOn: (link) => subscriptions.isAsking() || onlyOn(link).length > 0,
+    offline: subscriptions.offline,
     end,
   });
   const { current } = connections;
@@ -112,7 +112,7 @@ export function createMachine(settings, host) {
     needsToken = false;
     welcomes += 1;
     isFull = false;
-    memberships.offline();
+    subscriptions.offline();
     host.tell("state", { state: "connected", node, recovered });
     const position = positionOf(welcome);
     if (position) inbox.adopt(position);
@@ -154,11 +154,11 @@ export function createMachine(settings, host) {
     } else if (type !== "error") host.tell("other", said);
     else if (room === undefined) {
       // The node has ended a subscription.
-      if (said.presence) memberships.ended(watches, keyOf(said.presence), said.retry);
+      if (said.presence) subscriptions.ended(watches, keyOf(said.presence), said.retry);
       host.tell(type, refusal(said));
     } else if (said.code === "not_allowed" || said.code === "unreachable") {
       // The node has removed the client from the room.
-      memberships.ended(rooms, room, said.retry);
+      subscriptions.ended(rooms, room, said.retry);
       host.tell("not_rejoined", { room, error: refusal(said) });
     } else host.tell("gap", { stream: `room:${room}` });
   }
@@ -224,7 +224,7 @@ export function createMachine(settings, host) {
   /** @param {any} said */
   function receipt(said) {
     const { id, status, error, recovered } = said;
-    if (memberships.receipt(said)) return;
+    if (subscriptions.receipt(said)) return;
     const request = take(requests, id);
     // The request is unknown or already has its reply.
     if (!request) return;
@@ -234,7 +234,7 @@ export function createMachine(settings, host) {
       const failure = refusal(error);
       // An earlier attempt may have been accepted although its receipt was lost.
       failure.definite &&= !repeated;
-      if (kind === "join") memberships.fellOut(room, failure);
+      if (kind === "join") subscriptions.fellOut(room, failure);
       return reject(failure);
     }
     if (kind !== "join" || !position) return resolve(kind === "leave" ? undefined : untyped(said));
@@ -248,7 +248,7 @@ export function createMachine(settings, host) {
   /** @param {any} said */
   function presence(said) {
     const request = take(requests, said.id);
-    memberships.presence(said, request?.subscribe ? request.keys : undefined);
+    subscriptions.presence(said, request?.subscribe ? request.keys : undefined);
     // The reply to an earlier request may have restored a subscription that this request ends.
     unwatch(request ?? {});
     const { id, ...page } = untyped(said);
@@ -282,7 +282,7 @@ export function createMachine(settings, host) {
     if (!link || phase !== "running") return;
     if (needsToken) host.renewToken();
     needsToken = false;
-    memberships.ask(link.bytesMax, (request) => host.write(link, textOf(request)));
+    subscriptions.ask(link.bytesMax, (request) => host.write(link, textOf(request)));
   }
 
   /** Sends the next ack, even if it is not due. */
@@ -317,7 +317,7 @@ export function createMachine(settings, host) {
     deadline() {
       if (phase === "ended") return Infinity;
       if (isDone()) return host.now();
-      const again = phase === "running" ? memberships.retryAt() : Infinity;
+      const again = phase === "running" ? subscriptions.retryAt() : Infinity;
       const connected = current() ? Math.min(inbox.ackAt, again) : Infinity;
       return Math.min(connected, closeBy, connections.deadline());
     },
@@ -329,7 +329,7 @@ export function createMachine(settings, host) {
       // A trial may have prevented this when the program took the messages.
       renewIfRoom();
       connections.tick();
-      if (memberships.retryAt() <= host.now()) askAgain();
+      if (subscriptions.retryAt() <= host.now()) askAgain();
       ackDue();
       if (isDone()) end();
     },
@@ -368,7 +368,7 @@ export function createMachine(settings, host) {
     /** Schedules another attempt to get a new token. */
     renewLater() {
       needsToken = true;
-      memberships.retryLater();
+      subscriptions.retryLater();
     },
 
     /** Joins a room, or resumes it. @param {string} room @param {Position} [since] */

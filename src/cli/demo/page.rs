@@ -213,7 +213,7 @@ const FILES: &[(&str, &str)] = files! {
     "/admin/page/" from "../../admin/page/": "dom.js";
     "/ringpost/" from "../../../clients/js/src/":
         "backoff.js" "client.js" "connections.js" "errors.js" "events.js" "inbox.js" "index.js" "link.js" "machine.js"
-        "memberships.js" "options.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "urls.js"
+        "options.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "subscriptions.js" "urls.js"
         "watches.js" "wire.js";
 };
 

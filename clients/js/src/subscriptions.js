@@ -20,7 +20,7 @@ const LIST_BYTES = 128;
 const LIST_ITEMS = 100;
 
 /** @param {Host} host */
-export function createMemberships(host) {
+export function createSubscriptions(host) {
   const rooms = new Rooms();
   const watches = new Watches();
   const retry = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
