@@ -23,6 +23,71 @@ export interface Message {
   /** Position in the stream, with `offset`. Missing if the message is not stored (`qos: 0`). */
   epoch?: string;
   offset?: number;
+  /**
+   * `open`: the text still grows. `cancelled`: it was stopped. `deleted`: the body is `null`. Missing for a message that
+   * is complete and was not changed.
+   */
+  state?: "open" | "cancelled" | "edited" | "deleted";
+}
+
+/** A message that is stored, and so has a position. */
+export type StoredMessage = Message & Position;
+
+/** A message has changed. The position is that of the change. */
+export interface Changed extends Position {
+  stream: string;
+  /** The whole message as it is now, with its first position. */
+  message: StoredMessage;
+}
+
+/** The text of an open message has grown. A node may send one `changed` in place of any run of these. */
+export interface Appended extends Position {
+  stream: string;
+  /** The sender and the id of the message. */
+  from: string;
+  target: string;
+  text: string;
+  /** The message is complete. */
+  done?: boolean;
+}
+
+/** What a member may do: read, or read and write. */
+export type Rights = "r" | "rw";
+
+/** A room of which the user is a member. */
+export interface Conversation {
+  room: string;
+  rights: Rights;
+  /** Number of messages after the read position. */
+  unread: number;
+  read: Position;
+  /** Missing if the user may see no message. */
+  last?: StoredMessage;
+}
+
+/** A page of the user's conversations, the newest last message first. Pass `next` as `after` to get the next page. */
+export interface RoomList {
+  /** Unread messages in all rooms, not only in this page. */
+  unread: number;
+  /** `top`: the position for which the count is true. */
+  rooms: (Conversation & { top: Position })[];
+  /** Rooms whose owner has not answered. */
+  unavailable?: string[];
+  next?: string;
+}
+
+export interface Member {
+  user: string;
+  rights: Rights;
+  /** The member has read the messages up to here. */
+  read: Position;
+}
+
+/** A page of the members of a room. Pass `next` as `after` to get the next page. */
+export interface MemberList {
+  count: number;
+  members: Member[];
+  next?: string;
 }
 
 /**
@@ -59,6 +124,11 @@ export interface Options {
   followRedirects?: boolean;
   /** Ack the messages that the program has taken, at most once every 100 ms or 64 messages. Default: true. */
   autoAck?: boolean;
+  /**
+   * After a reconnect, report what has happened meanwhile in the rooms of which the user is a member. This costs a
+   * request `rooms` on each connection. The live lists do not need it. Default: true.
+   */
+  catchUp?: boolean;
   /** Maximum number of requests without a reply. Further requests fail with `queue_full`. Default: 512. */
   outstandingMax?: number;
   /**
@@ -96,6 +166,13 @@ export interface SendOptions {
   notify?: boolean;
   /** `false`: do not send the message back to this client if it is in the room. */
   echo?: boolean;
+  /** The body is a string that will grow by `append`. */
+  open?: boolean;
+}
+
+export interface ChangeOptions {
+  /** A unique id of the change, of 1 to 64 bytes. Default: 128 random bits. */
+  id?: string;
 }
 
 /** The outcome of a message. */
@@ -116,8 +193,13 @@ export interface Joined extends Position {
 }
 
 /** A page of stored messages. */
-export interface History extends Position {
-  messages: Message[];
+export interface History<Entry = StoredMessage> extends Position {
+  /** Each message as it is now. With `since` also a `changed` for each older message that has changed since then. */
+  messages: Entry[];
+  /** The page shows all changes up to this position. */
+  top: Position;
+  /** `false`: messages after `since` are lost, or `before` is unknown and the page has the latest messages. */
+  recovered?: boolean;
   /** Whether there are older messages, or with `since` later ones. */
   more: boolean;
 }
@@ -153,6 +235,13 @@ export interface State {
 export interface EventMap {
   /** A new message. Repeats are dropped. */
   message: Message;
+  /** A message was edited, deleted, cancelled or has grown. Listeners get messages and changes in their order. */
+  changed: Changed;
+  appended: Appended;
+  /** A user has become a member of a room, or is none any more. Not repeated after a reconnect. */
+  member: { room: string; user: string; member: boolean };
+  /** A member has moved its read position. Not repeated after a reconnect. */
+  read: Position & { room: string; user: string };
   state: State;
   /** The recipient's client has acknowledged a message that was sent with `notify`. */
   delivered: { id: string; user: string };
@@ -177,6 +266,11 @@ export interface EventMap {
   error: RingpostError;
   /** A message of an unknown type. */
   other: { type: string; [field: string]: unknown };
+  /**
+   * All that the current connection brings, from its `welcome` on, with repeats. For debugging, and for the live lists.
+   * A listener does not take messages.
+   */
+  frame: { type: string; [field: string]: any };
   /** The last event. Without an error, the program has closed the client. */
   closed: { error?: RingpostError };
 }
@@ -185,6 +279,8 @@ export interface Client extends AsyncIterable<Message> {
   /** Resolves with the first connection. Rejects if the client ends before. */
   readonly ready: Promise<void>;
   readonly state: State["state"];
+  /** The user, as the node has named it. */
+  readonly user: string | undefined;
   /** The id of the current node. */
   readonly node: string | undefined;
   /** The position of the last message that the program has taken. Store it for `resume`. */
@@ -196,7 +292,7 @@ export interface Client extends AsyncIterable<Message> {
   on<Name extends keyof EventMap>(name: Name, listener: (detail: EventMap[Name]) => void): () => void;
   /**
    * Iterates over the future events with this name until the client ends. At most 256 events wait, except
-   * messages; the oldest are dropped.
+   * messages and changes; the oldest are dropped.
    */
   events<Name extends keyof EventMap>(name: Name): AsyncIterableIterator<EventMap[Name]>;
   /** Iterates over the messages, like the client itself: `for await (const message of client)`. */
@@ -205,6 +301,23 @@ export interface Client extends AsyncIterable<Message> {
    * Sends a message. Rejects with a `RingpostError`; its `definite` is `false` if the message may have been delivered.
    */
   send(to: Recipient, body: unknown, options?: SendOptions): Promise<Receipt>;
+  /**
+   * Replaces the body of the user's own message with the id `target`. Like all changes, it is stored, ordered and repeated
+   * after a reconnect like a send. Fails with `not_found` if the message is not stored.
+   */
+  edit(to: Recipient, target: string, body: unknown, options?: ChangeOptions): Promise<Receipt>;
+  /** Deletes the body of the user's own message. */
+  delete(to: Recipient, target: string, options?: ChangeOptions): Promise<Receipt>;
+  /** Adds text to the user's own open message; `done` completes it. Fails with `closed` if it is not open. */
+  append(to: Recipient, target: string, text: string, options?: ChangeOptions & { done?: boolean }): Promise<Receipt>;
+  /** Stops an open message of `author`, by default the user's own. */
+  cancel(to: Recipient, target: string, options?: ChangeOptions & { author?: string }): Promise<Receipt>;
+  /** Returns a page of the rooms of which the user is a member. */
+  rooms(page?: { after?: string; limit?: number }): Promise<RoomList>;
+  /** Returns a page of the members of a room. */
+  members(room: string, page?: { after?: string; limit?: number }): Promise<MemberList>;
+  /** Moves the user's read position in a room forward, to a message or its position. */
+  read(room: string, position: Position): Promise<Receipt>;
   /** Joins a room. The client joins again after a reconnect, until `leave`. */
   join(room: string, options?: { since?: Position }): Promise<Joined>;
   leave(room: string): Promise<void>;
@@ -215,7 +328,11 @@ export interface Client extends AsyncIterable<Message> {
    * Returns stored messages of `inbox` or `room:NAME`, the oldest first: the latest ones, or those before or after a
    * position. At most `limit` (default 50).
    */
-  history(stream: string, page?: { before?: Position; since?: Position; limit?: number }): Promise<History>;
+  history(stream: string, page?: { before?: Position; limit?: number }): Promise<History>;
+  history(
+    stream: string,
+    page: { since: Position; limit?: number },
+  ): Promise<History<(StoredMessage & { type: "message" }) | (Changed & { type: "changed" })>>;
   /**
    * Calls a method of your backend and returns its result. A call is never repeated; `definite` of the error
    * says whether it certainly failed.

@@ -52,6 +52,10 @@ class Client {
     return this.#state.node;
   }
 
+  get user() {
+    return this.#shell.machine.user();
+  }
+
   get position() {
     return this.#shell.machine.handed();
   }
@@ -84,13 +88,49 @@ class Client {
   }
 
   /** @type {Api["send"]} */
-  async send(to, body, { qos = 1, id, notify, echo } = {}) {
+  async send(to, body, { qos = 1, id, notify, echo, open } = {}) {
     if (body === undefined) throw new RingpostError("bad_request", "no body");
     if (qos !== 0 && qos !== 1) throw new RingpostError("bad_request", "`qos` must be 0 or 1");
     const repeatable = qos === 1 && to !== "everyone";
-    const message = { type: "send", to, body, qos: +repeatable, notify, echo };
+    const message = { type: "send", to, body, qos: +repeatable, notify, echo, open };
     const silentIn = echo === false ? Object(to).room : undefined;
     return this.#do((machine) => machine.request(message, { id, repeatable, silentIn }));
+  }
+
+  /** @type {Api["edit"]} */
+  async edit(to, target, body, { id } = {}) {
+    if (body === undefined) throw new RingpostError("bad_request", "no body");
+    return this.#request({ type: "edit", to, target, body }, id);
+  }
+
+  /** @type {Api["delete"]} */
+  async delete(to, target, { id } = {}) {
+    return this.#request({ type: "delete", to, target }, id);
+  }
+
+  /** @type {Api["append"]} */
+  async append(to, target, text, { id, done } = {}) {
+    return this.#request({ type: "append", to, target, text, done }, id);
+  }
+
+  /** @type {Api["cancel"]} */
+  async cancel(to, target, { id, author } = {}) {
+    return this.#request({ type: "cancel", to, target, author }, id);
+  }
+
+  /** @type {Api["rooms"]} */
+  async rooms(page) {
+    return this.#request({ type: "rooms", ...page });
+  }
+
+  /** @type {Api["members"]} */
+  async members(room, page) {
+    return this.#request({ type: "members", room, ...page });
+  }
+
+  /** @type {Api["read"]} */
+  async read(room, { epoch, offset }) {
+    return this.#request({ type: "read", room, epoch, offset });
   }
 
   /** @type {Api["join"]} */
@@ -108,9 +148,9 @@ class Client {
     return this.#presence(of);
   }
 
-  /** @type {Api["history"]} */
+  /** @param {string} stream @param {object} [page] */
   async history(stream, page) {
-    return this.#do((machine) => machine.request({ type: "history", stream, ...page }));
+    return this.#request({ type: "history", stream, ...page });
   }
 
   /** @type {Api["call"]} */
@@ -152,6 +192,11 @@ class Client {
   close() {
     this.#do((machine) => machine.close());
     return this.#closed;
+  }
+
+  /** Sends a request that is repeated after a reconnect. @param {{type: string, [field: string]: any}} request @param {string} [id] */
+  #request(request, id) {
+    return this.#do((machine) => machine.request(request, { id }));
   }
 
   /** @param {any} of @param {boolean} [subscribe] */

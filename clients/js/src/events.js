@@ -4,12 +4,12 @@
 /** @typedef {import("./inbox.js").Item} Item */
 /** @typedef {(detail: any) => void} Listener */
 
-/** Maximum number of queued events of an iterator, except messages. */
+/** Maximum number of queued events of an iterator, except messages and changes. */
 const NOTICES_MAX = 256;
 
 /**
- * Calls listeners at once, and keeps a queue for each iterator. The machine bounds the queued messages. Of other events
- * a queue keeps the newest `NOTICES_MAX`.
+ * Calls listeners at once, and keeps a queue for each iterator. The machine bounds the queued messages and changes. Of
+ * other events a queue keeps the newest `NOTICES_MAX`.
  */
 export class Events {
   #taken;
@@ -77,10 +77,13 @@ export class Events {
 
   #drain() {
     for (;;) {
-      const listeners = this.#listeners.get("message") ?? new Set();
-      const queues = [...this.#queues].filter(({ name }) => name === "message");
-      const item = listeners.size + queues.length ? this.#backlog.shift() : undefined;
+      const [item] = this.#backlog;
       if (!item) return;
+      const listeners = this.#listeners.get(item.name) ?? new Set();
+      const queues = [...this.#queues].filter(({ name }) => name === item.name);
+      // A message waits for a reader, and changes wait behind it. A program need not read changes.
+      if (item.name === "message" && !listeners.size && !queues.length) return;
+      this.#backlog.shift();
       if (item.dropped) continue;
       const shared = { item, left: queues.length, hasRead: listeners.size > 0 };
       for (const queue of queues) queue.push({ detail: item.message, shared });

@@ -1,16 +1,19 @@
 // Messages that wait for the program, the positions of the inbox, and cumulative acks.
 
-import { further, positionOf } from "./position.js";
+import { further } from "./position.js";
 import { Seen } from "./seen.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
 /** @typedef {import("../index.d.ts").Message} Message */
 /**
- * A message for the program.
+ * A message or a change for the program.
+ * - `name`: the name of its event
  * - `position`: the inbox position that the program reaches with this message
  * - `ackable`: whether this position has to be acked
  * - `dropped`: the program no longer wants the message
- * @typedef {{message: Message, position?: Position, ackable?: boolean, done?: boolean, dropped?: boolean}} Item
+ * @typedef {{
+ *   name: string, message: {stream: string}, position?: Position, ackable?: boolean, done?: boolean, dropped?: boolean,
+ * }} Item
  */
 
 /** An ack waits this long, so that it can cover more messages. */
@@ -61,23 +64,15 @@ export class Inbox {
     last.ackable ||= ackable;
   }
 
-  /** Adds a message of the inbox. Returns nothing for a repeat, but its position counts. @param {Message} message */
-  message(message) {
-    const item = this.#seen.add(message.from, message.id) ? this.add(message) : undefined;
-    const position = positionOf(message);
-    if (position) this.adopt(position, true);
-    return item;
+  /** Remembers a message that is not of a joined room. Returns `false` for a repeat. @param {Message} message */
+  isNew({ stream, from, id }) {
+    return (stream === "inbox" ? this.#seen : this.#seenElsewhere).add(stream, from, id);
   }
 
-  /** Adds a message of a stream without a tracked position. Returns nothing for a repeat. @param {Message} message */
-  other(message) {
-    return this.#seenElsewhere.add(message.stream, message.from, message.id) ? this.add(message) : undefined;
-  }
-
-  /** Adds a new message. @param {Message} message */
-  add(message) {
+  /** Adds a new message or change. @param {Item["message"]} message @param {string} name */
+  add(message, name) {
     /** @type {Item} */
-    const item = { message, position: this.arrived };
+    const item = { name, message, position: this.arrived };
     this.#waiting.push(item);
     return item;
   }

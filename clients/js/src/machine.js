@@ -3,12 +3,13 @@
 // Its inputs are the program's calls, the events of connections, and the passing of time. Its actions go through the
 // *host*, which also provides the time and random numbers.
 
+import { createCatchUp } from "./catchup.js";
 import { createConnections } from "./connections.js";
 import { outcomeUnknown, refusal, RingpostError } from "./errors.js";
 import { Inbox } from "./inbox.js";
-import { createSubscriptions } from "./subscriptions.js";
-import { positionOf } from "./position.js";
+import { isReached, positionOf } from "./position.js";
 import { Seen } from "./seen.js";
+import { createSubscriptions } from "./subscriptions.js";
 import { keyOf } from "./watches.js";
 import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
 
@@ -30,7 +31,6 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  *   resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
  * }} Request
  */
-/** @typedef {import("../index.d.ts").Message} Message */
 /** @typedef {import("../index.d.ts").Position} Position */
 /**
  * The actions of the machine.
@@ -39,6 +39,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `close`: ignores the connection from now on, and closes it after the queued data, or at once
  * - `renewToken`: gets a new token, because the current one expires
  * - `message`, `tell`, `end`: inform the program once the machine has finished its step
+ * - `heard`: likewise, with everything that the current connection brings
  * @typedef {{
  *   locate: (link: Link, url: string, reason: "connect" | "refused") => void,
  *   open: (link: Link, url: string, given: boolean) => void,
@@ -47,6 +48,7 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  *   renewToken: () => void,
  *   message: (item: Item) => void,
  *   tell: (name: string, detail: any) => void,
+ *   heard?: (said: any) => void,
  *   end: (error?: RingpostError) => void,
  *   now: () => number,
  *   random: () => number,
@@ -58,6 +60,11 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
 const ID_BYTES_MAX = 64;
 /** Begins the id of an anonymous client, which is new on each connection. */
 const ANONYMOUS_PREFIX = "~anon-";
+/** The requests that nodes store, and deduplicate by their sender and id. */
+const STORED = ["send", "edit", "delete", "append", "cancel"];
+/** What a stream consists of: messages and their changes. */
+const ENTRIES = ["message", "changed", "appended"];
+const REPLIES = ["receipt", "history", "result", "rooms", "members"];
 
 /** @param {import("./options.js").Settings} settings @param {Host} host */
 export function createMachine(settings, host) {
@@ -67,6 +74,7 @@ export function createMachine(settings, host) {
   let requestNumber = 0;
   const subscriptions = createSubscriptions(host);
   const { rooms, watches } = subscriptions;
+  const catchUp = createCatchUp(host, rooms, deliver);
   const inbox = new Inbox(settings, host.now);
   /** @type {"running" | "closing" | "ended"} */
   let phase = "running";
@@ -97,7 +105,8 @@ export function createMachine(settings, host) {
   const unanswered = () => [...requests.values()];
 
   /** Handles a new current connection. @param {any} welcome */
-  function welcomed({ node, recovered, ...welcome }) {
+  function welcomed(welcome) {
+    const { node, recovered } = welcome;
     if (user && user !== welcome.user) {
       const error = new RingpostError("unauthorized", "another user");
       // The position, the ack and the requests are those of the previous user. An anonymous client has no inbox.
@@ -105,7 +114,7 @@ export function createMachine(settings, host) {
       if (!user.startsWith(ANONYMOUS_PREFIX)) return end(error);
       // Nodes recognise a repeat by its sender.
       for (const { id, kind, written, reject } of unanswered()) {
-        if (written && kind === "send" && requests.delete(id)) reject(outcomeUnknown(error, kind));
+        if (written && STORED.includes(kind) && requests.delete(id)) reject(outcomeUnknown(error, kind));
       }
     }
     user = welcome.user;
@@ -113,6 +122,9 @@ export function createMachine(settings, host) {
     welcomes += 1;
     isFull = false;
     subscriptions.offline();
+    // Anonymous users are never members.
+    if (settings.catchUp && !user.startsWith(ANONYMOUS_PREFIX)) catchUp.welcomed(welcomes === 1);
+    host.heard?.(welcome);
     host.tell("state", { state: "connected", node, recovered });
     const position = positionOf(welcome);
     if (position) inbox.adopt(position);
@@ -131,11 +143,9 @@ export function createMachine(settings, host) {
    */
   function said(said, late) {
     const { type, id, room } = said;
-    if (type === "message") {
-      const from = roomOf(said);
-      // The old connection may still bring messages of a room that the client has left on the new one.
-      if (!late || !(positionOf(said) || (from !== undefined && !rooms.get(from)))) message(untyped(said));
-    } else if (["receipt", "history", "result"].includes(type)) {
+    if (!late && type !== "welcome") host.heard?.(said);
+    if (ENTRIES.includes(type)) entry(said, late);
+    else if (REPLIES.includes(type)) {
       // The new connection decides about rooms, and about requests that failed on the old one but were repeated.
       const request = late && requests.get(id);
       if (!request || !(request.room !== undefined || (request.repeatable && said.error))) receipt(said);
@@ -147,6 +157,9 @@ export function createMachine(settings, host) {
     } else if (late || type === "welcome" || type === "pong") return;
     else if (type === "presence_change") {
       watches.learn(keyOf(said), said.online ?? said.count);
+      host.tell(type, untyped(said));
+    } else if (type === "member" || type === "read") {
+      if (type === "member" && said.user === user && settings.catchUp) catchUp.member(room, said.member);
       host.tell(type, untyped(said));
     } else if (type === "token_expiring") {
       host.tell(type, { inMs: said.in_ms });
@@ -201,30 +214,57 @@ export function createMachine(settings, host) {
     host.end(error);
   }
 
-  /** @param {Message} message */
-  function message(message) {
+  /** Handles a message or a change from a connection. @param {any} said @param {boolean} late */
+  function entry(said, late) {
+    const name = roomOf(said);
+    if (!positionOf(said)) {
+      // The old connection may still bring messages of a room that the client has left on the new one.
+      if (!late || name === undefined || rooms.has(name) || catchUp.has(name)) deliver(said);
+    } else if (!late) {
+      // A member gets live entries before the receipt of its `join`. They come again in their order.
+      const isEarly = (rooms.get(name ?? "")?.stage ?? "in") !== "in";
+      if (!isEarly && !(name !== undefined && catchUp.holds(name, said))) deliver(said);
+    }
+  }
+
+  /**
+   * Queues a message or a change for the program, unless it is a repeat. Returns `false` if the program takes no more.
+   * @param {any} said
+   */
+  function deliver(said) {
     // After `close` the program takes no more messages. The node keeps those without an ack.
-    if (phase !== "running") return;
+    if (phase !== "running") return false;
     // Skipped messages that are stored come again on the next connection.
     isFull ||= inbox.size >= bufferMax;
-    if (isFull) return;
-    const name = roomOf(message);
-    const room = rooms.get(name ?? "");
-    let item;
-    if (room && silent.has(name ?? "", message.from, message.id)) room.seen.add(message.from, message.id);
-    if (room) item = rooms.message(room, message, positionOf(message)) ? inbox.add(message) : undefined;
-    else if (message.stream === "inbox") item = inbox.message(message);
+    if (isFull) return false;
+    const { type, stream, from, id } = said;
+    const name = roomOf(said) ?? "";
+    const room = rooms.get(name);
+    const position = positionOf(said);
     // Accept messages of unknown rooms, because a node may have added the client, but not while it leaves the room.
-    else if (name !== undefined && leavesAfter(0, name)) return;
-    else item = inbox.other(message);
+    if (name && !room && !catchUp.has(name) && leavesAfter(0, name)) return true;
+    let isNew;
+    if (type === "message") isNew = (room ? room.seen.add(from, id) : inbox.isNew(said)) && !silent.has(name, from, id);
+    else {
+      // A change has no id. A `changed` at the very position does no harm twice.
+      const arrived = stream === "inbox" ? inbox.arrived : room?.arrived;
+      isNew = !isReached(arrived, said) || (type === "changed" && arrived?.offset === said.offset);
+    }
+    const item = isNew ? inbox.add(untyped(said), type) : undefined;
+    if (position) {
+      if (room) rooms.arrive(room, position, isNew);
+      if (stream === "inbox") inbox.adopt(position, true);
+      catchUp.arrived(name, position);
+    }
     if (item) host.message(item);
     else repeatsDropped += 1;
+    return true;
   }
 
   /** @param {any} said */
   function receipt(said) {
     const { id, status, error, recovered } = said;
-    if (subscriptions.receipt(said)) return;
+    if (subscriptions.receipt(said) || catchUp.reply(said)) return;
     const request = take(requests, id);
     // The request is unknown or already has its reply.
     if (!request) return;
@@ -240,6 +280,7 @@ export function createMachine(settings, host) {
     if (kind !== "join" || !position) return resolve(kind === "leave" ? undefined : untyped(said));
     if (!leavesAfter(number, room)) {
       if (rewinds) inbox.forget(`room:${room}`);
+      catchUp.joined(room, !!rewinds);
       rooms.join(room, position, settings.seenMax, rewinds);
     }
     resolve({ ...position, recovered });
@@ -307,6 +348,8 @@ export function createMachine(settings, host) {
   return {
     connections,
 
+    /** The user of the last `welcome`. */
+    user: () => user || undefined,
     /** The position of the last message that the program has taken. */
     handed: () => inbox.handed,
     /** @param {string} room */
@@ -317,7 +360,7 @@ export function createMachine(settings, host) {
     deadline() {
       if (phase === "ended") return Infinity;
       if (isDone()) return host.now();
-      const again = phase === "running" ? subscriptions.retryAt() : Infinity;
+      const again = phase === "running" ? Math.min(subscriptions.retryAt(), catchUp.dueAt()) : Infinity;
       const connected = current() ? Math.min(inbox.ackAt, again) : Infinity;
       return Math.min(connected, closeBy, connections.deadline());
     },
@@ -330,6 +373,8 @@ export function createMachine(settings, host) {
       renewIfRoom();
       connections.tick();
       if (subscriptions.retryAt() <= host.now()) askAgain();
+      const link = current();
+      if (link && phase === "running" && catchUp.dueAt() <= host.now()) catchUp.ask((request) => host.write(link, textOf(request)));
       ackDue();
       if (isDone()) end();
     },
@@ -381,7 +426,8 @@ export function createMachine(settings, host) {
     leave(room) {
       const reply = this.request({ type: "leave", room }, { room });
       rooms.delete(room);
-      inbox.forget(`room:${room}`);
+      // A member goes on getting the messages.
+      if (!catchUp.has(room)) inbox.forget(`room:${room}`);
       return reply;
     },
 

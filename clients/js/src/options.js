@@ -8,6 +8,7 @@ import { nodeUrl } from "./urls.js";
 const DEFAULTS = {
   followRedirects: true,
   autoAck: true,
+  catchUp: true,
   outstandingMax: 512,
   bufferMax: 1024,
   seenMax: 8192,

@@ -16,3 +16,10 @@ export const positionOf = ({ epoch, offset }) =>
  * @param {Position} now
  */
 export const further = (old, now) => (old && old.epoch === now.epoch && old.offset > now.offset ? old : now);
+
+/**
+ * Returns whether a position is certainly not after another one. Those of different epochs cannot be compared.
+ * @param {Position | undefined} limit
+ * @param {Record<string, any>} position a position, or something that has one
+ */
+export const isReached = (limit, { epoch, offset = Infinity }) => !!limit && limit.epoch === epoch && offset <= limit.offset;

@@ -28,17 +28,12 @@ export class Rooms extends Standing {
   }
 
   /**
-   * Handles a message of a room. Returns `false` for a repeat, but its position counts.
-   * @param {Room} room @param {{from: string, id: string}} message @param {Position} [position]
+   * Records the position of a message or a change. That of a repeat counts, too.
+   * @param {Room} room @param {Position} position @param {boolean} isNew it waits for the program
    */
-  message(room, { from, id }, position) {
-    const isNew = room.seen.add(from, id);
-    if (position) {
-      room.waiting += +isNew;
-      room.came = true;
-      reach(room, position);
-    }
-    return isNew;
+  arrive(room, position, isNew) {
+    room.waiting += +isNew;
+    reach(room, position);
   }
 
   /** Records that the program has taken a message with this position. @param {Room} room @param {Position} position */
@@ -55,8 +50,7 @@ export class Rooms extends Standing {
     const room = this.asked(name);
     if (!room) return false;
     room.stage = "in";
-    // Messages that came since the request have a later position, perhaps in another epoch.
-    if (!room.came) reach(room, position);
+    reach(room, position);
     return true;
   }
 }

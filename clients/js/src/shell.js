@@ -30,6 +30,7 @@ export function createShell(settings, events) {
     tell: soon("tell"),
     write: ({ socket }, text) => socket.send(text),
     message: soon("message"),
+    heard: (said) => soon("tell")("frame", said),
     end(error) {
       globalThis.removeEventListener?.("online", wake);
       soon("end")(error);

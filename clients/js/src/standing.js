@@ -1,8 +1,8 @@
 // State that belongs to a connection and has to be requested again on the next one.
 
 /**
- * `stage`: its state on the current connection. `came`: a message with a position has arrived since it was requested.
- * @typedef {{stage: "out" | "asked" | "in", came?: boolean}} Stage
+ * `stage`: its state on the current connection.
+ * @typedef {{stage: "out" | "asked" | "in"}} Stage
  */
 
 /**
@@ -24,7 +24,7 @@ export class Standing extends Map {
   /** @param {string} key */
   asking(key) {
     const one = this.get(key);
-    if (one) Object.assign(one, { stage: "asked", came: false });
+    if (one) one.stage = "asked";
   }
 
   /** Returns an entry with a pending request. @param {string} key */

@@ -406,7 +406,8 @@ describe("messages", () => {
     script.at(script.machine.deadline());
     const next = script.located().link;
     script.welcome(next, { epoch: "e", offset: 0, recovered: true });
-    script.done();
+    const { id } = script.written().find(({ type }) => type === "join");
+    script.said(next, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch: "r", offset: 0 }] });
     // Another user may use the same id.
     const inRoom = { stream: "room:a", epoch: "r", id: "mine" };
     script.message(next, 1, { ...inRoom, from: "alice" });

@@ -212,9 +212,11 @@ const FILES: &[(&str, &str)] = files! {
     "/" from "../../admin/page/": "base.css" "favicon.svg";
     "/admin/page/" from "../../admin/page/": "dom.js";
     "/ringpost/" from "../../../clients/js/src/":
-        "backoff.js" "client.js" "connections.js" "errors.js" "events.js" "inbox.js" "index.js" "link.js" "machine.js"
+        "backoff.js" "catchup.js" "client.js" "connections.js" "errors.js" "events.js" "inbox.js" "index.js" "link.js" "machine.js"
         "options.js" "position.js" "rooms.js" "route.js" "seen.js" "shell.js" "standing.js" "subscriptions.js" "urls.js"
         "watches.js" "wire.js";
+    "/ringpost/live/" from "../../../clients/js/src/live/":
+        "entries.js" "index.js" "list.js" "model.js" "readers.js" "timeline.js" "view.js";
 };
 
 fn file_at(path: &str) -> Option<(u16, &'static str, Bytes)> {
@@ -324,6 +326,7 @@ mod tests {
     /// Returns the paths that a script imports, as a browser requests them.
     fn imports(path: &str, text: &str) -> Vec<String> {
         let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
+        let parent = folder.rsplit_once('/').map_or("", |(parent, _)| parent);
         text.lines()
             .filter(|line| line.starts_with("import ") || line.starts_with("export {"))
             .filter_map(|line| line.split_once(" from \""))
@@ -331,7 +334,8 @@ mod tests {
             .map(|from| match from.strip_prefix("./") {
                 Some(name) => format!("{folder}/{name}"),
                 // Browsers replace a path above the root by the root.
-                None => from.trim_start_matches("../../..").to_owned(),
+                None if from.starts_with("../../../") => from.replacen("../../..", "", 1),
+                None => from.replacen("..", parent, 1),
             })
             .collect()
     }
@@ -351,9 +355,14 @@ mod tests {
     #[test]
     fn every_file_of_the_page_and_of_the_client_is_served() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-        for (folder, prefix) in [("src/cli/demo/page", "/"), ("clients/js/src", "/ringpost/")] {
-            for file in root.join(folder).read_dir().unwrap() {
-                let name = file.unwrap().file_name().into_string().unwrap();
+        for (folder, prefix) in [
+            ("src/cli/demo/page", "/"),
+            ("clients/js/src", "/ringpost/"),
+            ("clients/js/src/live", "/ringpost/live/"),
+        ] {
+            let entries = root.join(folder).read_dir().unwrap().map(Result::unwrap);
+            for file in entries.filter(|it| it.path().is_file()) {
+                let name = file.file_name().into_string().unwrap();
                 let path = format!("{prefix}{name}");
                 assert!(file_at(&path).is_some(), "{path}");
             }

@@ -3,9 +3,9 @@
 import { createMachine } from "../../src/machine.js";
 import { settingsOf } from "../../src/options.js";
 
-/** Creates a machine whose time and random numbers the test sets. */
+/** Creates a machine whose time and random numbers the test sets. It asks for its conversations only with `catchUp`. */
 export function scripted(options = {}) {
-  const settings = settingsOf({ url: "ws://n1:1", user: "alice", WebSocket: Object, ...options });
+  const settings = settingsOf({ url: "ws://n1:1", user: "alice", WebSocket: Object, catchUp: false, ...options });
   const done = [];
   const note = (kind) => (...rest) => void done.push([kind, ...rest]);
   const names = ["locate", "open", "write", "close", "renewToken", "message", "tell", "end"];

@@ -1,0 +1,105 @@
+// The read positions in one conversation: those of its members, and the user's requests to move its own.
+
+import { isReached, positionOf } from "../position.js";
+import { isEntry, isLoss } from "./entries.js";
+import { VERIFY_MS, View } from "./view.js";
+
+/** @typedef {import("../../index.d.ts").Position} Position */
+/** @typedef {import("./view.js").Frame} Frame */
+/** @typedef {import("./view.js").Host} Host */
+/** @typedef {import("./view.js").Job} Job */
+
+/** Nodes report the reads of other members only in rooms of up to this many. */
+const MEMBERS_MAX = 100;
+
+/** The first members of a room. It hears only the frames of that room, and losses without a room. */
+export class Readers extends View {
+  /** @type {import("../../index.d.ts").Member[]} */
+  members = [];
+  count = 0;
+  #room;
+  /** The epoch and the time of the last entry. @type {{epoch?: string, ts: number}} */
+  #last = { ts: 0 };
+
+  /** @param {Host} host @param {string} room */
+  constructor(host, room) {
+    super(host);
+    this.#room = room;
+  }
+
+  /** Forgets all members. */
+  clear() {
+    this.members = [];
+    this.count = 0;
+    this.version += 1;
+  }
+
+  /** @returns {Job} */
+  *load() {
+    ({ members: this.members, count: this.count } = yield { type: "members", room: this.#room, limit: MEMBERS_MAX });
+  }
+
+  /** @param {Frame} frame */
+  apply(frame) {
+    const { type, epoch, ts = this.#last.ts } = frame;
+    if (isLoss(frame) || type === "member") return this.invalidate();
+    if (isEntry(frame)) {
+      // Another epoch or an older message may come from a merge, which moves all read positions.
+      const isMerge = ts < this.#last.ts || epoch !== (this.#last.epoch ?? epoch);
+      this.invalidate(isMerge ? 0 : VERIFY_MS);
+      this.#last = { epoch, ts };
+    }
+    const read = positionOf(frame);
+    // A member's own message moves its read position without an event.
+    const user = type === "message" ? frame.from : type === "read" && frame.user;
+    const member = this.members.find((member) => member.user === user);
+    if (!read || !member || isReached(member.read, read)) return;
+    if (read.epoch !== member.read.epoch) this.invalidate();
+    if (read.offset <= member.read.offset) return;
+    this.members = this.members.map((other) => (other === member ? { ...member, read } : other));
+    this.version += 1;
+  }
+}
+
+/** Moves the user's read position. As a view it sends one request at a time, at a bounded rate, and repeats it. */
+export class Marker extends View {
+  #room;
+  /** @type {Position | undefined} */
+  #wanted;
+  /** @type {Position | undefined} */
+  #accepted;
+
+  /** @param {Host} host @param {string} room */
+  constructor(host, room) {
+    super(host);
+    this.#room = room;
+  }
+
+  /** @param {Position} position */
+  mark({ epoch, offset }) {
+    if (isReached(this.#wanted, { epoch, offset })) return;
+    this.#wanted = { epoch, offset };
+    // The refusal was about another position.
+    if (this.error?.retry === false) this.start();
+  }
+
+  /** Returns whether the node has not accepted the position yet. */
+  get isPending() {
+    return this.#wanted !== this.#accepted;
+  }
+
+  clear() {
+    this.#wanted = this.#accepted = undefined;
+  }
+
+  /** @returns {Job} */
+  *load() {
+    const wanted = this.#wanted;
+    if (this.isPending) yield { type: "read", room: this.#room, ...wanted };
+    this.#accepted = wanted;
+  }
+
+  extension() {
+    return this.isPending ? this.load() : undefined;
+  }
+}

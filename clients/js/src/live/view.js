@@ -1,0 +1,153 @@
+// What the live lists have in common: they are loaded by requests, and then follow the frames of the connection.
+//
+// A reply and the live frames race. So a view logs the frames that come while it loads, and applies them again to what
+// it has loaded. Positions say which of them the reply has already. Where a view cannot know what a frame means, it does
+// not guess: it loads again.
+
+import { createBackoff } from "../backoff.js";
+
+/** @typedef {import("../errors.js").RingpostError} RingpostError */
+/** @typedef {{type: string, [field: string]: any}} Frame */
+/** A series of requests: it yields each, and gets its reply. @typedef {Generator<Frame, void, any>} Job */
+/**
+ * What the views need of their surroundings.
+ * - `user`: returns the user of the connection
+ * - `request`: sends a request, and calls `done` later with its error or its reply
+ * @typedef {{
+ *   now: () => number, random: () => number, user: () => string | undefined,
+ *   request: (request: Frame, done: (error: RingpostError | undefined, reply?: any) => void) => void,
+ * }} Host
+ */
+
+/** Minimum time between two loads of a view on one connection, so that frames cannot cause a flood of requests. */
+const PACE_MS = 200;
+const RETRY_MAX_MS = 5_000;
+/** Maximum number of logged frames. With one more the load is abandoned and repeated. */
+const LOG_MAX = 10_000;
+
+/**
+ * Read positions can also change without an event: by a merge after a network split, or when a backend removes messages. So
+ * what was counted here is compared with the node's count after this time.
+ */
+export const VERIFY_MS = 60_000;
+
+export class View {
+  /** Why the last load has failed. @type {RingpostError | undefined} */
+  error;
+  /** The view has everything that the connection has brought, so it can apply the next frame. */
+  isLive = false;
+  /** Counts the changes that a snapshot would show. */
+  version = 0;
+  /** @type {{job: Job, log: Frame[], isWhole: boolean} | undefined} */
+  #running;
+  #dueAt = Infinity;
+  #notBefore = 0;
+  #retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
+
+  /** @param {Host} host */
+  constructor(host) {
+    this.host = host;
+  }
+
+  /** Loads the whole view, and replaces its content after the last reply. @returns {Job} */
+  *load() {}
+
+  /** Returns a job that adds to the view, if one is wanted. @returns {Job | undefined} */
+  extension() {
+    return undefined;
+  }
+
+  /** Applies a frame. It must be harmless if the content has the frame already. @param {Frame} _frame */
+  apply(_frame) {}
+
+  get isLoading() {
+    return !!this.#running;
+  }
+
+  /** Has the view loaded again. @param {number} [withinMs] */
+  invalidate(withinMs = 0) {
+    this.#dueAt = Math.min(this.#dueAt, this.host.now() + withinMs);
+  }
+
+  /** Stops applying frames until the view is loaded again, because some are missing. */
+  lose() {
+    this.version += +this.isLive;
+    this.isLive = false;
+    this.invalidate();
+  }
+
+  /** Ends all work until `start`. Replies that are still to come are ignored. */
+  stop() {
+    this.lose();
+    this.#running = undefined;
+    this.#dueAt = Infinity;
+  }
+
+  /** Loads the view at once. */
+  start() {
+    this.stop();
+    this.#retry.reset();
+    this.#dueAt = this.#notBefore = 0;
+  }
+
+  /** Handles a frame of the connection. @param {Frame} frame */
+  hear(frame) {
+    if ((this.#running?.log.push(frame) ?? 0) > LOG_MAX) {
+      this.#running = undefined;
+      this.lose();
+    }
+    if (this.isLive) this.apply(frame);
+  }
+
+  /** Returns when `tick` has to be called next. */
+  deadline() {
+    return this.#running ? Infinity : Math.max(this.isLive && this.extension() ? 0 : this.#dueAt, this.#notBefore);
+  }
+
+  /** Begins the job that is due. */
+  tick() {
+    const now = this.host.now();
+    if (this.deadline() > now) return;
+    const isWhole = this.#dueAt <= now;
+    this.#notBefore = now + PACE_MS;
+    this.#running = { job: isWhole ? this.load() : /** @type {Job} */ (this.extension()), log: [], isWhole };
+    this.#step();
+  }
+
+  /** Gives the running job a reply, and sends its next request. @param {any} [reply] */
+  #step(reply) {
+    const running = this.#running;
+    if (!running) return;
+    // The load covers all reasons from before its start. The log has the later ones.
+    if (running.isWhole) this.#dueAt = Infinity;
+    const { done, value } = running.job.next(reply);
+    if (!done) {
+      return this.host.request(value, (error, reply) => {
+        if (running !== this.#running) return;
+        if (error) this.#fail(error);
+        else this.#step(reply);
+      });
+    }
+    this.#running = this.error = undefined;
+    this.isLive ||= running.isWhole;
+    this.version += 1;
+    // A job that asks for its own repetition has not had all that it wants.
+    if (this.#dueAt <= this.host.now()) this.#backOff();
+    else this.#retry.reset();
+    for (const frame of running.log) if (this.isLive) this.apply(frame);
+  }
+
+  /** @param {RingpostError} error */
+  #fail(error) {
+    this.#running = undefined;
+    this.error = error;
+    this.version += 1;
+    this.#backOff();
+    if (error.retry) this.invalidate();
+    else this.stop();
+  }
+
+  #backOff() {
+    this.#notBefore = this.host.now() + this.#retry.next(this.host.random());
+  }
+}

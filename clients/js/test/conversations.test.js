@@ -1,0 +1,162 @@
+// The state machine with changes of messages, and with rooms of which the user is a member.
+
+import assert from "node:assert/strict";
+import { describe, it } from "node:test";
+
+import { Events } from "../src/events.js";
+import { scripted } from "./support/fakes.js";
+
+const at = (offset, epoch = "r") => ({ epoch, offset });
+const inRoom = (offset, from = "bob") => ({ type: "message", stream: "room:a", ...at(offset), from, id: `m${offset}`, body: "" });
+const appended = (stream, position) => ({ type: "appended", stream, ...position, from: "bob", target: "m1", text: "x" });
+/** Returns the offsets of the messages and changes that the program has got since the last call. */
+const offsets = (script) => script.done("message").map(([, { message }]) => message.offset);
+
+/** Breaks the connection. Returns the next one and what the client asks there. */
+function reconnect(script, link) {
+  script.closed(link, 1006);
+  script.at(script.machine.deadline());
+  const next = script.located().link;
+  script.welcome(next, { epoch: "e", offset: 0, recovered: true });
+  return [next, script.at(script.now).written()];
+}
+
+/** Returns a client that is a member of the room `a`, whose top was 5 on its first connection. */
+function member() {
+  const script = scripted({ catchUp: true });
+  const link = script.connect();
+  const [{ type, id }] = script.at(0).written();
+  script.said(link, { type, id, rooms: [{ room: "a", read: at(1), top: at(5) }] });
+  assert.deepEqual([type, script.at(0).written()], ["rooms", []]);
+  return { script, link };
+}
+
+describe("changes", () => {
+  it("are repeated after a reconnect with their ids, in order with the sends", () => {
+    const script = scripted();
+    const link = script.connect();
+    for (const type of ["send", "append", "edit", "cancel", "delete", "read"]) void script.machine.request({ type });
+    const first = script.written();
+    assert.deepEqual(reconnect(script, link)[1], first);
+  });
+
+  it("move the position of the inbox, and are dropped if a new connection repeats them", () => {
+    const script = scripted();
+    const link = script.connect();
+    for (const offset of [2, 3, 2, 3, 4]) script.said(link, appended("inbox", at(offset, "e")));
+    const items = script.done("message").map(([, item]) => item);
+    assert.deepEqual(items.map(({ name, message }) => [name, message.offset]), [2, 3, 4].map((offset) => ["appended", offset]));
+    items.forEach(script.machine.taken);
+    assert.deepEqual(script.at(100).written(), [{ type: "ack", stream: "inbox", ...at(4, "e") }]);
+  });
+
+  it("wait behind a message that nobody reads, but need no reader themselves", () => {
+    const [taken, heard] = [[], []];
+    const events = new Events(({ message }) => taken.push(message));
+    events.on("appended", (detail) => heard.push(detail));
+    ["changed", "message", "appended"].forEach((name, message) => events.message({ name, message }));
+    assert.deepEqual([taken, heard], [[0], []]);
+    events.on("message", (detail) => heard.push(detail));
+    events.message({ name: "changed", message: 3 });
+    assert.deepEqual([taken, heard], [[0, 1, 2, 3], [1, 2]]);
+  });
+});
+
+describe("a member", () => {
+  it("reads the history after a reconnect, and gets live messages only behind it", () => {
+    const { script, link } = member();
+    script.said(link, inRoom(6));
+    assert.deepEqual(offsets(script), [6]);
+    const [next, [list]] = reconnect(script, link);
+    script.said(next, inRoom(9));
+    script.said(next, { type: "rooms", id: list.id, rooms: [{ room: "a", read: at(9), top: at(9) }] });
+    const [page] = script.at(script.now).written();
+    assert.deepEqual([page.type, page.stream, page.since], ["history", "room:a", at(6)]);
+    script.said(next, inRoom(10));
+    script.said(next, inRoom(11));
+    script.said(next, { type: "history", id: page.id, ...at(10), top: at(10), messages: [7, 9, 10].map((offset) => inRoom(offset)) });
+    assert.deepEqual(offsets(script), [7, 9, 10, 11]);
+  });
+
+  it("asks for no history of a quiet room, and for the unread messages of a new one", () => {
+    const { script, link } = member();
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(5) }, { room: "b", read: at(3), top: at(8) }] });
+    assert.deepEqual(script.at(script.now).written().map(({ stream, since }) => [stream, since]), [["room:b", at(3)]]);
+  });
+
+  it("with many rooms asks for their histories at a bounded rate", () => {
+    const { script, link } = member();
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: Array.from({ length: 500 }, (_, room) => ({ room: `r${room}`, read: at(1), top: at(2) })) });
+    const start = script.now;
+    let asked = 0;
+    for (; script.now < start + 1000; script.now += 1) {
+      for (const { id } of script.at(script.now).written()) {
+        asked += 1;
+        script.said(next, { type: "history", id, ...at(2), top: at(2), messages: [] });
+      }
+    }
+    assert.equal(asked, 80);
+  });
+
+  it("hears of a gap if the history is incomplete or refused, and then gets the live messages", () => {
+    const refused = { type: "receipt", status: "failed", error: { code: "not_allowed", retry: false } };
+    for (const reply of [refused, { type: "history", ...at(7), top: at(7), messages: [], recovered: false }]) {
+      const { script, link } = member();
+      const [next, [{ id }]] = reconnect(script, link);
+      script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(7) }] });
+      const [page] = script.at(script.now).written();
+      script.said(next, inRoom(8));
+      script.said(next, { ...reply, id: page.id });
+      assert.deepEqual(script.done().map(([, what]) => what.message?.offset ?? what), ["gap", 8]);
+    }
+  });
+
+  it("gets the messages of other rooms once the list is there, also from a node that has no lists", () => {
+    for (const reply of [{ type: "rooms", rooms: [] }, { type: "receipt", status: "failed", error: { code: "bad_request" } }]) {
+      const { script, link } = member();
+      const [next, [{ id }]] = reconnect(script, link);
+      script.said(next, { ...inRoom(3), stream: "room:added-by-a-backend" });
+      assert.deepEqual(offsets(script), []);
+      script.said(next, { ...reply, id });
+      assert.deepEqual(offsets(script), [3]);
+    }
+  });
+
+  it("that has also joined takes the replay of its join, and not the live messages before it", () => {
+    const { script, link } = member();
+    void script.machine.join("a");
+    script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", ...at(5) });
+    const [next, [join]] = reconnect(script, link);
+    script.said(next, inRoom(8));
+    script.said(next, { type: "receipt", id: join.id, status: "joined", rooms: [{ room: "a", ...at(5) }] });
+    for (const offset of [7, 8]) script.said(next, inRoom(offset));
+    assert.deepEqual(offsets(script), [7, 8]);
+    // A member goes on getting messages while and after it leaves.
+    void script.machine.leave("a");
+    script.said(next, inRoom(9));
+    assert.deepEqual(offsets(script), [9]);
+  });
+
+  it("does not get back its own message without echo", () => {
+    const { script, link } = member();
+    void script.machine.request({ type: "send" }, { id: "m6", silentIn: "a" });
+    const [next, written] = reconnect(script, link);
+    script.said(next, { type: "rooms", id: written.at(-1).id, rooms: [{ room: "a", read: at(6), top: at(7) }] });
+    const [{ id }] = script.at(script.now).written();
+    script.said(next, { type: "history", id, ...at(7), top: at(7), messages: [inRoom(6, "alice"), inRoom(7)] });
+    assert.deepEqual(offsets(script), [7]);
+  });
+
+  it("learns the position of a room to which it is added, and forgets one from which it is removed", () => {
+    const { script, link } = member();
+    script.said(link, { type: "member", room: "b", user: "alice", member: true });
+    script.said(link, { type: "member", room: "a", user: "alice", member: false });
+    assert.deepEqual(script.done("tell").map(([, name, { room }]) => [name, room]), [["member", "b"], ["member", "a"]]);
+    script.said(link, { type: "history", id: script.at(0).written()[0].id, ...at(4), top: at(4), messages: [] });
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: ["a", "b"].map((room) => ({ room, read: at(8), top: at(9) })) });
+    assert.deepEqual(script.at(script.now + 100).written().map(({ stream, since }) => [stream, since.offset]), [["room:b", 4], ["room:a", 8]]);
+  });
+});

@@ -1,0 +1,249 @@
+// The client and its live lists against a model of the cluster, in random histories. `RINGPOST_SIM_RUNS` sets their
+// number, and `RINGPOST_SIM_SEED` repeats one.
+
+import assert from "node:assert/strict";
+import { it } from "node:test";
+
+import { refusal } from "../src/errors.js";
+import { changed } from "../src/live/entries.js";
+import { createModel } from "../src/live/model.js";
+import { VERIFY_MS } from "../src/live/view.js";
+import { createMachine } from "../src/machine.js";
+import { settingsOf } from "../src/options.js";
+import { answer, randomOf, Room } from "./support/model_node.js";
+
+const { RINGPOST_SIM_RUNS = 200, RINGPOST_SIM_SEED } = process.env;
+const SEEDS = RINGPOST_SIM_SEED ? [Number(RINGPOST_SIM_SEED)] : Array.from({ length: RINGPOST_SIM_RUNS }, (_, index) => index + 1);
+const USERS = ["alice", "bob", "carol"];
+
+/** The cluster, the network and the clock. `session` is the code under test. */
+class World {
+  now = 0;
+  /** Requests that the cluster has not answered, and replies on their way. */
+  requests = [];
+  replies = [];
+  isConnected = false;
+  isCalm = false;
+
+  constructor(seed) {
+    this.random = randomOf(seed);
+    let ticks = 0;
+    this.rooms = ["a", "b", "c", "d"].map((name) => new Room(name, "alice", () => (ticks += 1)));
+    this.pageMax = this.pick([2, 3, 1000, 1000]);
+    for (const room of this.rooms) USERS.forEach((user) => room.add(user));
+    for (let step = 0; step < 30; step += 1) this.write();
+  }
+
+  chance = (share) => this.random() < share;
+  pick = (items) => items[Math.floor(this.random() * items.length)];
+  takeAny = (items) => items.splice(Math.floor(this.random() * items.length), 1)[0];
+
+  /** Somebody sends, changes or reads a message. */
+  write() {
+    const room = this.pick(this.rooms);
+    const message = this.pick(room.stored.slice(this.chance(0.7) ? -2 : 0));
+    if (!message || this.chance(0.3)) room.send(this.pick([...USERS, "bob", "bot"]), { open: this.chance(0.5) });
+    else if (this.chance(0.2)) room.read(this.pick(USERS), message.now);
+    else room.change(message, this.chance(0.7) ? "append" : this.pick(["finish", "cancelled", "edited", "deleted"]));
+  }
+
+  connect() {
+    for (const room of this.rooms) room.live = [];
+    Object.assign(this, { requests: [], replies: [], isConnected: true });
+    this.session.online();
+  }
+
+  disconnect() {
+    if (this.isConnected) this.session.offline();
+    this.isConnected = false;
+  }
+
+  /** Moves one frame, request or reply on, or lets time pass. */
+  transport() {
+    if (!this.isConnected) return void (this.chance(0.1) && this.connect());
+    const room = this.pick(this.rooms);
+    const isDown = () => !this.isCalm && this.chance(0.03);
+    const what = this.random();
+    if (what < 0.5 && room.live.length) this.session.hear(room.live.shift());
+    else if (what < 0.7 && this.requests.length) this.replies.push(answer(this.rooms, this.takeAny(this.requests), { ...this, isDown }));
+    else if (what < 0.9 && this.replies.length) this.session.reply(this.takeAny(this.replies));
+    else this.now += 40;
+    this.session.tick();
+  }
+
+  /** Runs without faults until nothing is on its way, and nothing is due within `waitMs`. */
+  settle(waitMs) {
+    this.isCalm = true;
+    for (let steps = 0; ; steps += 1) {
+      assert.ok(steps < 100_000, "the requests do not end");
+      this.transport();
+      if (!this.isConnected || this.requests.length || this.replies.length || this.rooms.some(({ live }) => live.length)) continue;
+      if (this.session.deadline() > this.now + waitMs) break;
+      this.now = Math.max(this.now, this.session.deadline());
+    }
+    this.isCalm = false;
+  }
+}
+
+function forEachSeed(run) {
+  for (const seed of SEEDS) {
+    try {
+      run(new World(seed));
+    } catch (error) {
+      error.message = `RINGPOST_SIM_SEED=${seed}: ${error.message}`;
+      throw error;
+    }
+  }
+}
+
+/** Connects the live lists to the world. */
+function listsIn(world) {
+  const waiting = new Map();
+  let ids = 0;
+  const model = createModel({
+    now: () => world.now,
+    random: world.random,
+    user: () => "alice",
+    request(request, done) {
+      waiting.set((ids += 1), done);
+      world.requests.push({ ...request, id: ids });
+    },
+  });
+  world.session = { ...model, reply: (reply) => waiting.get(reply.id)(reply.error && refusal(reply.error), reply) };
+  return model;
+}
+
+function assertAgree(world, model, chats) {
+  const expected = world.rooms.filter(({ members }) => members.has("alice")).map((room) => room.summary());
+  const { status, rooms, unread } = model.snapshot();
+  const byName = (all) => all.toSorted((one, other) => one.room.localeCompare(other.room));
+  assert.equal(status, "live");
+  assert.deepEqual(byName(rooms), expected);
+  assert.equal(unread, expected.reduce((sum, room) => sum + room.unread, 0));
+  const times = rooms.map(({ last }) => last?.ts ?? 0);
+  assert.deepEqual(times, times.toSorted((one, other) => other - one));
+  for (const [room, chat] of chats) {
+    const { status, messages, hasOlder, members, isLoadingOlder } = chat.snapshot();
+    const [isMember, all] = [room.members.has("alice"), room.visible()];
+    assert.equal(status, isMember ? "live" : "absent");
+    assert.deepEqual(messages, all.slice(all.length - messages.length));
+    assert.ok(messages.length >= Math.min(all.length, 2));
+    assert.deepEqual([hasOlder, isLoadingOlder], [messages.length < all.length, false]);
+    assert.deepEqual(members, isMember ? room.memberList() : []);
+  }
+}
+
+it("the live lists never show a wrong text, and agree with the cluster when it is quiet", () => {
+  forEachSeed((world) => {
+    const model = listsIn(world);
+    const chats = new Map();
+    const hasFaults = world.chance(0.7);
+    const hasMerges = world.chance(0.3);
+    for (let step = 1; step <= 1500; step += 1) {
+      const room = world.pick(world.rooms);
+      const chat = chats.get(room);
+      if (world.chance(0.2)) world.write();
+      if (world.chance(0.02)) room.fold();
+      if (!chat && world.chance(0.05)) chats.set(room, model.open(room.name, { pageSize: 3, messagesMax: 8 }));
+      else if (chat && world.chance(0.03)) world.pick([chat.loadOlder, chat.loadOlder, chat.markRead])();
+      else if (chat && world.chance(0.005)) chats.delete(room) && chat.close();
+      if (hasFaults && world.chance(0.02)) {
+        const user = world.pick(USERS);
+        const add = () => room.add(user, world.chance(0.5));
+        const merges = hasMerges ? [() => room.mergeInto(user), () => room.send(user, { isMerged: true })] : [];
+        world.pick([() => world.disconnect(), () => room.failOver(), () => room.lose(), () => room.remove(user), add, add, ...merges])();
+      }
+      world.transport();
+      for (const room of world.rooms) {
+        const shown = [...(chats.get(room)?.snapshot().messages ?? []), model.snapshot().rooms.find((it) => it.room === room.name)?.last];
+        for (const message of shown) assert.ok(!message || room.bodies.get(message.id).has(message.body), `a wrong text: ${message?.body}`);
+      }
+      if (step % 100) continue;
+      // Only after a merge may the lists need their periodic comparison.
+      world.settle(hasMerges ? VERIFY_MS : 5_000);
+      assertAgree(world, model, chats);
+    }
+  });
+});
+
+it("a message and a read in a quiet cluster cost the live lists no request", () => {
+  const world = new World(1);
+  const model = listsIn(world);
+  const [room] = world.rooms;
+  const chats = new Map([[room, model.open(room.name)]]);
+  world.settle(5_000);
+  const before = chats.get(room).snapshot();
+  room.send("bob", { open: true });
+  room.change(room.stored.at(-1), "append");
+  room.read("alice", room.stored.at(-1).now);
+  room.send("bob");
+  for (const frame of room.live.splice(0)) model.hear(frame);
+  assertAgree(world, model, chats);
+  assert.equal(model.deadline(), world.now + VERIFY_MS);
+  // A page draws only what is a new object.
+  const after = chats.get(room).snapshot();
+  assert.equal(after, chats.get(room).snapshot());
+  assert.equal(after.messages.length, before.messages.length + 2);
+  assert.ok(before.messages.every((message, index) => message === after.messages[index]));
+});
+
+/** Connects a client's machine to the world. `told` gets the events of the program. */
+function clientIn(world, told) {
+  let link;
+  const items = [];
+  const ignore = () => {};
+  const machine = createMachine(settingsOf({ url: "ws://n1", user: "alice", WebSocket: Object, backoffMaxMs: 20, backoffFirstMs: 20 }), {
+    ...{ open: ignore, close: ignore, end: ignore, now: () => world.now, random: world.random },
+    locate: (trial) => (link = trial),
+    write: (_, text) => text.includes('"id"') && world.requests.push(JSON.parse(text)),
+    message: (item) => items.push(item),
+    tell: told,
+  });
+  const { connections } = machine;
+  const hear = (frame) => connections.text(link, JSON.stringify(frame));
+  world.session = {
+    hear,
+    reply: hear,
+    deadline: machine.deadline,
+    offline: () => connections.closed(link, 1006, ""),
+    online() {
+      world.now += 20;
+      machine.tick();
+      hear({ type: "welcome", user: "alice", heartbeat_ms: 1e9 });
+    },
+    tick() {
+      machine.tick();
+      for (const item of items.splice(0)) {
+        told(item.name, item.message);
+        machine.taken(item);
+      }
+    },
+  };
+}
+
+it("a member gets each message once and in order, with all its changes, through breaks and changes of owner", () => {
+  forEachSeed((world) => {
+    const got = new Map(world.rooms.map(({ stream }) => [stream, new Map()]));
+    clientIn(world, (name, detail) => {
+      assert.notEqual(name, "gap");
+      const messages = got.get(detail.stream);
+      const id = detail.message?.id ?? detail.target ?? detail.id;
+      if (name === "message") assert.ok(!messages.has(id) && messages.set(id, detail), `${id} came twice`);
+      else if (messages?.has(id)) messages.set(id, changed(messages.get(id), detail));
+      const room = world.rooms.find(({ stream }) => stream === detail.stream);
+      if (messages?.has(id)) assert.ok(room.bodies.get(id).has(messages.get(id).body), `a wrong text of ${id}`);
+    });
+    world.settle(5_000);
+    const earlier = world.rooms.map(({ stored }) => stored.length);
+    for (let step = 1; step <= 1500; step += 1) {
+      const room = world.pick(world.rooms);
+      if (world.chance(0.2)) world.write();
+      if (world.chance(0.02)) room.fold();
+      if (world.chance(0.02)) world.pick([() => world.disconnect(), () => room.failOver()])();
+      world.transport();
+      if (step % 300) continue;
+      world.settle(5_000);
+      world.rooms.forEach((room, index) => assert.deepEqual([...got.get(room.stream).values()], room.visible().slice(earlier[index])));
+    }
+  });
+});

@@ -1,0 +1,194 @@
+// A model of a cluster with conversations, as one session of one user sees it. Live frames and replies travel
+// separately, so each can overtake the other.
+
+/** Returns a generator of numbers from 0 to 1 (xorshift32). */
+export function randomOf(seed) {
+  let state = Math.imul(seed, 0x9e3779b1) | 1;
+  return () => {
+    for (const shift of [13, -17, 5]) state ^= shift > 0 ? state << shift : state >>> -shift;
+    return (state >>> 0) / 2 ** 32;
+  };
+}
+
+const at = ({ epoch, offset }) => ({ epoch, offset });
+
+/** One conversation at its owner. */
+export class Room {
+  epoch = "e0";
+  offset = 0;
+  /** Each has `now`, the message as clients get it, and `changedAt`. */
+  stored = [];
+  /** By user: `read`, and `hiddenUpTo`, an offset. */
+  members = new Map();
+  /** Frames that the session has not got yet. */
+  live = [];
+  /** Every body that a message has had, by id. */
+  bodies = new Map();
+  /** Positions from which a client can resume have one of these epochs. */
+  #epochs = new Set(["0", "e0"]);
+  #clock;
+
+  constructor(name, user, clock) {
+    Object.assign(this, { name, user, stream: `room:${name}` });
+    this.#clock = clock;
+  }
+
+  #next() {
+    // Offsets have gaps.
+    this.offset += 1 + (this.#clock() % 2);
+    return at(this);
+  }
+
+  #emit(frame) {
+    if (this.members.has(this.user)) this.live.push(frame);
+  }
+
+  #isVisible = ({ now }) => now.offset > (this.members.get(this.user)?.hiddenUpTo ?? Infinity);
+
+  /** Returns the messages that the user may see. */
+  visible() {
+    return this.stored.filter(this.#isVisible).map(({ now }) => now);
+  }
+
+  add(user, hides = false) {
+    if (this.members.has(user)) return;
+    const read = this.#next();
+    this.members.set(user, { read, hiddenUpTo: hides ? read.offset : 0 });
+    this.#emit({ type: "member", room: this.name, user, member: true });
+  }
+
+  remove(user) {
+    if (!this.members.has(user)) return;
+    this.#emit({ type: "member", room: this.name, user, member: false });
+    this.members.delete(user);
+    this.#next();
+  }
+
+  /** A merged message is older than the others, and moves no read position. */
+  send(from, { open = false, isMerged = false } = {}) {
+    const ts = this.#clock();
+    const now = { stream: this.stream, ...this.#next(), id: `m${ts}`, from, body: `${ts}`, ts: isMerged ? ts / 1e6 : ts };
+    if (open) now.state = "open";
+    this.stored.push({ now });
+    this.bodies.set(now.id, new Set([now.body]));
+    if (!isMerged && this.members.has(from)) this.members.get(from).read = at(now);
+    this.#emit({ type: "message", ...now });
+  }
+
+  /** @param {"append" | "finish" | "cancelled" | "edited" | "deleted"} how */
+  change(message, how) {
+    const { state, ...before } = message.now;
+    const grows = how === "append" || how === "finish";
+    if (state === "deleted" || (state !== "open" && (grows || how === "cancelled"))) return;
+    const text = ` ${this.#clock()}`;
+    const body = { append: before.body + text, finish: before.body + text, cancelled: before.body, edited: text, deleted: null }[how];
+    message.now = { ...before, body, ...(how === "finish" ? {} : { state: grows ? "open" : how }) };
+    message.changedAt = this.#next();
+    this.bodies.get(before.id).add(body);
+    if (!this.#isVisible(message)) return;
+    const appended = { type: "appended", stream: this.stream, ...at(this), from: before.from, target: before.id, text };
+    this.#emit(grows ? { ...appended, ...(how === "finish" && { done: true }) } : this.#changed(message));
+  }
+
+  #changed({ now, changedAt }) {
+    return { type: "changed", stream: this.stream, ...changedAt, message: now };
+  }
+
+  read(user, position) {
+    const member = this.members.get(user);
+    if (!member || !this.#epochs.has(position.epoch) || position.offset <= member.read.offset) return;
+    member.read = at(position);
+    this.#next();
+    this.#emit({ type: "read", room: this.name, user, ...member.read });
+  }
+
+  /** Returns the messages and changes after an offset, as a reader gets them that catches up. */
+  #since(offset) {
+    const visible = this.stored.filter(this.#isVisible);
+    const messages = visible.filter(({ now }) => now.offset > offset).map(({ now }) => ({ type: "message", ...now }));
+    const changes = visible.filter(({ changedAt }) => changedAt?.offset > offset).map((message) => this.#changed(message));
+    return [...messages, ...changes].sort((one, other) => one.offset - other.offset);
+  }
+
+  /** Replaces the waiting messages and changes by their present state, as for a session that reads slowly. */
+  fold() {
+    const [first] = this.live.filter(({ stream }) => stream);
+    if (!first || this.live.some(({ type, stream, epoch }) => ["member", "error"].includes(type) || (stream && epoch !== this.epoch))) return;
+    this.live = [...this.live.filter(({ stream }) => !stream), ...this.#since(first.offset - 1)];
+  }
+
+  /** Gives the room another owner. */
+  failOver() {
+    this.epoch = `e${this.#clock()}`;
+    this.#epochs.add(this.epoch);
+  }
+
+  /** Merges the room into another branch: all positions change, mostly downwards, and a message of that branch follows. */
+  mergeInto(from) {
+    this.#epochs = new Set(["0"]);
+    this.failOver();
+    this.offset = 0;
+    const moved = new Map(this.stored.map(({ now }) => [now.offset, this.#next()]));
+    const translate = (offset) => [...moved].findLast(([old]) => old <= offset)?.[1] ?? { epoch: this.epoch, offset: 0 };
+    for (const member of this.members.values()) {
+      Object.assign(member, { read: translate(member.read.offset), hiddenUpTo: translate(member.hiddenUpTo).offset });
+    }
+    this.stored = this.stored.map(({ now }) => ({ now: { ...now, ...moved.get(now.offset) } }));
+    this.send(from, { isMerged: true });
+  }
+
+  /** Drops the waiting messages and changes, and says so. */
+  lose() {
+    this.live = this.live.filter(({ stream }) => !stream);
+    this.#emit({ type: "error", code: "unknown", room: this.name, retry: true });
+  }
+
+  /** Returns the room's entry in the user's list. */
+  summary() {
+    const { read } = this.members.get(this.user);
+    const unread = this.stored.filter(({ now }) => now.offset > read.offset && now.state !== "deleted").length;
+    const last = this.visible().at(-1);
+    return { room: this.name, rights: "rw", unread, read, ...(last && { last }) };
+  }
+
+  memberList() {
+    return [...this.members].map(([user, { read }]) => ({ user, rights: "rw", read })).sort((one, other) => one.user.localeCompare(other.user));
+  }
+
+  /** Answers `history` with at most `pageMax` entries. */
+  history({ since, before, limit }, pageMax) {
+    const size = Math.min(limit, pageMax);
+    const page = { type: "history", ...at(this), top: at(this) };
+    const isKnown = this.#epochs.has((since ?? before ?? this).epoch);
+    if (since) {
+      const all = this.#since(isKnown ? since.offset : 0);
+      const [messages, more] = [all.slice(0, size), all.length > size];
+      return { ...page, ...(more && at(messages.at(-1))), messages, more, recovered: isKnown };
+    }
+    const all = this.visible().filter(({ offset }) => !before || !isKnown || offset < before.offset);
+    const messages = all.slice(Math.max(all.length - size, 0)).map((message) => ({ type: "message", ...message }));
+    return { ...page, messages, more: all.length > size, ...(!isKnown && { recovered: false }) };
+  }
+}
+
+/** Answers a request of the user. `isDown` says whether a room's owner does not answer now. */
+export function answer(rooms, request, { pageMax, isDown }) {
+  const { type, id, after } = request;
+  const failed = (code, retry) => ({ type: "receipt", id, status: "failed", error: { code, message: code, retry } });
+  const mine = rooms.filter((room) => room.members.has(room.user));
+  if (type === "rooms") {
+    const down = mine.filter(isDown);
+    const keyOf = ({ room, last }) => `${(2e9 - (last?.ts ?? 0)).toFixed(6)} ${room}`;
+    const all = mine.filter((room) => !down.includes(room)).map((room) => ({ ...room.summary(), top: at(room) }));
+    const rest = all.filter((room) => !after || keyOf(room) > after).sort((one, other) => (keyOf(one) < keyOf(other) ? -1 : 1));
+    const next = rest.length > pageMax ? keyOf(rest[pageMax - 1]) : undefined;
+    return { type, id, rooms: rest.slice(0, pageMax), next, unavailable: down.length ? down.map(({ name }) => name) : undefined };
+  }
+  const room = mine.find(({ name, stream }) => name === request.room || stream === request.stream);
+  if (!room) return failed("not_allowed", false);
+  if (isDown(room)) return failed("unreachable", true);
+  if (type === "history") return { id, ...room.history(request, pageMax) };
+  if (type === "members") return { type, id, count: room.members.size, members: room.memberList() };
+  room.read(room.user, request);
+  return { type: "receipt", id, status: "accepted" };
+}
