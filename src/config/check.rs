@@ -52,6 +52,12 @@ impl Config {
             ("max-inbox-bytes", inbox.bytes_max, 1, bytes_max),
             ("max-room-bytes", room.bytes_max, 0, bytes_max),
             ("max-dedupe-ids", inbox.dedupe_ids_max, 1, ids_max),
+            (
+                "max-conversation-bytes",
+                room.conversation_bytes_max,
+                0,
+                bytes_max,
+            ),
             ("max-room-dedupe-ids", room.dedupe_ids_max, 1, ids_max),
         ] {
             bounded(key, value, least..=most, format!("{least} to {most}"))?;
@@ -71,6 +77,8 @@ impl Config {
             ("max-headers", limits.headers_max, 16),
             ("max-sessions-per-user", limits.sessions_per_user_max, 1),
             ("max-rooms-per-session", room.per_session_max, 1),
+            ("max-room-members", room.members_max, 1),
+            ("max-rooms-per-user", room.per_user_max, 1),
             ("max-inbox-messages", inbox.messages_max, 1),
             ("max-presence-users", limits.presence_users_max, 1),
             ("max-pending-sends", limits.pending_sends_max, 1),
@@ -123,6 +131,7 @@ impl Config {
         for (key, time) in [
             ("inbox-age", inbox.age_max),
             ("room-age", self.room.age_max),
+            ("conversation-age", self.room.conversation_age),
             ("dedupe-window", inbox.dedupe_window),
         ] {
             let wanted = "1ms to 720h, which is 30 days";

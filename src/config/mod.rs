@@ -549,6 +549,28 @@ pub struct RoomConfig {
     /// Rooms that one session may be in. Default: 1000
     #[arg(id = "max_rooms_per_session", value_name = "N", value_parser = number::<usize>, default_value_t = 1000)]
     pub per_session_max: usize,
+
+    /// Members that one room may have. Default: 100000
+    #[arg(id = "max_room_members", value_name = "N", value_parser = number::<usize>, default_value_t = 100_000)]
+    pub members_max: usize,
+
+    /// Rooms that one user may be a member of. Default: 2000
+    #[arg(id = "max_rooms_per_user", value_name = "N", value_parser = number::<usize>, default_value_t = 2000)]
+    pub per_user_max: usize,
+
+    /// Messages of one room with members that are stored; then the oldest are dropped. Default: 10000
+    ///
+    /// Up to 1/64 more stay until they are dropped together. The last message always stays.
+    #[arg(id = "max_conversation_messages", value_name = "N", value_parser = number::<usize>, default_value_t = 10_000)]
+    pub conversation_messages_max: usize,
+
+    /// Bytes of one room with members that are stored. Default: 8388608
+    #[arg(id = "max_conversation_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 8 * 1024 * 1024)]
+    pub conversation_bytes_max: usize,
+
+    /// How long messages of rooms with members are stored. At most 720h. Default: 720h
+    #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration, default_value = "720h")]
+    pub conversation_age: Duration,
 }
 
 impl RoomConfig {

@@ -21,6 +21,10 @@ pub struct PartitionConfig {
     pub inboxes: StreamLimits,
     /// Limits of a room. Its unread messages are those on their way to a node with members.
     pub rooms: StreamLimits,
+    /// Limits of a room with members.
+    pub conversations: StreamLimits,
+    /// Maximum number of members of a room.
+    pub room_members_max: usize,
     /// Time for which repeats of a message are recognised.
     pub ids_ms: Millis,
     /// Time for which a node may be absent and still count as a part of the cluster.

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::Arc;
 
+use super::member_log::MemberLog;
 use super::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 use super::owner::{Owner, Waiter};
 use super::snapshot::{IncomingSnapshot, OutgoingSnapshot};
@@ -326,6 +327,29 @@ impl<T> Partition<T> {
         let offset = owner.append(step, operation);
         owner.commit(step);
         Some(offset)
+    }
+
+    /// Like [`Self::append`], for operations that are committed together if the replicas get them together.
+    pub fn append_all(&mut self, step: &mut Step<'_, T>, operations: &[Operation]) {
+        if let Some(owner) = self.as_owner_mut() {
+            for operation in operations {
+                owner.append(step, operation);
+            }
+            owner.commit(step);
+        }
+    }
+
+    /// Returns the recent changes of members, if this node is the owner.
+    pub(super) fn member_log(&self) -> Option<&MemberLog> {
+        self.as_owner().map(|owner| &owner.member_log)
+    }
+
+    /// Forgets old changes of members. Returns true if some are left.
+    pub(super) fn expire_member_log(&mut self, now: Millis) -> bool {
+        self.as_owner_mut().is_some_and(|owner| {
+            owner.member_log.expire(now);
+            !owner.member_log.is_empty()
+        })
     }
 
     /// Tells a sender the outcomes of its messages once the accepted ones are committed. Each comes with the offset of the

@@ -9,13 +9,16 @@
 //! | `message`, `step` | what nodes send each other; the input and output of the state machine |
 //! | `machine` | [`Partition`], the state machine: the roles of follower, candidate and owner, and the election |
 //! | `owner`, `flush`, `snapshot` | the owner's work; its wait for disks; transfers of copies |
+//! | `conversation`, `member_log` | the committed state of a room's members; their recent changes |
 //! | `set`, `backups` | the partitions of one shard, as the router uses them; what they remember of backups |
 //! | `placement`, `context` | which node owns which partition; the settings and the state of the node |
 
 mod backups;
 mod context;
+mod conversation;
 mod flush;
 mod machine;
+mod member_log;
 mod message;
 mod owner;
 mod placement;
@@ -25,9 +28,12 @@ mod step;
 
 pub(crate) use self::context::Context;
 pub use self::context::PartitionConfig;
+pub use self::conversation::Conversation;
 pub use self::machine::Partition;
+pub use self::member_log::{MemberChange, MemberChangeKind};
 pub use self::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 pub(crate) use self::placement::{Owners, Placement};
 pub use self::set::StreamCounts;
 pub(crate) use self::set::{Effect, PartitionSet};
+pub use self::set::{MemberUpdate, ReadError, UserIndex};
 pub use self::step::{LocalDisk, Members, Output, Step};

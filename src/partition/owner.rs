@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::flush::Flushes;
+use super::member_log::MemberLog;
 use super::message::{Configuration, Replica, ReplicaMessage, Report};
 use super::step::{LocalDisk, Members, Output, Step};
 use crate::error::Outcome;
@@ -195,6 +196,7 @@ pub(super) struct Owner<T> {
     pub(super) flushes: Flushes<T>,
     /// Uncommitted operations with their streams, whose readers are woken by the commit.
     changed: VecDeque<(Offset, StreamKey)>,
+    pub(super) member_log: MemberLog,
     /// Number of replicas that an operation waits for.
     wanted: usize,
     /// Time since which fewer replicas than `wanted` count.
@@ -226,6 +228,7 @@ impl<T> Owner<T> {
             announced: Ballot::ZERO,
             committed: None,
             merged: copy.end(),
+            member_log: MemberLog::new(copy.end()),
             copy,
             peers: Vec::new(),
             has_heard_all: false,
@@ -267,8 +270,16 @@ impl<T> Owner<T> {
         self.following().filter_map(|(_, progress)| progress.acked)
     }
 
-    /// Applies an operation and sends it to the replicas. Returns its offset. [`Self::commit`] has to follow.
+    /// Applies an operation and sends it to the replicas. If it takes messages from a conversation, a second one changes
+    /// the tally. Returns the last offset. [`Self::commit`] has to follow.
     pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
+        let recount = self.copy.recounting(operation);
+        let offset = self.append_one(step, operation);
+        recount.map_or(offset, |recount| self.append_one(step, &recount))
+    }
+
+    fn append_one(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
+        self.member_log.note(step.now, &self.copy, operation);
         let offset = self.copy.apply(step.now, operation);
         if let Some(stream) = operation.stream() {
             self.changed.push_back((offset, stream.clone()));
@@ -619,6 +630,7 @@ impl<T> Owner<T> {
         let acked = acked.min().unwrap_or(self.copy.end());
         let committed = acked.max(self.committed.unwrap_or_default());
         self.committed = Some(committed);
+        self.member_log.commit(committed);
         if is_first {
             self.update_config(step);
         }

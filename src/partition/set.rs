@@ -1,11 +1,12 @@
 //! The partitions of one shard, as the router uses them.
 //!
 //! Each call gets a [`Context`] and queues [`Effect`]s. This file passes messages, views and ticks to the state machines,
-//! and handles their outputs. The files beside it have the requests (`writes`, `reads`, `removal`, `backup`) and what
+//! and handles their outputs. The files beside it have the requests (`writes`, `reads`, `removal`, `members`, `backup`) and what
 //! the partitions share (`disk`, `transfers`).
 
 mod backup;
 mod disk;
+mod members;
 mod reads;
 mod removal;
 mod transfers;
@@ -14,6 +15,7 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+pub use self::members::{MemberUpdate, ReadError, UserIndex};
 use super::backups::Listings;
 use super::context::Context;
 use super::machine::Partition;
@@ -109,6 +111,8 @@ pub struct PartitionSet<T> {
     active: BTreeSet<PartitionId>,
     /// The partitions that this node serves and that have something which can expire.
     retention: BTreeMap<PartitionId, Retention>,
+    /// The partitions whose owner remembers changes of members.
+    member_logs: BTreeSet<PartitionId>,
     effects: VecDeque<Effect<T>>,
     transfers: BTreeMap<Process, Transfers>,
     /// Partitions that this node newly serves, or serves from another copy than before. The caller takes these, and makes
@@ -148,6 +152,7 @@ impl<T> PartitionSet<T> {
             all: all.collect(),
             active: BTreeSet::new(),
             retention: BTreeMap::new(),
+            member_logs: BTreeSet::new(),
             effects: VecDeque::new(),
             transfers: BTreeMap::new(),
             opened: BTreeSet::new(),
@@ -229,6 +234,9 @@ impl<T> PartitionSet<T> {
         }
         if machine.served().is_some_and(|(copy, _)| can_age(copy)) {
             self.retention.entry(partition).or_default();
+        }
+        if machine.member_log().is_some_and(|log| !log.is_empty()) {
+            self.member_logs.insert(partition);
         }
         if let (Some(journal), Some(position)) = (&self.journal, machine.next_awaited()) {
             journal.hurry();
@@ -406,6 +414,7 @@ impl<T> PartitionSet<T> {
             }
         }
         self.listings.expire(now);
+        (self.member_logs).retain(|id| self.all[id.get() / self.step].expire_member_log(now));
         let due = self.retention.iter().filter(|(_, it)| it.is_due(now));
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.sweep(ctx, partition);

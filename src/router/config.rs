@@ -39,6 +39,15 @@ impl RouterConfig {
     /// Takes the settings of a node. `access` has its rules.
     pub fn new(config: &Config, access: Arc<ArcSwap<Access>>) -> Self {
         let (inbox, room) = (&config.inbox, &config.room);
+        let rooms = StreamLimits {
+            waiting_max: ROOM_UNDELIVERED_MAX,
+            waiting_bytes_max: ROOM_UNDELIVERED_BYTES_MAX,
+            read_max: room.messages_max,
+            read_bytes_max: room.bytes_max,
+            age_max_ms: millis(room.age_max),
+            ids_max: room.dedupe_ids_max,
+            when_full: WhenFull::Refuse,
+        };
         let streams = PartitionConfig {
             min_copies: config.min_copies,
             inboxes: StreamLimits {
@@ -50,15 +59,14 @@ impl RouterConfig {
                 ids_max: inbox.dedupe_ids_max,
                 when_full: WhenFull::Refuse,
             },
-            rooms: StreamLimits {
-                waiting_max: ROOM_UNDELIVERED_MAX,
-                waiting_bytes_max: ROOM_UNDELIVERED_BYTES_MAX,
-                read_max: room.messages_max,
-                read_bytes_max: room.bytes_max,
-                age_max_ms: millis(room.age_max),
-                ids_max: room.dedupe_ids_max,
-                when_full: WhenFull::Refuse,
+            rooms,
+            conversations: StreamLimits {
+                read_max: room.conversation_messages_max,
+                read_bytes_max: room.conversation_bytes_max,
+                age_max_ms: millis(room.conversation_age),
+                ..rooms
             },
+            room_members_max: room.members_max,
             ids_ms: millis(inbox.dedupe_window),
             absence_ms: millis(config.max_absence),
             node_bytes_max: inbox.node_bytes_max,

@@ -14,6 +14,7 @@ use super::message::{Message, MessageKey};
 use super::operation::Operation;
 use super::sent::SentMarks;
 use super::stream::Stream;
+use super::tally::Count;
 use super::version::Version;
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -303,6 +304,7 @@ impl PartitionLog {
                     message,
                     version,
                     age_ms,
+                    count: Count::default(),
                     earlier: earlier.into_iter().collect(),
                 });
                 offset = Some(self.end() + operations.len() as Offset);

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use super::history::{Branch, Fork, Process};
+use super::keyed::Value;
 use super::limits::Millis;
 use super::message::Message;
 use super::operation::Operation;
@@ -91,13 +92,18 @@ impl Change {
     pub fn may_erase(&self) -> bool {
         match self {
             Self::Apply(_, operation) => match operation {
-                Operation::Drop { .. }
-                | Operation::Evict { .. }
-                | Operation::Put { .. }
-                | Operation::ForgetMarks(_) => true,
+                // Reads are frequent, and replace nothing that has to leave the disk.
+                Operation::Put { state, .. } => !matches!(
+                    state.value,
+                    Value::Member(_) | Value::Tally(_) | Value::Indexed
+                ),
+                Operation::Drop { .. } | Operation::Evict { .. } | Operation::ForgetMarks(_) => {
+                    true
+                }
                 Operation::Append { .. }
                 | Operation::Earlier { .. }
                 | Operation::Read { .. }
+                | Operation::Recount { .. }
                 | Operation::Merged { .. }
                 | Operation::ForgetIds(_)
                 | Operation::ForgetFloors(_)

@@ -3,15 +3,18 @@
 //! An entry has a [`Version`], so two copies of it can be merged without knowing their histories. Removing an entry or
 //! messages leaves a *mark* (a tombstone), which is an entry like any other. Marks are forgotten after `--max-absence`.
 
-use std::collections::BTreeMap;
-use std::ops::Bound;
+mod entries;
+
 use std::sync::Arc;
 
+pub(super) use self::entries::KeyedEntries;
 use super::history::Offset;
-use super::limits::KEYED_BYTES;
+use super::limits::{INLINE_NAME_BYTES, KEYED_BYTES, MEMBER_BYTES, NAME_BYTES};
+use super::members::MembershipRecord;
 use super::message::Message;
+use super::tally::Tally;
 use super::version::Version;
-use crate::id::{StreamKey, UserId};
+use crate::id::{RoomName, StreamKey, UserId};
 
 /// Names an entry within its stream.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,6 +27,16 @@ pub enum Key {
     Sent,
     /// An entry that means nothing to the store.
     Named(Arc<str>),
+    /// In a room: its [`Tally`]. It precedes the members, so a copy that is being filled has it before their counts.
+    Tally,
+    /// In a room. As a mark, it removes the memberships up to its version.
+    Members,
+    /// In a room: a user's membership.
+    Member(UserId),
+    /// In an inbox. As a mark, it removes the entries of the user's index up to its version.
+    Rooms,
+    /// In an inbox: an entry of the user's index.
+    Room(RoomName),
 }
 
 impl Key {
@@ -32,14 +45,20 @@ impl Key {
         match self {
             Self::Messages => true,
             Self::MessagesFrom(sender) => message.from() == sender.as_str(),
-            Self::Sent | Self::Named(_) => false,
+            _ => false,
         }
+    }
+
+    /// Returns true for a membership and for an entry of an index. There are very many of them.
+    fn is_named(&self) -> bool {
+        matches!(self, Self::Member(_) | Self::Room(_))
     }
 
     fn name(&self) -> &str {
         match self {
-            Self::Messages | Self::Sent => "",
-            Self::MessagesFrom(sender) => sender.as_str(),
+            Self::Messages | Self::Sent | Self::Tally | Self::Members | Self::Rooms => "",
+            Self::Room(room) => room.as_str(),
+            Self::MessagesFrom(user) | Self::Member(user) => user.as_str(),
             Self::Named(name) => name,
         }
     }
@@ -53,6 +72,14 @@ pub enum Value {
     Data(Arc<[u8]>),
     /// The greater of two numbers wins, whatever their versions are.
     Maximum(u64),
+    /// The value of [`Key::Tally`]. A merge translates it.
+    Tally(Arc<Tally>),
+    /// A value of [`Key::Member`]. A merge translates it.
+    Member(MembershipRecord),
+    /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes a mark afterwards.
+    Leaving,
+    /// The value of [`Key::Room`]. The higher version wins.
+    Indexed,
     /// A mark. A value with a higher version replaces it.
     Removed,
     /// A mark that no value replaces while it is kept.
@@ -77,6 +104,12 @@ impl Versioned {
     /// Returns the mark of a removal.
     pub fn removed(version: Version) -> Self {
         let value = Value::Removed;
+        Self { version, value }
+    }
+
+    /// Returns the pending removal of a member.
+    pub fn leaving(version: Version) -> Self {
+        let value = Value::Leaving;
         Self { version, value }
     }
 
@@ -115,11 +148,20 @@ impl KeyedEntry {
 
 /// See [`KeyedEntry::size`].
 pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usize {
+    if key.is_named() {
+        return size_of_member(key.name());
+    }
     let data = match value {
+        Value::Tally(tally) => tally.size(),
         Value::Data(data) => data.len(),
         _ => 0,
     };
     KEYED_BYTES + stream.as_str().len() + key.name().len() + data
+}
+
+/// Returns the memory of a membership of the user with this name, or of an index entry for the room with it, in bytes.
+pub(crate) fn size_of_member(name: &str) -> usize {
+    MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
 }
 
 /// The last marks that a copy has forgotten. It cannot tell any more whether older data of another copy was removed.
@@ -132,100 +174,6 @@ pub struct Forgotten {
     pub offset: Offset,
     /// The highest of their versions.
     pub version: Version,
-}
-
-/// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their streams.
-#[derive(Debug, Default)]
-pub(super) struct KeyedEntries {
-    all: BTreeMap<(StreamKey, Key), (Versioned, Offset)>,
-    /// Sum of the entries' sizes.
-    bytes: usize,
-    /// Number of entries that are marks.
-    marks: usize,
-}
-
-impl KeyedEntries {
-    pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
-    }
-
-    /// Returns the number of entries that are marks.
-    pub fn marks(&self) -> usize {
-        self.marks
-    }
-
-    /// Returns the memory that the entries take, in bytes.
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub fn get(&self, stream: &StreamKey, key: &Key) -> Option<&Versioned> {
-        let found = self.all.get(&(stream.clone(), key.clone()));
-        found.map(|(state, _)| state)
-    }
-
-    /// Returns the entries in their order, from the first one or from the one that follows `after`.
-    pub fn after(
-        &self,
-        after: Option<&(StreamKey, Key)>,
-    ) -> impl Iterator<Item = KeyedEntry> + use<'_> {
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let range = self.all.range((start, Bound::Unbounded));
-        range.map(|((stream, key), (state, offset))| KeyedEntry {
-            stream: stream.clone(),
-            key: key.clone(),
-            state: state.clone(),
-            offset: *offset,
-        })
-    }
-
-    /// Adds an entry, or replaces the one with its key.
-    pub fn set(&mut self, entry: KeyedEntry) {
-        let place = (entry.stream.clone(), entry.key.clone());
-        self.bytes += entry.size();
-        self.marks += usize::from(entry.state.value.is_mark());
-        if let Some((old, _)) = self.all.insert(place, (entry.state, entry.offset)) {
-            self.bytes -= size_of_entry(&entry.stream, &entry.key, &old.value);
-            self.marks -= usize::from(old.value.is_mark());
-        }
-    }
-
-    /// Returns what is forgotten with the marks that were set up to an offset, or `None` if there are none.
-    pub fn marks_through(&self, through: Offset) -> Option<Forgotten> {
-        let marks = self.all.values();
-        let marks = marks.filter(|(state, offset)| state.value.is_mark() && *offset <= through);
-        let each = marks.map(|(state, offset)| Forgotten {
-            through,
-            offset: *offset,
-            version: state.version,
-        });
-        each.reduce(|one, next| Forgotten {
-            through,
-            offset: one.offset.max(next.offset),
-            version: one.version.max(next.version),
-        })
-    }
-
-    /// Removes the marks that were set up to an offset.
-    pub fn forget_marks(&mut self, through: Offset) {
-        self.all.retain(|(stream, key), (state, offset)| {
-            let goes = state.value.is_mark() && *offset <= through;
-            if goes {
-                self.bytes -= size_of_entry(stream, key, &state.value);
-                self.marks -= 1;
-            }
-            !goes
-        });
-    }
-
-    /// Returns true if a mark of its stream removes a message with this version.
-    pub fn removes(&self, stream: &StreamKey, message: &Message, version: Version) -> bool {
-        let covers = |key: &Key| {
-            let state = self.get(stream, key);
-            state.is_some_and(|state| state.value.is_mark() && version <= state.version)
-        };
-        self.marks > 0 && (covers(&Key::Messages) || covers(&Key::MessagesFrom(message.sender())))
-    }
 }
 
 #[cfg(test)]

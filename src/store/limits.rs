@@ -20,6 +20,16 @@ pub const ENTRY_BYTES: usize = 180;
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.
 pub const KEYED_BYTES: usize = 220;
+/// Memory of a membership or of an entry of a user's index, in bytes: 88, and a tenth for empty places.
+pub const MEMBER_BYTES: usize = 98;
+/// Memory of a room with memberships, or of a user's index, without these entries, in bytes.
+pub const GROUP_BYTES: usize = 220;
+/// Memory that a membership takes in addition while it is pending, in bytes.
+pub const UNSETTLED_BYTES: usize = 120;
+/// Length up to which the name of a user or room takes no memory of its own, in bytes.
+pub const INLINE_NAME_BYTES: usize = 23;
+/// Memory of a longer name without its text, in bytes.
+pub const NAME_BYTES: usize = 24;
 /// Memory of the floor of an empty inbox or room, in bytes.
 pub const FLOOR_BYTES: usize = 28;
 

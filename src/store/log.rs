@@ -14,6 +14,7 @@ use super::snapshot::{Chunk, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
 use super::timeline::Timeline;
 use super::version::Version;
+use crate::error::Outcome;
 use crate::id::StreamKey;
 
 /// Maximum number of merged branches. Beyond it the oldest ones go early, and their clients get `recovered:false`.
@@ -144,6 +145,30 @@ impl PartitionLog {
         after: Option<&(StreamKey, Key)>,
     ) -> impl Iterator<Item = KeyedEntry> + use<'_> {
         self.keyed.after(after)
+    }
+
+    /// Returns the keyed entries of one stream with their offsets, from the first one or from the one that follows `after`.
+    pub fn keyed_of(
+        &self,
+        stream: &StreamKey,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = (&Key, &Versioned, Offset)> + use<'_> {
+        self.keyed.of(stream, after)
+    }
+
+    /// Returns the operation that changed a keyed entry last, or 0 if there is no such entry.
+    pub fn keyed_offset(&self, stream: &StreamKey, key: &Key) -> Offset {
+        self.keyed.offset(stream, key)
+    }
+
+    /// Returns an offset after which no membership of a room has changed, except by its member's own messages.
+    pub fn members_changed(&self, room: &StreamKey) -> Offset {
+        self.keyed.members_changed(room)
+    }
+
+    /// Checks whether the node has memory for so many bytes of a backend's promised data; see [`Budget::takes`].
+    pub(crate) fn takes(&self, bytes: usize) -> Result<(), Outcome> {
+        self.budget.takes((Author::BACKEND, bytes))
     }
 
     /// Returns the number of keyed entries that are marks of removal.
@@ -290,13 +315,14 @@ impl PartitionLog {
                 version,
                 age_ms,
                 earlier,
+                count,
             } => {
                 let at_ms = now.saturating_sub(*age_ms);
                 self.remember(*key, at, message.author);
-                self.append(
-                    stream,
-                    Entry::new(at, at_ms, message.clone(), *version, earlier),
-                );
+                self.count(stream, at, message, *count);
+                let mut entry = Entry::new(at, at_ms, message.clone(), *version, earlier);
+                entry.number = count.number;
+                self.append(stream, entry);
             }
             Operation::Earlier {
                 stream,
@@ -325,6 +351,9 @@ impl PartitionLog {
                 let goes = |it: &Entry| offsets.binary_search(&it.offset).is_ok();
                 self.remove(stream, at, through, goes);
             }
+            Operation::Recount { stream, recount } => {
+                self.change_keyed(|keyed| keyed.change_tally(stream, at, |it| it.recount(recount)));
+            }
             Operation::Merged {
                 branches,
                 missing,
@@ -352,8 +381,7 @@ impl PartitionLog {
                 self.horizon = self.horizon.max(*through);
             }
             Operation::ForgetMarks(through) => {
-                if let Some(marks) = self.keyed.marks_through(*through) {
-                    self.change_keyed(|keyed| keyed.forget_marks(*through));
+                if let Some(marks) = self.change_keyed(|keyed| keyed.forget_marks(*through)) {
                     self.adopt_forgotten(marks);
                 }
             }
@@ -426,7 +454,8 @@ impl PartitionLog {
     fn remove_covered(&mut self, mark: &KeyedEntry, through: Offset) {
         let Versioned { version, value } = &mark.state;
         let is_covered = |it: &Entry| mark.key.is_about(&it.message) && it.version <= *version;
-        if !value.is_mark() || !self.messages(&mark.stream).any(is_covered) {
+        let is_about_messages = matches!(mark.key, Key::Messages | Key::MessagesFrom(_));
+        if !is_about_messages || !value.is_mark() || !self.messages(&mark.stream).any(is_covered) {
             return;
         }
         self.remove(&mark.stream, mark.offset, through, is_covered);
@@ -445,11 +474,12 @@ impl PartitionLog {
     }
 
     /// Changes the keyed entries, and updates the node's memory count.
-    fn change_keyed(&mut self, change: impl FnOnce(&mut KeyedEntries)) {
+    fn change_keyed<R>(&mut self, change: impl FnOnce(&mut KeyedEntries) -> R) -> R {
         let before = Usage::promised(self.keyed.bytes());
-        change(&mut self.keyed);
+        let result = change(&mut self.keyed);
         self.budget
             .replace(before, Usage::promised(self.keyed.bytes()));
+        result
     }
 
     fn adopt_forgotten(&mut self, marks: Forgotten) {

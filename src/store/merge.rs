@@ -14,6 +14,7 @@ use super::log::{Accepted, PartitionLog};
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::Operation;
 use super::stream::Entry;
+use super::tally::Count;
 use super::version::Version;
 use crate::id::StreamKey;
 
@@ -262,6 +263,7 @@ impl<'a> Merge<'a> {
                     message: entry.message.clone(),
                     version: found.version,
                     age_ms: 0,
+                    count: Count::default(),
                     earlier,
                 });
             }

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
 //! | `keyed`, `version`, `sent` | what streams store beside messages, such as marks of removal |
+//! | `members`, `tally` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
 //! | `resume`, `read` | where a client goes on, and what it gets |
 //! | `snapshot`, `merge` | what one copy takes from another |
@@ -25,6 +26,7 @@ mod journal;
 mod keyed;
 mod limits;
 mod log;
+mod members;
 mod merge;
 mod message;
 mod meta;
@@ -36,6 +38,7 @@ mod retention;
 mod sent;
 mod snapshot;
 mod stream;
+mod tally;
 mod timeline;
 mod version;
 
@@ -47,10 +50,12 @@ pub use self::eviction::Eviction;
 pub(crate) use self::eviction::{Evictor, Plan};
 pub use self::history::{Ballot, Branch, Epoch, Fork, History, Offset, Position, Process};
 pub use self::journal::{Change, Changes, CopyId, Journal, Place, Taken};
-pub(crate) use self::keyed::size_of_entry;
 pub use self::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned};
+pub(crate) use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
+pub use self::members::{Grant, IndexChange, Membership, MembershipRecord, Rights, Summary};
+pub(crate) use self::members::{membership, record};
 pub(crate) use self::merge::Merge;
 pub use self::message::{Message, MessageKey, StreamHash};
 pub use self::meta::Meta;
@@ -64,5 +69,6 @@ pub use self::retention::{MayForget, Retention, RetentionPolicy, Sweep};
 pub use self::sent::{SearchStep, SentMark, SentMarks};
 pub use self::snapshot::{Chunk, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};
+pub use self::tally::{Count, Milestone, Number, Recount, Run, TRAIL_MAX, Tally};
 pub use self::timeline::{Point, Timeline};
 pub use self::version::Version;

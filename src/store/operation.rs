@@ -7,6 +7,7 @@ use super::history::{Branch, Offset, Position};
 use super::keyed::{Key, Versioned, size_of_entry};
 use super::limits::Millis;
 use super::message::{Message, MessageKey, StreamHash};
+use super::tally::{Count, Recount};
 use super::version::Version;
 use crate::id::StreamKey;
 
@@ -23,6 +24,7 @@ pub enum Operation {
         age_ms: Millis,
         /// Positions that the message had in merged histories.
         earlier: Vec<Position>,
+        count: Count,
     },
     /// Adds positions to a message that both sides of a split have. Readers of the other side saw the message there.
     Earlier {
@@ -49,6 +51,8 @@ pub enum Operation {
         /// Offsets of the messages, rising.
         offsets: Vec<Offset>,
     },
+    /// Changes the tally of a room, because messages have gone or were deleted.
+    Recount { stream: StreamKey, recount: Recount },
     /// Ends the merge of another copy, after its messages. So a replica that has only some of these messages does not
     /// claim the other copy's branches.
     Merged {
@@ -88,6 +92,7 @@ impl Operation {
             | Self::Read { stream, .. }
             | Self::Drop { stream, .. }
             | Self::Put { stream, .. }
+            | Self::Recount { stream, .. }
             | Self::Evict { stream, .. } => Some(stream),
             _ => None,
         }
@@ -106,6 +111,7 @@ impl Operation {
             Self::Put {
                 stream, key, state, ..
             } => size_of_entry(stream, key, &state.value),
+            Self::Recount { stream, recount } => stream.as_str().len() + recount.size(),
             Self::Merged { missing, ids, .. } => 8 * missing.len() + size_of_val(ids.as_slice()),
             _ => 0,
         };

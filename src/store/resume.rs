@@ -83,6 +83,14 @@ impl PartitionLog {
         main.operation(at.offset).unwrap_or(at)
     }
 
+    /// Returns true if a position is in this copy's history, or in a branch that is merged up to there.
+    pub(crate) fn can_resume(&self, key: &StreamKey, at: Position, committed: Offset) -> bool {
+        self.history().knows(at)
+            || self
+                .resume(key, Resume::After(at), committed, false)
+                .is_some()
+    }
+
     /// Returns the last committed offset that a client with this position has read.
     pub(crate) fn read_at(
         &self,

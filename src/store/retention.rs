@@ -141,8 +141,8 @@ fn old_floors(copy: &PartitionLog, committed: Offset, policy: &RetentionPolicy) 
 /// Returns the last mark of removal to forget.
 fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     let through = copy.timeline.older_than(policy.marks_ms);
-    let through = through.filter(|_| copy.marks() > 0)?;
-    copy.keyed.marks_through(through).map(|marks| marks.offset)
+    let last = copy.keyed.last_mark(through?);
+    last.filter(|_| !copy.keyed.has_covered())
 }
 
 /// Returns the offset up to which epochs and merged branches can be forgotten, if there are any. All their messages have

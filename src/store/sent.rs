@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::keyed::{Key, KeyedEntry};
+use super::keyed::Key;
 use super::limits::{Millis, shrink};
 use super::log::PartitionLog;
 use super::message::Message;
@@ -125,15 +125,15 @@ impl SentMarks {
 
     /// Adds the marks in the inboxes of a copy, each for `left_ms`. Returns those that are new.
     pub fn add_from(&self, now: Millis, copy: &PartitionLog, left_ms: Millis) -> Vec<SentMark> {
-        let mark = |entry: KeyedEntry| match (entry.stream, entry.key) {
-            (StreamKey::Inbox(sender), Key::Sent) => Some(SentMark {
-                sender,
-                version: entry.state.version,
+        let mark = |stream: &StreamKey| match stream {
+            StreamKey::Inbox(sender) => Some(SentMark {
+                version: copy.keyed(stream, &Key::Sent)?.version,
+                sender: sender.clone(),
                 left_ms,
             }),
-            _ => None,
+            StreamKey::Room(_) => None,
         };
-        let marks = copy.keyed_entries(None).filter_map(mark);
+        let marks = copy.keyed.streams().filter_map(mark);
         marks.filter(|mark| self.add(now, mark)).collect()
     }
 

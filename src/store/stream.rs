@@ -12,6 +12,7 @@ use super::limits::{
     WhenFull,
 };
 use super::message::Message;
+use super::tally::Number;
 use super::version::Version;
 use crate::config::Shares;
 use crate::error::Outcome;
@@ -27,13 +28,14 @@ pub struct Entry {
     pub message: Message,
     /// Given by the owner that accepted the message. A mark of removal covers the messages up to its own version.
     pub version: Version,
+    pub number: Number,
     /// Positions that the message had in histories that were merged into this one. There are nearly always none.
     #[expect(clippy::box_collection, reason = "an entry needs only one pointer")]
     earlier: Option<Box<Vec<Position>>>,
 }
 
 impl Entry {
-    /// Creates an entry. `earlier` are the positions that the message had in merged histories.
+    /// Creates an entry without a number. `earlier` are the positions that the message had in merged histories.
     pub fn new(
         offset: Offset,
         at_ms: Millis,
@@ -46,6 +48,7 @@ impl Entry {
             at_ms,
             message,
             version,
+            number: 0,
             earlier: None,
         };
         entry.add_earlier(earlier);
@@ -120,6 +123,11 @@ impl Stream {
     /// Returns the messages after an offset, the oldest first.
     pub fn after(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.range(self.index_after(offset)..)
+    }
+
+    /// Returns the messages up to an offset, the oldest first.
+    pub fn through(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
+        self.entries.range(..self.index_after(offset))
     }
 
     fn index_after(&self, offset: Offset) -> usize {

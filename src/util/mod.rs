@@ -9,6 +9,8 @@ pub(crate) mod map;
 #[cfg(feature = "server")]
 pub(crate) mod networks;
 #[cfg(feature = "server")]
+pub(crate) mod paged_map;
+#[cfg(feature = "server")]
 pub mod span;
 #[cfg(feature = "server")]
 pub(crate) mod trace;

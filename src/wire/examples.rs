@@ -19,10 +19,10 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Ballot, Bookmark, Branch, Change, Changes, Chunk, Cursor, Entry, Epoch, Eviction, Forgotten,
-    Fork, History, Key, KeyedEntry, Message, Meta, Offset, Operation, Part, Place, Point, Position,
-    Process, Resume, SavedMessage, SavedStream, SentMark, Skipped, SnapshotMeta, StreamHash,
-    StreamHistory, StreamState, Timeline, Value, Version, Versioned,
+    Ballot, Bookmark, Branch, Change, Changes, Chunk, Count, Cursor, Entry, Epoch, Eviction,
+    Forgotten, Fork, History, Key, KeyedEntry, Message, Meta, Offset, Operation, Part, Place,
+    Point, Position, Process, Resume, SavedMessage, SavedStream, SentMark, Skipped, SnapshotMeta,
+    StreamHash, StreamHistory, StreamState, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -759,6 +759,7 @@ pub fn replicas() -> Vec<Request> {
         message: message(),
         version: VERSION,
         age_ms: 0,
+        count: Count::default(),
         earlier,
     };
     let mut messages = vec![append(new(Vec::new())), acked];

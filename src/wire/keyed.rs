@@ -1,11 +1,16 @@
 //! The conversions of the keyed entries in `store.proto`.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 
 use super::field::{ensure, number, required};
-use super::proto::{key, versioned};
+use super::proto::{key, tally, versioned};
 use super::{Wire, WireError, proto};
-use crate::store::{Key, KeyedEntry, Value, Version, Versioned};
+use crate::store::{
+    Key, KeyedEntry, MembershipRecord, Milestone, Rights, Run, TRAIL_MAX, Tally, Value, Version,
+    Versioned,
+};
 
 /// Maximum length of [`Key::Named`], in bytes.
 const NAME_BYTES_MAX: usize = 1024;
@@ -30,6 +35,11 @@ impl Wire for Key {
             Self::Messages => key::Kind::Messages(proto::Empty {}),
             Self::MessagesFrom(sender) => key::Kind::MessagesFrom(sender.into_proto()),
             Self::Sent => key::Kind::Sent(proto::Empty {}),
+            Self::Tally => key::Kind::Tally(proto::Empty {}),
+            Self::Members => key::Kind::Members(proto::Empty {}),
+            Self::Member(user) => key::Kind::Member(user.into_proto()),
+            Self::Rooms => key::Kind::Rooms(proto::Empty {}),
+            Self::Room(room) => key::Kind::Room(room.into_proto()),
             Self::Named(name) => key::Kind::Named(name.as_ref().to_owned()),
         };
         proto::Key { kind: Some(kind) }
@@ -40,6 +50,11 @@ impl Wire for Key {
             key::Kind::Messages(_) => Self::Messages,
             key::Kind::MessagesFrom(sender) => Self::MessagesFrom(Wire::from_proto(sender)?),
             key::Kind::Sent(_) => Self::Sent,
+            key::Kind::Tally(_) => Self::Tally,
+            key::Kind::Members(_) => Self::Members,
+            key::Kind::Member(user) => Self::Member(Wire::from_proto(user)?),
+            key::Kind::Rooms(_) => Self::Rooms,
+            key::Kind::Room(room) => Self::Room(Wire::from_proto(room)?),
             key::Kind::Named(name) => {
                 ensure((1..=NAME_BYTES_MAX).contains(&name.len()), "name of a key")?;
                 Self::Named(name.into())
@@ -55,6 +70,12 @@ impl Wire for Versioned {
         let value = match self.value {
             Value::Data(data) => versioned::Value::Data(Bytes::from_owner(data)),
             Value::Maximum(number) => versioned::Value::Maximum(number),
+            Value::Tally(tally) => {
+                versioned::Value::Tally(Arc::unwrap_or_clone(tally).into_proto())
+            }
+            Value::Member(record) => versioned::Value::Member(record.into_proto()),
+            Value::Leaving => versioned::Value::Leaving(proto::Empty {}),
+            Value::Indexed => versioned::Value::Indexed(proto::Empty {}),
             Value::Removed => versioned::Value::Removed(proto::Empty {}),
             Value::Deleted => versioned::Value::Deleted(proto::Empty {}),
         };
@@ -68,6 +89,10 @@ impl Wire for Versioned {
         let value = match proto.value.ok_or(WireError::UnknownKind("value"))? {
             versioned::Value::Data(data) => Value::Data(data[..].into()),
             versioned::Value::Maximum(number) => Value::Maximum(number),
+            versioned::Value::Tally(tally) => Value::Tally(Arc::new(Wire::from_proto(tally)?)),
+            versioned::Value::Member(record) => Value::Member(Wire::from_proto(record)?),
+            versioned::Value::Leaving(_) => Value::Leaving,
+            versioned::Value::Indexed(_) => Value::Indexed,
             versioned::Value::Removed(_) => Value::Removed,
             versioned::Value::Deleted(_) => Value::Deleted,
         };
@@ -95,5 +120,106 @@ impl Wire for KeyedEntry {
             state: required(proto.state)?,
             offset: number(proto.offset)?,
         })
+    }
+}
+
+impl Wire for MembershipRecord {
+    type Proto = proto::MembershipRecord;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::MembershipRecord {
+            is_read_only: self.rights == Rights::Read,
+            hides_history: self.hides_history,
+            since: self.since.into_proto(),
+            after_removal: self.after_removal.into_proto(),
+            read: self.read,
+            count: self.count,
+            has_read: self.has_read,
+            is_pending: self.is_pending,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            rights: if proto.is_read_only {
+                Rights::Read
+            } else {
+                Rights::ReadWrite
+            },
+            hides_history: proto.hides_history,
+            since: Wire::from_proto(proto.since)?,
+            after_removal: Wire::from_proto(proto.after_removal)?,
+            read: number(proto.read)?,
+            count: number(proto.count)?,
+            has_read: proto.has_read,
+            is_pending: proto.is_pending,
+        })
+    }
+}
+
+impl Wire for Run {
+    type Proto = tally::Run;
+
+    fn into_proto(self) -> Self::Proto {
+        let Self { first, last } = self;
+        tally::Run { first, last }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let (first, last) = (proto.first, number(proto.last)?);
+        ensure((1..=last).contains(&first), "run of numbers")?;
+        Ok(Self { first, last })
+    }
+}
+
+impl Wire for Milestone {
+    type Proto = tally::Milestone;
+
+    fn into_proto(self) -> Self::Proto {
+        tally::Milestone {
+            number: self.number,
+            offset: self.offset,
+            newest: self.newest.into_proto(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            number: number(proto.number)?,
+            offset: number(proto.offset)?,
+            newest: Wire::from_proto(proto.newest)?,
+        })
+    }
+}
+
+impl Wire for Tally {
+    type Proto = proto::Tally;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::Tally {
+            number: self.number,
+            offset: self.offset,
+            uncounted: self.uncounted.into_proto(),
+            trail: self.trail.into_proto(),
+            awaits_members: self.awaits_members,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let tally = Self {
+            number: number(proto.number)?,
+            offset: number(proto.offset)?,
+            uncounted: Vec::from_proto(proto.uncounted)?,
+            trail: Vec::from_proto(proto.trail)?,
+            awaits_members: proto.awaits_members,
+        };
+        let (runs, trail) = (&tally.uncounted, &tally.trail);
+        ensure(
+            runs.is_sorted_by(|one, next| one.last < next.first),
+            "order of runs",
+        )?;
+        let is_rising = trail.is_sorted_by(|one, next| one.number < next.number);
+        ensure(is_rising && trail.len() <= TRAIL_MAX, "trail of a tally")?;
+        Ok(tally)
     }
 }

@@ -10,8 +10,9 @@ use super::{Wire, WireError, proto};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    Ballot, Branch, Chunk, Entry, Epoch, Forgotten, Fork, History, Message, MessageKey, Meta,
-    Offset, Operation, Point, Position, Process, SnapshotMeta, StreamHash, StreamState, Timeline,
+    Ballot, Branch, Chunk, Count, Entry, Epoch, Forgotten, Fork, History, Message, MessageKey,
+    Meta, Offset, Operation, Point, Position, Process, Recount, SnapshotMeta, StreamHash,
+    StreamState, Timeline,
 };
 
 /// Returns true if these offsets rise, and are between 1 and `end`.
@@ -261,6 +262,7 @@ impl Wire for Operation {
                 version,
                 age_ms,
                 earlier,
+                count,
             } => operation::Kind::Append(operation::Append {
                 stream: Some(stream.into_proto()),
                 key: Some(key.into_proto()),
@@ -268,6 +270,14 @@ impl Wire for Operation {
                 version: version.into_proto(),
                 age_ms,
                 earlier: earlier.into_proto(),
+                number: count.number,
+                is_read: count.is_read,
+            }),
+            Self::Recount { stream, recount } => operation::Kind::Recount(operation::Recount {
+                stream: Some(stream.into_proto()),
+                dropped: recount.dropped.into_proto(),
+                uncounted: recount.uncounted.into_proto(),
+                stored_from: recount.stored_from,
             }),
             Self::Earlier {
                 stream,
@@ -334,6 +344,18 @@ impl Wire for Operation {
                     version: Wire::from_proto(it.version)?,
                     age_ms: number(it.age_ms)?,
                     earlier: Vec::from_proto(it.earlier)?,
+                    count: Count {
+                        number: number(it.number)?,
+                        is_read: it.is_read,
+                    },
+                },
+                operation::Kind::Recount(it) => Self::Recount {
+                    stream: required(it.stream)?,
+                    recount: Recount {
+                        dropped: Vec::from_proto(it.dropped)?,
+                        uncounted: Vec::from_proto(it.uncounted)?,
+                        stored_from: number(it.stored_from)?,
+                    },
                 },
                 operation::Kind::Earlier(it) => Self::Earlier {
                     stream: required(it.stream)?,
@@ -417,6 +439,7 @@ impl Wire for Entry {
         proto::Entry {
             offset: self.offset,
             at_ms: self.at_ms,
+            number: self.number,
             version: self.version.into_proto(),
             earlier: self.earlier().to_vec().into_proto(),
             message: Some(self.message.into_proto()),
@@ -427,7 +450,9 @@ impl Wire for Entry {
         let (offset, at_ms) = (number(proto.offset)?, number(proto.at_ms)?);
         let earlier = Vec::from_proto(proto.earlier)?;
         let (message, version) = (required(proto.message)?, Wire::from_proto(proto.version)?);
-        Ok(Self::new(offset, at_ms, message, version, &earlier))
+        let mut entry = Self::new(offset, at_ms, message, version, &earlier);
+        entry.number = number(proto.number)?;
+        Ok(entry)
     }
 }
 

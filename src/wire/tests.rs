@@ -24,7 +24,7 @@ use crate::protocol::presence::{ClientChanges, Profile};
 use crate::ring::view::{Disk, DiskState, Member, MemberState};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
-    Ballot, Branch, Change, Changes, Entry, Message, MessageKey, Meta, Operation, Process,
+    Ballot, Branch, Change, Changes, Count, Entry, Message, MessageKey, Meta, Operation, Process,
     SnapshotMeta, StreamHash, StreamState, Version,
 };
 
@@ -93,6 +93,7 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
         message: message.clone(),
         version: Version(301),
         age_ms: 0,
+        count: Count::default(),
         earlier: Vec::new(),
     };
     for (_, change) in &mut journal.all {
@@ -292,6 +293,7 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
         message,
         version: super::examples::VERSION,
         age_ms: 0,
+        count: Count::default(),
         earlier: Vec::new(),
     };
     let message = ReplicaMessage::Append {

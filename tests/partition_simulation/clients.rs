@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ringpost::error::Outcome;
 use ringpost::id::{StreamKey, UserId};
 use ringpost::store::{
-    Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume,
+    Count, Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume,
 };
 
 use super::excuses::Excuse;
@@ -231,6 +231,7 @@ impl World {
                     key,
                     message: id.message(),
                     age_ms: 0,
+                    count: Count::default(),
                     version,
                     earlier: Vec::new(),
                 };

@@ -195,7 +195,7 @@ impl World {
         let is_meant = || match &place.key {
             Key::Messages => true,
             Key::MessagesFrom(sender) => *sender == user_id(id.client),
-            Key::Sent | Key::Named(_) => false,
+            _ => false,
         };
         client.partition == place.partition && client.stream == place.stream && is_meant()
     }

@@ -93,6 +93,12 @@ fn config(scenario: &Scenario) -> RouterConfig {
             read_max: scenario.room_max,
             ..LIMITS
         },
+        conversations: StreamLimits {
+            waiting_max: if scenario.room_max < 1000 { 30 } else { 1000 },
+            read_max: scenario.room_max,
+            ..LIMITS
+        },
+        room_members_max: 100,
         inboxes: StreamLimits {
             waiting_max: scenario.inbox_max,
             read_max: scenario.inbox_max,

@@ -1,5 +1,6 @@
 //! Event sequences that once broke a guarantee. Messages arrive at once, and each test sets which nodes see each other.
 
+use crate::store::Count;
 use std::collections::VecDeque;
 
 use super::*;
@@ -216,6 +217,7 @@ impl Cluster {
             message,
             version: Version::at_ms(self.now),
             age_ms: 0,
+            count: Count::default(),
             earlier: Vec::new(),
         };
         self.change(owner, |partition, step| {

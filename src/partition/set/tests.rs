@@ -12,8 +12,8 @@ use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
 use crate::store::{
-    Ballot, Bookmark, Branch, Chunk, Cursor, Key, Message, Offset, Resume, SavedStream, SentMarks,
-    StreamLimits, Version, Versioned, WhenFull,
+    Ballot, Bookmark, Branch, Chunk, Count, Cursor, Key, Message, Offset, Resume, SavedStream,
+    SentMarks, StreamLimits, Version, Versioned, WhenFull,
 };
 
 const LIMITS: StreamLimits = StreamLimits {
@@ -76,6 +76,8 @@ impl World {
                 min_copies: MinCopies::Fixed(1),
                 inboxes: LIMITS,
                 rooms: LIMITS,
+                conversations: LIMITS,
+                room_members_max: 100,
                 ids_ms: 40_000,
                 absence_ms: 30 * 24 * 3_600_000,
                 node_bytes_max: 1 << 20,
@@ -421,6 +423,7 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
         message,
         version: Version::default(),
         age_ms: 0,
+        count: Count::default(),
         earlier: Vec::new(),
     };
     for offset in 1..=60 {

@@ -51,7 +51,9 @@ impl<T> PartitionSet<T> {
                             let stream = stream.clone();
                             machine.append(step, &Operation::Evict { stream, offsets });
                         }
+                        let count = machine.copy().map(|it| it.counting(stream, &message));
                         let operation = Operation::Append {
+                            count: count.unwrap_or_default(),
                             stream: stream.clone(),
                             key,
                             message,

@@ -116,6 +116,8 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
         min_copies: MinCopies::Fixed(1),
         inboxes: LIMITS,
         rooms: LIMITS,
+        conversations: LIMITS,
+        room_members_max: 100,
         ids_ms: 600_000,
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 1 << 24,

@@ -13,8 +13,8 @@ use crate::ring::PartitionId;
 use crate::storage::error::FORMAT;
 use crate::storage::recovery;
 use crate::store::{
-    Ballot, Chunk, Journal, Key, Message, Operation, PartitionLog, Position, Process, Replay,
-    StreamHash, Value, Version, Versioned,
+    Ballot, Chunk, Count, Journal, Key, Message, Operation, PartitionLog, Position, Process,
+    Replay, StreamHash, Value, Version, Versioned,
 };
 
 const OWNER: Process = Process {
@@ -56,6 +56,7 @@ fn operations() -> Vec<Operation> {
             message,
             version: Version(10 * number),
             age_ms: 0,
+            count: Count::default(),
             earlier: earlier[..usize::from(number == 4)].to_vec(),
         }
     };

@@ -15,7 +15,7 @@ use crate::storage::disk::{Disk, Settings, Source};
 use crate::storage::error::FORMAT;
 use crate::storage::recovery::{self, Loss};
 use crate::store::{
-    Ballot, Changes, Journal, Message, Operation, PartitionLog, Process, Replay, Version,
+    Ballot, Changes, Count, Journal, Message, Operation, PartitionLog, Process, Replay, Version,
 };
 use crate::wire::proto::FileHeader;
 
@@ -201,6 +201,7 @@ impl Node {
                 message,
                 version: Version::default(),
                 age_ms: 0,
+                count: Count::default(),
                 earlier: Vec::new(),
             }
         });

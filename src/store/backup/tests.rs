@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::id::{RoomName, UserId};
-use crate::store::{Ballot, Budget, Merge, Process, Resume, SentMark};
+use crate::store::{Ballot, Budget, Count, Merge, Process, Resume, SentMark};
 
 const HOUR_MS: Millis = 3_600_000;
 /// The node that saves, and the one that restores a minute later. Their own clocks have nothing in common.
@@ -37,6 +37,7 @@ fn send(copy: &mut PartitionLog, stream: &StreamKey, id: &str, bytes: usize) -> 
         message,
         version: copy.next_version(Version(0)),
         age_ms: 0,
+        count: Count::default(),
         earlier: Vec::new(),
     };
     copy.apply(SAVED.own_ms - 1000, &operation)

@@ -1,5 +1,6 @@
 use std::sync::Arc;
 
+use crate::store::Count;
 use proptest::prelude::*;
 
 use super::super::budget::{Budget, Usage};
@@ -52,6 +53,7 @@ impl Node {
             message,
             version: Version(1),
             age_ms: 0,
+            count: Count::default(),
             earlier: Vec::new(),
         };
         self.apply(partition, &append)

@@ -5,8 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Ballot, Budget, Key, KeyedEntry, PartitionLog, Replay, SnapshotMeta, StreamState, Version,
-    Versioned,
+    Ballot, Budget, Count, Key, KeyedEntry, PartitionLog, Replay, SnapshotMeta, StreamState,
+    Version, Versioned,
 };
 
 const PARTITION: PartitionId = PartitionId(3);
@@ -28,6 +28,7 @@ fn append(copy: &mut PartitionLog, to: u64, bytes: usize) {
         message,
         version: copy.next_version(Version::default()),
         age_ms: 0,
+        count: Count::default(),
         earlier: Vec::new(),
     };
     copy.apply(copy.end(), &operation);

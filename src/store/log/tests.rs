@@ -1,5 +1,6 @@
 use super::*;
 use crate::id::{RoomName, UserId};
+use crate::store::Count;
 use crate::store::history::Position;
 use crate::store::message::Message;
 use crate::store::resume::Resume;
@@ -36,6 +37,7 @@ fn append(copy: &mut PartitionLog, id: &str) -> Offset {
         message: message(id),
         version: Version(1),
         age_ms: 0,
+        count: Count::default(),
         earlier: Vec::new(),
     };
     copy.apply(0, &operation)
@@ -120,6 +122,7 @@ fn copies_return_all_memory_to_the_budget() {
             message,
             version: Version(1),
             age_ms: 0,
+            count: Count::default(),
             earlier: Vec::new(),
         };
         copy.apply(0, &append);

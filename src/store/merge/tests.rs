@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::id::UserId;
-use crate::store::{Ballot, Key, Message, Process, Resume, Value};
+use crate::store::{Ballot, Count, Key, Message, Process, Resume, Value};
 
 const DAY_MS: Millis = 24 * 3_600_000;
 
@@ -26,6 +26,7 @@ fn append(copy: &mut PartitionLog, from: &str, id: &str, version: u64) {
         message,
         version: Version(version),
         age_ms: 0,
+        count: Count::default(),
         earlier: Vec::new(),
     };
     copy.apply(1, &operation);

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::id::UserId;
-use crate::store::{Ballot, Key, Message, Process, Version, Versioned, WhenFull};
+use crate::store::{Ballot, Count, Key, Message, Process, Version, Versioned, WhenFull};
 
 const POLICY: RetentionPolicy = RetentionPolicy {
     ids_ms: 4000,
@@ -58,6 +58,7 @@ impl Aging {
             message,
             version: copy.next_version(Version(0)),
             age_ms: 0,
+            count: Count::default(),
             earlier: Vec::new(),
         };
         copy.apply(self.now, &append);

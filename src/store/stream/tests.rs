@@ -29,6 +29,7 @@ fn append_to(stream: &mut Stream, from: &str) -> Offset {
     let offset = stream.entries.back().map_or(0, |entry| entry.offset) + 1;
     let message = message_from(from);
     let entry = Entry {
+        number: 0,
         offset,
         at_ms: offset,
         message,

@@ -279,6 +279,8 @@ fn config() -> RouterConfig {
         min_copies: MinCopies::Fixed(1),
         inboxes: LIMITS,
         rooms: LIMITS,
+        conversations: LIMITS,
+        room_members_max: 100,
         ids_ms: 60_000,
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 4 * 1024 * 1024,

@@ -1,0 +1,90 @@
+//! The committed state of a room's members, as its owner shows it.
+
+use super::member_log::{MemberChange, MemberLog};
+use crate::id::{StreamKey, UserId};
+use crate::store::{
+    Key, Membership, Offset, PartitionLog, Position, Summary, Version, Versioned, membership,
+    record,
+};
+
+/// A room that this node serves. It may have no members. Nothing that it returns depends on uncommitted operations, except
+/// that a message stops counting a moment before its removal is committed.
+#[derive(Debug, Clone)]
+pub struct Conversation<'a> {
+    pub(super) room: StreamKey,
+    pub(super) copy: &'a PartitionLog,
+    pub(super) log: &'a MemberLog,
+    /// Last offset that readers may see.
+    pub committed: Offset,
+}
+
+impl Conversation<'_> {
+    /// Returns the position that clients get for an offset.
+    pub fn position(&self, offset: Offset) -> Position {
+        self.copy.history().position(offset)
+    }
+
+    fn state(&self, key: &Key) -> Option<&Versioned> {
+        if self.copy.keyed_offset(&self.room, key) <= self.committed {
+            self.copy.keyed(&self.room, key)
+        } else {
+            self.log.committed(&self.room, key)
+        }
+    }
+
+    fn erased(&self) -> Option<Version> {
+        self.state(&Key::Members).map(|mark| mark.version)
+    }
+
+    /// Returns the number of members.
+    pub fn count(&self) -> usize {
+        let committed = self.log.committed_members(&self.room);
+        committed.unwrap_or_else(|| self.copy.count_live(&self.room))
+    }
+
+    /// Returns a user's membership.
+    pub fn member(&self, user: &UserId) -> Option<Membership> {
+        membership(self.state(&Key::Member(user.clone())), self.erased())
+    }
+
+    /// Returns the members by name, from the first one or from the one that follows `after`.
+    pub fn members(&self, after: Option<&UserId>) -> impl Iterator<Item = (&UserId, Membership)> {
+        let after = after.map_or(Key::Members, |user| Key::Member(user.clone()));
+        let (entries, erased) = (self.copy.keyed_of(&self.room, Some(&after)), self.erased());
+        entries.filter_map(move |(key, state, offset)| {
+            let Key::Member(user) = key else {
+                return None;
+            };
+            let state = Some(state).filter(|_| offset <= self.committed);
+            let state = state.or_else(|| self.log.committed(&self.room, key));
+            Some((user, membership(state, erased)?))
+        })
+    }
+
+    /// Returns what a member's list shows of this room, or `None` if the user is no member. It copies no text.
+    pub fn summary(&self, user: &UserId) -> Option<Summary> {
+        let state = self.state(&Key::Member(user.clone()));
+        let (record, _) = record(state, self.erased())?;
+        let visible_from = membership(state, None)?.visible_from();
+        let entries = self.copy.stream(&self.room).into_iter();
+        let mut entries = entries.flat_map(|stream| stream.through(self.committed));
+        let last = entries.rfind(|it| it.version >= visible_from);
+        Some(Summary {
+            rights: record.rights,
+            unread: self.copy.unread(&self.room, record.count, self.committed),
+            read: self.position(record.read),
+            last: last.map(|entry| (self.position(entry.offset), entry.message.clone())),
+            top: self.position(self.committed),
+        })
+    }
+
+    /// Returns the changes of members after one offset and up to another, in their order. It is one lookup if there are
+    /// none. Returns `None` if they are not known any more: after 5 s, after thousands of others, or if they were made by
+    /// an earlier owner. The reader then checks its members again.
+    pub fn changes(&self, after: Offset, through: Offset) -> Option<Vec<MemberChange>> {
+        if self.copy.members_changed(&self.room) <= after {
+            return Some(Vec::new());
+        }
+        (self.log).between(&self.room, after, through.min(self.committed))
+    }
+}

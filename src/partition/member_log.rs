@@ -1,0 +1,196 @@
+//! What an owner remembers of recent changes of members: the states before those that are not committed, and the changes
+//! that live readers have to get with the messages.
+
+use std::collections::VecDeque;
+
+use crate::id::{StreamKey, UserId};
+use crate::store::{
+    Key, Membership, Millis, Offset, Operation, PartitionLog, Version, Versioned, membership,
+};
+
+/// Time for which a change is remembered. A reader that is further behind checks its members again.
+const KEPT_MS: Millis = 5000;
+/// Maximum number of changes that one partition remembers. Beyond it the oldest go early.
+const CHANGES_MAX: usize = 4096;
+
+/// A change of a membership, for the readers of its room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberChange {
+    /// The operation that made it. Erasing a room removes all members by one operation.
+    pub offset: Offset,
+    pub user: UserId,
+    pub kind: MemberChangeKind,
+}
+
+/// How a membership has changed. A member's own message is no such change, nor is a repeat that changes nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberChangeKind {
+    /// The user was no member before.
+    Added(Membership),
+    /// The member has other rights, or sees other messages.
+    Rights(Membership),
+    /// The membership has ended at this version.
+    Removed(Version),
+    /// A request or a merge has moved the read position to this offset.
+    Read(Offset),
+}
+
+/// What an uncommitted operation has replaced.
+#[derive(Debug)]
+struct Replaced {
+    offset: Offset,
+    room: StreamKey,
+    key: Key,
+    state: Option<Versioned>,
+    /// Number of the room's members.
+    members: usize,
+}
+
+/// The recent changes of the members of one partition. Only its owner has them.
+#[derive(Debug)]
+pub(super) struct MemberLog {
+    /// One for each uncommitted operation that changes a member, the oldest first.
+    replaced: VecDeque<Replaced>,
+    /// At most [`CHANGES_MAX`], the oldest first.
+    changes: VecDeque<(Millis, StreamKey, MemberChange)>,
+    /// All changes after this offset are remembered.
+    from: Offset,
+}
+
+impl MemberLog {
+    /// Begins after the operation at this offset.
+    pub fn new(from: Offset) -> Self {
+        Self {
+            replaced: VecDeque::new(),
+            changes: VecDeque::new(),
+            from,
+        }
+    }
+
+    /// Returns true if there is nothing for [`Self::expire`].
+    pub fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+    }
+
+    /// Notes what the next operation of `copy` is about to do.
+    pub fn note(&mut self, now: Millis, copy: &PartitionLog, operation: &Operation) {
+        let offset = copy.end() + 1;
+        let (room, key) = match operation {
+            Operation::Append {
+                stream,
+                message,
+                count,
+                ..
+            } if count.is_read => (stream, Key::Member(message.sender())),
+            Operation::Put {
+                stream,
+                key: key @ (Key::Member(_) | Key::Members),
+                state,
+                ..
+            } => {
+                self.note_put(now, copy, stream, key, state);
+                (stream, key.clone())
+            }
+            _ => return,
+        };
+        self.replaced.push_back(Replaced {
+            offset,
+            room: room.clone(),
+            state: copy.keyed(room, &key).cloned(),
+            key,
+            members: copy.count_live(room),
+        });
+    }
+
+    fn note_put(
+        &mut self,
+        now: Millis,
+        copy: &PartitionLog,
+        room: &StreamKey,
+        key: &Key,
+        state: &Versioned,
+    ) {
+        let (offset, erased) = (copy.end() + 1, copy.erased(room));
+        let mut add = |user: &UserId, kind| {
+            if self.changes.len() >= CHANGES_MAX {
+                self.forget(1);
+            }
+            let user = user.clone();
+            (self.changes).push_back((now, room.clone(), MemberChange { offset, user, kind }));
+        };
+        let removed = MemberChangeKind::Removed(state.version);
+        let Key::Member(user) = key else {
+            for (key, before, _) in copy.keyed_of(room, Some(&Key::Members)) {
+                let ends =
+                    membership(Some(before), erased).filter(|it| it.version <= state.version);
+                if let (Key::Member(user), Some(_)) = (key, ends) {
+                    add(user, removed);
+                }
+            }
+            return;
+        };
+        match (copy.member(room, user), membership(Some(state), erased)) {
+            (None, None) => {}
+            (None, Some(after)) => add(user, MemberChangeKind::Added(after)),
+            (Some(_), None) => add(user, removed),
+            (Some(before), Some(after)) => {
+                if (before.rights, before.visible_from()) != (after.rights, after.visible_from()) {
+                    add(user, MemberChangeKind::Rights(after));
+                }
+                if after.read > before.read {
+                    add(user, MemberChangeKind::Read(after.read));
+                }
+            }
+        }
+    }
+
+    /// Forgets the states that operations up to this offset have replaced.
+    pub fn commit(&mut self, committed: Offset) {
+        let done = self.replaced.partition_point(|it| it.offset <= committed);
+        self.replaced.drain(..done);
+        if self.replaced.is_empty() {
+            self.replaced = VecDeque::new();
+        }
+    }
+
+    /// Forgets old changes.
+    pub fn expire(&mut self, now: Millis) {
+        self.forget(self.changes.partition_point(|(at, ..)| at + KEPT_MS <= now));
+        if self.changes.len() < self.changes.capacity() / 4 || self.changes.is_empty() {
+            self.changes.shrink_to_fit();
+        }
+    }
+
+    fn forget(&mut self, count: usize) {
+        if let Some((.., last)) = self.changes.drain(..count).next_back() {
+            self.from = last.offset;
+        }
+    }
+
+    /// Returns the committed state of an entry that an uncommitted operation has changed.
+    pub fn committed(&self, room: &StreamKey, key: &Key) -> Option<&Versioned> {
+        let mut replaced = self.replaced.iter();
+        let first = replaced.find(|it| it.key == *key && it.room == *room);
+        first?.state.as_ref()
+    }
+
+    /// Returns the committed number of a room's members, if an uncommitted operation may have changed it.
+    pub fn committed_members(&self, room: &StreamKey) -> Option<usize> {
+        let first = self.replaced.iter().find(|it| it.room == *room);
+        first.map(|it| it.members)
+    }
+
+    /// Returns the changes of a room after one offset and up to another, or `None` if some may be forgotten.
+    pub fn between(
+        &self,
+        room: &StreamKey,
+        after: Offset,
+        through: Offset,
+    ) -> Option<Vec<MemberChange>> {
+        let first = self.changes.partition_point(|(.., it)| it.offset <= after);
+        let later = self.changes.range(first..);
+        let within = later.take_while(|(.., it)| it.offset <= through);
+        let own = within.filter(|(_, of, _)| of == room);
+        (after >= self.from).then(|| own.map(|(.., it)| it.clone()).collect())
+    }
+}

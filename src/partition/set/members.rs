@@ -1,0 +1,400 @@
+//! Changes the members of rooms, their read positions, and the indexes of users.
+//!
+//! Unless it says otherwise, each function fails with [`Outcome::NotOwner`] or [`Outcome::Busy`] if this node does not serve
+//! the partition now, and one that writes fails with [`Outcome::Unreachable`] if too few replicas follow. A function that
+//! fails has changed nothing.
+
+use std::collections::BTreeSet;
+
+use super::{PartitionSet, refusal};
+use crate::error::Outcome;
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::partition::context::Context;
+use crate::partition::conversation::Conversation;
+use crate::partition::machine::Partition;
+use crate::partition::step::Step;
+use crate::ring::PartitionId;
+use crate::store::{
+    Grant, IndexChange, Key, Offset, PartitionLog, Position, Value, Version, size_of_member,
+};
+
+/// A backend's change of the members of one room. A user is in at most one of the lists.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberUpdate {
+    pub add: Vec<UserId>,
+    /// What those in `add` get.
+    pub grant: Grant,
+    pub remove: Vec<UserId>,
+    /// All changes get a higher version than this one.
+    pub above: Version,
+    /// A member with a higher version than this one is not removed. It is pending again instead.
+    pub only_up_to: Option<Version>,
+}
+
+/// Why a read position has not moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReadError {
+    /// The user is no member of the room.
+    NotMember,
+    /// The position is in no history that the owner knows, or it is ahead of it.
+    UnknownPosition,
+    /// The owner cannot write now; see the module's documentation.
+    Refused(Outcome),
+}
+
+/// The index of a user's rooms at the user's owner. It is a hint, so it includes what is not committed yet.
+#[derive(Debug, Clone, Copy)]
+pub struct UserIndex<'a> {
+    user: &'a UserId,
+    copy: &'a PartitionLog,
+}
+
+impl<'a> UserIndex<'a> {
+    /// Returns the rooms by name, each with the version of the membership.
+    pub fn rooms(&self) -> impl Iterator<Item = (&'a RoomName, Version)> + use<'a> {
+        self.copy.rooms_of(self.user)
+    }
+
+    /// Returns the number of rooms.
+    pub fn count(&self) -> usize {
+        self.copy.count_live(&self.user.into())
+    }
+
+    /// Returns true if the index has this room.
+    pub fn has(&self, room: &RoomName) -> bool {
+        let inbox = StreamKey::from(self.user);
+        let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
+        state.is_some_and(|it| !it.value.is_mark() && Some(it.version) > self.copy.erased(&inbox))
+    }
+
+    /// Returns the highest version that the index has for a room, or in its mark "all rooms".
+    pub fn version(&self, room: &RoomName) -> Version {
+        let inbox = StreamKey::from(self.user);
+        let state = self.copy.keyed(&inbox, &Key::Room(room.clone()));
+        (state.map(|it| it.version).max(self.copy.erased(&inbox))).unwrap_or_default()
+    }
+
+    /// Returns the removals that the mark "all rooms" still asks for; see [`PartitionSet::covered_rooms`].
+    pub fn covered(&self) -> impl Iterator<Item = IndexChange> + use<'a> {
+        let user = self.user;
+        (self.copy.covered(Offset::MAX)).filter(move |change| change.user == *user)
+    }
+
+    /// Returns true if the node has memory for this room in the index.
+    pub fn has_space_for(&self, room: &RoomName) -> bool {
+        self.copy.takes(size_of_member(room.as_str())).is_ok()
+    }
+}
+
+/// Returns the owner's copy and its last committed offset, if it can be changed now.
+fn writable<'a, T>(
+    ctx: &Context<'_>,
+    partition: PartitionId,
+    machine: &'a Partition<T>,
+    step: &Step<'_, T>,
+) -> Result<(&'a PartitionLog, Offset), Outcome> {
+    let serving = machine.served().zip(machine.accepting());
+    let (served, (_, copies)) = serving.ok_or_else(|| refusal(ctx, partition))?;
+    if copies >= step.min_copies {
+        Ok(served)
+    } else if 1 + ctx.placement.others_storing < step.min_copies {
+        Err(Outcome::Unreachable)
+    } else {
+        // Another member is about to become a replica.
+        Err(Outcome::Busy)
+    }
+}
+
+/// Returns the copy of a partition that [`writable`] has accepted in this step.
+fn own<T>(machine: &Partition<T>) -> &PartitionLog {
+    machine.copy().expect("an owner has a copy")
+}
+
+/// Checks the limit of members and the budget for an update as a whole.
+fn admit(
+    copy: &PartitionLog,
+    room: &StreamKey,
+    update: &MemberUpdate,
+    members_max: usize,
+) -> Result<(), Outcome> {
+    let is_member = |user: &&UserId| copy.member(room, user).is_some();
+    let new: BTreeSet<_> = update.add.iter().filter(|it| !is_member(it)).collect();
+    let gone: BTreeSet<_> = update.remove.iter().filter(is_member).collect();
+    if new.len() > gone.len() && copy.count_live(room) + new.len() - gone.len() > members_max {
+        return Err(Outcome::TooMany);
+    }
+    let all = update.add.iter().chain(&update.remove);
+    let unknown = all.filter(|user| copy.keyed(room, &Key::Member((*user).clone())).is_none());
+    match unknown.map(|user| size_of_member(user.as_str())).sum() {
+        0 => Ok(()),
+        bytes => copy.takes(bytes),
+    }
+}
+
+impl<T> PartitionSet<T> {
+    /// Returns the committed state of a room's members. After a split it waits for removals, as history does.
+    pub fn conversation(
+        &self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+    ) -> Result<Conversation<'_>, Outcome> {
+        let partition = ctx.view.partition(room.as_str());
+        let conversation = self.live_conversation(ctx, room);
+        let conversation = conversation.filter(|_| !self.of(partition).awaits_removals());
+        conversation.ok_or_else(|| refusal(ctx, partition))
+    }
+
+    /// Like [`Self::conversation`], for deliveries, which do not wait after a split. It exists whenever [`Self::served`] does.
+    pub fn live_conversation(
+        &self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+    ) -> Option<Conversation<'_>> {
+        let machine = self.of(ctx.view.partition(room.as_str()));
+        let ((copy, committed), log) = machine.served().zip(machine.member_log())?;
+        Some(Conversation {
+            room: StreamKey::Room(room.clone()),
+            copy,
+            log,
+            committed,
+        })
+    }
+
+    /// Adds and removes members. `waiter` gets the changes, which are pending now. The sender that it returns gets one outcome:
+    /// when they are committed, and if there is a removal, when enough disks have them.
+    ///
+    /// # Errors
+    /// Also [`Outcome::TooMany`] if the room would have too many members, and [`Outcome::NodeFull`].
+    pub fn change_members(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        update: &MemberUpdate,
+        waiter: impl FnOnce(Vec<IndexChange>) -> T,
+    ) -> Result<(), Outcome> {
+        let stream = StreamKey::Room(room.clone());
+        let partition = ctx.partition(&stream);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, _) = writable(ctx, partition, machine, step)?;
+            admit(copy, &stream, update, ctx.config.room_members_max)?;
+            let version = copy.next_version(step.clock.max(update.above.next()));
+            let removal = |user| match copy.member(&stream, user) {
+                Some(later) if update.only_up_to.is_some_and(|it| later.version > it) => {
+                    copy.adding(&stream, user, Grant::default(), later.version)
+                }
+                // A later addition on the other side of a split has to win, and so has one that is on its way.
+                _ => {
+                    let known = copy.index_change(room, user).map(|it| it.version);
+                    let bound = update.only_up_to.map(|it| it.max(known.unwrap_or(it)));
+                    PartitionLog::removing(&stream, user, bound.unwrap_or(version))
+                }
+            };
+            let mut operations: Vec<_> = update.remove.iter().map(removal).collect();
+            if !update.add.is_empty() {
+                operations.extend(copy.starting_tally(&stream, version));
+            }
+            machine.append_all(step, &operations);
+            let addition = |user| own(machine).adding(&stream, user, update.grant, version);
+            let operations: Vec<_> = update.add.iter().map(addition).collect();
+            machine.append_all(step, &operations);
+            let (copy, users) = (own(machine), update.add.iter().chain(&update.remove));
+            let changes = users.filter_map(|user| copy.index_change(room, user));
+            let (to, end) = (waiter(changes.collect()), copy.end());
+            if update.remove.is_empty() {
+                machine.wait(step, to, vec![(end, Outcome::Done)]);
+            } else {
+                machine.wait_for_disks(step, to, end);
+            }
+            Ok(())
+        })
+    }
+
+    /// Removes all members and all committed messages of a room. The members become [pending](Self::pending_changes)
+    /// removals. `waiter` gets the numbers of messages and of members. The sender that it returns is answered once enough
+    /// disks have the marks.
+    ///
+    /// # Errors
+    /// Also [`Outcome::NodeFull`] if the marks free nothing and have no space.
+    pub fn erase_room(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        waiter: impl FnOnce(u64, u64) -> T,
+    ) -> Result<(), Outcome> {
+        let stream = StreamKey::Room(room.clone());
+        let partition = ctx.partition(&stream);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, committed) = writable(ctx, partition, machine, step)?;
+            let entries = copy.messages(&stream);
+            let messages = entries.take_while(|it| it.offset <= committed).count();
+            let members = copy.count_live(&stream);
+            if messages + members == 0 && copy.erased(&stream).is_none() {
+                copy.takes(2 * size_of_member(room.as_str()))?;
+            }
+            machine.put(step, &stream, Key::Members, Value::Removed);
+            machine.put(step, &stream, Key::Messages, Value::Removed);
+            let end = own(machine).end();
+            machine.wait_for_disks(step, waiter(messages as u64, members as u64), end);
+            Ok(())
+        })
+    }
+
+    /// Moves a member's read position forward to what a client has seen at a position. `waiter` gets the read position, also
+    /// if it has not moved. The sender that it returns is answered when that is committed.
+    pub fn mark_read(
+        &mut self,
+        ctx: &Context<'_>,
+        room: &RoomName,
+        user: &UserId,
+        position: Position,
+        waiter: impl FnOnce(Position) -> T,
+    ) -> Result<(), ReadError> {
+        let stream = StreamKey::Room(room.clone());
+        let partition = ctx.partition(&stream);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, committed) =
+                writable(ctx, partition, machine, step).map_err(ReadError::Refused)?;
+            let before = copy.member(&stream, user).ok_or(ReadError::NotMember)?;
+            let position = copy.with_epoch(position);
+            if !copy.can_resume(&stream, position, committed) {
+                // Another member's copy may still make the position known.
+                let later = ReadError::Refused(Outcome::Busy);
+                let is_final = machine.has_heard_all();
+                return Err(if is_final {
+                    ReadError::UnknownPosition
+                } else {
+                    later
+                });
+            }
+            let through = copy.read_at(&stream, position, committed);
+            if let Some(operation) = through.and_then(|it| copy.reading(&stream, user, it)) {
+                machine.append(step, &operation);
+            }
+            let copy = own(machine);
+            let read = copy.member(&stream, user).unwrap_or(before).read;
+            let offset = copy.keyed_offset(&stream, &Key::Member(user.clone()));
+            // A replica that is being filled may lack an old operation, which is committed all the same.
+            let offset = if offset > committed { offset } else { 0 };
+            let to = waiter(copy.history().position(read));
+            machine.wait(step, to, vec![(offset, Outcome::Done)]);
+            Ok(())
+        })
+    }
+
+    /// Returns the partitions of this shard that this node serves, each with its last committed offset.
+    fn all_served(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
+        self.all.iter().filter_map(Partition::served)
+    }
+
+    /// Returns the committed changes of members that their users' indexes are not known to have, in all partitions that
+    /// this node serves. It takes time only for those that the caller takes.
+    pub fn pending_changes(&self) -> impl Iterator<Item = IndexChange> {
+        (self.all_served()).flat_map(|(copy, committed)| copy.pending(committed))
+    }
+
+    /// Returns the committed memberships of a partition by room and user, from the first one or from the one that follows
+    /// `after`, to repair indexes. Returns none if this node does not serve the partition.
+    pub fn memberships(
+        &self,
+        partition: PartitionId,
+        after: Option<(&RoomName, &UserId)>,
+    ) -> impl Iterator<Item = IndexChange> + use<'_, T> {
+        let after =
+            after.map(|(room, user)| (StreamKey::Room(room.clone()), Key::Member(user.clone())));
+        let served = self.of(partition).served().into_iter();
+        served.flat_map(move |(copy, committed)| {
+            let entries = copy.keyed_entries(after.as_ref());
+            let entries = entries.filter(move |entry| entry.offset <= committed);
+            entries.filter_map(|entry| match (&entry.stream, &entry.key) {
+                (StreamKey::Room(room), Key::Member(user)) => {
+                    copy.index_change(room, user).filter(|it| it.is_member)
+                }
+                _ => None,
+            })
+        })
+    }
+
+    /// Records that the users' indexes have these changes, whose rooms belong to this shard. A change stays pending if this
+    /// node cannot write now. Nothing happens to a membership that has changed again.
+    pub fn clear_pending(&mut self, ctx: &Context<'_>, changes: &[IndexChange]) {
+        for changes in changes.chunk_by(|one, next| one.room == next.room) {
+            let partition = ctx.view.partition(changes[0].room.as_str());
+            let machine = self.of(partition);
+            if let Some((copy, _)) = machine.served().and(machine.accepting()) {
+                let operations = changes.iter().filter_map(|it| copy.settling(it));
+                self.apply(ctx, partition, operations.collect());
+            }
+        }
+    }
+
+    /// Returns the index of a user's rooms.
+    pub fn user_index<'a>(
+        &'a self,
+        ctx: &Context<'_>,
+        user: &'a UserId,
+    ) -> Result<UserIndex<'a>, Outcome> {
+        let partition = ctx.view.partition(user.as_str());
+        let served = self.of(partition).served();
+        let (copy, _) = served.ok_or_else(|| refusal(ctx, partition))?;
+        Ok(UserIndex { user, copy })
+    }
+
+    /// Writes changes into the indexes of users, who belong to this partition. Each entry keeps the higher version. `waiter`
+    /// gets one outcome when all are committed. No limit applies, because the rooms have accepted the changes.
+    pub fn write_index(
+        &mut self,
+        ctx: &Context<'_>,
+        partition: PartitionId,
+        changes: &[IndexChange],
+        waiter: impl FnOnce() -> T,
+    ) -> Result<(), Outcome> {
+        self.change(ctx, partition, |machine, step| {
+            let (_, committed) = writable(ctx, partition, machine, step)?;
+            if (changes.iter()).any(|it| ctx.view.partition(it.user.as_str()) != partition) {
+                return Err(Outcome::NotOwner);
+            }
+            for change in changes {
+                if let Some(operation) = own(machine).indexing(change) {
+                    machine.append(step, &operation);
+                }
+            }
+            // A repeat adds nothing, but has to wait for the commit of the first attempt.
+            let end = Some(own(machine).end()).filter(|end| *end > committed);
+            machine.wait(step, waiter(), vec![(end.unwrap_or(0), Outcome::Done)]);
+            Ok(())
+        })
+    }
+
+    /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that it returns is answered
+    /// once enough disks have the mark.
+    ///
+    /// # Errors
+    /// Also [`Outcome::NodeFull`] if the mark frees nothing and has no space.
+    pub fn erase_index(
+        &mut self,
+        ctx: &Context<'_>,
+        user: &UserId,
+        waiter: impl FnOnce(Vec<IndexChange>) -> T,
+    ) -> Result<(), Outcome> {
+        let inbox = StreamKey::from(user);
+        let partition = ctx.partition(&inbox);
+        self.change(ctx, partition, |machine, step| {
+            let (copy, _) = writable(ctx, partition, machine, step)?;
+            if copy.count_live(&inbox) == 0 && copy.erased(&inbox).is_none() {
+                copy.takes(size_of_member(user.as_str()))?;
+            }
+            let put = machine.put(step, &inbox, Key::Rooms, Value::Removed);
+            let (offset, _) = put.ok_or(Outcome::Busy)?;
+            let copy = own(machine);
+            let to = waiter(UserIndex { user, copy }.covered().collect());
+            machine.wait_for_disks(step, to, offset);
+            Ok(())
+        })
+    }
+
+    /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node serves. Each is a
+    /// removal to ask the room for, with the version for [`MemberUpdate::only_up_to`].
+    pub fn covered_rooms(&self) -> impl Iterator<Item = IndexChange> {
+        (self.all_served()).flat_map(|(copy, committed)| copy.covered(committed))
+    }
+}

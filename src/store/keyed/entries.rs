@@ -1,0 +1,341 @@
+//! All keyed entries of one copy, with the counts that spare others a search.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::{Forgotten, Key, KeyedEntry, Value, Versioned, size_of_entry};
+use crate::id::{StreamKey, UserId};
+use crate::store::history::Offset;
+use crate::store::limits::{GROUP_BYTES, UNSETTLED_BYTES};
+use crate::store::message::Message;
+use crate::store::tally::{Number, Tally};
+use crate::store::version::Version;
+use crate::util::paged_map::PagedMap;
+
+/// A state, and the operation that changed it last.
+type Slot = (Versioned, Offset);
+
+/// The entries of one stream.
+#[derive(Debug, Default)]
+struct Group {
+    entries: PagedMap<Key, Slot>,
+    /// Number of memberships or entries of the index that no mark covers.
+    live: usize,
+    /// Number of all of them, with their marks.
+    named: usize,
+    /// Number of marks.
+    marks: usize,
+    /// No membership was set after this offset. A member's own message does not count.
+    members_changed: Offset,
+}
+
+impl Group {
+    /// Returns the version of the mark that covers memberships, or entries of the index.
+    fn erased(&self, stream: &StreamKey) -> Option<Version> {
+        let key = if stream.is_room() {
+            Key::Members
+        } else {
+            Key::Rooms
+        };
+        let mark = (self.marks > 0).then(|| self.entries.get(&key))?;
+        mark.map(|(state, _)| state.version)
+    }
+
+    fn has_tally(&self) -> bool {
+        let tally = self.entries.get(&Key::Tally);
+        tally.is_some_and(|(state, _)| !state.value.is_mark())
+    }
+
+    /// Returns the memory of the group itself. Only small entries leave it out of their own size.
+    fn overhead(&self) -> usize {
+        usize::from(self.named > 0) * GROUP_BYTES
+    }
+}
+
+fn is_live(state: &Versioned, erased: Option<Version>) -> bool {
+    matches!(state.value, Value::Member(_) | Value::Indexed) && Some(state.version) > erased
+}
+
+/// Returns true for an entry that another partition still has to hear of.
+fn is_unsettled(state: &Versioned, erased: Option<Version>) -> bool {
+    match state.value {
+        Value::Member(record) => record.is_pending || !is_live(state, erased),
+        Value::Indexed => !is_live(state, erased),
+        Value::Leaving => true,
+        _ => false,
+    }
+}
+
+/// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their streams.
+#[derive(Debug, Default)]
+pub(in crate::store) struct KeyedEntries {
+    groups: BTreeMap<StreamKey, Group>,
+    /// Sum of the sizes of entries and groups.
+    bytes: usize,
+    /// Number of entries that are marks.
+    marks: usize,
+    /// Number of marks at each offset.
+    mark_offsets: BTreeMap<Offset, usize>,
+    /// Pending memberships, and what the marks "all members" and "all rooms" cover.
+    unsettled: BTreeSet<(StreamKey, Key)>,
+    /// Rooms that have a tally, and neither members nor marks of members.
+    idle: BTreeSet<StreamKey>,
+    /// Number of rooms that have a tally.
+    tallies: usize,
+}
+
+impl KeyedEntries {
+    pub fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Returns the number of entries that are marks.
+    pub fn marks(&self) -> usize {
+        self.marks
+    }
+
+    /// Returns true if a room has a tally.
+    pub fn has_tallies(&self) -> bool {
+        self.tallies > 0
+    }
+
+    /// Returns the memory that the entries take, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes + self.unsettled.len() * UNSETTLED_BYTES
+    }
+
+    fn slot(&self, stream: &StreamKey, key: &Key) -> Option<&Slot> {
+        self.groups.get(stream)?.entries.get(key)
+    }
+
+    pub fn get(&self, stream: &StreamKey, key: &Key) -> Option<&Versioned> {
+        self.slot(stream, key).map(|(state, _)| state)
+    }
+
+    /// Returns the operation that changed an entry last, or 0 if there is no such entry.
+    pub fn offset(&self, stream: &StreamKey, key: &Key) -> Offset {
+        self.slot(stream, key).map_or(0, |(_, offset)| *offset)
+    }
+
+    /// Returns the number of a room's members, or of the rooms in an inbox's index.
+    pub fn live(&self, stream: &StreamKey) -> usize {
+        self.groups.get(stream).map_or(0, |group| group.live)
+    }
+
+    /// Returns the version of the mark "all members" of a room, or "all rooms" of an inbox.
+    pub fn erased(&self, stream: &StreamKey) -> Option<Version> {
+        self.groups.get(stream)?.erased(stream)
+    }
+
+    /// Returns an offset after which no membership of a room was set.
+    pub fn members_changed(&self, room: &StreamKey) -> Offset {
+        self.groups.get(room).map_or(0, |it| it.members_changed)
+    }
+
+    /// Returns the pending memberships, and the entries that the marks "all members" and "all rooms" cover.
+    pub fn unsettled(&self) -> impl Iterator<Item = &(StreamKey, Key)> {
+        self.unsettled.iter()
+    }
+
+    /// Returns the rooms that have a tally, and neither members nor marks of members.
+    pub fn idle(&self) -> impl Iterator<Item = &StreamKey> {
+        self.idle.iter()
+    }
+
+    /// Returns the streams that have entries, in their order.
+    pub fn streams(&self) -> impl Iterator<Item = &StreamKey> {
+        self.groups.keys()
+    }
+
+    /// Returns the entries of a stream with their offsets, from the first one or from the one that follows `after`.
+    pub fn of(
+        &self,
+        stream: &StreamKey,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = (&Key, &Versioned, Offset)> + use<'_> {
+        let entries = self.groups.get(stream).map(|it| it.entries.after(after));
+        (entries.into_iter().flatten()).map(|(key, (state, offset))| (key, state, *offset))
+    }
+
+    /// Returns the entries in their order, from the first one or from the one that follows `after`.
+    pub fn after(
+        &self,
+        after: Option<&(StreamKey, Key)>,
+    ) -> impl Iterator<Item = KeyedEntry> + use<'_> {
+        let rest = after.and_then(|(stream, key)| {
+            let (stream, group) = self.groups.get_key_value(stream)?;
+            Some((stream, group.entries.after(Some(key))))
+        });
+        let start = after.map_or(Bound::Unbounded, |(stream, _)| Bound::Excluded(stream));
+        let later = self.groups.range((start, Bound::Unbounded));
+        let later = later.map(|(stream, group)| (stream, group.entries.after(None)));
+        rest.into_iter().chain(later).flat_map(|(stream, entries)| {
+            entries.map(|(key, (state, offset))| KeyedEntry {
+                stream: stream.clone(),
+                key: key.clone(),
+                state: state.clone(),
+                offset: *offset,
+            })
+        })
+    }
+
+    /// Adds an entry, or replaces the one with its key.
+    pub fn set(&mut self, entry: KeyedEntry) {
+        self.bytes += entry.size();
+        let KeyedEntry {
+            stream,
+            key,
+            state,
+            offset,
+        } = entry;
+        let group = self.groups.entry(stream.clone()).or_default();
+        let (erased, overhead) = (group.erased(&stream), group.overhead());
+        let (is_mark, is_unsettled_now) = (state.value.is_mark(), is_unsettled(&state, erased));
+        group.live += usize::from(is_live(&state, erased));
+        group.marks += usize::from(is_mark);
+        self.tallies += usize::from(matches!(state.value, Value::Tally(_)));
+        if is_mark {
+            self.marks += 1;
+            *self.mark_offsets.entry(offset).or_default() += 1;
+        }
+        if matches!(key, Key::Member(_) | Key::Members) {
+            group.members_changed = group.members_changed.max(offset);
+        }
+        match group.entries.insert(key.clone(), (state, offset)) {
+            None => group.named += usize::from(key.is_named()),
+            Some((old, at)) => {
+                self.bytes -= size_of_entry(&stream, &key, &old.value);
+                self.tallies -= usize::from(matches!(old.value, Value::Tally(_)));
+                group.live -= usize::from(is_live(&old, erased));
+                if old.value.is_mark() {
+                    group.marks -= 1;
+                    self.marks -= 1;
+                    let count = self.mark_offsets.remove(&at).filter(|count| *count > 1);
+                    self.mark_offsets.extend(count.map(|count| (at, count - 1)));
+                }
+            }
+        }
+        self.bytes += group.overhead() - overhead;
+        if matches!(key, Key::Members | Key::Rooms) {
+            return self.recount(&stream);
+        }
+        self.update_idle(&stream);
+        if is_unsettled_now {
+            self.unsettled.insert((stream, key));
+        } else {
+            self.unsettled.remove(&(stream, key));
+        }
+    }
+
+    /// Looks at all entries of a stream, because the mark that covers them has changed.
+    fn recount(&mut self, stream: &StreamKey) {
+        let Some(group) = self.groups.get_mut(stream) else {
+            return;
+        };
+        let erased = group.erased(stream);
+        group.live = 0;
+        for (key, (state, _)) in group.entries.after(None) {
+            group.live += usize::from(is_live(state, erased));
+            let place = (stream.clone(), key.clone());
+            if is_unsettled(state, erased) {
+                self.unsettled.insert(place);
+            } else {
+                self.unsettled.remove(&place);
+            }
+        }
+    }
+
+    fn update_idle(&mut self, stream: &StreamKey) {
+        let group = self.groups.get(stream);
+        if group.is_some_and(|group| group.named == 0 && group.has_tally()) {
+            self.idle.insert(stream.clone());
+        } else {
+            self.idle.remove(stream);
+        }
+    }
+
+    /// Changes a room's tally by the operation `at`, if it has one.
+    pub fn change_tally(&mut self, room: &StreamKey, at: Offset, change: impl FnOnce(&mut Tally)) {
+        let group = self.groups.get_mut(room);
+        if let Some((state, offset)) = group.and_then(|it| it.entries.get_mut(&Key::Tally))
+            && let Value::Tally(tally) = &mut state.value
+        {
+            self.bytes -= tally.size();
+            change(Arc::make_mut(tally));
+            self.bytes += tally.size();
+            *offset = at;
+        }
+    }
+
+    /// Moves a member's read position to its own message, which the operation `at` appends with this number.
+    pub fn mark_read(&mut self, room: &StreamKey, user: UserId, at: Offset, number: Number) {
+        let group = self.groups.get_mut(room);
+        if let Some((state, offset)) = group.and_then(|it| it.entries.get_mut(&Key::Member(user)))
+            && let Value::Member(record) = &mut state.value
+        {
+            (record.read, record.count, record.has_read) = (at, number, true);
+            *offset = at;
+        }
+    }
+
+    /// Returns true if a mark "all members" or "all rooms" still covers an entry, which would come back without it.
+    pub fn has_covered(&self) -> bool {
+        self.unsettled.iter().any(|(stream, key)| {
+            let version = self.get(stream, key).map(|state| state.version);
+            version <= self.erased(stream)
+        })
+    }
+
+    /// Returns the offset of the last mark that was set up to an offset.
+    pub fn last_mark(&self, through: Offset) -> Option<Offset> {
+        let mut offsets = self.mark_offsets.range(..=through);
+        offsets.next_back().map(|(offset, _)| *offset)
+    }
+
+    /// Removes the marks that were set up to an offset. Returns what is forgotten with them, or `None` if there are none.
+    pub fn forget_marks(&mut self, through: Offset) -> Option<Forgotten> {
+        let offset = self.last_mark(through)?;
+        self.mark_offsets.retain(|offset, _| *offset > through);
+        let (mut version, mut changed) = (Version::default(), Vec::new());
+        for (stream, group) in self.groups.iter_mut().filter(|(_, it)| it.marks > 0) {
+            let (marks, erased, overhead) = (group.marks, group.erased(stream), group.overhead());
+            group.entries.retain(|key, (state, offset)| {
+                let goes = state.value.is_mark() && *offset <= through;
+                if goes {
+                    version = version.max(state.version);
+                    self.bytes -= size_of_entry(stream, key, &state.value);
+                    self.marks -= 1;
+                    group.marks -= 1;
+                    group.named -= usize::from(key.is_named());
+                }
+                !goes
+            });
+            self.bytes -= overhead - group.overhead();
+            if group.marks < marks {
+                changed.push((stream.clone(), erased != group.erased(stream)));
+            }
+        }
+        self.groups.retain(|_, group| !group.entries.is_empty());
+        for (stream, is_uncovered) in changed {
+            if is_uncovered {
+                self.recount(&stream);
+            }
+            self.update_idle(&stream);
+        }
+        Some(Forgotten {
+            through,
+            offset,
+            version,
+        })
+    }
+
+    /// Returns true if a mark of its stream removes a message with this version.
+    pub fn removes(&self, stream: &StreamKey, message: &Message, version: Version) -> bool {
+        let covers = |key: &Key| {
+            let state = self.get(stream, key);
+            state.is_some_and(|state| state.value.is_mark() && version <= state.version)
+        };
+        self.marks > 0 && (covers(&Key::Messages) || covers(&Key::MessagesFrom(message.sender())))
+    }
+}

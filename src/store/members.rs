@@ -1,0 +1,552 @@
+//! The members of rooms, their read positions, and the index of a user's rooms. All of them are keyed entries.
+//!
+//! The rules are in `docs/replication.md`, section "Members".
+
+use std::sync::Arc;
+
+use super::history::{Offset, Position};
+use super::keyed::{Key, Value, Versioned};
+use super::log::PartitionLog;
+use super::message::Message;
+use super::operation::Operation;
+use super::stream::Entry;
+use super::tally::{self, Count, Milestone, Number, Recount, Run, Tally};
+use super::version::Version;
+use crate::id::{RoomName, StreamKey, UserId};
+
+/// Two owners' clocks cannot order changes that are closer than this, in microseconds.
+const UNCLEAR_US: u64 = 250_000;
+
+/// What a member may do in its room.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Rights {
+    /// Gets the messages, the history and the presence.
+    Read,
+    /// Also sends.
+    #[default]
+    ReadWrite,
+}
+
+/// A user's membership of a room, as the room's owner shows it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Membership {
+    /// The version of a backend's last call about it.
+    pub version: Version,
+    pub rights: Rights,
+    /// The version at which it began.
+    pub since: Version,
+    /// The member does not see messages with a version before `since`.
+    pub hides_history: bool,
+    /// The member has read everything up to this offset.
+    pub read: Offset,
+}
+
+impl Membership {
+    /// Returns the lowest version of the messages that the member may see.
+    pub fn visible_from(&self) -> Version {
+        if self.hides_history {
+            self.since
+        } else {
+            Version::default()
+        }
+    }
+}
+
+/// A membership as it is stored. Fields that [`Membership`] has, too, mean the same.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MembershipRecord {
+    pub rights: Rights,
+    pub hides_history: bool,
+    pub since: Version,
+    /// The last removal of this user that the owner knew of when it added the member, or 0.
+    pub after_removal: Version,
+    pub read: Offset,
+    /// The messages up to this number are read, or older than `since`.
+    pub count: Number,
+    /// The member has read or sent. Otherwise `count` only says where the membership began.
+    pub has_read: bool,
+    /// The user's index is not known to have this version.
+    pub is_pending: bool,
+}
+
+impl MembershipRecord {
+    fn shown(&self, version: Version) -> Membership {
+        Membership {
+            version,
+            rights: self.rights,
+            since: self.since,
+            hides_history: self.hides_history,
+            read: self.read,
+        }
+    }
+
+    fn at(self, version: Version) -> Versioned {
+        let value = Value::Member(self);
+        Versioned { version, value }
+    }
+}
+
+/// What an addition gives. `None` keeps what a member has, and gives a new one `rw` and all history.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Grant {
+    pub rights: Option<Rights>,
+    pub hides_history: Option<bool>,
+}
+
+/// The state of a membership as a user's index gets it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IndexChange {
+    pub room: RoomName,
+    pub user: UserId,
+    /// The version of the membership, or of its removal.
+    pub version: Version,
+    pub is_member: bool,
+}
+
+/// What a list of conversations shows of one room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    pub rights: Rights,
+    /// Number of messages after `read` that count.
+    pub unread: u64,
+    pub read: Position,
+    /// The last message with its position, unless the member may see none.
+    pub last: Option<(Position, Message)>,
+    /// The position that `unread` is true for.
+    pub top: Position,
+}
+
+/// Returns the membership in the state of a [`Key::Member`], unless the room was erased at or after its version.
+pub(crate) fn membership(state: Option<&Versioned>, erased: Option<Version>) -> Option<Membership> {
+    record(state, erased).map(|(record, version)| record.shown(version))
+}
+
+/// Like [`membership`], for all that is stored.
+pub(crate) fn record(
+    state: Option<&Versioned>,
+    erased: Option<Version>,
+) -> Option<(MembershipRecord, Version)> {
+    let state = state.filter(|state| Some(state.version) > erased)?;
+    match state.value {
+        Value::Member(record) => Some((record, state.version)),
+        _ => None,
+    }
+}
+
+/// Merges two states of a membership, by rule 6 of "Members". A membership keeps the read position of `own` if that is
+/// one, and else has read nothing: the numbers of `other` mean nothing here. A result that is new is pending.
+pub(super) fn merged(own: Option<&Versioned>, other: &Versioned) -> Versioned {
+    let version = own.map_or(other.version, |own| own.version.max(other.version));
+    let outlasts = |(record, added): (MembershipRecord, Version), removal: &Versioned| {
+        let is_later = added.0 > removal.version.0 + UNCLEAR_US;
+        added > removal.version && (is_later || record.after_removal >= removal.version)
+    };
+    let unread = |theirs| MembershipRecord {
+        read: 0,
+        count: 0,
+        has_read: false,
+        is_pending: true,
+        ..theirs
+    };
+    match (own, record(own, None), record(Some(other), None)) {
+        (None, _, Some((theirs, _))) => unread(theirs).at(version),
+        (_, Some(ours), Some(theirs)) => both_added(ours, theirs).at(version),
+        (Some(own), Some(ours), None) if outlasts(ours, other) => own.clone(),
+        (Some(own), None, Some(theirs)) if outlasts(theirs, own) => unread(theirs.0).at(version),
+        (Some(own), None, _) if own.version == version => own.clone(),
+        _ => Versioned::leaving(version),
+    }
+}
+
+fn both_added(
+    (ours, our_version): (MembershipRecord, Version),
+    (theirs, their_version): (MembershipRecord, Version),
+) -> MembershipRecord {
+    let winner = if their_version > our_version {
+        theirs
+    } else {
+        ours
+    };
+    let after_removal = ours.after_removal.max(theirs.after_removal);
+    let (earlier, later) = (ours.since.min(theirs.since), ours.since.max(theirs.since));
+    let since = if after_removal >= earlier {
+        later
+    } else {
+        earlier
+    };
+    // Otherwise `count` covers messages that nobody has read, and that are no longer older than the membership.
+    let keeps_count = ours.has_read || ours.since <= since;
+    MembershipRecord {
+        rights: winner.rights,
+        hides_history: winner.hides_history,
+        since,
+        after_removal,
+        read: if keeps_count { ours.read } else { 0 },
+        count: if keeps_count { ours.count } else { 0 },
+        has_read: ours.has_read,
+        is_pending: ours.is_pending || their_version > our_version || since != ours.since,
+    }
+}
+
+impl PartitionLog {
+    /// Returns the tally of a room, which it has from its first member on.
+    pub fn tally(&self, room: &StreamKey) -> Option<&Tally> {
+        match &self.keyed(room, &Key::Tally)?.value {
+            Value::Tally(tally) => Some(tally),
+            _ => None,
+        }
+    }
+
+    /// Returns true for a room that has the limits of a conversation.
+    pub fn is_conversation(&self, key: &StreamKey) -> bool {
+        let awaits_members = || self.tally(key).is_some_and(|it| it.awaits_members);
+        key.is_room() && (self.keyed.live(key) > 0 || awaits_members())
+    }
+
+    /// Returns the number of a room's members, or of the rooms in an inbox's index. Uncommitted changes count.
+    pub fn count_live(&self, key: &StreamKey) -> usize {
+        self.keyed.live(key)
+    }
+
+    /// Returns the version of the mark "all members" of a room, or "all rooms" of an inbox.
+    pub fn erased(&self, key: &StreamKey) -> Option<Version> {
+        self.keyed.erased(key)
+    }
+
+    /// Returns a membership, also one that is not committed.
+    pub fn member(&self, room: &StreamKey, user: &UserId) -> Option<Membership> {
+        let state = self.keyed(room, &Key::Member(user.clone()));
+        membership(state, self.erased(room))
+    }
+
+    fn member_record(&self, room: &StreamKey, key: &Key) -> Option<(MembershipRecord, Version)> {
+        record(self.keyed(room, key), self.erased(room))
+    }
+
+    /// Returns the last number that a room has given. Without a tally it is forgotten with the room's last message.
+    pub(super) fn last_number(&self, room: &StreamKey) -> Number {
+        let stored = || self.numbered(room).next_back().map_or(0, |it| it.number);
+        self.tally(room).map_or_else(stored, |tally| tally.number)
+    }
+
+    /// Returns the stored messages of a room that have a number.
+    pub(super) fn numbered(
+        &self,
+        room: &StreamKey,
+    ) -> impl DoubleEndedIterator<Item = &Entry> + use<'_> {
+        let entries = self.stream(room).into_iter().flat_map(|it| it.after(0));
+        entries.filter(|entry| entry.number > 0)
+    }
+
+    /// Returns the last message of a stream up to an offset.
+    pub(crate) fn last_message(&self, key: &StreamKey, through: Offset) -> Option<&Entry> {
+        self.stream(key)?.through(through).next_back()
+    }
+
+    /// Returns the number of the last message up to an offset. It may be too low if that message is no longer stored.
+    pub(crate) fn number_at(&self, room: &StreamKey, offset: Offset) -> Number {
+        let tally = self.tally(room);
+        if let Some(tally) = tally.filter(|tally| tally.offset <= offset) {
+            return tally.number;
+        }
+        let trail = tally.map_or(&[][..], |tally| &tally.trail);
+        let dropped = trail.iter().rfind(|point| point.offset <= offset);
+        let stream = self.stream(room);
+        let stored = stream.and_then(|it| it.through(offset).rfind(|entry| entry.number > 0));
+        (dropped.map_or(0, |it| it.number)).max(stored.map_or(0, |it| it.number))
+    }
+
+    /// Returns the offset after which a room has had neither a message nor a change.
+    fn last_offset(&self, room: &StreamKey) -> Offset {
+        let stored = self.stream(room).and_then(|it| it.entries.back());
+        let counted = self.tally(room).map_or(0, |tally| tally.offset);
+        stored.map_or(0, |entry| entry.offset).max(counted)
+    }
+
+    /// Returns what a new message from a sender does to the counts of its stream.
+    pub fn counting(&self, stream: &StreamKey, message: &Message) -> Count {
+        if !stream.is_room() {
+            return Count::default();
+        }
+        Count {
+            number: self.last_number(stream) + 1,
+            is_read: self.keyed.live(stream) > 0
+                && self.member(stream, &message.sender()).is_some(),
+        }
+    }
+
+    /// Applies the [`Count`] of the message that the operation `at` appends.
+    pub(super) fn count(&mut self, room: &StreamKey, at: Offset, message: &Message, count: Count) {
+        if count.number == 0 || self.keyed.is_empty() {
+            return;
+        }
+        self.keyed.change_tally(room, at, |tally| {
+            (tally.number, tally.offset) = (count.number, at);
+        });
+        if count.is_read {
+            self.keyed
+                .mark_read(room, message.sender(), at, count.number);
+        }
+    }
+
+    /// Returns the operation that sets a keyed entry, and removes no message.
+    pub(super) fn putting(stream: &StreamKey, key: Key, state: Versioned) -> Operation {
+        Operation::Put {
+            stream: stream.clone(),
+            key,
+            state,
+            through: 0,
+        }
+    }
+
+    /// Returns a tally for a room that has none. `newest` is at least the version of all its messages.
+    pub(super) fn first_tally(&self, room: &StreamKey, newest: Version) -> Tally {
+        let dropped = self.numbered(room).next().filter(|first| first.number > 1);
+        let dropped = dropped.map(|first| Milestone {
+            number: first.number - 1,
+            offset: first.offset - 1,
+            newest: first.version.min(newest),
+        });
+        let last = self.last_message(room, Offset::MAX);
+        Tally {
+            number: self.last_number(room),
+            offset: last.map_or(0, |entry| entry.offset),
+            trail: dropped.into_iter().collect(),
+            ..Tally::default()
+        }
+    }
+
+    /// Returns the operation that has to precede the addition of members, if the room has no tally.
+    pub fn starting_tally(&self, room: &StreamKey, version: Version) -> Option<Operation> {
+        self.tally(room).is_none().then(|| {
+            let value = Value::Tally(Arc::new(self.first_tally(room, version)));
+            Self::putting(room, Key::Tally, Versioned { version, value })
+        })
+    }
+
+    /// Returns the operation that adds a member, or repeats its addition. The room must have a tally.
+    pub fn adding(
+        &self,
+        room: &StreamKey,
+        user: &UserId,
+        grant: Grant,
+        version: Version,
+    ) -> Operation {
+        let key = Key::Member(user.clone());
+        let new = || {
+            let removal = self.keyed(room, &key).map(|state| state.version);
+            MembershipRecord {
+                rights: Rights::default(),
+                hides_history: false,
+                since: version,
+                after_removal: removal.max(self.erased(room)).unwrap_or_default(),
+                read: self.last_offset(room),
+                count: self.last_number(room),
+                has_read: false,
+                is_pending: true,
+            }
+        };
+        let before = self.member_record(room, &key).map_or_else(new, |it| it.0);
+        let record = MembershipRecord {
+            rights: grant.rights.unwrap_or(before.rights),
+            hides_history: grant.hides_history.unwrap_or(before.hides_history),
+            is_pending: true,
+            ..before
+        };
+        Self::putting(room, key, record.at(version))
+    }
+
+    /// Returns the operation that removes a member, also one that this copy does not know.
+    pub fn removing(room: &StreamKey, user: &UserId, version: Version) -> Operation {
+        Self::putting(room, Key::Member(user.clone()), Versioned::leaving(version))
+    }
+
+    /// Returns the operation that moves a member's read position to an offset, unless it is there already.
+    pub fn reading(&self, room: &StreamKey, user: &UserId, through: Offset) -> Option<Operation> {
+        let key = Key::Member(user.clone());
+        let (before, version) = self.member_record(room, &key)?;
+        let read = through.min(self.last_offset(room));
+        // A merge may have counted messages after the last one, which nobody can ever read.
+        let last = self.numbered(room).next_back();
+        let count = if last.is_some_and(|last| last.offset <= read) {
+            self.last_number(room)
+        } else {
+            self.number_at(room, read)
+        };
+        let record = MembershipRecord {
+            read: read.max(before.read),
+            count: count.max(before.count),
+            has_read: before.has_read || read >= before.read,
+            ..before
+        };
+        let has_moved = (record.read, record.count) != (before.read, before.count);
+        has_moved.then(|| Self::putting(room, key, record.at(version)))
+    }
+
+    /// Returns the number of messages up to `committed` that a member with this count has not read.
+    pub(crate) fn unread(&self, room: &StreamKey, count: Number, committed: Offset) -> u64 {
+        let later = self.stream(room).into_iter();
+        let mut later = later.flat_map(|stream| stream.after(committed));
+        let next = later.find(|entry| entry.number > 0);
+        self.tally(room).map_or(0, |tally| {
+            tally.unread(count, next.map_or(tally.number, |entry| entry.number - 1))
+        })
+    }
+
+    /// Returns the state of a membership for the user's index, or `None` if the room does not know the user.
+    pub fn index_change(&self, room: &RoomName, user: &UserId) -> Option<IndexChange> {
+        let stream = StreamKey::Room(room.clone());
+        let state = self.keyed(&stream, &Key::Member(user.clone()))?;
+        let erased = self.erased(&stream);
+        Some(IndexChange {
+            room: room.clone(),
+            user: user.clone(),
+            version: state.version.max(erased.unwrap_or_default()),
+            is_member: record(Some(state), erased).is_some(),
+        })
+    }
+
+    /// Returns the changes of memberships up to `committed` that their users' indexes are not known to have.
+    pub fn pending(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
+        self.keyed.unsettled().filter_map(move |place| {
+            let (stream @ StreamKey::Room(room), key @ Key::Member(user)) = place else {
+                return None;
+            };
+            let is_committed = |key| self.keyed.offset(stream, key) <= committed;
+            let is_committed = is_committed(key) && is_committed(&Key::Members);
+            self.index_change(room, user).filter(|_| is_committed)
+        })
+    }
+
+    /// Returns the operation that ends the pending state of a change, unless the membership has changed again.
+    pub fn settling(&self, change: &IndexChange) -> Option<Operation> {
+        let room = StreamKey::Room(change.room.clone());
+        let key = Key::Member(change.user.clone());
+        let state = match self.member_record(&room, &key) {
+            Some((record, version)) => MembershipRecord {
+                is_pending: false,
+                ..record
+            }
+            .at(version),
+            None => Versioned::removed(change.version),
+        };
+        let is_current = self.index_change(&change.room, &change.user).as_ref() == Some(change);
+        let is_new = self.keyed(&room, &key) != Some(&state);
+        (is_current && is_new).then(|| Self::putting(&room, key, state))
+    }
+
+    /// Returns the operation that writes a change into its user's index, unless that has it or a later one.
+    pub fn indexing(&self, change: &IndexChange) -> Option<Operation> {
+        let value = if change.is_member {
+            Value::Indexed
+        } else {
+            Value::Removed
+        };
+        let (key, version) = (Key::Room(change.room.clone()), change.version);
+        self.merging((&change.user).into(), key, &Versioned { version, value })
+    }
+
+    /// Returns the rooms in a user's index by name, each with the version of the membership.
+    pub fn rooms_of(&self, user: &UserId) -> impl Iterator<Item = (&RoomName, Version)> + use<'_> {
+        let inbox = StreamKey::from(user);
+        let erased = self.erased(&inbox);
+        let entries = self.keyed.of(&inbox, Some(&Key::Rooms));
+        entries.filter_map(move |(key, state, _)| match (key, &state.value) {
+            (Key::Room(room), Value::Indexed) if Some(state.version) > erased => {
+                Some((room, state.version))
+            }
+            _ => None,
+        })
+    }
+
+    /// Returns the removals that the committed marks "all rooms" still ask for, each with the version of its mark.
+    pub fn covered(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
+        self.keyed.unsettled().filter_map(move |place| {
+            let (inbox @ StreamKey::Inbox(user), Key::Room(room)) = place else {
+                return None;
+            };
+            let is_committed = self.keyed.offset(inbox, &Key::Rooms) <= committed;
+            Some(IndexChange {
+                room: room.clone(),
+                user: user.clone(),
+                version: self.erased(inbox).filter(|_| is_committed)?,
+                is_member: false,
+            })
+        })
+    }
+
+    /// Returns the operation that has to follow this one, because it takes messages from a room with a tally.
+    pub(crate) fn recounting(&self, operation: &Operation) -> Option<Operation> {
+        let (room, through) = match operation {
+            Operation::Drop { stream, through } => (stream, *through),
+            Operation::Evict { stream, offsets } => (stream, *offsets.last()?),
+            Operation::Put {
+                stream,
+                key: Key::Messages | Key::MessagesFrom(_),
+                through,
+                ..
+            } => (stream, *through),
+            _ => return None,
+        };
+        let tally = self.tally(room)?;
+        let goes = |entry: &Entry| match operation {
+            Operation::Evict { offsets, .. } => offsets.binary_search(&entry.offset).is_ok(),
+            Operation::Put { key, state, .. } => {
+                state.value.is_mark()
+                    && key.is_about(&entry.message)
+                    && entry.version <= state.version
+            }
+            _ => true,
+        };
+        let (mut recount, mut newest) = (Recount::default(), Version::default());
+        for entry in self.numbered(room).take_while(|it| it.offset <= through) {
+            newest = newest.max(entry.version);
+            if goes(entry) {
+                recount.dropped.push(Milestone {
+                    number: entry.number,
+                    offset: entry.offset,
+                    newest,
+                });
+            }
+        }
+        if let Operation::Put { key, state, .. } = operation {
+            let runs = recount.dropped.iter().map(|point| Run {
+                first: point.number,
+                last: point.number,
+            });
+            recount.uncounted.extend(runs);
+            // The mark also covers messages that were dropped before, but nobody knows their senders any more.
+            let is_covered = |it: &&Milestone| *key == Key::Messages && it.newest <= state.version;
+            let first = self
+                .numbered(room)
+                .next()
+                .map_or(Number::MAX, |it| it.number);
+            let last = tally.trail.iter().take_while(is_covered).last();
+            let last = last.map(|point| point.number.min(first - 1));
+            (recount.uncounted)
+                .extend(last.filter(|it| *it > 0).map(|last| Run { first: 1, last }));
+            tally::join(&mut recount.uncounted);
+        }
+        tally::tidy(&mut recount.dropped);
+        (recount != Recount::default()).then(|| self.recount(room, recount))
+    }
+
+    /// Returns the operation by which the message at this offset stops counting, because it was deleted.
+    pub fn uncounting(&self, room: &StreamKey, offset: Offset) -> Option<Operation> {
+        let entry = self.stream(room)?.through(offset).next_back()?;
+        let (first, last) = (entry.number, entry.number);
+        let counts = first > 0 && self.tally(room)?.uncounted_at(first).is_none();
+        let recount = Recount {
+            uncounted: vec![Run { first, last }],
+            ..Recount::default()
+        };
+        (counts && entry.offset == offset).then(|| self.recount(room, recount))
+    }
+
+    fn recount(&self, room: &StreamKey, mut recount: Recount) -> Operation {
+        let first = self.numbered(room).next();
+        recount.stored_from = first.map_or(self.last_number(room) + 1, |entry| entry.number);
+        let stream = room.clone();
+        Operation::Recount { stream, recount }
+    }
+}

@@ -1,0 +1,192 @@
+//! The count of a conversation's messages, which outlives them.
+//!
+//! Each message of a room has a [`Number`], one more than the message before it. Numbers mean something only in their own
+//! copy and its replicas; `merge::counts` translates them.
+
+use super::history::Offset;
+use super::version::Version;
+
+/// The place of a message among all that its room has had, from 1. The messages of inboxes have 0.
+pub type Number = u64;
+
+/// Maximum number of [`Tally::trail`] points. Beyond it the older half is thinned out.
+pub const TRAIL_MAX: usize = 256;
+/// Maximum number of [`Tally::uncounted`] runs whose messages are no longer stored. Beyond it the oldest count again.
+const UNSTORED_RUNS_MAX: usize = 256;
+
+/// What the operation that appends a message does to the counts of its room. The owner decides it, because a replica with a
+/// gap may lack the tally or the membership.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Count {
+    pub number: Number,
+    /// The sender is a member, whose read position moves to this message.
+    pub is_read: bool,
+}
+
+/// The numbers from `first` to `last`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Run {
+    pub first: Number,
+    pub last: Number,
+}
+
+/// What is known about the messages up to a number, when they are no longer stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Milestone {
+    pub number: Number,
+    /// None of them is after this offset.
+    pub offset: Offset,
+    /// None of them has a higher version.
+    pub newest: Version,
+}
+
+/// The keyed entry that counts the messages of a conversation. Its version is that of its creation, so two copies with the
+/// same version have the same numbers as far as they have the same history.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Tally {
+    /// The last number that was given.
+    pub number: Number,
+    /// No message is after this offset.
+    pub offset: Offset,
+    /// The messages that were deleted or removed. The runs rise, and do not touch.
+    pub uncounted: Vec<Run>,
+    /// Dropped messages by rising number: all of the latest 128, and ever fewer of the older ones. So a client can still
+    /// say that it has read up to one of them.
+    pub trail: Vec<Milestone>,
+    /// A restore has brought messages, and the members are still to come. The room has the limits of a conversation.
+    pub awaits_members: bool,
+}
+
+/// A change of a tally because messages go. It does not depend on the stream, which a replica with a gap may lack.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Recount {
+    /// Messages that are no longer stored.
+    pub dropped: Vec<Milestone>,
+    /// Messages that no longer count.
+    pub uncounted: Vec<Run>,
+    /// No stored message has a lower number.
+    pub stored_from: Number,
+}
+
+impl Recount {
+    /// Returns the memory of the lists, in bytes.
+    pub(super) fn size(&self) -> usize {
+        size_of_val(&*self.dropped) + size_of_val(&*self.uncounted)
+    }
+}
+
+impl Tally {
+    /// Returns the memory of the lists, in bytes.
+    pub(super) fn size(&self) -> usize {
+        size_of_val(&*self.trail) + size_of_val(&*self.uncounted)
+    }
+
+    /// Returns how many messages count after the number `read`, up to `last`.
+    pub(super) fn unread(&self, read: Number, last: Number) -> u64 {
+        let later = &self.uncounted[self.uncounted.partition_point(|run| run.last <= read)..];
+        let within = |run: &Run| (run.last.min(last) + 1).saturating_sub(run.first.max(read + 1));
+        (last.saturating_sub(read)).saturating_sub(later.iter().map(within).sum())
+    }
+
+    /// Returns the run of messages that do not count, if it has this number.
+    pub(super) fn uncounted_at(&self, number: Number) -> Option<Run> {
+        let place = self.uncounted.partition_point(|run| run.last < number);
+        let run = self.uncounted.get(place).copied();
+        run.filter(|run| run.first <= number)
+    }
+
+    /// Applies a change.
+    pub(super) fn recount(&mut self, recount: &Recount) {
+        if !recount.dropped.is_empty() {
+            self.trail.extend(&recount.dropped);
+            tidy(&mut self.trail);
+        }
+        self.uncounted.extend(&recount.uncounted);
+        join(&mut self.uncounted);
+        let unstored = (self.uncounted).partition_point(|run| run.last < recount.stored_from);
+        (self.uncounted).drain(..unstored.saturating_sub(UNSTORED_RUNS_MAX));
+        self.uncounted.shrink_to_fit();
+    }
+}
+
+/// Sorts runs, and joins those that touch.
+pub(super) fn join(runs: &mut Vec<Run>) {
+    runs.sort();
+    runs.dedup_by(|next, run| {
+        let touches = next.first <= run.last + 1;
+        if touches {
+            run.last = run.last.max(next.last);
+        }
+        touches
+    });
+}
+
+/// Sorts a trail, lets each point cover those before it, and thins it out to [`TRAIL_MAX`] points.
+pub(super) fn tidy(trail: &mut Vec<Milestone>) {
+    trail.sort();
+    trail.dedup_by_key(|point| point.number);
+    let mut newest = Version::default();
+    for point in trail.iter_mut() {
+        newest = newest.max(point.newest);
+        point.newest = newest;
+    }
+    while trail.len() > TRAIL_MAX {
+        let (older, mut place) = (trail.len() - TRAIL_MAX / 2, 0);
+        trail.retain(|_| {
+            place += 1;
+            place > older || place % 2 == 1
+        });
+    }
+    trail.shrink_to_fit();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn uncount(tally: &mut Tally, numbers: impl Iterator<Item = Number>, stored_from: Number) {
+        let runs = numbers.map(|first| Run { first, last: first });
+        tally.recount(&Recount {
+            dropped: Vec::new(),
+            uncounted: runs.collect(),
+            stored_from,
+        });
+    }
+
+    #[test]
+    fn a_deleted_message_stops_counting_once() {
+        let mut tally = Tally::default();
+        uncount(&mut tally, [3, 4, 9, 4, 5].into_iter(), 1);
+        assert_eq!(tally.uncounted.len(), 2);
+        let unread = [0, 3, 5, 9, 10, 11].map(|read| tally.unread(read, 10));
+        assert_eq!(unread, [6, 4, 4, 1, 0, 0]);
+        assert_eq!(tally.unread(0, 4), 2);
+    }
+
+    #[test]
+    fn only_deleted_messages_that_are_no_longer_stored_count_again() {
+        let mut tally = Tally::default();
+        uncount(&mut tally, (1..=2000).step_by(2), 1);
+        assert_eq!(tally.unread(0, 2000), 1000);
+        uncount(&mut tally, std::iter::empty(), 1001);
+        assert_eq!(tally.unread(1000, 2000), 500);
+        assert_eq!(tally.unread(0, 2000), 1500 - UNSTORED_RUNS_MAX as u64);
+    }
+
+    #[test]
+    fn a_trail_is_bounded_and_keeps_its_first_and_its_latest_points() {
+        let point = |number| Milestone {
+            number,
+            offset: 2 * number,
+            newest: Version(number),
+        };
+        let mut trail = Vec::new();
+        for number in 1..=2000 {
+            trail.push(point(number));
+            tidy(&mut trail);
+            assert!(trail.len() <= TRAIL_MAX);
+        }
+        assert_eq!(trail[0], point(1));
+        assert!(trail.ends_with(&(1873..=2000).map(point).collect::<Vec<_>>()));
+    }
+}
