@@ -9,7 +9,7 @@ use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::ring::view::{Member, View};
 use crate::store::{
-    LimitRules, Millis, Process, RetentionPolicy, SentMarks, StreamLimits, Version,
+    LimitRules, Millis, PartitionLog, Process, RetentionPolicy, SentMarks, StreamLimits, Version,
 };
 
 /// The settings that all partitions of a node share.
@@ -36,7 +36,7 @@ pub struct PartitionConfig {
 }
 
 impl PartitionConfig {
-    /// Returns the time after which the messages of every stream have expired.
+    /// Returns the time after which the messages of every stream have expired, except in conversations.
     pub(super) fn age_max_ms(&self, rules: &dyn LimitRules) -> Millis {
         let defaults = self.inboxes.age_max_ms.max(self.rooms.age_max_ms);
         defaults.max(rules.longest_age_ms())
@@ -45,7 +45,8 @@ impl PartitionConfig {
     /// Returns the time for which a node's index keeps a mark about a sender. Only the partition of the sender's inbox
     /// knows when it is forgotten, so in the others it has to outlast the messages.
     pub(crate) fn sent_marks_ms(&self, rules: &dyn LimitRules) -> Millis {
-        self.absence_ms.max(self.age_max_ms(rules))
+        let age_ms = self.age_max_ms(rules).max(self.conversations.age_max_ms);
+        self.absence_ms.max(age_ms)
     }
 }
 
@@ -95,8 +96,15 @@ impl<'a> Context<'a> {
 
     /// Returns the limits of a stream: those of the configuration, unless a rule gives it others.
     pub fn limits(&self, key: &StreamKey) -> StreamLimits {
+        self.limits_as(key, false)
+    }
+
+    /// Like [`Self::limits`], for a room that may have members. That changes only how much history it keeps.
+    pub(super) fn limits_as(&self, key: &StreamKey, is_conversation: bool) -> StreamLimits {
         let config = self.config;
-        let defaults = if key.is_room() {
+        let defaults = if is_conversation {
+            config.conversations
+        } else if key.is_room() {
             config.rooms
         } else {
             config.inboxes
@@ -114,19 +122,25 @@ impl<'a> Context<'a> {
         (self.config.inboxes.age_max_ms).max(self.config.rooms.age_max_ms)
     }
 
-    /// Returns how long the partitions remember what is not a message.
-    pub(super) fn retention_policy(&self) -> RetentionPolicy {
+    /// Returns how long a partition remembers what is not a message.
+    pub(super) fn retention_policy(&self, copy: &PartitionLog) -> RetentionPolicy {
         let config = self.config;
         let (inbox_ms, room_ms) = (config.inboxes.age_max_ms, config.rooms.age_max_ms);
+        let conversation_ms = copy
+            .has_tallies()
+            .then_some(config.conversations.age_max_ms);
         RetentionPolicy {
             ids_ms: config.ids_ms,
             shortest_ms: config
                 .ids_ms
                 .min(inbox_ms)
                 .min(room_ms)
+                .min(conversation_ms.unwrap_or(Millis::MAX))
                 .min(config.absence_ms),
             marks_ms: config.absence_ms,
-            longest_ms: config.age_max_ms(self.rules),
+            longest_ms: config
+                .age_max_ms(self.rules)
+                .max(conversation_ms.unwrap_or(0)),
             floors_ms: self.position_ms(),
             node_bytes_max: config.node_bytes_max,
             partitions: self.view.partitions.count().into(),

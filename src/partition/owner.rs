@@ -371,6 +371,7 @@ impl<T> Owner<T> {
     /// Appends everything that other copies have and the owner's lacks.
     pub(super) fn merge(&mut self, step: &mut Step<'_, T>, others: &[PartitionLog]) {
         let mut merge = Merge::new(&self.copy, others, step.now, step.age_max_ms);
+        merge.keep_conversations(step.now.checked_sub(step.conversation_age_ms));
         while let Some(operations) = merge.next_stage(&self.copy) {
             for operation in operations {
                 self.merged = self.append(step, &operation);

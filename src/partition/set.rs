@@ -487,6 +487,7 @@ fn members<'a>(
         now: millis(ctx.now),
         clock: ctx.clock(),
         age_max_ms: ctx.config.age_max_ms(ctx.rules),
+        conversation_age_ms: ctx.config.conversations.age_max_ms,
         live: &ctx.placement.live,
         preference,
         zones: &ctx.placement.zones,

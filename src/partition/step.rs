@@ -31,6 +31,8 @@ pub struct Members<'a> {
     pub clock: Version,
     /// Time after which the messages of every stream have expired.
     pub age_max_ms: Millis,
+    /// Time after which the messages of conversations have expired, if that is later.
+    pub conversation_age_ms: Millis,
     /// All live members, this node included.
     pub live: &'a [Process],
     /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end.

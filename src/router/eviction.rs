@@ -26,8 +26,10 @@ impl Router {
         }
     }
 
-    fn request_evictions(&self, Plan { through, user }: Plan) {
-        for (partition, offset) in through {
+    fn request_evictions(&self, plan: Plan) {
+        let others = plan.through.into_iter().map(|it| (it, false));
+        let all = others.chain(plan.conversations.into_iter().map(|it| (it, true)));
+        for ((partition, offset), of_conversations) in all {
             self.with_locked(self.mutex_of(partition), |shard, ctx, topology| {
                 let Some(copy) = shard.streams.of(partition).copy() else {
                     return;
@@ -35,7 +37,8 @@ impl Router {
                 let eviction = Eviction {
                     partition,
                     through: copy.history().position(offset),
-                    user: user.clone(),
+                    user: plan.user.clone(),
+                    of_conversations,
                 };
                 let Some(owner) = ctx.owner_elsewhere(partition) else {
                     return Self::evict(shard, ctx, &eviction);

@@ -2,6 +2,8 @@
 //!
 //! What is saved has no offsets and no times of a node's own clock, so it means the same in every cluster.
 
+mod members;
+
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, HashSet};
 use std::ops::AddAssign;
@@ -14,7 +16,7 @@ use super::message::{Message, MessageKey};
 use super::operation::Operation;
 use super::sent::SentMarks;
 use super::stream::Stream;
-use super::tally::Count;
+use super::tally::{Count, Number};
 use super::version::Version;
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -34,6 +36,7 @@ pub struct SavedMessage {
     pub accepted_ms: u64,
     /// The user has acknowledged it. Always false in a room.
     pub is_acked: bool,
+    pub number: Number,
 }
 
 /// A keyed entry in a backup.
@@ -49,11 +52,16 @@ pub struct SavedStream {
     pub stream: StreamKey,
     /// The oldest first. Those that are acknowledged precede all others.
     pub messages: Vec<SavedMessage>,
-    /// They are restored after the messages.
+    /// They are restored after the messages, except a tally.
     pub keyed: Vec<SavedEntry>,
 }
 
 impl SavedStream {
+    /// Returns true if the part has the tally of a room.
+    pub(crate) fn has_tally(&self) -> bool {
+        self.keyed.iter().any(|entry| entry.key == Key::Tally)
+    }
+
     /// Returns a part that has only this keyed entry.
     pub fn of_entry(stream: StreamKey, key: Key, state: Versioned) -> Self {
         Self {
@@ -196,6 +204,7 @@ impl PartitionLog {
                         version: entry.version,
                         accepted_ms: now.unix_ms.saturating_sub(age_ms),
                         is_acked: !key.is_room() && entry.offset <= stream.read,
+                        number: entry.number,
                     });
                     after = entry.offset;
                     bytes += ITEM_BYTES + entry.message.size();
@@ -208,7 +217,7 @@ impl PartitionLog {
                 streams.push(SavedStream {
                     stream: key.clone(),
                     messages,
-                    keyed: Vec::new(),
+                    keyed: self.announcing(&key).into_iter().collect(),
                 });
             }
             if bytes >= SAVED_BYTES {
@@ -221,9 +230,10 @@ impl PartitionLog {
             next = listing.later.pop().map(|Reverse(key)| (key, 0));
         }
         *listing = Listing::default();
-        for entry in self.keyed_entries(last_entry.clone().as_ref()) {
+        let entries = self.keyed_entries(last_entry.as_ref());
+        for entry in entries.filter_map(members::saved) {
             // The state before an uncommitted change is gone, so the backup waits for the commit.
-            if bytes >= SAVED_BYTES || entry.offset > committed {
+            if bytes >= SAVED_BYTES || self.must_wait_for(&entry, committed) {
                 return (streams, Some(Bookmark::Keyed(last_entry)));
             }
             last_entry = Some((entry.stream.clone(), entry.key.clone()));
@@ -255,7 +265,7 @@ impl PartitionLog {
         age_max_ms: Millis,
         sent: &SentMarks,
     ) -> Result<(Vec<Operation>, Skipped), Outcome> {
-        let mut promised_bytes = saved.keyed_bytes();
+        let (mut promised_bytes, has_tally) = (saved.keyed_bytes(), saved.has_tally());
         let SavedStream {
             stream,
             messages,
@@ -270,7 +280,16 @@ impl PartitionLog {
         // History before a message that is there already was restored, and has been evicted since.
         let last_there = offsets.iter().rposition(Option::is_some);
         let read = there.map_or(0, |it| it.read);
-        let (mut operations, mut skipped, mut acked) = (Vec::new(), Skipped::default(), read);
+        let (mut skipped, mut acked) = (Skipped::default(), read);
+        let (tally, keyed): (Vec<_>, Vec<_>) =
+            keyed.into_iter().partition(|it| it.key == Key::Tally);
+        let tally = tally
+            .first()
+            .and_then(|it| self.restoring_tally(&stream, &it.state));
+        let mut operations: Vec<Operation> = tally.into_iter().collect();
+        let (first, mut number) = (operations.len(), self.last_number(&stream));
+        // The last message of a conversation outlives its age. The next sweep drops it if it was only the last of a part.
+        let kept = messages.len().checked_sub(1).filter(|_| has_tally);
         for (index, (saved, key)) in messages.into_iter().zip(keys).enumerate() {
             let SavedMessage {
                 message, version, ..
@@ -283,7 +302,7 @@ impl PartitionLog {
             };
             if offset.is_some() || (is_history && is_evicted()) {
                 // This is a repeat, but the acknowledgement may be missing.
-            } else if age_ms >= age_max_ms {
+            } else if age_ms >= age_max_ms && Some(index) != kept {
                 skipped.expired += 1;
             } else if self.keyed.removes(&stream, &message, version)
                 || sent.covers(&message, version)
@@ -297,14 +316,20 @@ impl PartitionLog {
                     promised_bytes += ENTRY_BYTES + message.size();
                 }
                 // The first message of each part is enough for `Entry::is_restored`.
-                let earlier = operations.is_empty().then_some(Position::START);
+                let earlier = (operations.len() == first).then_some(Position::START);
+                if stream.is_room() {
+                    number = saved.number.max(number + 1);
+                }
                 operations.push(Operation::Append {
                     stream: stream.clone(),
                     key,
                     message,
                     version,
                     age_ms,
-                    count: Count::default(),
+                    count: Count {
+                        number,
+                        is_read: false,
+                    },
                     earlier: earlier.into_iter().collect(),
                 });
                 offset = Some(self.end() + operations.len() as Offset);
@@ -319,6 +344,10 @@ impl PartitionLog {
         }
         let end = self.end() + operations.len() as Offset;
         for SavedEntry { key, state } in keyed {
+            if let Key::Member(_) = key {
+                operations.extend(self.restoring_member(&stream, key, &state));
+                continue;
+            }
             let mut put = self.merging(stream.clone(), key, &state);
             if let Some(Operation::Put { through, .. }) = &mut put {
                 *through = end;

@@ -1,6 +1,6 @@
 //! Chooses the history that gives way when a node's memory, or a user's share of it, runs short.
 //!
-//! The oldest history goes first, across all streams and partitions. A node stores copies of partitions that other nodes
+//! The oldest history goes first, across all streams and partitions; that of conversations goes last. A node stores copies of partitions that other nodes
 //! own, and only an owner may change a partition. So eviction has two steps:
 //!
 //! 1. The node that is short of memory reads all its copies in a [`Survey`], and finds for each partition the offset up to
@@ -35,6 +35,8 @@ pub struct Eviction {
     pub through: Position,
     /// Limits the removal to the messages in this user's share.
     pub user: Option<UserId>,
+    /// The request is about the conversations of the partition, and not about its other streams.
+    pub of_conversations: bool,
 }
 
 impl Eviction {
@@ -55,7 +57,9 @@ impl Eviction {
         };
         let operation = |(key, stream): (&StreamKey, &Stream)| {
             let first = stream.entries.front()?;
-            let end = (first.offset <= self.through.offset).then(|| history_end(key, stream))?;
+            let is_old = first.offset <= self.through.offset;
+            let is_asked = is_old && copy.is_conversation(key) == self.of_conversations;
+            let end = is_asked.then(|| history_end(key, stream))?;
             let end = end.min(self.through.offset);
             let old = stream.entries.iter().take_while(|it| it.offset <= end);
             let offsets: Vec<Offset> = old.filter(is_meant).map(|entry| entry.offset).collect();
@@ -69,10 +73,17 @@ impl Eviction {
     }
 }
 
-/// A message that may be evicted. Victims are ordered by their age, the oldest first.
+/// The order in which history goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_of_conversation: bool,
+    at_ms: Millis,
+}
+
+/// A message that may be evicted. Victims are ordered by their rank, the first to go first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Victim {
-    at_ms: Millis,
+    rank: Rank,
     partition: PartitionId,
     offset: Offset,
     /// Memory that the account gets back.
@@ -83,14 +94,16 @@ struct Victim {
 #[derive(Debug)]
 pub struct Survey {
     shortage: Shortage,
-    /// Messages up to this time were chosen before, and have not gone; see [`OVERDUE_MS`].
-    overdue_ms: Option<Millis>,
+    /// Messages up to this rank were chosen before, and have not gone; see [`OVERDUE_MS`].
+    overdue: Option<Rank>,
     /// The oldest messages so far, and no more than end the shortage. The youngest of them is on top.
     oldest: BinaryHeap<Victim>,
     /// Sum of the bytes in `oldest`.
     bytes: usize,
     /// Last chosen message of each partition.
     through: BTreeMap<PartitionId, Offset>,
+    /// The same for conversations.
+    conversations: BTreeMap<PartitionId, Offset>,
     /// Name of the user whose account this is. Accounts have only a hash of it, which other nodes do not know.
     user: Option<UserId>,
 }
@@ -100,14 +113,23 @@ impl Survey {
     pub fn read(&mut self, partition: PartitionId, copy: &PartitionLog) {
         for (key, stream) in copy.streams() {
             let last = stream.entries.back().map(|entry| entry.offset);
-            for entry in stream.history(key) {
-                let youngest = self.oldest.peek().map(|it| it.at_ms);
-                if self.bytes >= self.shortage.bytes && Some(entry.at_ms) > youngest {
+            let is_of_conversation = copy.is_conversation(key);
+            let stays = last.filter(|_| is_of_conversation);
+            for entry in stream
+                .history(key)
+                .take_while(|it| Some(it.offset) != stays)
+            {
+                let rank = Rank {
+                    is_of_conversation,
+                    at_ms: entry.at_ms,
+                };
+                let youngest = self.oldest.peek().map(|it| it.rank);
+                if self.bytes >= self.shortage.bytes && Some(rank) > youngest {
                     break;
                 }
                 if let Some(bytes) = self.gain(entry, Some(entry.offset) == last) {
                     self.add(Victim {
-                        at_ms: entry.at_ms,
+                        rank,
                         partition,
                         offset: entry.offset,
                         bytes,
@@ -132,7 +154,7 @@ impl Survey {
     }
 
     fn add(&mut self, victim: Victim) {
-        if Some(victim.at_ms) <= self.overdue_ms {
+        if Some(victim.rank) <= self.overdue {
             return self.choose(&victim);
         }
         self.bytes += victim.bytes;
@@ -146,7 +168,12 @@ impl Survey {
     }
 
     fn choose(&mut self, victim: &Victim) {
-        let through = self.through.entry(victim.partition).or_default();
+        let all = if victim.rank.is_of_conversation {
+            &mut self.conversations
+        } else {
+            &mut self.through
+        };
+        let through = all.entry(victim.partition).or_default();
         *through = victim.offset.max(*through);
     }
 }
@@ -154,8 +181,10 @@ impl Survey {
 /// The result of a survey.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// Offset up to which the history of each partition has to go.
+    /// Offset up to which the history of each partition has to go, except in conversations.
     pub through: BTreeMap<PartitionId, Offset>,
+    /// The same for conversations. It is empty while other history is enough.
+    pub conversations: BTreeMap<PartitionId, Offset>,
     /// The user whose history has to go, if it is not that of all.
     pub user: Option<UserId>,
 }
@@ -165,16 +194,16 @@ pub struct Plan {
 struct ShortageState {
     /// No survey begins before this time.
     next_ms: Millis,
-    /// See [`Survey::overdue_ms`].
-    overdue_ms: Option<Millis>,
+    /// See [`Survey::overdue`].
+    overdue: Option<Rank>,
     /// The survey whose messages are the next to become overdue.
     awaited: Option<Awaited>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Awaited {
-    /// Time of the youngest chosen message.
-    youngest_ms: Millis,
+    /// Rank of the last chosen message.
+    youngest: Rank,
     /// Time by which the chosen messages should be gone.
     due_ms: Millis,
 }
@@ -194,14 +223,15 @@ impl Evictor {
         let survey = |shortage: &Shortage| {
             let state = self.0.entry(shortage.account).or_default();
             if let Some(late) = state.awaited.take_if(|it| it.due_ms <= now) {
-                state.overdue_ms = Some(late.youngest_ms);
+                state.overdue = Some(late.youngest);
             }
             (now >= state.next_ms).then(|| Survey {
                 shortage: *shortage,
-                overdue_ms: state.overdue_ms,
+                overdue: state.overdue,
                 oldest: BinaryHeap::new(),
                 bytes: 0,
                 through: BTreeMap::new(),
+                conversations: BTreeMap::new(),
                 user: None,
             })
         };
@@ -216,7 +246,7 @@ impl Evictor {
         }
         if let Some(youngest) = survey.oldest.peek() {
             state.awaited.get_or_insert(Awaited {
-                youngest_ms: youngest.at_ms,
+                youngest: youngest.rank,
                 due_ms: now + OVERDUE_MS,
             });
         }
@@ -225,6 +255,7 @@ impl Evictor {
         }
         Plan {
             through: survey.through,
+            conversations: survey.conversations,
             user: survey.user,
         }
     }

@@ -256,7 +256,73 @@ impl PartitionLog {
         (dropped.map_or(0, |it| it.number)).max(stored.map_or(0, |it| it.number))
     }
 
-    /// Returns the offset after which a room has had neither a message nor a change.
+    /// Returns the number of a room's first stored message, or the next number.
+    pub(super) fn stored_from(&self, room: &StreamKey) -> Number {
+        let first = self.numbered(room).next();
+        first.map_or_else(|| self.last_number(room) + 1, |entry| entry.number)
+    }
+
+    /// Returns the last stored message of a room up to a number.
+    pub(super) fn last_up_to(&self, room: &StreamKey, number: Number) -> Option<&Entry> {
+        let entries = &self.stream(room)?.entries;
+        entries.get(
+            entries
+                .partition_point(|it| it.number <= number)
+                .checked_sub(1)?,
+        )
+    }
+
+    /// Returns the read position of a member with this count. It may be too low if that message is no longer stored.
+    pub(super) fn offset_of(&self, room: &StreamKey, count: Number) -> Offset {
+        let trail = self.tally(room).map_or(&[][..], |tally| &tally.trail);
+        let dropped = trail.iter().rfind(|point| point.number <= count);
+        let stored = self.last_up_to(room, count).map(|entry| entry.offset);
+        stored.or(dropped.map(|point| point.offset)).unwrap_or(0)
+    }
+
+    /// Returns the offset up to which the messages of a stream may give way to age and limits: all but the last committed
+    /// one of a conversation.
+    pub(crate) fn droppable(&self, key: &StreamKey, committed: Offset) -> Offset {
+        if !self.is_conversation(key) {
+            return Offset::MAX;
+        }
+        let last = self.last_message(key, committed);
+        last.map_or(0, |entry| entry.offset - 1)
+    }
+
+    /// Returns the operation that drops the [droppable](Self::droppable) messages up to an offset, if there are any.
+    pub(crate) fn dropping(
+        &self,
+        key: &StreamKey,
+        through: Offset,
+        committed: Offset,
+    ) -> Option<Operation> {
+        let last = self.last_message(key, through.min(self.droppable(key, committed)))?;
+        Some(Operation::Drop {
+            stream: key.clone(),
+            through: last.offset,
+        })
+    }
+
+    /// Returns true if a room of this copy has a tally.
+    pub(crate) fn has_tallies(&self) -> bool {
+        self.keyed.has_tallies()
+    }
+
+    /// Returns the operations that remove the tallies of rooms whose last members are forgotten. One that awaits the members
+    /// of a restore goes only if it has not changed after `abandoned`.
+    pub(super) fn forgetting_tallies(
+        &self,
+        abandoned: Option<Offset>,
+    ) -> impl Iterator<Item = Operation> {
+        self.keyed.idle().filter_map(move |room| {
+            let is_old = Some(self.keyed.offset(room, &Key::Tally)) <= abandoned;
+            let mark = Versioned::removed(self.keyed(room, &Key::Tally)?.version);
+            (is_old || !self.is_conversation(room)).then(|| Self::putting(room, Key::Tally, mark))
+        })
+    }
+
+    /// Returns the offset after which a room has had no message.
     fn last_offset(&self, room: &StreamKey) -> Offset {
         let stored = self.stream(room).and_then(|it| it.entries.back());
         let counted = self.tally(room).map_or(0, |tally| tally.offset);
@@ -379,8 +445,7 @@ impl PartitionLog {
             has_read: before.has_read || read >= before.read,
             ..before
         };
-        let has_moved = (record.read, record.count) != (before.read, before.count);
-        has_moved.then(|| Self::putting(room, key, record.at(version)))
+        (record != before).then(|| Self::putting(room, key, record.at(version)))
     }
 
     /// Returns the number of messages up to `committed` that a member with this count has not read.
@@ -544,8 +609,7 @@ impl PartitionLog {
     }
 
     fn recount(&self, room: &StreamKey, mut recount: Recount) -> Operation {
-        let first = self.numbered(room).next();
-        recount.stored_from = first.map_or(self.last_number(room) + 1, |entry| entry.number);
+        recount.stored_from = self.stored_from(room);
         let stream = room.clone();
         Operation::Recount { stream, recount }
     }

@@ -2,15 +2,19 @@
 //!
 //! A merge changes nothing itself. It yields operations, which the owner applies and replicates like any others.
 
+mod counts;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use indexmap::IndexMap;
 
+use self::counts::{Counts, Fates};
 use super::history::{Branch, Offset, Position, covers};
-use super::keyed::Versioned;
+use super::keyed::{Key, Value, Versioned};
 use super::limits::Millis;
 use super::log::{Accepted, PartitionLog};
+use super::members::merged;
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::Operation;
 use super::stream::Entry;
@@ -55,7 +59,7 @@ impl PartitionLog {
 }
 
 /// A copy that is merged into the owner's.
-#[derive(Debug)]
+#[derive(Debug, Clone, Copy)]
 struct Source<'a> {
     copy: &'a PartitionLog,
     /// Streams and keyed entries that have not changed after this offset are not new.
@@ -89,8 +93,14 @@ pub(crate) struct Merge<'a> {
     /// Branches that the owner's copy had before.
     known: Vec<Branch>,
     sources: Vec<Source<'a>>,
-    /// Messages up to this time have expired, whatever their stream is.
+    /// Messages up to this time have expired, whatever their stream is, except in conversations.
     expired_ms: Option<Millis>,
+    /// Messages up to this time have expired in conversations, too.
+    all_expired_ms: Option<Millis>,
+    /// The conversations whose tallies and members are still to be merged, from the stage of the messages on.
+    counts: Vec<Counts<'a>>,
+    /// The last of them has its tally.
+    has_tally: bool,
     stage: usize,
     /// Streams with messages that the owner never had and does not take.
     missing: BTreeSet<StreamHash>,
@@ -125,14 +135,25 @@ impl<'a> Merge<'a> {
             sources: others.iter().filter_map(source).collect(),
             known,
             expired_ms: now.checked_sub(age_max_ms),
+            all_expired_ms: now.checked_sub(age_max_ms),
+            counts: Vec::new(),
+            has_tally: false,
             stage: 0,
             missing: BTreeSet::new(),
             set_aside: 0,
         }
     }
 
+    /// Lets conversations keep their messages for longer than other streams: those after this time.
+    pub fn keep_conversations(&mut self, expired_ms: Option<Millis>) {
+        self.all_expired_ms = self.expired_ms.min(expired_ms);
+    }
+
     /// Returns the operations of the next stage, or `None` after the last one. Apply them to `copy` before the next call.
     pub fn next_stage(&mut self, copy: &PartitionLog) -> Option<Vec<Operation>> {
+        if let Some(operations) = self.next_counts(copy) {
+            return Some(operations);
+        }
         let (stage, count) = (self.stage, self.sources.len());
         self.stage += 1;
         match stage.cmp(&count) {
@@ -141,10 +162,21 @@ impl<'a> Merge<'a> {
                 operations.extend(self.keyed_entries(copy, stage));
                 Some(operations)
             }
-            // After the marks, so that no removed message is sent to the replicas.
+            // After the marks, so that no removed message is sent to the replicas, and none to a removed member.
             Ordering::Equal => Some(self.messages(copy)),
             Ordering::Greater => (stage <= 2 * count).then(|| self.rest(copy, stage - count - 1)),
         }
+    }
+
+    /// Returns the tally of the next conversation, and then its members. So a replica that gets only a part has no count
+    /// beyond its tally.
+    fn next_counts(&mut self, copy: &PartitionLog) -> Option<Vec<Operation>> {
+        if std::mem::take(&mut self.has_tally) {
+            return self.counts.pop().map(|counts| counts.members(copy));
+        }
+        let tally = self.counts.last()?.tally(copy);
+        self.has_tally = true;
+        Some(tally.into_iter().collect())
     }
 
     /// Removes what the owner has from the time of a source's forgotten marks, unless the source has it too.
@@ -168,9 +200,14 @@ impl<'a> Merge<'a> {
         }
         for entry in copy.keyed_entries(None) {
             let is_old = entry.state.version <= version && !entry.state.value.is_mark();
+            // Members that are not outdated still need the tally.
+            let is_old = is_old && entry.key != Key::Tally;
             if is_old && source.copy.keyed(&entry.stream, &entry.key).is_none() {
                 self.set_aside += 1;
-                let mark = Versioned::removed(version);
+                let mark = match entry.key {
+                    Key::Member(_) => Versioned::leaving(version),
+                    _ => Versioned::removed(version),
+                };
                 operations.extend(copy.merging(entry.stream, entry.key, &mark));
             }
         }
@@ -181,12 +218,19 @@ impl<'a> Merge<'a> {
         let source = &self.sources[source];
         let changed = source.copy.keyed_entries(None);
         let mut operations = Vec::new();
-        for entry in changed.filter(|entry| entry.offset > source.since) {
+        for entry in changed.filter(|it| it.offset > source.since && it.key != Key::Tally) {
             let is_outdated = Some(entry.state.version) <= source.outdated
                 && !entry.state.value.is_mark()
                 && copy.keyed(&entry.stream, &entry.key).is_none();
             if is_outdated {
                 self.set_aside += 1;
+            } else if let Key::Member(_) = entry.key {
+                // Removals only. The others have counts, which need the messages.
+                let own = copy.keyed(&entry.stream, &entry.key);
+                let state = merged(own, &entry.state);
+                if !matches!(state.value, Value::Member(_)) && own != Some(&state) {
+                    operations.push(PartitionLog::putting(&entry.stream, entry.key, state));
+                }
             } else {
                 operations.extend(copy.merging(entry.stream, entry.key, &entry.state));
             }
@@ -233,8 +277,12 @@ impl<'a> Merge<'a> {
     /// Adds the messages that the owner lacks, unless they were removed or have expired.
     fn messages(&mut self, copy: &PartitionLog) -> Vec<Operation> {
         let mut operations = Vec::new();
+        let mut fates = Fates::default();
         let mut here: HashMap<&StreamKey, HashMap<MessageKey, Offset>> = HashMap::new();
         for (key, found) in self.find_messages() {
+            if found.stream.is_room() && (found.was_here || copy.ids.contains_key(&key)) {
+                fates.dropped.insert(key);
+            }
             if !found.has_new_position {
                 continue;
             }
@@ -251,12 +299,13 @@ impl<'a> Merge<'a> {
             } else if found.was_here || copy.ids.contains_key(&key) {
                 // The owner has dropped it.
             } else if !found.is_current
-                || Some(entry.at_ms) <= self.expired_ms
+                || self.has_expired(copy, stream, entry)
                 || copy.keyed.removes(stream, &entry.message, found.version)
             {
                 self.set_aside += usize::from(!found.is_current);
                 self.missing.insert(stream_hash(stream));
             } else {
+                fates.appended.extend(stream.is_room().then_some((key, 0)));
                 operations.push(Operation::Append {
                     stream: stream.clone(),
                     key,
@@ -268,7 +317,65 @@ impl<'a> Merge<'a> {
                 });
             }
         }
-        operations
+        self.numbered(copy, operations, fates)
+    }
+
+    /// Returns true if a message of a source is too old to be appended.
+    fn has_expired(&self, copy: &PartitionLog, stream: &StreamKey, entry: &Entry) -> bool {
+        let others = || self.sources.iter().map(|source| source.copy);
+        let is_last = |other: &PartitionLog| other.last_message(stream, Offset::MAX) == Some(entry);
+        let stays = || {
+            let is_only = || copy.stream(stream).is_none() && others().any(is_last);
+            others().chain([copy]).any(|it| it.tally(stream).is_some())
+                && (Some(entry.at_ms) > self.all_expired_ms || is_only())
+        };
+        Some(entry.at_ms) <= self.expired_ms && !stays()
+    }
+
+    /// Returns the rooms whose counts may have changed in a source, sorted.
+    fn changed_rooms(&self, copy: &PartitionLog) -> BTreeSet<StreamKey> {
+        let mut rooms = BTreeSet::new();
+        for Source {
+            copy: other, since, ..
+        } in &self.sources
+        {
+            let streams = other.streams().filter(|(_, stream)| stream.last > *since);
+            let keyed = other.keyed.streams().filter(|room| {
+                other
+                    .members_changed(room)
+                    .max(other.keyed_offset(room, &Key::Tally))
+                    > *since
+            });
+            let emptied = copy
+                .keyed
+                .streams()
+                .filter(|room| copy.tally(room).is_some() && other.last_dropped(room) > *since);
+            let all = streams.map(|(key, _)| key).chain(keyed).chain(emptied);
+            rooms.extend(all.filter(|key| key.is_room()).cloned());
+        }
+        rooms
+    }
+
+    /// Gives the messages that `operations` append to rooms their numbers, and begins the merge of the counts.
+    fn numbered(
+        &mut self,
+        copy: &PartitionLog,
+        mut operations: Vec<Operation>,
+        mut fates: Fates,
+    ) -> Vec<Operation> {
+        for room in self.changed_rooms(copy) {
+            let counts = Counts::new(copy, room, &self.sources, &mut fates);
+            if counts.is_conversation(copy) {
+                self.counts.push(counts);
+            }
+        }
+        for operation in &mut operations {
+            if let Operation::Append { key, count, .. } = operation {
+                count.number = fates.appended.get(key).copied().unwrap_or(0);
+            }
+        }
+        let beginnings = self.counts.iter().map(|counts| counts.beginning(copy));
+        beginnings.chain(operations).collect()
     }
 
     /// Completes the merge of a source, after its messages: read positions, floors, ids and branches.

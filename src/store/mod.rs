@@ -44,6 +44,8 @@ mod version;
 
 pub use self::backup::{Bookmark, Cursor, Part, SavedEntry, SavedMessage, SavedStream, Skipped};
 pub(crate) use self::backup::{Listing, Moment, SAVED_BYTES};
+#[cfg(test)]
+pub(crate) use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, Usage};
 pub use self::checkpoint::PART_BYTES;
 pub use self::eviction::Eviction;

@@ -90,10 +90,7 @@ impl Retention {
             if let Some(through) = stream.expired(now, &limits(key)) {
                 let unread = stream.read_by(through);
                 expired += if key.is_room() { 0 } else { unread.count() };
-                operations.push(Operation::Drop {
-                    stream: key.clone(),
-                    through,
-                });
+                operations.extend(copy.dropping(key, through, committed));
             }
         }
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
@@ -104,6 +101,7 @@ impl Retention {
         operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
         let marks = old_marks(copy, policy).filter(|_| may_forget.marks);
         operations.extend(marks.map(Operation::ForgetMarks));
+        operations.extend(copy.forgetting_tallies(copy.timeline.older_than(policy.marks_ms)));
         let epochs = old_epochs(copy, policy).filter(|_| may_forget.epochs);
         operations.extend(epochs.map(Operation::ForgetEpochs));
         operations.extend(self.age(now, policy));
@@ -153,9 +151,11 @@ fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     let oldest = merges.chain(ends).min()?;
     let through = copy.timeline.older_than(policy.longest_ms);
     let through = through.filter(|through| *through >= oldest)?;
-    let before = copy.streams().filter_map(|(_, stream)| {
+    let before = copy.streams().filter_map(|(key, stream)| {
         let first = stream.entries.front()?.offset;
-        Some(stream.floor.min(first).saturating_sub(1))
+        // The last message of a conversation outlives its age, and must not keep its epoch for ever.
+        let is_kept = stream.entries.len() == 1 && first <= through && copy.is_conversation(key);
+        (!is_kept).then(|| stream.floor.min(first).saturating_sub(1))
     });
     before.chain([through]).min().filter(|it| *it >= oldest)
 }

@@ -15,6 +15,7 @@ impl Wire for SavedMessage {
             version: self.version.into_proto(),
             accepted_ms: self.accepted_ms,
             is_acked: self.is_acked,
+            number: self.number,
         }
     }
 
@@ -24,6 +25,7 @@ impl Wire for SavedMessage {
             version: Wire::from_proto(proto.version)?,
             accepted_ms: number(proto.accepted_ms)?,
             is_acked: proto.is_acked,
+            number: number(proto.number)?,
         })
     }
 }

@@ -20,9 +20,10 @@ use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
     Ballot, Bookmark, Branch, Change, Changes, Chunk, Count, Cursor, Entry, Epoch, Eviction,
-    Forgotten, Fork, History, Key, KeyedEntry, Message, Meta, Offset, Operation, Part, Place,
-    Point, Position, Process, Resume, SavedMessage, SavedStream, SentMark, Skipped, SnapshotMeta,
-    StreamHash, StreamHistory, StreamState, Timeline, Value, Version, Versioned,
+    Forgotten, Fork, History, Key, KeyedEntry, MembershipRecord, Message, Meta, Milestone, Offset,
+    Operation, Part, Place, Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage,
+    SavedStream, SentMark, Skipped, SnapshotMeta, StreamHash, StreamHistory, StreamState, Tally,
+    Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -156,6 +157,7 @@ fn cursor(place: Bookmark) -> Cursor {
 
 pub fn saved_stream() -> SavedStream {
     let message = SavedMessage {
+        number: 0,
         message: Message::new(&user("ann"), "m1", "1", 300, false),
         version: Version(301),
         accepted_ms: 302,
@@ -493,6 +495,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
         (
             "evict",
             Request::Evict(Eviction {
+                of_conversations: false,
                 partition: PartitionId(300),
                 through: position(20),
                 user: Some(bob()),
@@ -806,8 +809,75 @@ pub fn replicas() -> Vec<Request> {
     ];
     messages.extend(operations.map(append));
     messages.extend(control());
+    messages.extend(of_members().into_iter().map(append));
     let request = |message| Request::Replica(PartitionId(300), Box::new(message));
     messages.into_iter().map(request).collect()
+}
+
+/// Returns the operations of a room with members, and of a user's index.
+fn of_members() -> Vec<Operation> {
+    let room = RoomName::new("ticket:42").unwrap();
+    let stream = StreamKey::Room(room.clone());
+    let uncounted = vec![Run { first: 2, last: 3 }];
+    let trail = vec![Milestone {
+        number: 4,
+        offset: 9,
+        newest: VERSION,
+    }];
+    let tally = Tally {
+        number: 7,
+        offset: 19,
+        uncounted: uncounted.clone(),
+        trail: trail.clone(),
+        awaits_members: true,
+    };
+    let member = MembershipRecord {
+        rights: Rights::Read,
+        hides_history: true,
+        since: VERSION,
+        after_removal: Version(5),
+        read: 12,
+        count: 6,
+        has_read: true,
+        is_pending: true,
+    };
+    let put = |(key, value)| Operation::Put {
+        stream: stream.clone(),
+        key,
+        state: Versioned {
+            version: VERSION,
+            value,
+        },
+        through: 0,
+    };
+    let entries = [
+        (Key::Tally, Value::Tally(tally.into())),
+        (Key::Members, Value::Removed),
+        (Key::Member(user("alice")), Value::Member(member)),
+        (Key::Member(user("alice")), Value::Leaving),
+        (Key::Rooms, Value::Removed),
+        (Key::Room(room), Value::Indexed),
+    ];
+    let mut operations = Vec::from(entries.map(put));
+    operations.push(Operation::Append {
+        stream: stream.clone(),
+        key: message().key(&stream),
+        message: message(),
+        version: VERSION,
+        age_ms: 0,
+        earlier: Vec::new(),
+        count: Count {
+            number: 7,
+            is_read: true,
+        },
+    });
+    let recount = Recount {
+        dropped: trail,
+        uncounted,
+        stored_from: 5,
+    };
+    operations.push(Operation::Recount { stream, recount });
+    operations
 }
 
 fn control() -> Vec<ReplicaMessage> {

@@ -703,6 +703,7 @@ impl Wire for Eviction {
         proto::Eviction {
             partition: self.partition.into_proto(),
             through: Some(self.through.into_proto()),
+            of_conversations: self.of_conversations,
             user: self.user.map(Wire::into_proto),
         }
     }
@@ -711,6 +712,7 @@ impl Wire for Eviction {
         Ok(Self {
             partition: PartitionId::from_proto(proto.partition)?,
             through: required(proto.through)?,
+            of_conversations: proto.of_conversations,
             user: optional(proto.user)?,
         })
     }

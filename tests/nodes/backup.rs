@@ -505,6 +505,7 @@ fn a_block_is_refused_if_a_body_is_not_json_or_earlier_blocks_may_be_lost() {
     let bob = UserId::new("bob").expect("a valid name");
     let block = |body| {
         let messages = vec![SavedMessage {
+            number: 0,
             message: Message::new(&bob, "m", body, 0, false),
             version: Version(1),
             accepted_ms: 0,

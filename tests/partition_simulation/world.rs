@@ -215,6 +215,7 @@ impl Process {
             now: now / 1000,
             clock: Version::at_ms((now + self.clock_ahead) / 1000),
             age_max_ms: self.age_max / 1000,
+            conversation_age_ms: 0,
             live: &self.view.live,
             preference: self
                 .view

@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use bytes::Bytes;
 use prost::Message as _;
 use ringpost::protocol::api::backup::{BLOCK_BYTES_MAX, Block};
+use ringpost::store::Value;
 use ringpost::wire::proto::backup_record::Kind;
 use ringpost::wire::proto::{BackupEnd, BackupHeader, BackupRecord};
 use ringpost::wire::{Wire as _, WireError};
@@ -38,6 +39,10 @@ pub struct Totals {
     pub messages: u64,
     /// Keyed entries, such as marks of removal.
     pub keyed: u64,
+    /// Those of them that are marks of removal.
+    pub marks: u64,
+    /// Those of them that are memberships.
+    pub members: u64,
     /// Bytes of the file.
     pub bytes: u64,
 }
@@ -48,6 +53,10 @@ impl Totals {
         for saved in &block.0 {
             self.messages += saved.messages.len() as u64;
             self.keyed += saved.keyed.len() as u64;
+            for value in saved.keyed.iter().map(|entry| &entry.state.value) {
+                self.marks += u64::from(value.is_mark() || *value == Value::Leaving);
+                self.members += u64::from(matches!(value, Value::Member(_)));
+            }
         }
     }
 
@@ -220,6 +229,7 @@ mod tests {
     fn blocks() -> Vec<Block> {
         let bob = UserId::new("bob").unwrap();
         let message = SavedMessage {
+            number: 0,
             message: Message::new(&bob, "m1", "[1]", 5, true),
             version: Version(6),
             accepted_ms: 7,

@@ -37,14 +37,18 @@ impl Progress {
 pub fn summary(totals: Totals) -> String {
     let Totals {
         messages,
-        keyed,
+        marks,
+        members,
         bytes,
         ..
     } = totals;
     let messages = counted(messages, "message");
-    // So far, all keyed entries in a backup are marks.
-    let marks = counted(keyed, "mark");
-    format!("{messages}, {marks} of removal, {}", size(bytes))
+    let members = match members {
+        0 => String::new(),
+        count => format!(" {},", counted(count, "membership")),
+    };
+    let marks = counted(marks, "mark");
+    format!("{messages},{members} {marks} of removal, {}", size(bytes))
 }
 
 fn counted(count: u64, noun: &str) -> String {

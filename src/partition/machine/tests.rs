@@ -131,6 +131,7 @@ impl Cluster {
             zones: &self.zones,
             clock: Version::at_ms(self.now),
             age_max_ms: Millis::MAX,
+            conversation_age_ms: 0,
             now: self.now,
             live: &self.views[&id],
             preference: &preference,

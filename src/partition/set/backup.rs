@@ -6,7 +6,7 @@ use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::ring::PartitionId;
-use crate::store::{Cursor, Key, Offset, Part, SavedStream, SentMark, Skipped};
+use crate::store::{Cursor, Key, Part, PartitionLog, SavedStream, SentMark, Skipped};
 
 impl<T> PartitionSet<T> {
     /// Returns the part of a backup at a cursor.
@@ -60,16 +60,14 @@ impl<T> PartitionSet<T> {
                 if copies < step.min_copies || ctx.partition(&saved.stream) != partition {
                     return Err(Outcome::Unreachable);
                 }
-                let age_max_ms = ctx.limits(&saved.stream).age_max_ms;
+                let is_conversation = saved.has_tally() || copy.is_conversation(&saved.stream);
+                let age_max_ms = ctx.limits_as(&saved.stream, is_conversation).age_max_ms;
                 let (operations, more) =
                     copy.restoring(saved, ctx.unix_ms, age_max_ms, ctx.sent)?;
-                // A repeat adds nothing, but has to wait for the copies of the first attempt.
-                let end = copy.end() + operations.len() as Offset;
                 skipped += more;
-                for operation in &operations {
-                    machine.append(step, operation);
-                }
-                Ok(end)
+                machine.append_all(step, &operations);
+                // A repeat adds nothing, but has to wait for the copies of the first attempt.
+                Ok(machine.copy().map_or(0, PartitionLog::end))
             });
             match restored {
                 Ok(0) => machine.wait(step, waiter(skipped), vec![(0, Outcome::Done)]),

@@ -1,3 +1,5 @@
+mod members;
+
 use std::time::Duration;
 
 use super::transfers::TRANSFER_MS;

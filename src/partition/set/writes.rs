@@ -113,13 +113,11 @@ impl<T> PartitionSet<T> {
 
     /// Drops the oldest read messages if there are too many.
     fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
-        let served = self.of(partition).served();
-        let stream = served.and_then(|(copy, _)| copy.stream(key));
-        if let Some(through) = stream.and_then(|stream| stream.surplus(&ctx.limits(key))) {
-            let operation = Operation::Drop {
-                stream: key.clone(),
-                through,
-            };
+        let operation = self.of(partition).served().and_then(|(copy, committed)| {
+            let limits = ctx.limits_as(key, copy.is_conversation(key));
+            copy.dropping(key, copy.stream(key)?.surplus(&limits)?, committed)
+        });
+        if let Some(operation) = operation {
             self.apply(ctx, partition, vec![operation]);
         }
     }
@@ -134,12 +132,12 @@ impl<T> PartitionSet<T> {
             return;
         };
         let retention = self.retention.entry(partition).or_default();
-        let (now, policy) = (millis(ctx.now), ctx.retention_policy());
+        let (now, policy) = (millis(ctx.now), ctx.retention_policy(copy));
         let Sweep {
             operations,
             expired,
         } = retention.sweep(now, copy, committed, &policy, may_forget, |key| {
-            ctx.limits(key)
+            ctx.limits_as(key, copy.is_conversation(key))
         });
         self.apply(ctx, partition, operations);
         if expired > 0 {
@@ -159,11 +157,12 @@ impl<T> PartitionSet<T> {
             return;
         };
         let operations = eviction.operations(copy, |key, stream| {
-            if key.is_room() && is_empty(key) {
+            let end = if key.is_room() && is_empty(key) {
                 committed
             } else {
                 stream.read
-            }
+            };
+            end.min(copy.droppable(key, committed))
         });
         let count = operations.iter().map(|operation| match operation {
             Operation::Evict { offsets, .. } => offsets.len(),

@@ -74,11 +74,14 @@ impl Node {
             for (id, copy) in (0..).zip(&self.copies) {
                 survey.read(PartitionId(id), copy);
             }
-            let Plan { mut through, user } = self.evictor.finish(self.now, survey);
+            let Plan {
+                mut through, user, ..
+            } = self.evictor.finish(self.now, survey);
             through.retain(|partition, _| Some(*partition) != self.unreachable);
             for (partition, offset) in through {
                 let copy = &self.copies[partition.get()];
                 let eviction = Eviction {
+                    of_conversations: false,
                     partition,
                     through: copy.history().position(offset),
                     user: user.clone(),
@@ -237,6 +240,7 @@ fn a_request_about_another_history_removes_nothing() {
     node.deliver(0, &inbox(0), message("alice", 0));
     let copy = &node.copies[0];
     let mut eviction = Eviction {
+        of_conversations: false,
         partition: PartitionId(0),
         through: copy.history().position(copy.end()),
         user: None,

@@ -1,0 +1,301 @@
+//! Members, their counts and the indexes of users, on a node that is alone.
+
+use super::*;
+use crate::id::RoomName;
+use crate::partition::{MemberChangeKind, MemberUpdate, ReadError};
+use crate::store::{Account, Eviction, Evictor, IndexChange, Shortage, Summary, Value};
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn room() -> RoomName {
+    RoomName::new("r").unwrap()
+}
+
+fn stream() -> StreamKey {
+    StreamKey::Room(room())
+}
+
+struct Node {
+    world: World,
+    set: PartitionSet<()>,
+    sent: usize,
+}
+
+impl Node {
+    fn new() -> Self {
+        let mut world = World::new(&["n1"]);
+        world.config.conversations.age_max_ms = 100_000;
+        world.config.conversations.read_max = 10;
+        world.config.absence_ms = 50_000;
+        let mut set = world.partitions();
+        set.tick(&world.context());
+        Self {
+            world,
+            set,
+            sent: 0,
+        }
+    }
+
+    fn partition(&self) -> PartitionId {
+        self.world.context().partition(&stream())
+    }
+
+    fn copy(&self) -> &PartitionLog {
+        self.set.of(self.partition()).copy().unwrap()
+    }
+
+    fn update(&mut self, add: &[&str], remove: &[&str]) -> Result<(), Outcome> {
+        let update = MemberUpdate {
+            add: add.iter().copied().map(user).collect(),
+            remove: remove.iter().copied().map(user).collect(),
+            ..MemberUpdate::default()
+        };
+        (self.set).change_members(&self.world.context(), &room(), &update, |_| ())
+    }
+
+    /// Sends and delivers messages. Returns their positions.
+    fn send(&mut self, to: &StreamKey, from: &str, count: usize) -> Vec<Position> {
+        let ctx = self.world.context();
+        let send = |_| {
+            self.sent += 1;
+            let message = Message::new(&user(from), &self.sent.to_string(), "1", 0, false);
+            self.set.append(&ctx, to, vec![message], None, ());
+            let copy = self.set.of(ctx.partition(to)).copy().unwrap();
+            let position = copy.history().position(copy.end());
+            self.set.delivered(&ctx, to, position.offset);
+            position
+        };
+        (0..count).map(send).collect()
+    }
+
+    fn read(&mut self, name: &str, at: Position) -> Result<(), ReadError> {
+        (self.set).mark_read(&self.world.context(), &room(), &user(name), at, |_| ())
+    }
+
+    fn summary(&self, name: &str) -> Option<Summary> {
+        let conversation = self.set.conversation(&self.world.context(), &room());
+        conversation.unwrap().summary(&user(name))
+    }
+
+    fn unread(&self, name: &str) -> u64 {
+        self.summary(name).unwrap().unread
+    }
+
+    fn pending(&self) -> Vec<IndexChange> {
+        self.set.pending_changes().collect()
+    }
+
+    fn settle(&mut self) {
+        let pending = self.pending();
+        self.set.clear_pending(&self.world.context(), &pending);
+    }
+
+    fn wait(&mut self, seconds: usize) {
+        for _ in 0..seconds {
+            self.world.now += Duration::from_secs(1);
+            self.set.tick(&self.world.context());
+        }
+    }
+}
+
+#[test]
+fn unread_counts_dropped_messages_and_a_read_only_moves_forward() {
+    let mut node = Node::new();
+    node.send(&stream(), "carl", 3);
+    node.update(&["ann", "bob"], &[]).unwrap();
+    assert_eq!(node.unread("ann"), 0);
+    let positions = node.send(&stream(), "bob", 50);
+    assert_eq!(node.copy().messages(&stream()).count(), 10);
+    assert_eq!([node.unread("ann"), node.unread("bob")], [50, 0]);
+    for (read, unread) in [(19, 30), (5, 30), (44, 5)] {
+        node.read("ann", positions[read]).unwrap();
+        assert_eq!(node.unread("ann"), unread);
+    }
+    node.update(&["ann"], &[]).unwrap();
+    assert_eq!(node.summary("ann").unwrap().read, positions[44]);
+    assert_eq!(node.read("carl", positions[0]), Err(ReadError::NotMember));
+    let offset = positions[49].offset + 1000;
+    let ahead = Position {
+        offset,
+        ..positions[49]
+    };
+    assert_eq!(node.read("ann", ahead), Err(ReadError::UnknownPosition));
+}
+
+#[test]
+fn an_update_beyond_the_limit_changes_nothing() {
+    let mut node = Node::new();
+    node.world.config.room_members_max = 2;
+    node.update(&["ann"], &[]).unwrap();
+    let end = node.copy().end();
+    assert_eq!(node.update(&["bob", "carl"], &[]), Err(Outcome::TooMany));
+    assert_eq!(node.copy().end(), end);
+    node.update(&["bob", "carl"], &["ann"]).unwrap();
+}
+
+#[test]
+fn a_change_is_pending_until_the_index_has_its_version() {
+    let mut node = Node::new();
+    node.update(&["ann"], &[]).unwrap();
+    let addition = node.pending();
+    node.update(&[], &["ann"]).unwrap();
+    let removal = node.pending();
+    let (ctx, ann) = (node.world.context(), user("ann"));
+    node.set.clear_pending(&ctx, &addition);
+    assert_eq!(node.pending(), removal);
+    let partition = ctx.view.partition("ann");
+    for (changes, rooms) in [(&addition, 1), (&removal, 0), (&addition, 0)] {
+        node.set
+            .write_index(&ctx, partition, changes, || ())
+            .unwrap();
+        let index = node.set.user_index(&ctx, &ann).unwrap();
+        assert_eq!((index.count(), index.rooms().count()), (rooms, rooms));
+    }
+    node.settle();
+    assert_eq!(node.pending(), []);
+}
+
+#[test]
+fn the_last_message_and_the_members_outlive_the_age_and_an_erased_room_leaves_nothing() {
+    let mut node = Node::new();
+    node.update(&["ann", "bob"], &[]).unwrap();
+    node.settle();
+    let positions = node.send(&stream(), "carl", 3);
+    node.wait(90);
+    assert_eq!(node.copy().messages(&stream()).count(), 3);
+    node.wait(200);
+    assert_eq!(node.copy().messages(&stream()).count(), 1);
+    let summary = node.summary("ann").unwrap();
+    assert_eq!((summary.unread, summary.last.unwrap().0), (3, positions[2]));
+    let counts = |messages, members| assert_eq!((messages, members), (1, 2));
+    (node.set)
+        .erase_room(&node.world.context(), &room(), counts)
+        .unwrap();
+    // Without the mark, the members would be back.
+    node.wait(200);
+    assert_eq!((node.summary("ann"), node.pending().len()), (None, 2));
+    node.settle();
+    node.wait(300);
+    assert!(node.copy().is_empty());
+    assert_eq!(node.world.budget.usage().total(), 0);
+}
+
+#[test]
+fn readers_get_the_changes_of_members_until_they_are_forgotten() {
+    let mut node = Node::new();
+    node.update(&["ann", "bob"], &[]).unwrap();
+    node.settle();
+    let position = node.send(&stream(), "bob", 1)[0];
+    node.read("ann", position).unwrap();
+    node.update(&["bob"], &["ann"]).unwrap();
+    let changes = |node: &Node| {
+        let conversation = node.set.conversation(&node.world.context(), &room());
+        let changes = conversation.unwrap().changes(0, Offset::MAX)?;
+        Some(changes.iter().map(|it| it.kind).collect::<Vec<_>>())
+    };
+    assert!(matches!(
+        changes(&node).unwrap()[..],
+        [
+            MemberChangeKind::Added(_),
+            MemberChangeKind::Added(_),
+            MemberChangeKind::Read(_),
+            MemberChangeKind::Removed(_)
+        ]
+    ));
+    node.wait(5);
+    assert_eq!(changes(&node), None);
+}
+
+#[test]
+fn the_history_of_a_conversation_is_evicted_last_and_its_last_message_never() {
+    let mut node = Node::new();
+    node.update(&["ann"], &[]).unwrap();
+    node.send(&stream(), "bob", 3);
+    node.wait(1);
+    let plain = StreamKey::Room(RoomName::new("plain").unwrap());
+    node.send(&plain, "bob", 3);
+    let plan = |node: &Node, bytes| {
+        let shortage = Shortage {
+            account: Account::Node,
+            bytes,
+            limit: 0,
+        };
+        let mut evictor = Evictor::default();
+        let mut survey = evictor.begin(0, &[shortage]).remove(0);
+        node.set
+            .copies()
+            .for_each(|(id, copy)| survey.read(id, copy));
+        let plan = evictor.finish(0, survey);
+        (plan.through.len(), plan.conversations.len())
+    };
+    assert_eq!([plan(&node, 500), plan(&node, 5000)], [(1, 0), (1, 1)]);
+    for (of_conversations, left) in [(false, 3), (true, 1)] {
+        let eviction = Eviction {
+            partition: node.partition(),
+            through: node.copy().history().position(node.copy().end()),
+            user: None,
+            of_conversations,
+        };
+        node.set.evict(&node.world.context(), &eviction, |_| true);
+        assert_eq!(node.copy().messages(&stream()).count(), left);
+    }
+    assert_eq!(node.unread("ann"), 3);
+}
+
+#[test]
+fn a_restore_brings_the_counts_and_old_messages_and_makes_the_members_pending() {
+    let mut old = Node::new();
+    old.update(&["ann", "bob", "carl"], &[]).unwrap();
+    old.settle();
+    let positions = old.send(&stream(), "bob", 30);
+    old.read("ann", positions[24]).unwrap();
+    // That is beyond the age of other rooms.
+    old.wait(30);
+    let (partition, place) = (old.partition(), Bookmark::Start);
+    let cursor = Cursor {
+        backup: 1,
+        partition,
+        place,
+    };
+    let part = old.set.save(&old.world.context(), &cursor).unwrap();
+    let mut new = Node::new();
+    new.wait(30);
+    for saved in part.streams.iter().chain(&part.streams) {
+        (new.set).restore(&new.world.context(), partition, vec![saved.clone()], |_| ());
+        new.wait(2);
+    }
+    assert_eq!(["ann", "bob", "carl"].map(|it| new.unread(it)), [5, 0, 30]);
+    let offsets: Vec<Offset> = new.copy().messages(&stream()).map(|it| it.offset).collect();
+    assert_eq!((offsets.len(), new.pending().len()), (10, 3));
+    assert_eq!(new.summary("ann").unwrap().read.offset, offsets[4]);
+}
+
+#[test]
+fn a_membership_and_its_index_entry_take_at_most_250_bytes() {
+    let mut node = Node::new();
+    let names: Vec<String> = (0..100).map(|it| format!("user-{it}")).collect();
+    let ctx = node.world.context();
+    for room in (0..10).map(|it| RoomName::new(&format!("room-{it}")).unwrap()) {
+        let update = MemberUpdate {
+            add: names.iter().map(|it| user(it)).collect(),
+            ..MemberUpdate::default()
+        };
+        node.set
+            .change_members(&ctx, &room, &update, |_| ())
+            .unwrap();
+    }
+    for change in node.pending() {
+        let partition = ctx.view.partition(change.user.as_str());
+        node.set
+            .write_index(&ctx, partition, &[change], || ())
+            .unwrap();
+    }
+    node.settle();
+    let each = node.world.budget.usage().promised / 1000;
+    assert!(
+        (2 * size_of::<(Key, Version, Value, Offset)>() * 11 / 10..=250).contains(&each),
+        "{each}"
+    );
+}

@@ -1,0 +1,120 @@
+//! Saves and restores tallies and memberships.
+//!
+//! A restored message keeps its number, so counts need no translation, and read positions are found again by them. Indexes
+//! are not saved: restored memberships are pending, which builds them anew.
+
+use std::sync::Arc;
+
+use super::SavedEntry;
+use crate::id::StreamKey;
+use crate::store::history::Offset;
+use crate::store::keyed::{Key, KeyedEntry, Value, Versioned};
+use crate::store::log::PartitionLog;
+use crate::store::members::{merged, record};
+use crate::store::operation::Operation;
+use crate::store::tally::{Recount, Tally};
+use crate::store::version::Version;
+
+fn state_of(version: Version, tally: Tally) -> Versioned {
+    let value = Value::Tally(Arc::new(tally));
+    Versioned { version, value }
+}
+
+/// Returns an entry without its offsets, or `None` if a backup leaves it out.
+pub(super) fn saved(mut entry: KeyedEntry) -> Option<KeyedEntry> {
+    match (&entry.key, &mut entry.state.value) {
+        (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
+        (_, Value::Member(member)) => member.read = 0,
+        (_, Value::Tally(tally)) => {
+            let tally = Arc::make_mut(tally);
+            (tally.offset, tally.trail) = (0, Vec::new());
+        }
+        _ => {}
+    }
+    Some(entry)
+}
+
+impl PartitionLog {
+    /// Returns the entry that goes with the messages of a conversation: an empty tally. The members come later, and without it
+    /// a restore would apply the limits of other rooms.
+    pub(super) fn announcing(&self, room: &StreamKey) -> Option<SavedEntry> {
+        let state = self.keyed(room, &Key::Tally);
+        let version = state.filter(|_| self.is_conversation(room))?.version;
+        let (key, state) = (Key::Tally, state_of(version, Tally::default()));
+        Some(SavedEntry { key, state })
+    }
+
+    /// Returns true if a backup has to wait for a commit before it saves this entry. In a busy room the tally is never
+    /// committed, nor is the read position of a sender. So they may count a message that is lost afterwards.
+    pub(super) fn must_wait_for(&self, entry: &KeyedEntry, committed: Offset) -> bool {
+        entry.offset > committed
+            && match entry.key {
+                Key::Tally => false,
+                Key::Member(_) => self.members_changed(&entry.stream) > committed,
+                _ => true,
+            }
+    }
+
+    /// Returns the operation that restores a tally. It has to precede the messages of its part.
+    pub(super) fn restoring_tally(&self, room: &StreamKey, saved: &Versioned) -> Option<Operation> {
+        let Value::Tally(theirs) = &saved.value else {
+            return None;
+        };
+        let own = self.tally(room).zip(self.keyed(room, &Key::Tally));
+        let version = own.map_or(saved.version, |(_, state)| state.version);
+        let first = self.first_tally(room, self.clock);
+        let mut tally = own.map_or(&first, |(tally, _)| tally).clone();
+        if theirs.number > tally.number {
+            (tally.number, tally.offset) = (theirs.number, self.end() + 1);
+        }
+        // A room that has got members meanwhile may have given these numbers to other messages.
+        let uncounted = theirs.uncounted.iter().filter(|_| version == saved.version);
+        tally.recount(&Recount {
+            uncounted: uncounted.copied().collect(),
+            dropped: if tally.trail.is_empty() {
+                first.trail
+            } else {
+                Vec::new()
+            },
+            stored_from: 0,
+        });
+        tally.awaits_members = self.count_live(room) == 0;
+        let is_new = own.is_none_or(|(own, _)| *own != tally);
+        is_new.then(|| Self::putting(room, Key::Tally, state_of(version, tally)))
+    }
+
+    /// Returns the operations that restore a membership or its removal, after the messages and the tally of its room.
+    pub(super) fn restoring_member(
+        &self,
+        room: &StreamKey,
+        key: Key,
+        saved: &Versioned,
+    ) -> Vec<Operation> {
+        let own = self.keyed(room, &key);
+        let (mut state, mut operations) = (merged(own, saved), Vec::new());
+        if let (Value::Member(member), Some((saved, _))) =
+            (&mut state.value, record(Some(saved), None))
+        {
+            operations.extend(self.starting_tally(room, state.version));
+            let count = saved.count.min(self.last_number(room));
+            if count > member.count {
+                (member.count, member.has_read) = (count, saved.has_read);
+                member.read = member.read.max(self.offset_of(room, count));
+            }
+        }
+        if own != Some(&state) {
+            operations.push(Self::putting(room, key, state));
+        }
+        let tally = self.tally(room).zip(self.keyed(room, &Key::Tally));
+        if let Some((tally, state)) = tally.filter(|(tally, _)| tally.awaits_members) {
+            let mut tally = tally.clone();
+            tally.awaits_members = false;
+            operations.push(Self::putting(
+                room,
+                Key::Tally,
+                state_of(state.version, tally),
+            ));
+        }
+        operations
+    }
+}
