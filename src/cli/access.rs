@@ -43,12 +43,21 @@ fn decide(args: &AccessArgs) -> Result<(bool, String), Failure> {
         (AccessAction::Presence, None, Some(to)) => decide(Action::UserPresence(to)),
         (AccessAction::Send, None, Some(to)) => decide(Action::SendToUser(to)),
         (action, Some(room), _) => {
-            let act = |is_member| {
+            let act = |is_subscriber| {
                 decide(match action {
                     AccessAction::Join => Action::Join(room),
-                    AccessAction::Send => Action::SendToRoom { room, is_member },
-                    AccessAction::History => Action::History { room, is_member },
-                    AccessAction::Presence => Action::RoomPresence { room, is_member },
+                    AccessAction::Send => Action::SendToRoom {
+                        room,
+                        is_subscriber,
+                    },
+                    AccessAction::History => Action::History {
+                        room,
+                        is_subscriber,
+                    },
+                    AccessAction::Presence => Action::RoomPresence {
+                        room,
+                        is_subscriber,
+                    },
                 })
             };
             let (member, other, join) = (act(true), act(false), decide(Action::Join(room)));

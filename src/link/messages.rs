@@ -1,5 +1,6 @@
 //! What nodes ask of each other, and what they answer. [`crate::wire`] converts these types to and from protobuf.
 
+use super::listeners::{Announcement, IndexPage, MemberCheck, MemberNews, PageReader};
 use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::partition::ReplicaMessage;
@@ -49,6 +50,8 @@ pub struct Envelope {
     pub hops: u8,
     /// True if the owner has sent this to a node where the user is a guest, which does not forward it.
     pub to_guests: bool,
+    /// True if the receiving node may not know yet that a member was removed. Then no membership brings these messages.
+    pub skips_members: bool,
     pub trace: Option<Box<Traced>>,
 }
 
@@ -72,6 +75,7 @@ impl Envelope {
             except: None,
             hops: 0,
             to_guests: false,
+            skips_members: false,
             trace: None,
         }
     }
@@ -151,6 +155,8 @@ pub struct Delivery {
     pub position: Position,
     /// The messages, in order, with their offsets. None if the reader has missed the last ones.
     pub messages: Vec<(Offset, Message)>,
+    /// `None` unless the stream is a room that has members, or has just had some.
+    pub members: Option<Box<MemberNews>>,
 }
 
 /// A question about users or a room, for their owner, or about the receiver itself.
@@ -175,6 +181,8 @@ pub enum Question {
         at: Option<Position>,
         /// If not 0, asks for this number of messages before the position instead, or for the last ones of all.
         latest: u32,
+        /// `None` for an inbox, and for a backend.
+        reader: Option<Box<PageReader>>,
     },
     /// Asks the owner of a room for its clients, or any node for its sessions of a user.
     Clients {
@@ -188,14 +196,33 @@ pub enum Question {
         after: Option<UserId>,
         max: u32,
     },
+    /// Asks the owner of a room whether a user is a member, and from where a session of that user reads.
+    Membership {
+        room: RoomName,
+        user: UserId,
+        /// The session wants no message up to this version.
+        not_before: Version,
+    },
+    /// Asks the owner of a user for the names in the user's index.
+    IndexNames {
+        user: UserId,
+        /// Last room of the previous page, if there was one.
+        after: Option<RoomName>,
+    },
 }
 
 impl Question {
-    /// Returns the question for a client's page of history.
-    pub fn page(key: StreamKey, page: Page) -> Self {
+    /// Returns the question for a page of history. `reader` is as in [`Self::History`].
+    pub fn page(key: StreamKey, page: Page, reader: Option<PageReader>) -> Self {
         let latest = if page.is_latest { page.limit.max(1) } else { 0 };
         let at = page.at;
-        Self::History { key, at, latest }
+        let reader = reader.map(Box::new);
+        Self::History {
+            key,
+            at,
+            latest,
+            reader,
+        }
     }
 }
 
@@ -299,6 +326,7 @@ pub enum Request {
     /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no reply.
     Replace(UserId, SessionId),
     Remove(Remove),
+    Announce(Box<Announcement>),
     /// Adds marks to the receiver's index; see [`crate::store::SentMarks`]. Gets no reply.
     SentMarks(Vec<SentMark>),
     /// Carries out a backend's order for the receiver's sessions, whichever node owns their user.
@@ -354,7 +382,10 @@ impl Request {
             },
             Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
             Self::Replica(_, message) => message.size(),
-            Self::Deliver(it) => it.messages.iter().map(|(_, it)| size(it)).sum(),
+            Self::Deliver(it) => {
+                let messages: usize = it.messages.iter().map(|(_, it)| size(it)).sum();
+                messages + it.members.as_deref().map_or(0, MemberNews::size)
+            }
             Self::SentMarks(marks) => FIXED * marks.len(),
             Self::Members { members, .. } => members.iter().map(|it| NAME + it.info_bytes()).sum(),
             Self::Clients(changes) => changes.size(),
@@ -383,7 +414,12 @@ pub enum Answer {
         position: Position,
         /// See [`crate::store::Resumed::recovered`].
         recovered: Option<bool>,
+        /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by the reader.
+        checks_members: bool,
     },
+    /// Answers [`Question::Membership`], and a [`Question::History`] whose reader is wrong about its membership.
+    Membership(Box<MemberCheck>),
+    IndexNames(IndexPage),
     Sessions(UserReport),
     /// Answers [`Request::Order`] with the number of sessions that it has closed.
     Closed(u64),

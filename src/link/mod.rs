@@ -14,6 +14,7 @@
 //! *Invariant:* every context that enters through [`Link::push`] comes out exactly once, through [`Link::reply`],
 //! [`Link::expire`], [`Link::connected`], [`Link::disconnected`] or [`Link::take_unsent`].
 
+mod listeners;
 mod messages;
 pub(crate) mod missed;
 mod send_queue;
@@ -21,6 +22,10 @@ mod send_queue;
 use std::collections::VecDeque;
 use std::time::Instant;
 
+pub use self::listeners::{
+    Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
+    UpdateKind,
+};
 pub use self::messages::{
     Answer, Append, ClientReport, Contents, Delivery, Envelope, Extent, HOPS_MAX, MemberReport,
     PeerId, Question, Registration, Remove, Reply, Request, Standing, Traced,

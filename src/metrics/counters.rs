@@ -61,6 +61,8 @@ counters! {
     client_lists_cut,
     /// Times that the members of a room were told that messages may be missing.
     room_gaps,
+    /// Times that a welcome or a change of members stopped waiting for the owner of a room, or for the node of a session.
+    member_waits_expired,
     /// Messages with qos 0 refused because too many waited for the members of their room on this node.
     room_messages_dropped,
     /// Messages accepted, which means that all replicas have stored them.

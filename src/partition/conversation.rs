@@ -47,6 +47,22 @@ impl Conversation<'_> {
         membership(self.state(&Key::Member(user.clone())), self.erased())
     }
 
+    /// Returns true if the user is no member, and a mark says so. Without a mark the owner may only lack the membership.
+    pub fn is_removed(&self, user: &UserId) -> bool {
+        let state = self.state(&Key::Member(user.clone()));
+        (state.is_some() || self.erased().is_some()) && self.member(user).is_none()
+    }
+
+    /// Returns the position before the first message whose version is after this one, or the last position.
+    pub fn start_after(&self, version: Version) -> Position {
+        let entries = self.copy.stream(&self.room).into_iter();
+        let newest_first = entries.flat_map(|it| it.through(self.committed)).rev();
+        // Versions rise with offsets, except for the messages that a merge has brought.
+        let recent = newest_first.take_while(|it| it.version > version || !it.earlier().is_empty());
+        let first = recent.filter(|it| it.version > version).last();
+        self.position(first.map_or(self.committed, |it| it.offset - 1))
+    }
+
     /// Returns the members by name, from the first one or from the one that follows `after`.
     pub fn members(&self, after: Option<&UserId>) -> impl Iterator<Item = (&UserId, Membership)> {
         let after = after.map_or(Key::Members, |user| Key::Member(user.clone()));

@@ -1,7 +1,7 @@
 //! What an owner remembers of recent changes of members: the states before those that are not committed, and the changes
 //! that live readers have to get with the messages.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::id::{StreamKey, UserId};
 use crate::store::{
@@ -46,6 +46,14 @@ struct Replaced {
     members: usize,
 }
 
+/// A room whose memberships were set recently.
+#[derive(Debug)]
+struct ActiveRoom {
+    /// All changes of the room after this offset are remembered.
+    from: Offset,
+    last_ms: Millis,
+}
+
 /// The recent changes of the members of one partition. Only its owner has them.
 #[derive(Debug)]
 pub(super) struct MemberLog {
@@ -55,6 +63,9 @@ pub(super) struct MemberLog {
     changes: VecDeque<(Millis, StreamKey, MemberChange)>,
     /// All changes after this offset are remembered.
     from: Offset,
+    /// The readers of a quiet room are before `from` although they have missed nothing. At most [`CHANGES_MAX`] rooms;
+    /// for further ones only `from` counts.
+    rooms: BTreeMap<StreamKey, ActiveRoom>,
 }
 
 impl MemberLog {
@@ -64,12 +75,13 @@ impl MemberLog {
             replaced: VecDeque::new(),
             changes: VecDeque::new(),
             from,
+            rooms: BTreeMap::new(),
         }
     }
 
     /// Returns true if there is nothing for [`Self::expire`].
     pub fn is_empty(&self) -> bool {
-        self.changes.is_empty()
+        self.changes.is_empty() && self.rooms.is_empty()
     }
 
     /// Notes what the next operation of `copy` is about to do.
@@ -111,6 +123,13 @@ impl MemberLog {
         state: &Versioned,
     ) {
         let (offset, erased) = (copy.end() + 1, copy.erased(room));
+        if let Some(known) = self.rooms.get_mut(room) {
+            known.last_ms = now;
+        } else if self.rooms.len() < CHANGES_MAX {
+            let (from, last_ms) = (copy.members_changed(room), now);
+            self.rooms
+                .insert(room.clone(), ActiveRoom { from, last_ms });
+        }
         let mut add = |user: &UserId, kind| {
             if self.changes.len() >= CHANGES_MAX {
                 self.forget(1);
@@ -156,14 +175,18 @@ impl MemberLog {
     /// Forgets old changes.
     pub fn expire(&mut self, now: Millis) {
         self.forget(self.changes.partition_point(|(at, ..)| at + KEPT_MS <= now));
+        self.rooms.retain(|_, it| now < it.last_ms + KEPT_MS);
         if self.changes.len() < self.changes.capacity() / 4 || self.changes.is_empty() {
             self.changes.shrink_to_fit();
         }
     }
 
     fn forget(&mut self, count: usize) {
-        if let Some((.., last)) = self.changes.drain(..count).next_back() {
-            self.from = last.offset;
+        for (_, room, change) in self.changes.drain(..count) {
+            self.from = change.offset;
+            if let Some(known) = self.rooms.get_mut(&room) {
+                known.from = known.from.max(change.offset);
+            }
         }
     }
 
@@ -191,6 +214,7 @@ impl MemberLog {
         let later = self.changes.range(first..);
         let within = later.take_while(|(.., it)| it.offset <= through);
         let own = within.filter(|(_, of, _)| of == room);
-        (after >= self.from).then(|| own.map(|(.., it)| it.clone()).collect())
+        let from = self.rooms.get(room).map_or(self.from, |it| it.from);
+        (after >= from.min(self.from)).then(|| own.map(|(.., it)| it.clone()).collect())
     }
 }

@@ -449,6 +449,9 @@ fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
             let messages = history.messages.iter();
             bytes += messages.map(|(_, message)| message.size()).sum::<usize>();
         }
+        if let Answer::IndexNames(page) = &reply.answer {
+            bytes += page.rooms.iter().map(|it| it.as_str().len()).sum::<usize>();
+        }
         batch.push(reply);
     }
     batch

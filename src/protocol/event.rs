@@ -71,6 +71,18 @@ pub enum Event {
         user: UserId,
         joined: bool,
     },
+    /// A user has become a member of a room, or is none any more.
+    Membership {
+        room: RoomName,
+        user: UserId,
+        is_member: bool,
+    },
+    /// A member has read a room up to a position.
+    Read {
+        room: RoomName,
+        user: UserId,
+        position: Position,
+    },
     /// Clients have joined or left a stream in which the session is a follower.
     Clients(Shared<ClientChanges>),
     /// A user whose presence the session follows has come or gone.
@@ -120,7 +132,12 @@ impl Event {
     pub fn size(&self) -> usize {
         let texts = match self {
             Self::Welcome(welcome) => WELCOME_BYTES + welcome.user.as_str().len(),
-            Self::Member { room, user, .. } => room.as_str().len() + user.as_str().len(),
+            Self::Member { room, user, .. } | Self::Membership { room, user, .. } => {
+                room.as_str().len() + user.as_str().len()
+            }
+            Self::Read { room, user, .. } => {
+                EVENT_BYTES + room.as_str().len() + user.as_str().len()
+            }
             Self::Clients(changes) => changes.size(),
             Self::UserChanged { user, .. } => user.as_str().len(),
             Self::RoomChanged { room, who, .. } => {

@@ -11,6 +11,8 @@ use std::time::Duration;
 use std::vec;
 
 use super::config::FEED_BYTES;
+use super::memberships::MemberStatus;
+use super::pages::{Span, check_member, read_page};
 use super::room_turns::RoomTurns;
 use super::session::{Recovery, Session};
 use super::state::Router;
@@ -22,7 +24,7 @@ use crate::error::ErrorCode;
 use crate::error::Refusal;
 use crate::id::{RoomName, SessionId, Shown, StreamKey};
 use crate::limits::work;
-use crate::link::{Answer, Question, Request};
+use crate::link::{Answer, MemberCheck, PageReader, Question, Request};
 use crate::partition::Context;
 use crate::protocol::room::{PAGE_BYTES, Start};
 use crate::protocol::{Event, Outgoing, Shared, StoredMessages};
@@ -58,7 +60,9 @@ impl Router {
             for id in one.map_or_else(|| known.waiting().collect(), |id| vec![id]) {
                 let is_claimed = is_claimed(shard, room, id);
                 let has_room = |session: &Arc<Session>, purpose| {
-                    let may = if is_claimed && purpose == Purpose::Join {
+                    let may = if purpose == Purpose::Check {
+                        true
+                    } else if is_claimed && purpose == Purpose::Join {
                         self.may_fetch_first_page(session)
                     } else {
                         self.may_fetch(session, room, purpose)
@@ -85,17 +89,42 @@ impl Router {
         let Some(session) = known.and_then(|it| it.listener(fetch.session)).cloned() else {
             return false;
         };
-        let Some(owner) = ctx.owner_elsewhere(ctx.partition(&key)) else {
-            let page = shard
-                .streams
-                .history(ctx, &key, fetch.from, PAGE_BYTES)
-                .ok();
-            return self.take_page(shard, room, (&session, &fetch), page);
+        let user = session.user().clone();
+        let not_before = known
+            .and_then(|it| it.not_before(fetch.session))
+            .unwrap_or_default();
+        let reader = PageReader {
+            user: user.clone(),
+            grant: known.and_then(|it| it.grant(fetch.session)),
         };
-        let question = Question::History {
-            key: key.clone(),
-            at: fetch.from.position(),
-            latest: 0,
+        let Some(owner) = ctx.owner_elsewhere(ctx.partition(&key)) else {
+            let answer = if fetch.purpose == Purpose::Check {
+                check_member(shard, ctx, room, &user, not_before)
+            } else {
+                read_page(shard, ctx, &key, Span::After(fetch.from), Some(&reader))
+            };
+            return self.take_answer(
+                shard,
+                ctx,
+                (&session, room),
+                &fetch,
+                answer.unwrap_or_default(),
+            );
+        };
+        let question = if fetch.purpose == Purpose::Check {
+            let room = room.clone();
+            Question::Membership {
+                room,
+                user,
+                not_before,
+            }
+        } else {
+            Question::History {
+                key: key.clone(),
+                at: fetch.from.position(),
+                latest: 0,
+                reader: Some(Box::new(reader)),
+            }
         };
         let estimate = self.begin_fetch(&session, &fetch);
         let origin = Origin::Fetch(Box::new(SentFetch {
@@ -106,34 +135,34 @@ impl Router {
         }));
         if (self.push_to(&owner.id, Request::Ask(question), Some(origin))).is_err() {
             self.end_fetch(&session, &fetch, estimate);
-            self.take_page(shard, room, (&session, &fetch), None);
+            self.take_answer(shard, ctx, (&session, room), &fetch, Answer::None);
         }
         false
     }
 
     /// Handles the answer of another node to a fetch. The caller holds no shard's lock.
-    pub(super) fn fetch_answered(&self, sent: SentFetch, answer: Answer) {
+    pub(super) fn fetch_answered(&self, sent: SentFetch, mut answer: Answer) {
         let SentFetch {
             room,
             session,
             fetch,
             estimate,
         } = sent;
-        let mut page = match answer {
-            Answer::History(history) => Some(*history),
-            _ => None,
-        };
         self.end_fetch(&session, &fetch, estimate);
         // Many pages may be under way. Those that find the outbox full are fetched again.
         let key = StreamKey::Room(room.clone());
         let can_wait = || !is_claimed(&self.shard(&key), &room, fetch.session);
-        if let Some(unused) = page.take_if(|_| session.is_lagging() && can_wait()) {
-            self.charge_page(&session, &fetch, work::of_history(&unused), false);
+        if let Answer::History(unused) = &answer
+            && session.is_lagging()
+            && can_wait()
+        {
+            self.charge_page(&session, &fetch, work::of_history(unused), false);
+            answer = Answer::None;
         }
-        let has_page = page.is_some();
+        let has_page = matches!(answer, Answer::History(_));
         self.with_shard(&key, |shard, ctx, _| {
             // A failed fetch is repeated on the next tick.
-            if self.take_page(shard, &room, (&session, &fetch), page) {
+            if self.take_answer(shard, ctx, (&session, &room), &fetch, answer) {
                 self.settle_room(shard, ctx, &room, Some(fetch.session));
             }
         });
@@ -141,6 +170,41 @@ impl Router {
             // The estimate is free again: for this session's other rooms, and for other sessions.
             self.feed_rooms(&session);
             self.feed_waiting_sessions(2);
+        }
+    }
+
+    /// Handles the owner's answer to a fetch, which is [`Answer::None`] after a failure. Returns whether the listener can go on.
+    fn take_answer(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        (session, room): (&Arc<Session>, &RoomName),
+        fetch: &Fetch,
+        answer: Answer,
+    ) -> bool {
+        match (fetch.purpose, answer) {
+            (Purpose::Check, Answer::Membership(check)) => {
+                self.take_check(shard, ctx, (session, room), fetch, Some(*check))
+            }
+            (Purpose::Check, _) => self.take_check(shard, ctx, (session, room), fetch, None),
+            // The membership has changed, and the delivery that says so has not arrived yet.
+            (_, Answer::Membership(check)) => {
+                if shard
+                    .rooms
+                    .by_name
+                    .get(room)
+                    .is_some_and(|it| it.awaits(fetch))
+                {
+                    let meanwhile =
+                        (*check == MemberCheck::Removed).then_some(MemberStatus::Changing);
+                    self.doubt(shard, room, fetch.session, meanwhile);
+                }
+                true
+            }
+            (_, Answer::History(page)) => {
+                self.take_page(shard, room, (session, fetch), Some(*page))
+            }
+            _ => self.take_page(shard, room, (session, fetch), None),
         }
     }
 
@@ -268,6 +332,9 @@ impl Router {
 
     /// Charges an estimate for a page of another node. Returns it for [`Self::end_fetch`].
     pub(super) fn begin_fetch(&self, session: &Session, fetch: &Fetch) -> u32 {
+        if fetch.purpose == Purpose::Check {
+            return 0;
+        }
         if fetch.purpose != Purpose::Lag {
             return self.user_work.begin_page(session, FETCH_WORK);
         }
@@ -278,6 +345,9 @@ impl Router {
 
     /// Takes back the estimate of [`Self::begin_fetch`].
     pub(super) fn end_fetch(&self, session: &Session, fetch: &Fetch, estimate: u32) {
+        if fetch.purpose == Purpose::Check {
+            return;
+        }
         if fetch.purpose != Purpose::Lag {
             return self.user_work.end_page(session, estimate, 0);
         }

@@ -19,7 +19,6 @@ use crate::protocol::{Outgoing, Shared, StoredMessage, StoredMessages};
 use crate::store::Message;
 use crate::store::{Position, Resume};
 use crate::subscriptions::directory::Progress;
-use crate::subscriptions::rooms::Content;
 
 impl Router {
     /// Sends new messages of a stream to all subscribers that have read the earlier ones.
@@ -32,7 +31,7 @@ impl Router {
                 let position = delivery.position;
                 let mut outcome = Outcome::Unreachable;
                 if node == self.me {
-                    outcome = self.take_delivery(shard, &delivery);
+                    outcome = self.take_delivery(shard, ctx, &delivery);
                 } else {
                     let origin = Some(Origin::Delivery {
                         key: key.clone(),
@@ -73,12 +72,16 @@ impl Router {
     ) -> Vec<(NodeId, Delivery)> {
         let mut deliveries = Vec::new();
         if let Some(served) = shard.streams.served(ctx, key) {
+            let members = shard.streams.members_of(ctx, &served, key);
             for subscriber in shard.directory.subscribers_mut(key) {
+                if let (Some(progress), Some(members)) = (&mut subscriber.progress, &members) {
+                    progress.note_removals(members);
+                }
                 let progress = subscriber.progress.as_ref();
                 if progress.is_some_and(|progress| ctx.now < progress.wait_until) {
                     shard.to_feed.insert(key.clone());
                 } else {
-                    let next = subscriber.next_delivery(&served, key);
+                    let next = subscriber.next_delivery(&served, key, members.as_ref());
                     deliveries.extend(next.map(|next| (subscriber.node.clone(), next)));
                 }
             }
@@ -87,7 +90,12 @@ impl Router {
     }
 
     /// Gives a part of a stream to a reader of this node.
-    pub(super) fn take_delivery(&self, shard: &mut Shard, delivery: &Delivery) -> Outcome {
+    pub(super) fn take_delivery(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        delivery: &Delivery,
+    ) -> Outcome {
         let (key, id) = (&delivery.key, delivery.session);
         let reader = shard.directory.reader_mut(key, id);
         let Some(reader) = reader.filter(|reader| reader.nonce == delivery.nonce) else {
@@ -145,11 +153,15 @@ impl Router {
             (self.counters).handed(u64::from(taken), count, bytes);
         } else {
             listeners_moved(&mut shard.rooms, key, Resume::After(at), delivery.position);
-            self.post(&mut shard.rooms, key, |room| {
-                for (message, at) in new {
-                    room.post(Content::Stored(message.clone(), None), Some(at), None);
-                }
-            });
+            if let (StreamKey::Room(room), Some(news)) = (key, &delivery.members) {
+                self.post_with_members(shard, ctx, (room, at.offset), (delivery, news));
+            } else {
+                self.post(&mut shard.rooms, key, |room| {
+                    for (message, at) in new {
+                        room.post_stored(message.clone(), at, None);
+                    }
+                });
+            }
         }
         Outcome::Done
     }

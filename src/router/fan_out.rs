@@ -11,10 +11,17 @@ use super::state::join::JoinTicket;
 use super::state::senders::TransientSender;
 use super::state::shard::{LocalRoom, LocalRooms, room_at};
 use crate::error::Outcome;
-use crate::id::StreamKey;
+use crate::id::{SessionId, StreamKey};
 use crate::link::Envelope;
 use crate::protocol::{Outgoing, Shared, StoredMessages};
 use crate::subscriptions::rooms::{Content, Posted};
+
+/// The messages that listeners have taken, and the size of their bodies in bytes.
+#[derive(Debug, Default)]
+struct Given {
+    messages: u64,
+    bytes: u64,
+}
 
 impl Router {
     /// Posts messages to a room, and sends them to as many listeners as one turn allows.
@@ -63,7 +70,10 @@ impl Router {
 
     /// Gives the messages of an envelope to a listener, unless it has sent them or reads too slowly. Returns whether it did.
     fn offer_to_listener(&self, session: &Session, envelope: &Envelope) -> bool {
-        envelope.except != Some(session.id())
+        let is_skipped = envelope.skips_members
+            && matches!(&envelope.to, StreamKey::Room(room) if !session.has_own_right(room));
+        !is_skipped
+            && envelope.except != Some(session.id())
             && session.offer_payload(&envelope.payload, &self.counters) == Queued::Yes
     }
 
@@ -72,28 +82,9 @@ impl Router {
         let Some(room) = room_at(rooms, key) else {
             return;
         };
-        let (mut taken, mut bytes) = (0, 0);
+        let mut given = Given::default();
         let give = |session: &Arc<Session>, posted: &mut Posted<_>| {
-            let (is_taken, messages, body_bytes) = match &mut posted.content {
-                Content::Stored(message, shared) => {
-                    let shared = shared.get_or_insert_with(|| {
-                        let position = posted.at.expect("a stored message has a position");
-                        Shared::new(StoredMessages::one(key, position, message.clone()))
-                    });
-                    let is_taken = !session.is_muted(key, message.from(), message.id())
-                        && session.push_paced(Outgoing::Stored(shared.clone()));
-                    (is_taken, 1, message.body_len())
-                }
-                Content::Transient(it, messages) => (
-                    self.offer_to_listener(session, it),
-                    *messages,
-                    it.body_bytes(),
-                ),
-            };
-            if is_taken {
-                taken += messages;
-                bytes += body_bytes as u64;
-            }
+            self.give(session, key, posted, &mut given);
         };
         let sent = |sender: Box<TransientSender>| self.settle_here(Some(*sender), Outcome::Done);
         let behind = room.behind_count();
@@ -102,10 +93,64 @@ impl Router {
             self.counters.slow_reader_catch_ups.add_many(lagging as u64);
             rooms.settled(name);
         }
-        self.counters.messages_out.add_many(taken);
-        self.counters.delivered_bytes.add_many(bytes);
+        self.count_given(&given);
         if unfinished {
             self.fan_out_queue.push(key.clone());
         }
+    }
+
+    /// Gives a member what is queued for it, out of turn, unless it reads too slowly.
+    pub(super) fn flush_member(&self, rooms: &mut LocalRooms, key: &StreamKey, id: SessionId) {
+        let Some(room) = room_at(rooms, key).filter(|room| !room.is_quiet()) else {
+            return;
+        };
+        if room.listener(id).is_some_and(|it| !it.is_lagging()) {
+            let mut given = Given::default();
+            room.flush(id, |session, posted| {
+                self.give(session, key, posted, &mut given)
+            });
+            self.count_given(&given);
+        }
+    }
+
+    /// Gives an entry of a room's queue to a listener.
+    fn give<R>(
+        &self,
+        session: &Session,
+        key: &StreamKey,
+        posted: &mut Posted<R>,
+        given: &mut Given,
+    ) {
+        let (is_taken, messages, body_bytes) = match &mut posted.content {
+            Content::Stored(message, shared) => {
+                let shared = shared.get_or_insert_with(|| {
+                    let position = posted.at.expect("a stored message has a position");
+                    Shared::new(StoredMessages::one(key, position, message.clone()))
+                });
+                let is_taken = !session.is_muted(key, message.from(), message.id())
+                    && session.push_paced(Outgoing::Stored(shared.clone()));
+                (is_taken, 1, message.body_len())
+            }
+            Content::Transient(it, messages) => (
+                self.offer_to_listener(session, it),
+                *messages,
+                it.body_bytes(),
+            ),
+            Content::Event(user, event) => {
+                if session.user() != user {
+                    session.offer_event(event.clone(), &self.counters);
+                }
+                return;
+            }
+        };
+        if is_taken {
+            given.messages += messages;
+            given.bytes += body_bytes as u64;
+        }
+    }
+
+    fn count_given(&self, given: &Given) {
+        self.counters.messages_out.add_many(given.messages);
+        self.counters.delivered_bytes.add_many(given.bytes);
     }
 }

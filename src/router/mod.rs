@@ -15,15 +15,17 @@
 //! | `backup`, `removal`, `orders` | this node's part in the calls of operators and backends |
 //! | `replication`, `eviction`, `journal` | the copies of streams: their number, their memory, the disk |
 //! | `rebalance`, `lifecycle` | sessions move, open and close |
+//! | `member_sessions`, `member_updates` | the sessions of members find their rooms, and follow the changes there |
 //! | `positions`, `rooms`, `readers`, `roster`, `catch_up`, `presence`, `followers` | subscribing |
 //! | `publish`, `batch` | a message begins its way |
 //! | `shard_lock` | work under a shard's lock, and its effects |
+//! | `pages` | what an owner gives to one reader: pages of history, and its membership |
 //! | `append`, `deliver` | stored messages: to the owner, and from there to the readers |
 //! | `transient`, `fan_out` | transient messages; any message to the listeners of a room |
 //! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
 //! | `anonymous` | the limits of anonymous clients |
 //! | `state/` | [`Router`] and its parts |
-//! | `session`, `outbox`, `backlog`, `room_turns`, `config` | one client, and the settings |
+//! | `session`, `outbox`, `backlog`, `room_turns`, `memberships`, `config` | one client, and the settings |
 
 mod anonymous;
 mod append;
@@ -40,8 +42,12 @@ mod fan_out;
 mod followers;
 mod journal;
 mod lifecycle;
+mod member_sessions;
+mod member_updates;
+mod memberships;
 mod orders;
 mod outbox;
+mod pages;
 mod peers;
 mod positions;
 mod presence;
@@ -66,6 +72,7 @@ mod view;
 
 pub use self::batch::Batches;
 pub use self::config::{FEED_BYTES, RouterConfig};
+pub use self::memberships::MemberStatus;
 pub use self::outbox::{Outbox, OutboxState, Taken};
 pub use self::session::{Recovery, Session, SessionConfig};
 pub use self::state::Router;

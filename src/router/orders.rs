@@ -35,7 +35,7 @@ impl Router {
     }
 
     /// Returns `None` in a simulation, and while the node stops.
-    fn rights(&self) -> Option<Arc<dyn SessionRights>> {
+    pub(super) fn rights(&self) -> Option<Arc<dyn SessionRights>> {
         self.rights.get()?.upgrade()
     }
 

@@ -160,7 +160,9 @@ impl Router {
                 Self::unregister(&mut self.shard(&key), &peer.node, key, session);
             }
             Request::Deliver(delivery) => {
-                outcome = self.take_delivery(&mut self.shard(&delivery.key), &delivery);
+                outcome = self.with_shard(&delivery.key, |shard, ctx, _| {
+                    self.take_delivery(shard, ctx, &delivery)
+                });
             }
             Request::Ack(user, position) => {
                 let inbox = StreamKey::Inbox(user);
@@ -207,6 +209,7 @@ impl Router {
                 let inbox = StreamKey::Inbox(user);
                 self.shard(&inbox).replace_session(&inbox, session);
             }
+            Request::Announce(it) => return self.take_announcement(&it, reply_to()),
             Request::Order(order) => return self.take_order(*order, reply_to()),
         }
         replies.push(seq, outcome, answer);

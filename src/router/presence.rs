@@ -212,9 +212,9 @@ impl Router {
         if let Some(known) = shard.rooms.by_name.get(room)
             && announces(&self.config.access.load().rules, key, count)
         {
-            let live = known.live().map(|(session, _)| session);
-            let members = live.chain(known.behind(JoinTicket::let_in));
-            let others = members.filter(|session| !session.sees_clients && session.user() != user);
+            let others = known
+                .joined(JoinTicket::let_in)
+                .filter(|session| !session.sees_clients && session.user() != user);
             self.offer_to_all(
                 others,
                 Event::Member {

@@ -7,14 +7,18 @@ use std::time::Instant;
 use tokio::sync::oneshot;
 
 use super::anonymous::check_exists;
+use super::member_updates::no_member;
+use super::pages::{Span, check_member, index_names, read_page};
 use super::session::Session;
 use super::state::Router;
 use super::state::origin::{NotUnderstood, Origin};
 use super::state::replies::ReplyTo;
+use super::state::shard::Shard;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::limits::work;
-use crate::link::{Answer, Question, Request};
+use crate::link::{Answer, MemberCheck, MemberGrant, PageReader, Question, Request};
+use crate::partition::Context;
 use crate::protocol::RequestId;
 use crate::protocol::api::route::ROOM_USERS_MAX;
 use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
@@ -107,12 +111,28 @@ impl Router {
 
     /// Answers a client's question for stored messages of a room or of its user's inbox, now or later.
     pub fn history(&self, session: &Arc<Session>, id: &str, room: Option<RoomName>, page: Page) {
+        self.history_by(session, id, room, page, None);
+    }
+
+    /// Like [`Self::history`]. If the right to ask rests on a membership, `grant` names it, and the owner checks it.
+    pub fn history_by(
+        &self,
+        session: &Arc<Session>,
+        id: &str,
+        room: Option<RoomName>,
+        page: Page,
+        grant: Option<MemberGrant>,
+    ) {
         let key = room.map_or_else(|| session.inbox.clone(), StreamKey::Room);
         if let Err(refusal) = check_exists(&key) {
             return session.fail(id, refusal);
         }
         let owner = self.topology.load().owner(key.as_str());
-        let question = Question::page(key.clone(), page);
+        let reader = matches!(key, StreamKey::Room(_)).then(|| PageReader {
+            user: session.user().clone(),
+            grant,
+        });
+        let question = Question::page(key.clone(), page, reader);
         let (session, id) = (Arc::clone(session), Box::<str>::from(id));
         // After a position the owner sends a whole page, whatever the limit is.
         let messages = if page.is_latest {
@@ -136,6 +156,11 @@ impl Router {
                 // The reply repeats the room's name for each message, and may be much larger than the messages.
                 cost = work::of_history(history).max(work::of_stored(messages, reply.size()));
                 session.push_paced(reply.into());
+            } else if let (Answer::Membership(check), StreamKey::Room(room)) = (&answer, &key) {
+                match **check {
+                    MemberCheck::Removed => session.fail(&id, no_member(room)),
+                    _ => session.unanswered(&id, "the membership has just changed"),
+                }
             } else {
                 session.unanswered(&id, "the node that owns the messages did not answer");
             }
@@ -273,19 +298,50 @@ impl Router {
                 });
                 page.map(Answer::Roster)
             }
-            Question::History { key, at, latest } => {
-                let resume = at.map_or(Resume::Unknown, Resume::After);
-                let page = self.with_shard(&key, |shard, ctx, _| match latest as usize {
-                    0 => shard.streams.history(ctx, &key, resume, PAGE_BYTES),
-                    count => (shard.streams).latest(ctx, &key, at, (count, PAGE_BYTES)),
-                });
-                return match page {
-                    Ok(page) => (Outcome::Done, Answer::History(Box::new(page))),
-                    Err(outcome) => (outcome, Answer::None),
+            Question::History {
+                key,
+                at,
+                latest,
+                reader,
+            } => {
+                let span = match latest as usize {
+                    0 => Span::After(at.map_or(Resume::Unknown, Resume::After)),
+                    count => Span::Latest { before: at, count },
                 };
+                return self.read(&key, |shard, ctx| {
+                    read_page(shard, ctx, &key, span, reader.as_deref())
+                });
+            }
+            Question::Membership {
+                room,
+                user,
+                not_before,
+            } => {
+                let key = StreamKey::Room(room.clone());
+                return self.read(&key, |shard, ctx| {
+                    check_member(shard, ctx, &room, &user, not_before)
+                });
+            }
+            Question::IndexNames { user, after } => {
+                let key = StreamKey::from(&user);
+                return self.read(&key, |shard, ctx| {
+                    index_names(shard, ctx, &user, after.as_ref())
+                });
             }
         };
         answer.map_or((Outcome::NotOwner, Answer::None), |it| (Outcome::Done, it))
+    }
+
+    /// Answers a question with what `read` finds in the shard of a stream.
+    fn read(
+        &self,
+        key: &StreamKey,
+        read: impl FnOnce(&Shard, &Context<'_>) -> Result<Answer, Outcome>,
+    ) -> (Outcome, Answer) {
+        match self.with_shard(key, |shard, ctx, _| read(shard, ctx)) {
+            Ok(answer) => (Outcome::Done, answer),
+            Err(outcome) => (outcome, Answer::None),
+        }
     }
 
     /// Returns the sessions of a user on this node, or the clients of a room. `None` if this node may not serve the room.

@@ -125,11 +125,22 @@ impl Router {
             let resumed = shard.streams.subscribe(ctx, &key, resume, !it.new);
             match (resumed, shard.streams.served(ctx, &key)) {
                 (Ok(resumed), Some(served)) => {
-                    reply.1 = Answer::Registered {
-                        position: served.position(resumed.cursor),
-                        recovered: resumed.recovered,
+                    let recovered = resumed.recovered;
+                    let (begun, checks_members) = if key.is_room() {
+                        let members = shard.streams.members_of(ctx, &served, &key);
+                        Progress::in_room(resumed, resume, (&served, &key), members.as_ref())
+                    } else {
+                        (
+                            Progress::new(resumed, &served, &key),
+                            served.copy.count_live(&key) > 0,
+                        )
                     };
-                    progress = Some(Progress::new(resumed, &served, &key));
+                    reply.1 = Answer::Registered {
+                        position: begun.confirmed(),
+                        recovered,
+                        checks_members,
+                    };
+                    progress = Some(begun);
                 }
                 // The reader registers again. Until then it gets only transient messages, and its user is online.
                 (Ok(_) | Err(Outcome::Busy), _) if !it.new || is_known && !key.is_room() => {
@@ -241,23 +252,31 @@ impl Router {
             return self.register(shard, ctx, key, id);
         }
         reader.registered = true;
-        reader.new = false;
+        let is_new = std::mem::replace(&mut reader.new, false);
         if let (Some(session), Some(false)) = (&session, reader.leaving) {
             reader.leaving = Some(self.redirect(session));
         }
-        let (mut start, before) = (None, reader.resume);
+        let (mut start, mut has_members, before) = (None, false, reader.resume);
         if let Answer::Registered {
             position,
             recovered,
+            checks_members,
         } = *answer
         {
+            has_members = checks_members;
             start = Some((position, recovered));
             reader.resume = Some(Resume::After(position));
         }
         let has_gap = matches!(start, Some((_, Some(false))));
         let limits = &self.config.node.limits;
         match session {
-            Some(session) if session.welcome(&self.me, limits, start) => {
+            Some(session) if is_new && session.outbox().is_held() => {
+                let welcome = Some(session.welcome(&self.me, limits, start));
+                if has_members {
+                    self.find_rooms(shard, &session, welcome);
+                } else if !session.outbox().open(welcome) {
+                    return;
+                }
                 self.emit_connected(&session);
                 self.announce_session(shard, &session, true);
             }
@@ -266,7 +285,12 @@ impl Router {
                 let reason = "reconnect with your position";
                 session.outbox().finish(CloseCode::Restart, reason);
             }
-            Some(session) => send_position(ctx, key, start, [&session]),
+            Some(session) => {
+                send_position(ctx, key, start, [&session]);
+                if has_members {
+                    self.find_rooms(shard, &session, None);
+                }
+            }
             None => {
                 if let (Some(before), Some((position, _))) = (before, start) {
                     listeners_moved(&mut shard.rooms, key, before, position);
@@ -282,6 +306,9 @@ impl Router {
                 {
                     // Followers learn of the new owner from their position, but messages still wait before it.
                     self.offer_gap(shard, room);
+                }
+                if let Some(room) = room_at(&mut shard.rooms, key).filter(|_| has_members) {
+                    room.doubt_all(start.map(|(position, _)| position));
                 }
             }
         }

@@ -6,6 +6,8 @@ use std::vec;
 
 use tokio::sync::oneshot;
 
+use super::member_updates::no_member;
+use super::memberships::MemberStatus;
 use super::session::Session;
 use super::state::Router;
 use super::state::join::{JoinAnswer, JoinRequest, JoinTicket, Joining, Outcomes};
@@ -168,11 +170,24 @@ impl Router {
             if !session.is_in(&room) {
                 return drop(ticket(None));
             }
+            // The same holds for a membership that has ended since the `join` was allowed.
+            if session.has_joined_as_member(&room)
+                && session.member_status(&room) == MemberStatus::NoMember
+            {
+                session.leave(&room);
+                self.remove_listener_in(shard, ctx, (session, Standing::Left), &room);
+                return ticket(None).refuse(no_member(&room));
+            }
             let (id, user) = (session.id(), session.user());
+            self.flush_member(&mut shard.rooms, &key, id);
+            if let Some(known) = shard.rooms.by_name.get_mut(&room) {
+                known.pause(id, shard.directory.position(&key));
+            }
             let known = shard.rooms.by_name.get(&room);
+            let has_holders = known.is_some_and(|it| !it.holders.is_empty());
             let (is_first, is_new) = (
                 known.is_none(),
-                known.is_none_or(|it| it.listener(id).is_none()),
+                known.is_none_or(|it| it.profile(id).is_none()),
             );
             session.set_room_info(&room, profile.room_info.clone());
             if is_new && profile.follows && self.is_announced(&room, &profile) {
@@ -192,9 +207,9 @@ impl Router {
                 known.report_of(id).filter(|_| is_new || is_changed)
             });
             if is_first {
-                let (reader, resume) = ((LISTENERS, self.clock.unix_ms()), Some(Resume::Now));
-                (shard.directory).open(&key, reader, None, resume);
-                self.register(shard, ctx, &key, LISTENERS);
+                self.open_room(shard, ctx, &room);
+            }
+            if !has_holders {
                 shard.rooms.set_holders(&room, self.holders(ctx, &room));
                 self.send_reports(shard, ctx);
             } else if let Some(listener) = report {
@@ -204,6 +219,14 @@ impl Router {
             self.settle_room(shard, ctx, &room, Some(id));
         });
         true
+    }
+
+    /// Subscribes this node to a room that has got its first listener.
+    pub(super) fn open_room(&self, shard: &mut Shard, ctx: &Context<'_>, room: &RoomName) {
+        let key = StreamKey::Room(room.clone());
+        let (reader, resume) = ((LISTENERS, self.clock.unix_ms()), Some(Resume::Now));
+        shard.directory.open(&key, reader, None, resume);
+        self.register(shard, ctx, &key, LISTENERS);
     }
 
     /// Removes a session from a room, and returns whether it was there. The client is not told.
@@ -223,7 +246,14 @@ impl Router {
 
     /// Removes an ended session from all rooms and presence subscriptions.
     pub(super) fn leave_all(&self, session: &Session) {
-        let (rooms, watched) = session.take_rooms();
+        let (rooms, memberships, watched) = session.take_rooms();
+        for room in memberships.keys() {
+            let shard = &mut *self.shard(&StreamKey::Room(room.clone()));
+            if let Some(known) = shard.rooms.by_name.get_mut(room) {
+                known.remove_member(session.id());
+            }
+            self.close_if_empty(shard, room);
+        }
         for room in rooms {
             self.remove_listener(session, &room, Standing::Gone);
         }
@@ -242,7 +272,8 @@ impl Router {
         });
     }
 
-    fn remove_listener_in(
+    /// Ends a subscription. The session of a member goes on listening.
+    pub(super) fn remove_listener_in(
         &self,
         shard: &mut Shard,
         ctx: &Context<'_>,
@@ -263,8 +294,18 @@ impl Router {
             };
             self.report_listener(shard, ctx, room, (session.id(), &listener));
         }
-        let is_empty = |it: &LocalRoom| it.sessions().len() == 0;
-        if shard.rooms.by_name.get(room).is_some_and(is_empty) {
+        shard.rooms.settled(room);
+        self.close_if_empty(shard, room);
+    }
+
+    /// Ends this node's subscription to a room, if that has no listeners left.
+    pub(super) fn close_if_empty(&self, shard: &mut Shard, room: &RoomName) {
+        if shard
+            .rooms
+            .by_name
+            .get(room)
+            .is_some_and(LocalRoom::is_empty)
+        {
             let key = StreamKey::Room(room.clone());
             // The senders of queued messages still need their receipts.
             self.fan_out(&mut shard.rooms, &key);
@@ -304,7 +345,12 @@ impl Router {
             let mut holders = ctx.holders(room.as_str()).map(|member| &member.id);
             holders.find(|node| !lost.nodes.contains(*node)) == Some(&self.me)
         });
-        let rooms: Vec<RoomName> = shard.rooms.by_name.keys().cloned().collect();
+        let reported = shard
+            .rooms
+            .by_name
+            .iter()
+            .filter(|(_, it)| !it.holders.is_empty());
+        let rooms: Vec<RoomName> = reported.map(|(room, _)| room.clone()).collect();
         for room in rooms {
             shard.rooms.set_holders(&room, self.holders(ctx, &room));
         }

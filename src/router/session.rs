@@ -7,9 +7,10 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Instant;
 
 use super::backlog::Kind;
+use super::memberships::{Attachment, MemberStatus, Memberships};
 use super::outbox::{Outbox, Queued};
 use super::room_turns::RoomTurns;
-use crate::auth::access::{Action, Lease, Leased, Question, Subject};
+use crate::auth::access::{Action, Basis, Lease, Leased, Question, Subject};
 use crate::auth::login::{Principal, SessionClaims};
 use crate::config::{Limits, millis};
 use crate::error::{CloseCode, ErrorCode, Refusal};
@@ -75,6 +76,7 @@ pub struct Session {
 #[derive(Debug, Default)]
 struct SessionRooms {
     names: Set<RoomName>,
+    memberships: Memberships,
     watched: Set<StreamKey>,
     /// What tokens for some of `names` say about the session.
     infos: Map<RoomName, Arc<str>>,
@@ -94,7 +96,9 @@ impl SessionRooms {
         self.leases.swap_remove(leased);
         match leased {
             Leased::Room(room) => {
-                if let Some(turns) = &mut self.turns {
+                if let Some(turns) = &mut self.turns
+                    && !self.memberships.contains_key(room)
+                {
                     turns.remove(room);
                 }
                 self.data.swap_remove(room);
@@ -383,6 +387,58 @@ impl Session {
         (all.as_ref()).is_some_and(|rooms| rooms.names.contains(room)) && !self.is_gone()
     }
 
+    /// Returns whether the session's user is a member of a room, as far as this node knows.
+    pub fn member_status(&self, room: &RoomName) -> MemberStatus {
+        let all = locked(&self.rooms);
+        let known = all.as_ref().and_then(|it| it.memberships.get(room));
+        known.map(|it| it.status).unwrap_or_default()
+    }
+
+    /// Returns whether the session has joined a room, and may do so only because its user is a member.
+    pub(crate) fn has_joined_as_member(&self, room: &RoomName) -> bool {
+        let all = locked(&self.rooms);
+        let lease = (all.as_ref()).and_then(|it| it.leases.get(&Leased::Room(room.clone())));
+        lease.is_some_and(|lease| lease.basis == Basis::Membership)
+    }
+
+    /// Returns whether the session has joined a room by another right than a membership.
+    pub(super) fn has_own_right(&self, room: &RoomName) -> bool {
+        self.is_in(room) && !self.has_joined_as_member(room)
+    }
+
+    /// Changes what the session knows of a membership, which is added if it is new. Returns `None` if the session has
+    /// ended. `change` runs under the lock of the rooms.
+    pub(super) fn with_attachment<T>(
+        &self,
+        room: &RoomName,
+        change: impl FnOnce(&mut Attachment) -> T,
+    ) -> Option<T> {
+        let mut all = locked(&self.rooms);
+        // Under this lock: a session that ends later finds the entry.
+        if self.is_gone() {
+            return None;
+        }
+        let known = &mut all.get_or_insert_default().memberships;
+        Some(change(known.entry(room.clone()).or_default()))
+    }
+
+    /// Forgets a membership, and returns what the session knew of it.
+    pub(super) fn detach(&self, room: &RoomName) -> Option<Attachment> {
+        let mut all = locked(&self.rooms);
+        let rooms = all.as_mut()?;
+        if let Some(turns) = rooms.turns.as_mut().filter(|_| !rooms.names.contains(room)) {
+            turns.remove(room);
+        }
+        rooms.memberships.swap_remove(room)
+    }
+
+    /// Returns the rooms in which the session listens as that of a member.
+    pub(super) fn attached(&self) -> Vec<RoomName> {
+        let all = locked(&self.rooms);
+        let rooms = all.iter().flat_map(|it| it.memberships.keys());
+        rooms.cloned().collect()
+    }
+
     /// Sets or removes what the client has sent along with its `join` of a room. It is removed with the room.
     pub(crate) fn set_room_data(&self, room: &RoomName, data: Option<Arc<str>>) {
         let mut all = locked(&self.rooms);
@@ -404,14 +460,15 @@ impl Session {
         Question::with_data(subject, action, data.as_deref())
     }
 
-    /// Changes the rooms that wait for a page, if the session is in `room`. `change` runs under the lock of the rooms.
+    /// Changes the rooms that wait for a page, if the session listens in `room`. `change` runs under the lock of the rooms.
     pub(super) fn with_turns<T>(
         &self,
         room: &RoomName,
         change: impl FnOnce(&mut RoomTurns) -> T,
     ) -> Option<T> {
         let mut all = locked(&self.rooms);
-        let rooms = all.as_mut().filter(|rooms| rooms.names.contains(room))?;
+        let rooms = (all.as_mut())
+            .filter(|it| it.names.contains(room) || it.memberships.contains_key(room))?;
         Some(change(rooms.turns.get_or_insert_default()))
     }
 
@@ -490,10 +547,12 @@ impl Session {
         Some(changed)
     }
 
-    /// Removes all rooms and presence subscriptions, and returns them.
-    pub(super) fn take_rooms(&self) -> (Set<RoomName>, Set<StreamKey>) {
+    /// Removes all rooms, memberships and presence subscriptions, and returns them.
+    pub(super) fn take_rooms(&self) -> (Set<RoomName>, Memberships, Set<StreamKey>) {
         let rooms = locked(&self.rooms).take();
-        rooms.map_or_else(Default::default, |rooms| (rooms.names, rooms.watched))
+        rooms.map_or_else(Default::default, |it| {
+            (it.names, it.memberships, it.watched)
+        })
     }
 
     /// Adds presence subscriptions. Adds none and returns `false` if the session would have more than `max`.
@@ -532,17 +591,14 @@ impl Session {
             })
     }
 
-    /// Accepts the session and sends the `welcome` frame. `start` is the position in the user's inbox, and whether
-    /// all messages since the client's position are there. Returns `false` if the session was accepted before.
+    /// Returns the `welcome`, which opens the outbox. `start` is the position in the user's inbox, and whether all messages
+    /// since the client's position are there.
     pub(super) fn welcome(
         &self,
         node: &NodeId,
         limits: &Limits,
         start: Option<(Position, Option<bool>)>,
-    ) -> bool {
-        if !self.outbox.is_held() {
-            return false;
-        }
+    ) -> Outgoing {
         let welcome = Welcome {
             user: self.user.clone(),
             session: self.id,
@@ -552,8 +608,7 @@ impl Session {
             message_bytes_max: limits.message_bytes_max,
             expires_at: self.renews_at(),
         };
-        self.outbox
-            .open(Some(Event::Welcome(Box::new(welcome)).into()))
+        Event::Welcome(Box::new(welcome)).into()
     }
 
     /// Queues something that must not be dropped, and closes the session if too much of that waits. Returns whether the

@@ -54,6 +54,12 @@ impl Router {
             }
             Origin::Roster(report) => self.report_answered(*report, outcome),
             Origin::Fetch(fetch) => self.fetch_answered(*fetch, answer),
+            Origin::Index(read) => self.index_answered(*read, answer),
+            Origin::Announcement(inbox, _gate) => {
+                if outcome != Outcome::Done {
+                    self.announcement_failed(&inbox);
+                }
+            }
             Origin::Watch(key) => self.watch_answered(&key, &answer),
             Origin::Missed(member) if outcome == Outcome::Done => {
                 locked(&self.missed).caught_up(&member);

@@ -57,12 +57,16 @@ impl Router {
         let result = f(&mut shard, &ctx, &topology);
         self.carry_out(&mut shard, &ctx, &topology);
         let notices = std::mem::take(&mut shard.notices);
+        let member_steps = std::mem::take(&mut shard.member_steps);
         drop(shard);
         if let Some(journal) = &self.journal {
             journal.wake_writer();
         }
         for notice in notices {
             self.route(notice, None);
+        }
+        for step in member_steps {
+            self.take_member_step(step);
         }
         result
     }

@@ -61,8 +61,9 @@ impl Router {
                 report.users += u64::from(last.replace(user) != Some(user));
             }
             for room in shard.rooms.by_name.values() {
-                report.rooms += 1;
-                report.subscriptions += room.sessions().len() as u64;
+                let subscribers = room.sessions().count() as u64;
+                report.rooms += subscribers.min(1);
+                report.subscriptions += subscribers;
             }
         }
         report
@@ -75,9 +76,10 @@ impl Router {
         };
         let listed = |(room, it): (&RoomName, &LocalRoom)| ListedRoom {
             room: room.clone(),
-            sessions: it.sessions().len() as u64,
+            sessions: it.sessions().count() as u64,
         };
         let mut rooms: Vec<_> = locked(shard).rooms.by_name.iter().map(listed).collect();
+        rooms.retain(|it| it.sessions > 0);
         rooms.retain(|it| pattern.is_none_or(|pattern| pattern.matches(it.room.as_str())));
         let is_cut = rooms.len() > LISTED_ROOMS_MAX;
         rooms.truncate(LISTED_ROOMS_MAX);

@@ -26,6 +26,7 @@ impl Router {
         }
         self.update_shards(self.resume_takeover());
         self.tick_catch_ups();
+        self.tick_members(now);
         self.route_held();
         self.evict_history();
         self.tick_sent_marks();

@@ -14,7 +14,7 @@ use super::state::peer_link::PeerLink;
 use super::state::senders::{GuestCopies, TransientSender};
 use super::state::topology::Topology;
 use crate::error::Outcome;
-use crate::id::{StreamKey, UserId};
+use crate::id::{NodeId, StreamKey, UserId};
 use crate::link::Contents;
 use crate::link::{Envelope, HOPS_MAX, Request, Traced};
 use crate::protocol::{Recipient, SendRequest, Shared, TransientMessages};
@@ -120,7 +120,7 @@ impl Router {
         }
         let (to, to_guests) = (&envelope.to, envelope.to_guests);
         let (mut handed, mut nodes, messages) = (0, Vec::new(), envelope.messages());
-        let mut here = Outcome::Offline;
+        let (mut here, mut unaware) = (Outcome::Offline, Vec::new());
         {
             let shard = &mut *locked(self.mutex_of(partition));
             for reader in shard.directory.readers(to) {
@@ -131,13 +131,23 @@ impl Router {
                         Queued::Dropped => here = Outcome::Busy,
                         Queued::Closed => {}
                     }
-                } else if !self.post_transient(&mut shard.rooms, envelope, &mut sender) {
+                    continue;
+                }
+                let is_unaware = !to_guests && shard.directory.misses_removal(to, &self.me);
+                let guarded = is_unaware.then(|| Envelope {
+                    skips_members: true,
+                    ..envelope.clone()
+                });
+                let envelope = guarded.as_ref().unwrap_or(envelope);
+                if !self.post_transient(&mut shard.rooms, envelope, &mut sender) {
                     // The room was full. Do not forward the message, because the sender may repeat it.
                     return;
                 }
             }
             if !to_guests {
                 nodes = shard.directory.guest_nodes(to);
+                let misses_removal = |node: &&NodeId| shard.directory.misses_removal(to, node);
+                unaware = nodes.iter().filter(misses_removal).cloned().collect();
             }
         }
         self.counters
@@ -164,6 +174,7 @@ impl Router {
         for node in &nodes {
             let mut copy = envelope.clone();
             copy.to_guests = true;
+            copy.skips_members = unaware.contains(node);
             let sender = copies.clone().map(TransientSender::Guests);
             self.forward(topology.link(node), copy, sender);
         }

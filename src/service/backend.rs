@@ -155,7 +155,7 @@ impl BackendService {
 
     /// Returns a page of the messages that are stored in an inbox or a room.
     pub async fn messages(&self, key: &StreamKey, page: Page) -> Result<Messages, ErrorCode> {
-        let question = Question::page(key.clone(), page);
+        let question = Question::page(key.clone(), page, None);
         match self.ask_owner_of(key.as_str(), question).await? {
             Answer::History(history) => Ok(page.of(&history)),
             _ => Err(ErrorCode::Unreachable),

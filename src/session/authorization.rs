@@ -20,6 +20,8 @@ use crate::auth::access::{
 use crate::error::{ErrorCode, Refusal};
 use crate::limits::work;
 use crate::protocol::{JoinRoom, Reply};
+use crate::router::MemberStatus;
+use crate::store::Rights;
 
 /// Why an action is not allowed yet.
 #[derive(Debug)]
@@ -44,25 +46,60 @@ impl<'a> From<Action<'a>> for Wanted<'a> {
     }
 }
 
-/// The outcome for one action. An action that the backend has allowed has a lease.
+/// The outcome for one action. An action that the backend or a membership has allowed has a lease.
 pub(super) type Permission = Result<Option<Lease>, Refusal>;
 
 impl ClientSession<'_> {
-    /// Checks an action against the token and the rules. Returns `None` if they allow it.
+    /// Checks an action against the token, the rules and the user's membership. Returns `None` if they allow it.
     pub(super) fn check(&mut self, basis: Basis, action: Action<'_>) -> Option<Denial> {
+        self.check_for_lease(basis, action).err()
+    }
+
+    /// Like [`Self::check`]. An action that only a membership allows gets a lease.
+    fn check_for_lease(
+        &mut self,
+        basis: Basis,
+        action: Action<'_>,
+    ) -> Result<Option<Lease>, Denial> {
         let (access, claims) = (self.router().config.access.load(), self.session.claims());
-        let subject = Subject::new(self.session.user(), claims.as_deref());
-        (self.usage.work).add(work::of_check(access.patterns(&subject)));
-        let decision = access.decide_on(basis, &subject, action);
+        let subject =
+            |rights| Subject::new(self.session.user(), claims.as_deref()).with_membership(rights);
+        let status = (action.room()).map(|room| self.session.member_status(room));
+        let status = status.unwrap_or_default();
+        let known = subject(status.grant().map(|grant| grant.rights));
+        (self.usage.work).add(work::of_check(access.patterns(&known)));
+        let decision = access.decide_on(basis, &known, action);
+        let differs = |rights| {
+            access
+                .decide_on(basis, &subject(Some(rights)), action)
+                .verdict
+                != decision.verdict
+        };
+        let is_undecided = match status {
+            MemberStatus::Unknown => differs(Rights::Read) || differs(Rights::ReadWrite),
+            MemberStatus::Changing => {
+                decision.verdict == Verdict::Refused && differs(Rights::ReadWrite)
+            }
+            MemberStatus::NoMember | MemberStatus::Member(_) => false,
+        };
+        if is_undecided {
+            let message = "the room's node has not said yet whether the user is a member";
+            return Err(Denial::Refused(Refusal::new(
+                ErrorCode::Unreachable,
+                message,
+            )));
+        }
         match decision.verdict {
-            Verdict::Allowed => None,
+            Verdict::Allowed => {
+                Ok((decision.rests_on_membership()).then(|| Lease::new(Basis::Membership, None)))
+            }
             Verdict::Refused => {
                 let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
-                Some(Denial::Refused(refusal))
+                Err(Denial::Refused(refusal))
             }
-            Verdict::AskBackend => Some(Denial::Ask(
-                self.session.question(&subject, &decision.action),
-            )),
+            Verdict::AskBackend => {
+                Err(Denial::Ask(self.session.question(&known, &decision.action)))
+            }
         }
     }
 
@@ -70,7 +107,7 @@ impl ClientSession<'_> {
     /// meanwhile.
     pub(super) async fn appeal(&mut self, denial: Denial) -> Option<Permission> {
         let (router, backend) = (self.router(), self.context.backend.as_deref());
-        let permission = (self.wait_for_backend(decide(Some(denial), backend))).await?;
+        let permission = (self.wait_for_backend(decide(Err(denial), backend))).await?;
         (router.counters().not_allowed).add_many(permission.is_err().into());
         Some(permission)
     }
@@ -82,12 +119,12 @@ impl ClientSession<'_> {
         let (mut all, mut is_unanswered) = (Vec::with_capacity(actions.len()), false);
         for some in actions.chunks(QUESTIONS_OF_USER_MAX) {
             self.give_way().await;
-            let denials: Vec<_> = some
+            let checks = some
                 .iter()
-                .map(|it| self.check(it.basis, it.action))
-                .collect();
-            if denials.iter().all(Option::is_none) {
-                all.resize(all.len() + some.len(), Ok(None));
+                .map(|it| self.check_for_lease(it.basis, it.action));
+            let checks: Vec<_> = checks.collect();
+            if checks.iter().all(Result::is_ok) {
+                all.extend(checks.into_iter().flatten().map(Ok));
                 continue;
             }
             // The client is not read meanwhile. So the backend is not asked about the rest of a long list after it
@@ -95,7 +132,7 @@ impl ClientSession<'_> {
             let backend = backend.filter(|_| {
                 !is_unanswered && Instant::now() < deadline && !self.session.outbox().is_closing()
             });
-            let decided = denials.into_iter().map(|it| decide(it, backend));
+            let decided = checks.into_iter().map(|it| decide(it, backend));
             let decided = self.wait_for_backend(join_all(decided)).await?;
             let mut refusals = decided.iter().filter_map(|it| it.as_ref().err());
             is_unanswered |= refusals.any(|it| it.code == ErrorCode::Unreachable);
@@ -147,8 +184,11 @@ impl ClientSession<'_> {
         permissions: &mut [Permission],
     ) -> Option<()> {
         fn following(entry: &JoinRoom) -> Action<'_> {
-            let (room, is_member) = (&entry.room, true);
-            Action::RoomPresence { room, is_member }
+            let (room, is_subscriber) = (&entry.room, true);
+            Action::RoomPresence {
+                room,
+                is_subscriber,
+            }
         }
         let mut open: Vec<_> = rooms.into_iter().zip(permissions).collect();
         open.retain(|(entry, permission)| {
@@ -196,6 +236,12 @@ impl ClientSession<'_> {
 
     /// Checks the session's rooms and subscriptions again, and withdraws those that are no longer allowed.
     pub(super) async fn recheck(&mut self, change: Change) {
+        let memberships = self.router().review_memberships(self.session);
+        self.usage.work.add(
+            u32::try_from(memberships)
+                .unwrap_or(u32::MAX)
+                .saturating_mul(work::FRAME),
+        );
         for leased in self.session.leased() {
             let cost = self.context.rights.review(self.session, &leased, change);
             self.usage.work.add(cost.max(work::FRAME));
@@ -218,11 +264,11 @@ impl ClientSession<'_> {
 }
 
 /// Returns the outcome of a check. Without a `backend`, a question for it counts as unanswered.
-async fn decide(denial: Option<Denial>, backend: Option<&dyn Backend>) -> Permission {
-    match (denial, backend) {
-        (None, _) => Ok(None),
-        (Some(Denial::Refused(refusal)), _) => Err(refusal),
-        (Some(Denial::Ask(question)), Some(backend)) => backend.ask(&question).await.map(Some),
-        (Some(Denial::Ask(question)), None) => Err(question.unanswered()),
+async fn decide(check: Result<Option<Lease>, Denial>, backend: Option<&dyn Backend>) -> Permission {
+    match (check, backend) {
+        (Ok(lease), _) => Ok(lease),
+        (Err(Denial::Refused(refusal)), _) => Err(refusal),
+        (Err(Denial::Ask(question)), Some(backend)) => backend.ask(&question).await.map(Some),
+        (Err(Denial::Ask(question)), None) => Err(question.unanswered()),
     }
 }

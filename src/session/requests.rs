@@ -141,7 +141,7 @@ impl ClientSession<'_> {
             Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
             Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
                 room,
-                is_member: self.session.is_in(room),
+                is_subscriber: self.session.is_in(room),
             },
             Recipient::Everyone => Action::SendToEveryone,
         };
@@ -327,7 +327,14 @@ impl ClientSession<'_> {
                 self.usage.work.step(work::ROOM);
                 self.give_way().await;
             }
-            match permission.map(|given| given.map(|it| it.on(basis)).or(granted)) {
+            let on_basis = |it: Lease| {
+                if it.basis == Basis::Membership {
+                    it
+                } else {
+                    it.on(basis)
+                }
+            };
+            match permission.map(|given| given.map(on_basis).or(granted)) {
                 Ok(Some(lease)) => leases.push((Leased::Room(entry.room.clone()), lease)),
                 Ok(None) => {}
                 Err(refusal) => entry.refused = Some(refusal),
@@ -375,10 +382,11 @@ impl ClientSession<'_> {
         subscribe: Option<bool>,
     ) {
         let rules = self.rules();
-        let is_member = self.session.is_in(&room);
+        let (is_subscriber, status) =
+            (self.session.is_in(&room), self.session.member_status(&room));
         let action = Action::RoomPresence {
             room: &room,
-            is_member,
+            is_subscriber,
         };
         let Some(leases) = self.authorize_all(id, &[action]).await else {
             return;
@@ -388,7 +396,9 @@ impl ClientSession<'_> {
                 .room_presence(self.session, id, room.clone(), after);
         }
         // The session may have lost the room before the subscription was there.
-        if is_member && !self.session.is_in(&room) {
+        if is_subscriber && !self.session.is_in(&room)
+            || status != self.session.member_status(&room)
+        {
             self.context.rights.after_leaving(self.session, &room);
         }
         self.recheck_if_changed(&rules).await;
@@ -399,7 +409,7 @@ impl ClientSession<'_> {
             StreamKey::Inbox(user) => Action::UserPresence(user),
             StreamKey::Room(room) => Action::RoomPresence {
                 room,
-                is_member: self.session.is_in(room),
+                is_subscriber: self.session.is_in(room),
             },
         };
         if self.authorize_all(id, &[action]).await.is_some() {
@@ -432,11 +442,23 @@ impl ClientSession<'_> {
     async fn history(&mut self, id: &str, room: Option<RoomName>, page: Page) {
         let action = room.as_ref().map(|room| Action::History {
             room,
-            is_member: self.session.is_in(room),
+            is_subscriber: self.session.is_in(room),
         });
-        if self.authorize_all(id, action.as_slice()).await.is_some() {
-            self.router().history(self.session, id, room, page);
-        }
+        // Read before the check, so that a right by the membership never goes to the owner without it.
+        let before = (room.as_ref()).and_then(|room| self.session.member_status(room).grant());
+        let Some(leases) = self.authorize_all(id, action.as_slice()).await else {
+            return;
+        };
+        let is_of_member = |room: &&RoomName| {
+            leases
+                .iter()
+                .flatten()
+                .any(|it| it.basis == Basis::Membership)
+                || self.session.has_joined_as_member(room)
+        };
+        let grant = (room.as_ref().filter(is_of_member))
+            .and_then(|room| self.session.member_status(room).grant().or(before));
+        (self.router()).history_by(self.session, id, room, page, grant);
     }
 
     async fn answer_call(&mut self, call: Call<'_>) {

@@ -14,7 +14,8 @@ use crate::id::{RoomName, SessionId, StreamKey};
 use crate::limits::work;
 use crate::link::Standing;
 use crate::protocol::Event;
-use crate::router::{Router, Session, SessionConfig, SessionRights};
+use crate::router::{MemberStatus, Router, Session, SessionConfig, SessionRights};
+use crate::store;
 use crate::util::lock::locked;
 
 /// Longest time between two checks of a token, because the machine's clock may be changed.
@@ -210,14 +211,30 @@ impl Rights {
     /// Checks a lease against the present token and rules. Returns the cost of the check; see [`work`].
     pub fn review(&self, session: &Arc<Session>, leased: &Leased, change: Change) -> u32 {
         let mut cost = 0;
-        let is_member =
+        let is_subscriber =
             matches!(leased, Leased::Presence(StreamKey::Room(room)) if session.is_in(room));
+        let room = leased.action(is_subscriber).room();
+        let status = room
+            .map(|room| session.member_status(room))
+            .unwrap_or_default();
         self.update_lease(session, leased, |lease| {
+            let membership = match status {
+                // What rests on it ends if the check finds that it is gone.
+                MemberStatus::Unknown | MemberStatus::Changing
+                    if lease.basis == Basis::Membership =>
+                {
+                    Some(store::Rights::Read)
+                }
+                status => status.grant().map(|grant| grant.rights),
+            };
+            let lease = lease.without_membership();
             let (access, claims) = (self.router.config.access.load(), session.claims());
-            let subject = Subject::new(session.user(), claims.as_deref());
+            let subject =
+                Subject::new(session.user(), claims.as_deref()).with_membership(membership);
             cost = work::of_check(access.patterns(&subject));
-            let decision = access.decide_on(lease.basis, &subject, leased.action(is_member));
+            let decision = access.decide_on(lease.basis, &subject, leased.action(is_subscriber));
             match decision.verdict {
+                Verdict::Allowed if decision.rests_on_membership() => Ok(lease.of_member(change)),
                 Verdict::Allowed => Ok(lease.allowed()),
                 Verdict::AskBackend => Ok(lease.in_doubt(change, self.router.now())),
                 Verdict::Refused => {
@@ -226,6 +243,13 @@ impl Rights {
                 }
             }
         });
+        // The membership may have ended before the lease rested on it.
+        if let Some(room) = room
+            && status != MemberStatus::NoMember
+            && session.member_status(room) == MemberStatus::NoMember
+        {
+            cost = cost.saturating_add(self.review(session, leased, change));
+        }
         cost
     }
 
@@ -239,6 +263,7 @@ impl Rights {
     pub async fn rules_changed(&self) {
         for sessions in self.router.sessions_by_shard() {
             for session in sessions {
+                self.router.review_memberships(&session);
                 for leased in session.leased() {
                     self.review(&session, &leased, Change::Rules);
                     tokio::task::coop::consume_budget().await;

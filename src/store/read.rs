@@ -4,7 +4,8 @@ use super::history::{Offset, Position};
 use super::log::PartitionLog;
 use super::message::Message;
 use super::resume::Resumed;
-use super::stream::Stream;
+use super::stream::{Entry, Stream};
+use super::version::Version;
 
 /// A stream that this node serves to readers.
 #[derive(Debug, Clone, Copy)]
@@ -15,6 +16,8 @@ pub struct Served<'a> {
     pub stream: Option<&'a Stream>,
     /// Last offset that readers may see.
     pub committed: Offset,
+    /// Messages with a lower version are hidden from the reader, and so are their changes.
+    pub visible_from: Version,
 }
 
 impl Served<'_> {
@@ -67,17 +70,22 @@ impl StreamHistory {
 }
 
 /// Returns the next messages for a reader, about `bytes_max` bytes, and the offset up to which it then has everything.
+/// `taken` gets the entry of each of them.
 pub(crate) fn next_messages(
     served: &Served<'_>,
     resumed: &Resumed,
     cursor: Offset,
     bytes_max: usize,
+    mut taken: impl FnMut(&Entry),
 ) -> (Vec<(Offset, Message)>, Offset) {
     let (mut messages, mut bytes) = (Vec::new(), 0);
     let stream = served.stream.into_iter();
     for entry in stream.flat_map(|stream| stream.after(cursor)) {
         if entry.offset > served.committed {
             break;
+        }
+        if entry.version < served.visible_from {
+            continue;
         }
         if resumed.has_seen(entry) {
             if let Some((offset, _)) = messages.last_mut() {
@@ -90,6 +98,7 @@ pub(crate) fn next_messages(
             let last = messages.last().map_or(cursor, |(offset, _)| *offset);
             return (messages, last);
         }
+        taken(entry);
         bytes += entry.message.size();
         messages.push((entry.offset, entry.message.clone()));
     }

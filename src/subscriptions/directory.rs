@@ -10,14 +10,19 @@ use std::time::Duration;
 
 use crate::error::Outcome;
 use crate::id::{Generation, NodeId, SessionId, StreamKey, UserId};
-use crate::link::{Delivery, Registration};
-use crate::store::{OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
+use crate::link::{Delivery, MemberEvent, MemberNews, Registration, UpdateKind};
+use crate::partition::Conversation;
+use crate::store::{self, OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
 use crate::util::map::{Map, Set};
 
 /// Time that a client has for its move, with a slow handshake and another try.
 const MOVE_TIME_MS: u64 = 11_000;
 /// Maximum size of one delivery, in bytes. With one large message more it still fits into the smallest outbox.
 pub const DELIVERY_BYTES: usize = 32 * 1024;
+/// Maximum size of the changes of members in one delivery, in bytes. A reader that lacks more checks its members again.
+const MEMBER_EVENTS_BYTES: usize = 256 * 1024;
+/// In a room with up to this number of members, all listeners hear of each change of a member.
+const SMALL_ROOM_MEMBERS: usize = 100;
 /// First delay before a delivery is repeated that a reader's node had no space for. Each further delay is twice as long.
 const BUSY_MIN: Duration = Duration::from_millis(50);
 const BUSY_MAX: Duration = Duration::from_secs(1);
@@ -233,6 +238,18 @@ impl<S> Directory<S> {
         reader.resume?.position().filter(|_| reader.registered)
     }
 
+    /// Returns the position of the reader of a room on this node, also while it registers again.
+    pub fn position(&self, key: &StreamKey) -> Option<Position> {
+        self.readers(key).first()?.resume?.position()
+    }
+
+    /// Sets [`Self::position`].
+    pub fn set_position(&mut self, key: &StreamKey, position: Position) {
+        if let Some(reader) = (self.by_key.get_mut(key)).and_then(|it| it.readers.first_mut()) {
+            reader.resume = Some(Resume::After(position));
+        }
+    }
+
     // ---- subscribers of streams that this node owns ---------------------------------------------
 
     /// Adds a subscriber, or replaces its earlier registration. An outdated registration changes nothing.
@@ -283,6 +300,12 @@ impl<S> Directory<S> {
         let nodes = self.subscribers(key).iter().map(|it| &it.node);
         let others: Set<&NodeId> = nodes.filter(|node| **node != self.me).collect();
         others.into_iter().cloned().collect()
+    }
+
+    /// Returns whether a node that reads a room may not know yet that a member was removed.
+    pub fn misses_removal(&self, key: &StreamKey, node: &NodeId) -> bool {
+        let mut of_node = self.subscribers(key).iter().filter(|it| it.node == *node);
+        key.is_room() && of_node.any(|it| it.progress.as_ref().is_none_or(Progress::misses_removal))
     }
 
     /// Returns the sessions on other nodes whose users this node owns.
@@ -376,6 +399,12 @@ pub struct Progress {
     confirmed: Position,
     /// Last message that the stream had dropped when the reader registered. Older ones that still exist are delivered.
     floor: Offset,
+    /// The reader needs no change of a member up to this offset: it has checked its members since.
+    members_checked: Offset,
+    /// The changes of members up to this offset were searched for `last_removal`.
+    members_searched: Offset,
+    /// The last removal of a member that the reader needs, or 0.
+    last_removal: Offset,
     /// True if the reader has to register again: it has missed messages, or the stream comes from another copy.
     pub is_outdated: bool,
     /// True while a delivery has no answer. Only one is sent at a time.
@@ -393,11 +422,66 @@ impl Progress {
             confirmed: served.position(resumed.cursor),
             resumed,
             floor: served.copy.last_dropped(key),
+            members_checked: 0,
+            members_searched: 0,
+            last_removal: 0,
             is_outdated: false,
             in_flight: false,
             delay: BUSY_MIN,
             wait_until: Duration::ZERO,
         }
+    }
+
+    /// Like [`Self::new`], for the reader of a room that has asked for `from`. Also returns whether the reader has to check
+    /// its members, because it cannot get all their changes since then.
+    pub fn in_room(
+        mut resumed: Resumed,
+        from: Resume,
+        (served, key): (&Served<'_>, &StreamKey),
+        members: Option<&Conversation<'_>>,
+    ) -> (Self, bool) {
+        // A reader without a position has no members yet.
+        let Some(at) = from.position() else {
+            return (Self::new(resumed, served, key), false);
+        };
+        let is_continuous = served.copy.history().knows(at) && resumed.recovered == Some(true);
+        let missed = is_continuous.then(|| member_events(members, at.offset, served.committed));
+        let missed = missed.flatten();
+        if let Some(first) = missed.iter().flatten().next() {
+            // The cursor has moved on to the next message.
+            resumed.cursor = resumed.cursor.min(first.offset - 1);
+        }
+        let mut progress = Self::new(resumed, served, key);
+        if missed.is_none() {
+            progress.members_checked = served.committed;
+        }
+        if let Some(members) = members {
+            progress.note_removals(members);
+        }
+        (progress, missed.is_none())
+    }
+
+    /// Returns the position up to which the reader's node has everything.
+    pub fn confirmed(&self) -> Position {
+        self.confirmed
+    }
+
+    /// Looks for removals among the changes of members that were committed since the last call.
+    pub fn note_removals(&mut self, members: &Conversation<'_>) {
+        let after = (self.resumed.cursor.max(self.members_checked)).max(self.members_searched);
+        self.members_searched = members.committed;
+        match member_events(Some(members), after, members.committed) {
+            Some(events) => {
+                let last = events.iter().rfind(|it| it.kind == UpdateKind::Removed);
+                self.last_removal = last.map_or(self.last_removal, |it| it.offset);
+            }
+            None => self.is_outdated = true,
+        }
+    }
+
+    /// Returns whether the reader may not have heard of a committed removal.
+    fn misses_removal(&self) -> bool {
+        self.is_outdated || self.last_removal > self.resumed.cursor
     }
 
     /// Returns the offset up to which the reader has everything. It is 0 if that is unknown.
@@ -427,34 +511,75 @@ impl Progress {
     }
 }
 
+/// Returns the changes of members after one offset and up to another, or `None` if they are forgotten or too many.
+fn member_events(
+    members: Option<&Conversation<'_>>,
+    after: Offset,
+    through: Offset,
+) -> Option<Vec<MemberEvent>> {
+    let Some(members) = members.filter(|_| after < through) else {
+        return Some(Vec::new());
+    };
+    let changes = members.changes(after, through)?;
+    let events: Vec<_> = changes.into_iter().map(MemberEvent::from).collect();
+    (events.iter().map(MemberEvent::size).sum::<usize>() <= MEMBER_EVENTS_BYTES).then_some(events)
+}
+
 impl Subscriber {
-    /// Takes the next delivery, if there is something new and no delivery under way.
-    pub fn next_delivery(&mut self, served: &Served<'_>, key: &StreamKey) -> Option<Delivery> {
+    /// Takes the next delivery, if there is something new and no delivery under way. `members` is `None` unless the stream
+    /// is a room that has or had members.
+    pub fn next_delivery(
+        &mut self,
+        served: &Served<'_>,
+        key: &StreamKey,
+        members: Option<&Conversation<'_>>,
+    ) -> Option<Delivery> {
         let progress = self.progress.as_mut().filter(|it| !it.in_flight)?;
         let (cursor, floor) = (progress.resumed.cursor, served.copy.last_dropped(key));
         progress.is_outdated |= cursor < floor.min(served.committed) && progress.floor < floor;
-        let mut after = progress.confirmed;
+        let mut versions = Vec::new();
         let (messages, upto) = if progress.is_outdated {
-            // No reader has reached this offset, so the reader's node refuses the delivery and registers the reader
-            // from its real position. Then the reader learns of a gap, and gets all messages that remain.
-            after.offset = OFFSET_END - 1;
             (Vec::new(), cursor)
         } else {
-            next_messages(served, &progress.resumed, cursor, DELIVERY_BYTES)
+            let taken = |entry: &store::Entry| versions.extend(members.map(|_| entry.version));
+            next_messages(served, &progress.resumed, cursor, DELIVERY_BYTES, taken)
         };
-        if messages.is_empty() && !progress.is_outdated {
+        let changes = member_events(members, cursor.max(progress.members_checked), upto);
+        progress.is_outdated |= changes.is_none();
+        let changes = changes.unwrap_or_default();
+        let last_message = messages.last().map(|(offset, _)| *offset);
+        let last = last_message.max(changes.last().map(|it| it.offset));
+        if last.is_none() && !progress.is_outdated {
             progress.resumed.cursor = upto;
             return None;
         }
         progress.in_flight = true;
-        Some(Delivery {
+        let mut delivery = Delivery {
             key: key.clone(),
             session: self.session,
             nonce: self.nonce,
-            after,
-            position: served.position(messages.last().map_or(upto, |(last, _)| *last)),
-            messages,
-        })
+            after: progress.confirmed,
+            position: served.position(cursor),
+            messages: Vec::new(),
+            members: None,
+        };
+        if let Some(last) = last.filter(|_| !progress.is_outdated) {
+            delivery.position = served.position(last);
+            delivery.messages = messages;
+            delivery.members = members.map(|members| {
+                let is_for_all = members.count() <= SMALL_ROOM_MEMBERS;
+                Box::new(MemberNews {
+                    changes,
+                    is_for_all,
+                    versions,
+                })
+            });
+        } else {
+            // No reader has reached this offset, so the reader's node refuses the delivery and registers the reader
+            // from its real position. Then the reader learns of a gap, and gets all messages that remain.
+            delivery.after.offset = OFFSET_END - 1;
+        }
+        Some(delivery)
     }
 }
 

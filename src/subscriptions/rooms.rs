@@ -1,13 +1,14 @@
 //! The sessions of this node that are in rooms, for one shard of the rooms.
 //!
 //! A node subscribes to a room once for all its listeners, so each message crosses the link once. The directory knows the
-//! position of that subscription. A *listener* is a session of this node that gets the messages of a room.
+//! position of that subscription. A *listener* is a session of this node that gets the messages of a room: because it has
+//! joined (a *subscriber*), because its user is a member ([`members`]), or both.
 //!
 //! A listener is first *joining*, until the node is subscribed and the owner knows the session. If the client wants older
 //! messages, it then *catches up* page by page. In the end it is *live*. A listener gets no message of the room before
 //! the answer to its `join`. A listener that reads too slowly catches up again, from the room's history.
 //!
-//! The owner and the replicas of a room are its *holders*: they know its sessions ([`super::roster`]). This node reports
+//! The owner and the replicas of a room are its *holders*: they know its subscribers ([`super::roster`]). This node reports
 //! each session that comes or goes to them. A holder gets a full report when it becomes or stops being a holder, on each new
 //! connection, and after a report has failed. If the infos of the listeners are large, most of them follow it, part by part. A
 //! full report and these parts are a *chain*. Each holder of a room gets one chain at a time.
@@ -18,16 +19,20 @@
 //!
 //! `H` is the handle by which the shell reaches a session, `J` answers its `join`, and `R` is the receipt of a message.
 
+pub mod members;
+
 use std::collections::VecDeque;
 use std::hash::RandomState;
 
+use smallvec::SmallVec;
+
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, UserId};
-use crate::link::{ClientReport, Envelope, Extent, MemberReport, Standing};
+use crate::link::{ClientReport, Envelope, Extent, MemberGrant, MemberReport, Standing};
 use crate::protocol::presence::{Profile, ProfileFields};
 use crate::protocol::room::{PAGE_BYTES, Start};
-use crate::protocol::{Shared, StoredMessages};
-use crate::store::{Message, Position, Resume, StreamHistory};
+use crate::protocol::{Event, Shared, StoredMessages};
+use crate::store::{Message, Position, Resume, StreamHistory, Version};
 use crate::util::map::{Map, Set};
 
 /// Pages for one session that may be under way. Its queue has space for all of them.
@@ -73,8 +78,11 @@ pub struct Room<H, J, R = ()> {
     waiting: Set<SessionId>,
     /// Listeners that are told which clients join and leave.
     followers: Set<SessionId>,
+    /// The users of the subscribers.
     seats: Map<UserId, Seat>,
-    /// The nodes that know the users in the room, the owner first.
+    /// The listeners that have a [`Member`], by user.
+    members: Map<UserId, SmallVec<[SessionId; 1]>>,
+    /// The nodes that know the users in the room, the owner first. Empty until the room has had a subscriber.
     pub holders: Vec<NodeId>,
     fetches: u64,
     /// Messages that some listeners still need.
@@ -93,6 +101,10 @@ struct Seat {
 struct Listener<H, J> {
     handle: H,
     user: UserId,
+    /// The session has joined, or is joining.
+    is_subscriber: bool,
+    /// Set if the user is a member, or may be one.
+    member: Option<Box<Member>>,
     profile: Profile,
     /// [`Standing::There`] once an owner knows the session.
     standing: Standing,
@@ -105,9 +117,24 @@ struct Listener<H, J> {
     replay_until: Option<Position>,
 }
 
+/// What a listener knows of its user's membership.
+#[derive(Debug)]
+struct Member {
+    /// `None` until an owner has confirmed the membership.
+    grant: Option<MemberGrant>,
+    /// The membership is in doubt. The listener is not live.
+    needs_check: bool,
+    /// The membership brings the session no messages, although it gives rights and events.
+    is_muted: bool,
+    /// The session wants no message up to this version. It stands for the start of the session.
+    not_before: Version,
+    /// Where the member goes on after a `join` without a position, or when a replay ends early.
+    start: Option<Position>,
+}
+
 #[derive(Debug, Clone, Copy)]
 enum Stage {
-    /// The `join` has no outcome for this room. The client wants all messages after `since`.
+    /// The `join` has no outcome for this room, or a member has no position yet. The client wants all messages after `since`.
     Joining { since: Option<Resume> },
     /// The listener has all messages up to this position. It gets the others once its `join` is answered for all rooms.
     CatchingUp { at: Position },
@@ -125,6 +152,8 @@ pub struct Posted<R> {
     pub content: Content,
     pub at: Option<Position>,
     number: u64,
+    /// The version of a stored message, if it may be hidden from members.
+    version: Option<Version>,
     /// Returned when all listeners have the message.
     receipt: Option<R>,
 }
@@ -136,6 +165,8 @@ pub enum Content {
     Stored(Message, Option<Shared<StoredMessages>>),
     /// Transient messages, and their number.
     Transient(Envelope, u64),
+    /// An event about a member, for the sessions of all other users.
+    Event(UserId, Shared<Event>),
 }
 
 /// The state of a room's queue.
@@ -170,6 +201,8 @@ pub enum Purpose {
     Replay,
     /// Messages that were sent after the `join`, while the listener was not live.
     Lag,
+    /// No page, but the owner's word on the user's membership; see [`Room::checked`].
+    Check,
 }
 
 /// A report for a holder about the sessions of this node in a room.
@@ -214,8 +247,26 @@ impl<H, J, R> Default for Rooms<H, J, R> {
 }
 
 impl<H: Clone, J, R> Rooms<H, J, R> {
-    /// Adds a session to a room, or lets a listener join again. The listener gets all messages after `since`, if given. If
+    /// Returns a room, which is added if it has no listeners yet.
+    fn open(&mut self, name: &RoomName) -> &mut Room<H, J, R> {
+        (self.by_name.entry(name.clone())).or_insert_with(|| Room {
+            // Many rooms have one listener, and a map would allocate three places.
+            listeners: Map::with_capacity_and_hasher(1, RandomState::new()),
+            waiting: Set::default(),
+            followers: Set::default(),
+            seats: Map::default(),
+            members: Map::default(),
+            holders: Vec::new(),
+            fetches: 0,
+            queue: VecDeque::new(),
+            fan_out: FanOut::default(),
+        })
+    }
+
+    /// Makes a session a subscriber of a room, or lets one join again. It gets all messages after `since`, if given. If
     /// an earlier `join` has no outcome yet, and wants no other position, `join` takes it over.
+    ///
+    /// The caller first [pauses](Room::pause) the session of a member, which goes on from where it is.
     pub fn join(
         &mut self,
         name: &RoomName,
@@ -223,19 +274,18 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
         since: Option<Resume>,
         join: impl FnOnce(Option<J>) -> J,
     ) {
-        let room = (self.by_name.entry(name.clone())).or_insert_with(|| Room {
-            // Many rooms have one listener, and a map would allocate three places.
-            listeners: Map::with_capacity_and_hasher(1, RandomState::new()),
-            waiting: Set::default(),
-            followers: Set::default(),
-            seats: Map::with_capacity_and_hasher(1, RandomState::new()),
-            holders: Vec::new(),
-            fetches: 0,
-            queue: VecDeque::new(),
-            fan_out: FanOut::default(),
-        });
-        if let Some(listener) = room.listeners.get_mut(&id)
-            && let Stage::Joining { since: wanted } = &mut listener.stage
+        let room = self.open(name);
+        let had = room.had_by(id);
+        let listener = (room.listeners.entry(id)).or_insert_with(|| Listener::new(handle, user));
+        let had = listener.note_join(had);
+        if !std::mem::replace(&mut listener.is_subscriber, true) {
+            if room.seats.capacity() == 0 {
+                room.seats.reserve_exact(1);
+            }
+            room.seats.entry(user.clone()).or_default().sessions += 1;
+        }
+        room.waiting.insert(id);
+        if let Stage::Joining { since: wanted } = &mut listener.stage
             && (wanted.is_none() || since.is_none() || since == *wanted)
         {
             *wanted = wanted.or(since);
@@ -243,35 +293,31 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             return;
         }
         // A listener that joins again still needs the messages that it has not got.
-        let since = since.or_else(|| room.had_by(id).map(Resume::After));
-        let known = room.listeners.get(&id);
-        let listener = Listener {
-            handle,
-            user: user.clone(),
-            profile: known.map(|it| it.profile.clone()).unwrap_or_default(),
-            standing: known.map(|it| it.standing).unwrap_or_default(),
-            stage: Stage::Joining { since },
-            join: Some(join(None)),
-            fetch: 0,
-            replay_until: None,
-        };
-        if room.listeners.insert(id, listener).is_none() {
-            room.seats.entry(user.clone()).or_default().sessions += 1;
-        }
-        room.waiting.insert(id);
+        let since = since.or(had.map(Resume::After));
+        listener.stage = Stage::Joining { since };
+        listener.join = Some(join(None));
+        listener.fetch = 0;
+        listener.replay_until = None;
     }
 
-    /// Removes a session. Returns whether it was the last one of its user in the room, or `None` if it was no listener.
+    /// Ends a subscription. The session of a member stays a listener, and the caller advances it. Returns whether it was
+    /// the last subscription of its user in the room, or `None` if the session was no subscriber.
     pub fn leave(&mut self, name: &RoomName, id: SessionId) -> Option<bool> {
         let room = self.by_name.get_mut(name)?;
-        let listener = room.listeners.swap_remove(&id)?;
-        room.waiting.swap_remove(&id);
+        let listener = (room.listeners.get_mut(&id)).filter(|it| it.is_subscriber)?;
+        let user = listener.user.clone();
+        if listener.member.is_some() {
+            listener.end_subscription();
+        } else {
+            room.listeners.swap_remove(&id);
+            room.waiting.swap_remove(&id);
+        }
         room.followers.swap_remove(&id);
-        let seat = room.seats.get_mut(&listener.user)?;
+        let seat = room.seats.get_mut(&user)?;
         seat.sessions -= 1;
         let is_last = seat.sessions == 0;
         if is_last {
-            room.seats.swap_remove(&listener.user);
+            room.seats.swap_remove(&user);
         }
         Some(is_last)
     }
@@ -363,7 +409,8 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
                 // A join is announced only with its infos, so these go first.
                 unsent.sort_by_cached_key(|id| known.listeners[id].standing == Standing::Came);
                 let part = known.take_part(&mut unsent);
-                let all = known.listeners.iter().map(|(id, listener)| {
+                let all = known.listeners.iter().filter(|(_, it)| it.is_subscriber);
+                let all = all.map(|(id, listener)| {
                     let infos_follow = listener.profile.info_bytes() > 0 && !part.contains(id);
                     known.report(*id, listener, infos_follow)
                 });
@@ -440,14 +487,19 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.seats.get(user).map(|seat| seat.standing)
     }
 
-    /// Returns the profile of a listener.
-    pub fn profile(&self, id: SessionId) -> Option<&Profile> {
-        self.listeners.get(&id).map(|listener| &listener.profile)
+    fn subscriber(&self, id: SessionId) -> Option<&Listener<H, J>> {
+        self.listeners.get(&id).filter(|it| it.is_subscriber)
     }
 
-    /// Replaces the profile of a listener. Returns whether that is a change, which the holders have to know.
+    /// Returns the profile of a subscriber.
+    pub fn profile(&self, id: SessionId) -> Option<&Profile> {
+        self.subscriber(id).map(|listener| &listener.profile)
+    }
+
+    /// Replaces the profile of a subscriber. Returns whether that is a change, which the holders have to know.
     pub fn set_profile(&mut self, id: SessionId, profile: Profile) -> bool {
-        let Some(listener) = (self.listeners.get_mut(&id)).filter(|it| it.profile != profile)
+        let Some(listener) =
+            (self.listeners.get_mut(&id)).filter(|it| it.is_subscriber && it.profile != profile)
         else {
             return false;
         };
@@ -465,9 +517,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.followers.iter().filter_map(|id| self.listener(*id))
     }
 
-    /// Returns the report about a listener.
+    /// Returns the report about a subscriber.
     pub fn report_of(&self, id: SessionId) -> Option<MemberReport> {
-        Some(self.report(id, self.listeners.get(&id)?, false))
+        Some(self.report(id, self.subscriber(id)?, false))
     }
 
     fn report(
@@ -511,6 +563,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
             listeners, seats, ..
         } = self;
         let mark_reported = |listener: &mut Listener<H, J>| {
+            if !listener.is_subscriber {
+                return;
+            }
             listener.standing = Standing::There;
             if let Some(seat) = seats.get_mut(&listener.user) {
                 seat.standing = Standing::There;
@@ -535,14 +590,27 @@ impl<H: Clone, J, R> Room<H, J, R> {
         self.waiting.is_empty() && self.is_quiet()
     }
 
-    /// Returns the sessions of all listeners, also those that are still joining.
-    pub fn sessions(&self) -> impl ExactSizeIterator<Item = SessionId> {
-        self.listeners.keys().copied()
+    /// Returns whether the room has no listeners.
+    pub fn is_empty(&self) -> bool {
+        self.listeners.is_empty()
     }
 
-    /// Returns whether a session is a listener whose `join` is answered.
+    /// Returns the sessions of all subscribers, also those that are still joining.
+    pub fn sessions(&self) -> impl Iterator<Item = SessionId> {
+        let subscribers = self.listeners.iter().filter(|(_, it)| it.is_subscriber);
+        subscribers.map(|(id, _)| *id)
+    }
+
+    /// Returns the subscribers whose `join` is answered.
+    pub fn joined(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
+        let all = self.listeners.values().filter(|it| it.is_subscriber);
+        let joined = all.filter(move |it| it.join.as_ref().is_none_or(|join| let_in(join, None)));
+        joined.map(|listener| &listener.handle)
+    }
+
+    /// Returns whether a session is a subscriber whose `join` is answered.
     pub fn has_joined(&self, id: SessionId) -> bool {
-        self.listeners.get(&id).is_some_and(|it| it.join.is_none())
+        self.subscriber(id).is_some_and(|it| it.join.is_none())
     }
 
     /// Returns the `join` of a listener, until it is answered.
@@ -557,16 +625,18 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Returns the listeners that get new messages from the queue, each with its user.
     pub fn live(&self) -> impl Iterator<Item = (&H, &UserId)> {
-        let listeners = self.listeners.values();
+        let listeners = self.listeners.values().filter(|it| it.is_served());
         let live = listeners.filter(|listener| matches!(listener.stage, Stage::Live { .. }));
         live.map(|listener| (&listener.handle, &listener.user))
     }
 
-    /// Returns the listeners whose `join` is answered, and that still catch up. They get no messages from the queue.
+    /// Returns the listeners that may get transient messages, but get nothing from the queue because they still catch up.
     pub fn behind(&self, let_in: impl Fn(&J, Option<Start>) -> bool) -> impl Iterator<Item = &H> {
         let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
-        let behind =
-            waiting.filter(move |it| it.join.as_ref().is_none_or(|join| let_in(join, None)));
+        let is_in = move |it: &&Listener<H, J>| {
+            it.reads_as_member() || it.join.as_ref().is_none_or(|join| let_in(join, None))
+        };
+        let behind = (waiting.filter(|it| it.is_served() && !it.is_in_doubt())).filter(is_in);
         behind.map(|listener| &listener.handle)
     }
 
@@ -606,10 +676,22 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let_in: impl Fn(&J, Option<Start>) -> bool,
     ) -> Option<Fetch> {
         let listener = self.listeners.get_mut(&id)?;
-        if listener.fetch > 0 || listener.standing != Standing::There {
+        let is_unreported = listener.is_subscriber && listener.standing != Standing::There;
+        if listener.fetch > 0 || is_unreported && !listener.needs_check() {
             return None;
         }
+        if listener.is_dormant() {
+            self.waiting.swap_remove(&id);
+            return None;
+        }
+        if let Stage::Joining { since: None } = listener.stage
+            && let Some(at) = listener.take_start()
+        {
+            listener.is_answered(Some((at, None)), &let_in);
+            listener.stage = Stage::CatchingUp { at };
+        }
         let (from, purpose) = match listener.stage {
+            _ if listener.needs_check() => (Resume::Now, Purpose::Check),
             Stage::Joining { since: Some(since) } => {
                 listener.replay_until = Some(live);
                 (since, Purpose::Join)
@@ -630,6 +712,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
                     return None;
                 }
                 let is_ahead = |it: Position| it.epoch != at.epoch || it.offset > at.offset;
+                if listener.member.is_some() && !is_ahead(live) {
+                    // The deliveries that the node still gets have all that the member lacks.
+                    listener.go_live(at, self.fan_out.next);
+                    self.waiting.swap_remove(&id);
+                    return None;
+                }
                 if listener.replay_until.is_some_and(is_ahead) {
                     (Resume::After(at), Purpose::Replay)
                 } else {
@@ -685,15 +773,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
             is_last && live.epoch == upto.epoch && live.offset <= upto.offset
                 || live == fetch.live && page.messages.is_empty()
         };
-        listener.stage = if live.is_some_and(reaches) {
+        if live.is_some_and(reaches) {
             self.waiting.swap_remove(&fetch.session);
-            listener.replay_until = None;
-            let (after, next) = (Some(upto), self.fan_out.next);
-            Stage::Live { after, next }
+            listener.go_live(upto, self.fan_out.next);
         } else {
-            Stage::CatchingUp { at: upto }
-        };
-        Some((listener.handle.clone(), !is_joining && !page.recovered))
+            listener.stage = Stage::CatchingUp { at: upto };
+        }
+        let has_gap = !is_joining && !page.recovered;
+        (listener.is_served()).then(|| (listener.handle.clone(), has_gap))
     }
 
     // ---- fan-out --------------------------------------------------------------------------------
@@ -729,15 +816,30 @@ impl<H: Clone, J, R> Room<H, J, R> {
 
     /// Queues a message for the present listeners. [`Self::fan_out`] returns `receipt` when all have it.
     pub fn post(&mut self, content: Content, at: Option<Position>, receipt: Option<R>) {
-        let posted = Posted {
+        self.push(Posted {
             content,
             at,
             number: self.fan_out.next,
+            version: None,
             receipt,
-        };
+        });
+    }
+
+    /// Queues a stored message. With a `version`, members from whom it is hidden do not get it.
+    pub fn post_stored(&mut self, message: Message, at: Position, version: Option<Version>) {
+        self.push(Posted {
+            content: Content::Stored(message, None),
+            at: Some(at),
+            number: self.fan_out.next,
+            version,
+            receipt: None,
+        });
+    }
+
+    fn push(&mut self, posted: Posted<R>) {
         self.fan_out.next += 1;
         self.fan_out.bytes += posted.bytes();
-        self.fan_out.stored += usize::from(at.is_some());
+        self.fan_out.stored += usize::from(posted.at.is_some());
         self.queue.push_back(posted);
     }
 
@@ -766,10 +868,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
             let Some((id, listener)) = self.listeners.get_index_mut(index) else {
                 continue;
             };
+            let (is_served, hidden_before) = (listener.is_served(), listener.hidden_before());
             let Stage::Live { after, next } = &mut listener.stage else {
                 continue;
             };
-            if self.fan_out.stored > 0 && is_lagging(&listener.handle) {
+            if is_served && self.fan_out.stored > 0 && is_lagging(&listener.handle) {
                 let wanted = self.queue.iter().filter(|it| it.is_for(*after, *next));
                 if let Some(at) = position_before(wanted) {
                     // It gets nothing from the queue from now on, and cannot fetch transient messages.
@@ -785,7 +888,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
             }
             for posted in self.queue.iter_mut().take(self.fan_out.batch) {
                 if posted.is_for(*after, *next) {
-                    give(&listener.handle, posted);
+                    if is_served && !posted.is_before(hidden_before) {
+                        give(&listener.handle, posted);
+                    }
                     done += 1;
                     if posted.at.is_some() {
                         // The listener has passed this position, so it must not fetch from there later.
@@ -842,7 +947,12 @@ impl<R> Posted<R> {
         match &self.content {
             Content::Stored(message, _) => message.size(),
             Content::Transient(envelope, _) => envelope.size(),
+            Content::Event(_, event) => event.size(),
         }
+    }
+
+    fn is_before(&self, version: Version) -> bool {
+        self.version.is_some_and(|own| own < version)
     }
 
     /// Returns whether a live listener needs the message. The arguments are as in [`Stage::Live`].
@@ -854,6 +964,32 @@ impl<R> Posted<R> {
 }
 
 impl<H, J> Listener<H, J> {
+    /// Returns a listener that is neither a subscriber nor a member yet.
+    fn new(handle: H, user: &UserId) -> Self {
+        Self {
+            handle,
+            user: user.clone(),
+            is_subscriber: false,
+            member: None,
+            profile: Profile::default(),
+            standing: Standing::default(),
+            stage: Stage::Joining { since: None },
+            join: None,
+            fetch: 0,
+            replay_until: None,
+        }
+    }
+
+    /// The listener has all messages up to `after`, and gets the others from the queue, from the number `next` on.
+    fn go_live(&mut self, after: Position, next: u64) {
+        let after = Some(after);
+        self.stage = Stage::Live { after, next };
+        self.replay_until = None;
+        if let Some(member) = &mut self.member {
+            member.start = None;
+        }
+    }
+
     /// Gives the `join` its outcome for this room, if there is one. Returns whether the `join` is answered.
     fn is_answered(
         &mut self,

@@ -4,6 +4,10 @@ use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::Contents;
 use crate::link::{
+    Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
+    UpdateKind,
+};
+use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, Question, Registration,
     Remove, Reply, Request, Standing, Traced,
 };
@@ -67,6 +71,7 @@ pub fn delivery() -> Delivery {
         after: position(17),
         position: position(20),
         messages: vec![(18, message()), (20, message())],
+        members: None,
     }
 }
 
@@ -100,6 +105,7 @@ pub fn envelope() -> Envelope {
         except: None,
         hops: 2,
         to_guests: true,
+        skips_members: false,
         trace: None,
     }
 }
@@ -113,6 +119,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     let mut all = requests_of_users();
     all.extend(orders());
     all.extend(requests_of_rooms());
+    all.extend(requests_of_listeners());
     all.extend(requests_of_clients());
     all.extend(removals());
     all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
@@ -360,6 +367,98 @@ fn room_list() -> Answer {
     })
 }
 
+const GRANT: MemberGrant = MemberGrant {
+    rights: Rights::ReadWrite,
+    since: VERSION,
+    hides_history: true,
+};
+
+fn requests_of_listeners() -> Vec<(&'static str, Request)> {
+    let lobby = || RoomName::new("lobby").unwrap();
+    let kinds = [
+        UpdateKind::Added,
+        UpdateKind::Terms,
+        UpdateKind::Read(18),
+        UpdateKind::Removed,
+    ];
+    let news = MemberNews {
+        changes: kinds
+            .map(|kind| MemberEvent {
+                offset: 19,
+                user: user("bob"),
+                kind,
+            })
+            .into(),
+        is_for_all: true,
+        versions: vec![VERSION, VERSION.next()],
+    };
+    let delivery = Delivery {
+        key: room("lobby"),
+        members: Some(Box::new(news)),
+        ..delivery()
+    };
+    let announce = |rights| {
+        Request::Announce(Box::new(Announcement {
+            user: user("bob"),
+            room: lobby(),
+            rights,
+            version: VERSION,
+        }))
+    };
+    let reader = PageReader {
+        user: user("bob"),
+        grant: Some(GRANT),
+    };
+    let page = Question::History {
+        key: room("lobby"),
+        at: None,
+        latest: 5,
+        reader: Some(Box::new(reader)),
+    };
+    let check = Question::Membership {
+        room: lobby(),
+        user: user("bob"),
+        not_before: VERSION,
+    };
+    let names = Question::IndexNames {
+        user: user("bob"),
+        after: Some(lobby()),
+    };
+    vec![
+        ("delivery with members", Request::Deliver(delivery)),
+        ("announce a member", announce(Some(Rights::Read))),
+        ("announce a removal", announce(None)),
+        ("history of a member", Request::Ask(page)),
+        ("check a member", Request::Ask(check)),
+        ("names of an index", Request::Ask(names)),
+    ]
+}
+
+fn answers_for_listeners() -> [(&'static str, Answer); 5] {
+    let check = |check| Answer::Membership(Box::new(check));
+    let member = MemberCheck::Member {
+        grant: GRANT,
+        start: position(17),
+        now: position(20),
+    };
+    let rooms = vec![RoomName::new("lobby").unwrap()];
+    let registered = Answer::Registered {
+        position: position(17),
+        recovered: None,
+        checks_members: true,
+    };
+    [
+        ("registered with members", registered),
+        ("unknown member", check(MemberCheck::Unknown)),
+        ("removed member", check(MemberCheck::Removed)),
+        ("confirmed member", check(member)),
+        (
+            "names of an index",
+            Answer::IndexNames(IndexPage { rooms, more: true }),
+        ),
+    ]
+}
+
 fn requests_of_rooms() -> Vec<(&'static str, Request)> {
     let bob = || user("bob");
     let lobby = || RoomName::new("lobby").unwrap();
@@ -371,6 +470,7 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
                 key: room("lobby"),
                 at: Some(position(17)),
                 latest: 0,
+                reader: None,
             }),
         ),
         (
@@ -518,6 +618,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         done(Answer::Registered {
             position: position(17),
             recovered,
+            checks_members: false,
         })
     };
     let known = |sessions, inbox| done(Answer::Sessions(UserReport { sessions, inbox }));
@@ -526,7 +627,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         positions: Vec::new(),
         outcomes: vec![Outcome::Done, Outcome::Repeated],
     };
-    vec![
+    let mut all = vec![
         ("done", bare(Outcome::Done)),
         ("offline", bare(Outcome::Offline)),
         ("unreachable", bare(Outcome::Unreachable)),
@@ -598,7 +699,9 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
                 more: true,
             })),
         ),
-    ]
+    ];
+    all.extend(answers_for_listeners().map(|(name, answer)| (name, done(answer))));
+    all
 }
 
 pub const VERSION: Version = Version(1_732_350_000_123_004);

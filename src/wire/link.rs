@@ -165,6 +165,7 @@ impl Wire for Request {
                 session: Bytes::copy_from_slice(&session),
                 command: command.into(),
             }),
+            Self::Announce(it) => Kind::Announce(it.into_proto()),
             Self::Remove(remove) => Kind::Remove(remove.into_proto()),
             Self::SentMarks(marks) => Kind::SentMarks(request::SentMarks {
                 marks: marks.into_proto(),
@@ -233,6 +234,7 @@ impl Wire for Request {
                 let session = session.map_err(|_| WireError::Invalid("name of a session"))?;
                 Self::Command(session, it.command[..].into())
             }
+            Kind::Announce(it) => Self::Announce(Box::new(Wire::from_proto(it)?)),
             Kind::Remove(remove) => Self::Remove(Wire::from_proto(remove)?),
             Kind::SentMarks(it) => Self::SentMarks(Vec::from_proto(it.marks)?),
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
@@ -268,6 +270,7 @@ impl Wire for Envelope {
             except: self.except.map(|session| session.0),
             hops: self.hops.into(),
             to_guests: self.to_guests,
+            skips_members: self.skips_members,
             trace: self.trace.map(|trace| trace.into_proto()),
         }
     }
@@ -293,6 +296,7 @@ impl Wire for Envelope {
             except: proto.except.map(SessionId),
             hops: number(proto.hops)?,
             to_guests: proto.to_guests,
+            skips_members: proto.skips_members,
             trace: optional(proto.trace)?.map(Box::new),
         })
     }
@@ -465,6 +469,7 @@ impl Wire for Delivery {
             after: Some(self.after.into_proto()),
             position: Some(self.position.into_proto()),
             messages: self.messages.into_proto(),
+            members: self.members.map(|it| it.into_proto()),
         }
     }
 
@@ -476,8 +481,15 @@ impl Wire for Delivery {
             after: required(proto.after)?,
             position: required(proto.position)?,
             messages: Vec::from_proto(proto.messages)?,
+            members: optional(proto.members)?.map(Box::new),
         };
         ensure_in_order(&delivery.messages, delivery.position)?;
+        if let Some(news) = &delivery.members {
+            ensure(
+                news.versions.len() == delivery.messages.len(),
+                "versions of messages",
+            )?;
+        }
         Ok(delivery)
     }
 }
@@ -598,10 +610,31 @@ impl Wire for Question {
                 pattern: pattern.map(Wire::into_proto),
                 part,
             }),
-            Self::History { key, at, latest } => question::Kind::History(question::History {
+            Self::Membership {
+                room,
+                user,
+                not_before,
+            } => question::Kind::Membership(proto::MembershipQuestion {
+                room: room.into_proto(),
+                user: user.into_proto(),
+                not_before: not_before.into_proto(),
+            }),
+            Self::IndexNames { user, after } => {
+                question::Kind::IndexNames(proto::IndexNamesQuestion {
+                    user: user.into_proto(),
+                    after: after.map(Wire::into_proto),
+                })
+            }
+            Self::History {
+                key,
+                at,
+                latest,
+                reader,
+            } => question::Kind::History(question::History {
                 stream: Some(key.into_proto()),
                 at: at.map(Wire::into_proto),
                 latest,
+                reader: reader.map(|it| it.into_proto()),
             }),
             Self::Clients { key, bytes_max } => question::Kind::Clients(question::Clients {
                 stream: Some(key.into_proto()),
@@ -630,6 +663,16 @@ impl Wire for Question {
                     key: required(it.stream)?,
                     at: optional(it.at)?,
                     latest: it.latest,
+                    reader: optional(it.reader)?.map(Box::new),
+                },
+                question::Kind::Membership(it) => Self::Membership {
+                    room: RoomName::from_proto(it.room)?,
+                    user: UserId::from_proto(it.user)?,
+                    not_before: Wire::from_proto(it.not_before)?,
+                },
+                question::Kind::IndexNames(it) => Self::IndexNames {
+                    user: UserId::from_proto(it.user)?,
+                    after: optional(it.after)?,
                 },
                 question::Kind::Clients(it) => Self::Clients {
                     key: required(it.stream)?,
@@ -802,10 +845,14 @@ impl Wire for Answer {
             Self::Registered {
                 position,
                 recovered,
+                checks_members,
             } => reply::Answer::Registered(reply::Registered {
                 position: Some(position.into_proto()),
                 recovered,
+                checks_members,
             }),
+            Self::Membership(check) => reply::Answer::Membership(check.into_proto()),
+            Self::IndexNames(page) => reply::Answer::IndexNames(page.into_proto()),
             Self::Sessions(report) => reply::Answer::Sessions(report.into_proto()),
             Self::Closed(sessions) => reply::Answer::Closed(sessions),
             Self::Node(report) => reply::Answer::Node(report.into_proto()),
@@ -840,7 +887,10 @@ impl Wire for Answer {
             reply::Answer::Registered(it) => Self::Registered {
                 position: required(it.position)?,
                 recovered: it.recovered,
+                checks_members: it.checks_members,
             },
+            reply::Answer::Membership(it) => Self::Membership(Box::new(Wire::from_proto(it)?)),
+            reply::Answer::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),
             reply::Answer::Sessions(report) => Self::Sessions(Wire::from_proto(report)?),
             reply::Answer::Closed(sessions) => Self::Closed(number(sessions)?),
             reply::Answer::Node(report) => Self::Node(Box::new(Wire::from_proto(report)?)),

@@ -13,6 +13,7 @@ mod gossip;
 mod journal;
 mod keyed;
 mod link;
+mod listeners;
 mod members;
 mod presence;
 mod replication;

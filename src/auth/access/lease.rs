@@ -1,6 +1,6 @@
 //! Leases: why a session may stay in a room or keep a presence subscription, and until when.
 //!
-//! A request is checked once, but a membership lasts. So each membership has a lease, which ends it when the right
+//! A request is checked once, but a subscription lasts. So each subscription has a lease, which ends it when the right
 //! behind it ends. The backend's leases are renewed shortly before their end, and end if the backend does not answer.
 
 use std::time::{Duration, Instant};
@@ -32,6 +32,8 @@ pub enum Basis {
     /// The client has asked.
     #[default]
     Request,
+    /// The client has asked, and may only because its user is a member. The subscription ends with the membership.
+    Membership,
     /// The claim `channels` or `subs` of the connection's token names the room.
     ChannelClaim,
     /// The client has shown a subscription token for the room.
@@ -66,11 +68,14 @@ pub struct Lease {
 }
 
 impl Leased {
-    /// Returns the action whose right the session needs. `is_member`: it is in the room whose presence this is.
-    pub fn action(&self, is_member: bool) -> Action<'_> {
+    /// Returns the action whose right the session needs. `is_subscriber`: it is in the room whose presence this is.
+    pub fn action(&self, is_subscriber: bool) -> Action<'_> {
         match self {
             Self::Room(room) => Action::Join(room),
-            Self::Presence(StreamKey::Room(room)) => Action::RoomPresence { room, is_member },
+            Self::Presence(StreamKey::Room(room)) => Action::RoomPresence {
+                room,
+                is_subscriber,
+            },
             Self::Presence(StreamKey::Inbox(user)) => Action::UserPresence(user),
         }
     }
@@ -136,6 +141,25 @@ impl Lease {
         Self {
             is_asking: self.is_asking,
             ..Self::new(self.basis, self.ends_at.filter(|_| has_own_end))
+        }
+    }
+
+    /// Returns the lease after a change, if only a membership allows it. New rules do not affect an answer that the
+    /// backend has given.
+    #[must_use]
+    pub fn of_member(self, change: Change) -> Self {
+        if self.is_confirmed && change == Change::Rules {
+            return self;
+        }
+        self.on(Basis::Membership).allowed()
+    }
+
+    /// Returns the lease for a new check of its right, which may be another one than the membership by now.
+    #[must_use]
+    pub fn without_membership(self) -> Self {
+        match self.basis {
+            Basis::Membership => self.on(Basis::Request),
+            _ => self,
         }
     }
 

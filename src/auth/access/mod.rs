@@ -3,6 +3,8 @@
 //! The first rule that matches the room or user names the [`Source`] that decides. Without a matching rule the token
 //! decides, so a user without rights in the token can do nothing. Backends and handlers of programs may do everything.
 //!
+//! A membership adds to these rights. Only a rule with `nobody` overrules it.
+//!
 //! An anonymous client may do only what a rule gives to `public`, and join a room for which it has a subscription token.
 
 mod lease;
@@ -26,7 +28,7 @@ use crate::config::{InboxConfig, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::json::objects::{self, CheckedJson};
-use crate::store::{LimitRules, Millis, StreamLimits, WhenFull};
+use crate::store::{self, LimitRules, Millis, StreamLimits, WhenFull};
 use crate::util::json::Verbatim;
 use crate::util::map::Map;
 
@@ -48,15 +50,26 @@ pub struct Subject<'a> {
     claims: Option<&'a SessionClaims>,
     /// All claims, parsed when a pattern uses one.
     parsed: OnceCell<Claims>,
+    /// The rights of the user as a member of the action's room.
+    membership: Option<store::Rights>,
 }
 
-/// Something that a client needs a right for. `is_member`: its session is in the room.
+/// Something that a client needs a right for. `is_subscriber`: its session has joined the room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<'a> {
     Join(&'a RoomName),
-    History { room: &'a RoomName, is_member: bool },
-    RoomPresence { room: &'a RoomName, is_member: bool },
-    SendToRoom { room: &'a RoomName, is_member: bool },
+    History {
+        room: &'a RoomName,
+        is_subscriber: bool,
+    },
+    RoomPresence {
+        room: &'a RoomName,
+        is_subscriber: bool,
+    },
+    SendToRoom {
+        room: &'a RoomName,
+        is_subscriber: bool,
+    },
     UserPresence(&'a UserId),
     SendToUser(&'a UserId),
     SendToEveryone,
@@ -87,6 +100,17 @@ pub struct Decision<'a> {
     is_claim_malformed: bool,
     /// The room was joined because of the claims `channels` and `subs`, which do not name it any more.
     is_unnamed: bool,
+    by_membership: ByMembership,
+}
+
+/// What a membership has changed about a verdict.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ByMembership {
+    Nothing,
+    /// Without it the action would be refused, or the backend would be asked.
+    Allowed,
+    /// The member may only read.
+    Refused,
 }
 
 /// What a rule says about an action.
@@ -105,8 +129,17 @@ struct Grant<'a> {
 }
 
 impl Access {
-    /// Decides by the first rule that matches the room or user, or else by the token.
+    /// Decides by the first rule that matches the room or user, or else by the token; and by the user's membership.
     pub fn decide<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
+        self.decide_on(Basis::Request, subject, action)
+    }
+
+    /// Returns whether a rule lets nobody into a room, not even its members.
+    pub fn is_closed(&self, subject: &Subject<'_>, room: &RoomName) -> bool {
+        self.decide_by_rules(subject, Action::Join(room)).source == Source::Nobody
+    }
+
+    fn decide_by_rules<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         let (grant, is_anonymous) = (action.grant(), subject.user.is_anonymous());
         let is_open = self.is_open && !is_anonymous;
         let ruled = grant.as_ref().filter(|_| !is_open);
@@ -126,7 +159,7 @@ impl Access {
         let room = ruled.filter(|grant| grant.is_room && may_admit_all);
         let restriction = room.and_then(|room| name::restriction(room.name, subject.user));
         // A session that has got into a restricted room is treated there as in any other.
-        let restriction = restriction.filter(|_| !action.is_of_member());
+        let restriction = restriction.filter(|_| !action.is_of_subscriber());
         let source = restriction.map_or(source, |_| Source::Token);
         let rights = (grant.as_ref()).and_then(|grant| subject.rights(grant.is_room));
         let is_given = |(rights, Grant { name, is_write, .. }): (&Rights, Grant<'_>)| {
@@ -141,7 +174,7 @@ impl Access {
             _ if is_anonymous => Verdict::Refused,
             Source::Backend => Verdict::AskBackend,
             Source::Anyone => Verdict::Allowed,
-            Source::Members if action.is_of_member() => Verdict::Allowed,
+            Source::Members if action.is_of_subscriber() => Verdict::Allowed,
             Source::Token if has_right => Verdict::Allowed,
             Source::Members | Source::Token | Source::Nobody => Verdict::Refused,
         };
@@ -160,6 +193,7 @@ impl Access {
             is_anonymous,
             is_claim_malformed: rights.is_some_and(|rights| rights.is_malformed),
             is_unnamed: false,
+            by_membership: ByMembership::Nothing,
         }
     }
 
@@ -173,9 +207,9 @@ impl Access {
         subject: &Subject<'_>,
         action: Action<'a>,
     ) -> Decision<'a> {
-        let mut decision = self.decide(subject, action);
+        let mut decision = self.decide_by_rules(subject, action);
         let is_allowed = match basis {
-            Basis::Request => false,
+            Basis::Request | Basis::Membership => false,
             Basis::ChannelClaim => {
                 let room = action.grant().map_or("", |grant| grant.name);
                 decision.is_unnamed = !subject.claims.is_some_and(|it| it.names_channel(room));
@@ -188,6 +222,21 @@ impl Access {
             decision.verdict = Verdict::Refused;
         } else if is_allowed {
             decision.verdict = Verdict::Allowed;
+        }
+        if let Some(rights) = subject.membership
+            && let Some(grant) = action.grant().filter(|grant| grant.is_room)
+            && decision.source != Source::Nobody
+            && !decision.is_unnamed
+        {
+            if !grant.is_write || rights == store::Rights::ReadWrite {
+                if decision.verdict != Verdict::Allowed {
+                    decision.verdict = Verdict::Allowed;
+                    decision.by_membership = ByMembership::Allowed;
+                }
+            } else if self.is_open || decision.source == Source::Members {
+                decision.verdict = Verdict::Refused;
+                decision.by_membership = ByMembership::Refused;
+            }
         }
         decision
     }
@@ -210,6 +259,11 @@ impl Access {
 }
 
 impl Decision<'_> {
+    /// Returns whether the action is allowed only because the user is a member.
+    pub fn rests_on_membership(&self) -> bool {
+        self.by_membership == ByMembership::Allowed
+    }
+
     /// Returns whether a rule has a key for just this action, so that the right to join the room does not imply it.
     pub fn has_own_rule(&self) -> bool {
         self.rule.is_some_and(|rule| rule.key != "join")
@@ -230,7 +284,14 @@ impl<'a> Subject<'a> {
             user,
             claims,
             parsed: OnceCell::new(),
+            membership: None,
         }
+    }
+
+    /// Returns the subject with its rights as a member of the room that the action is about.
+    #[must_use]
+    pub fn with_membership(self, membership: Option<store::Rights>) -> Self {
+        Self { membership, ..self }
     }
 
     /// The value of `{claim:NAME}`; `None` if no name can match it.
@@ -251,6 +312,17 @@ impl<'a> Subject<'a> {
 }
 
 impl<'a> Action<'a> {
+    /// Returns the room that the action is about, if any.
+    pub const fn room(&self) -> Option<&'a RoomName> {
+        match *self {
+            Self::Join(room)
+            | Self::History { room, .. }
+            | Self::RoomPresence { room, .. }
+            | Self::SendToRoom { room, .. } => Some(room),
+            Self::UserPresence(_) | Self::SendToUser(_) | Self::SendToEveryone => None,
+        }
+    }
+
     /// The right that allows the action; `None` if no token can allow it.
     fn grant(&self) -> Option<Grant<'a>> {
         let (is_room, name) = match *self {
@@ -269,11 +341,11 @@ impl<'a> Action<'a> {
     }
 
     /// Returns whether the session is in the room that the action is about. That is no reason to stay there.
-    const fn is_of_member(&self) -> bool {
+    const fn is_of_subscriber(&self) -> bool {
         match *self {
-            Self::History { is_member, .. }
-            | Self::RoomPresence { is_member, .. }
-            | Self::SendToRoom { is_member, .. } => is_member,
+            Self::History { is_subscriber, .. }
+            | Self::RoomPresence { is_subscriber, .. }
+            | Self::SendToRoom { is_subscriber, .. } => is_subscriber,
             Self::Join(_) | Self::UserPresence(_) | Self::SendToUser(_) | Self::SendToEveryone => {
                 false
             }
@@ -336,6 +408,11 @@ impl fmt::Display for Decision<'_> {
             Verdict::AskBackend => "the backend decides whether",
         };
         write!(f, "{verdict} to {action}: ")?;
+        match self.by_membership {
+            ByMembership::Nothing => {}
+            ByMembership::Allowed => return f.write_str("the user is a member"),
+            ByMembership::Refused => return f.write_str("the user is a member who may only read"),
+        }
         if self.is_unnamed {
             return f.write_str("the token no longer names it in \"channels\" or \"subs\"");
         }
@@ -386,7 +463,7 @@ pub enum Source {
     Public,
     /// All users.
     Anyone,
-    /// Users whose session is in the room. Not for joining it.
+    /// Members of the room, and users whose session has joined it. Not for joining it.
     Members,
     /// The claims `rooms` and `users` of the token decide.
     #[default]

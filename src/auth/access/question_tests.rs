@@ -34,7 +34,7 @@ fn a_question_has_the_action_the_user_the_target_and_the_claims() {
     let (room, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
     let to_room = Action::SendToRoom {
         room: &room,
-        is_member: false,
+        is_subscriber: false,
     };
     for (action, start) in [
         (
@@ -45,7 +45,7 @@ fn a_question_has_the_action_the_user_the_target_and_the_claims() {
         (
             Action::RoomPresence {
                 room: &room,
-                is_member: false,
+                is_subscriber: false,
             },
             r#"{"action":"presence","user":"alice","room":"r","#,
         ),

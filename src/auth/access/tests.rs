@@ -68,7 +68,10 @@ fn without_rules_the_claims_of_the_token_decide() {
         "users": {"support-*": "w"},
     });
     let (ticket, news, drop) = (room("ticket:42"), room("news:1"), room("drop"));
-    let to = |room, is_member| Action::SendToRoom { room, is_member };
+    let to = |room, is_subscriber| Action::SendToRoom {
+        room,
+        is_subscriber,
+    };
     let (support, bob) = (user("support-1"), user("bob"));
     for (action, verdict, reason) in [
         (Action::Join(&ticket), Verdict::Allowed, "has a match"),
@@ -76,7 +79,7 @@ fn without_rules_the_claims_of_the_token_decide() {
         (
             Action::RoomPresence {
                 room: &news,
-                is_member: false,
+                is_subscriber: false,
             },
             Verdict::Allowed,
             "has a match",
@@ -137,7 +140,10 @@ fn the_first_matching_rule_decides_and_its_refusal_is_final() {
         room("team:red"),
         room("team:blue"),
     );
-    let to = |room, is_member| Action::SendToRoom { room, is_member };
+    let to = |room, is_subscriber| Action::SendToRoom {
+        room,
+        is_subscriber,
+    };
     for (claims, action, verdict, reason) in [
         (
             &json!({}),
@@ -375,7 +381,7 @@ proptest! {
         let action = if is_join {
             Action::Join(&name)
         } else {
-            Action::SendToRoom { room: &name, is_member: false }
+            Action::SendToRoom { room: &name, is_subscriber: false }
         };
         let access = Access::default();
         let is_allowed = |claims: &Value| decide(&access, claims, action).0 == Verdict::Allowed;
@@ -442,13 +448,22 @@ send = "public"
 "#;
 
 /// Returns the verdicts about joining, history, presence and sending, by their first letters: `y`es, `n`o and `b`ackend.
-fn verdicts(access: &Access, subject: &Subject<'_>, name: &str, is_member: bool) -> String {
+fn verdicts(access: &Access, subject: &Subject<'_>, name: &str, is_subscriber: bool) -> String {
     let room = &room(name);
     let actions = [
         Action::Join(room),
-        Action::History { room, is_member },
-        Action::RoomPresence { room, is_member },
-        Action::SendToRoom { room, is_member },
+        Action::History {
+            room,
+            is_subscriber,
+        },
+        Action::RoomPresence {
+            room,
+            is_subscriber,
+        },
+        Action::SendToRoom {
+            room,
+            is_subscriber,
+        },
     ];
     let letters = actions.map(|action| match access.decide(subject, action).verdict {
         Verdict::Allowed => 'y',
@@ -467,7 +482,7 @@ fn a_rule_for_all_opens_no_private_room_and_a_limited_one_only_to_its_users() {
             .unwrap(),
     );
     let subject = Subject::new(&alice, Some(&claims));
-    for (name, is_member, expected) in [
+    for (name, is_subscriber, expected) in [
         ("$secret", false, "nnnn"),
         ("$secret", true, "nyyy"),
         ("$x#alice", false, "nnnn"),
@@ -488,7 +503,7 @@ fn a_rule_for_all_opens_no_private_room_and_a_limited_one_only_to_its_users() {
         ("#general", false, "yyyy"),
     ] {
         assert_eq!(
-            verdicts(&access, &subject, name, is_member),
+            verdicts(&access, &subject, name, is_subscriber),
             expected,
             "{name}"
         );
@@ -505,8 +520,14 @@ fn history_and_presence_follow_join_unless_the_rule_names_them() {
     assert_eq!(verdicts(&access, &subject, "users", false), "ynnn");
     assert_eq!(verdicts(&access, &subject, "users", true), "yyny");
     for (name, asked) in [("asked", "join"), ("archive", "history")] {
-        let (room, is_member) = (&room(name), false);
-        let decision = access.decide(&subject, Action::History { room, is_member });
+        let (room, is_subscriber) = (&room(name), false);
+        let decision = access.decide(
+            &subject,
+            Action::History {
+                room,
+                is_subscriber,
+            },
+        );
         assert_eq!(
             (decision.verdict, decision.action.kind()),
             (Verdict::AskBackend, asked)
@@ -530,14 +551,14 @@ fn an_anonymous_client_may_do_only_what_is_public() {
             ..access(OPEN_RULES)
         };
         assert_eq!(verdicts(&access, &subject, "news", false), "yyyy");
-        for (name, is_member) in [
+        for (name, is_subscriber) in [
             ("users", true),
             ("asked", true),
             ("archive", true),
             ("$x", false),
         ] {
             assert_eq!(
-                verdicts(&access, &subject, name, is_member),
+                verdicts(&access, &subject, name, is_subscriber),
                 "nnnn",
                 "{name}"
             );
@@ -603,13 +624,28 @@ fn only_its_own_key_turns_history_or_presence_off() {
     let alice = user("alice");
     let subject = Subject::new(&alice, None);
     for name in ["closed", "off", "club", "other"] {
-        let (room, is_member) = (&room(name), false);
+        let (room, is_subscriber) = (&room(name), false);
         let is_off = |action| access.decide(&subject, action).is_turned_off();
-        assert_eq!(is_off(Action::History { room, is_member }), name == "off");
         assert_eq!(
-            is_off(Action::RoomPresence { room, is_member }),
+            is_off(Action::History {
+                room,
+                is_subscriber
+            }),
             name == "off"
         );
-        assert!(!is_off(Action::Join(room)) && !is_off(Action::SendToRoom { room, is_member }));
+        assert_eq!(
+            is_off(Action::RoomPresence {
+                room,
+                is_subscriber
+            }),
+            name == "off"
+        );
+        assert!(
+            !is_off(Action::Join(room))
+                && !is_off(Action::SendToRoom {
+                    room,
+                    is_subscriber
+                })
+        );
     }
 }

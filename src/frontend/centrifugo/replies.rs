@@ -234,6 +234,8 @@ impl Encoder<'_> {
             }
             // The protocol has no form for these. Its clients renew their tokens by themselves.
             Event::Member { .. }
+            | Event::Membership { .. }
+            | Event::Read { .. }
             | Event::UserChanged { .. }
             | Event::RoomChanged { .. }
             | Event::Delivered { .. }

@@ -15,7 +15,7 @@ use crate::partition::machine::Partition;
 use crate::partition::step::Step;
 use crate::ring::PartitionId;
 use crate::store::{
-    Grant, IndexChange, Key, Offset, PartitionLog, Position, Value, Version, size_of_member,
+    Grant, IndexChange, Key, Offset, PartitionLog, Position, Served, Value, Version, size_of_member,
 };
 
 /// A backend's change of the members of one room. A user is in at most one of the lists.
@@ -158,6 +158,21 @@ impl<T> PartitionSet<T> {
             log,
             committed,
         })
+    }
+
+    /// Like [`Self::live_conversation`], for any stream that is `served`. It is `None` unless that has or had members.
+    pub fn members_of(
+        &self,
+        ctx: &Context<'_>,
+        served: &Served<'_>,
+        key: &StreamKey,
+    ) -> Option<Conversation<'_>> {
+        match key {
+            StreamKey::Room(room) if served.copy.members_changed(key) > 0 => {
+                self.live_conversation(ctx, room)
+            }
+            _ => None,
+        }
     }
 
     /// Adds and removes members. `waiter` gets the changes, which are pending now. The sender that it returns gets one outcome:

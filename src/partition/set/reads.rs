@@ -4,7 +4,7 @@ use super::{PartitionSet, refusal};
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::partition::context::Context;
-use crate::store::{Position, Resume, Resumed, Served, StreamHistory, next_messages};
+use crate::store::{Position, Resume, Resumed, Served, StreamHistory, Version, next_messages};
 
 impl<T> PartitionSet<T> {
     /// Returns the place from which a reader of this stream starts; see [`PartitionLog::resume`].
@@ -32,16 +32,23 @@ impl<T> PartitionSet<T> {
     }
 
     /// Returns the messages after a position: about `bytes_max` bytes, and at least one message if there is any.
+    /// It leaves out those with a version before `visible_from`.
     pub fn history(
         &self,
         ctx: &Context<'_>,
         key: &StreamKey,
         resume: Resume,
         bytes_max: usize,
+        visible_from: Version,
     ) -> Result<StreamHistory, Outcome> {
         let resumed = self.subscribe(ctx, key, resume, false)?;
         let served = self.served(ctx, key).ok_or(Outcome::Busy)?;
-        let (messages, cursor) = next_messages(&served, &resumed, resumed.cursor, bytes_max);
+        let served = Served {
+            visible_from,
+            ..served
+        };
+        let (messages, cursor) =
+            next_messages(&served, &resumed, resumed.cursor, bytes_max, |_| ());
         Ok(StreamHistory {
             position: served.position(resumed.cursor),
             recovered: resumed.recovered.unwrap_or(true),
@@ -52,13 +59,15 @@ impl<T> PartitionSet<T> {
     }
 
     /// Returns the last messages before a position, or of all if the position is unknown: at most `count`, and about
-    /// `bytes_max` bytes. The offset of the result's position is 0 if there are no older messages.
+    /// `bytes_max` bytes. The offset of the result's position is 0 if there are no older messages. `visible_from` is as
+    /// in [`Self::history`].
     pub fn latest(
         &self,
         ctx: &Context<'_>,
         key: &StreamKey,
         before: Option<Position>,
         (count, bytes_max): (usize, usize),
+        visible_from: Version,
     ) -> Result<StreamHistory, Outcome> {
         let partition = ctx.partition(key);
         let served = self.served(ctx, key);
@@ -75,6 +84,7 @@ impl<T> PartitionSet<T> {
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
         let end = end.min(served.committed);
         let entries = served.stream.into_iter().flat_map(|stream| stream.after(0));
+        let entries = entries.filter(|entry| entry.version >= visible_from);
         let mut older = entries.rev().skip_while(|entry| entry.offset > end);
         let (mut messages, mut bytes) = (Vec::new(), 0);
         let next = older.find(|entry| {
@@ -104,6 +114,7 @@ impl<T> PartitionSet<T> {
             copy,
             stream: copy.stream(key),
             committed,
+            visible_from: Version::default(),
         })
     }
 }

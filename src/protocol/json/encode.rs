@@ -137,6 +137,24 @@ fn event(event: &Event) -> Bytes {
                 Object::Left { room, user }
             })
         }
+        Event::Membership {
+            room,
+            user,
+            is_member,
+        } => object(Object::Member {
+            room: room.as_str(),
+            user: user.as_str(),
+            member: *is_member,
+        }),
+        Event::Read {
+            room,
+            user,
+            position,
+        } => object(Object::Read {
+            room: room.as_str(),
+            user: user.as_str(),
+            position: (*position).into(),
+        }),
         Event::UserChanged { user, online } => object(Object::UserChanged {
             user: user.as_str(),
             online: *online,

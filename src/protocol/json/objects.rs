@@ -64,6 +64,17 @@ pub enum Object<'a> {
         room: &'a str,
         user: &'a str,
     },
+    Member {
+        room: &'a str,
+        user: &'a str,
+        member: bool,
+    },
+    Read {
+        room: &'a str,
+        user: &'a str,
+        #[serde(flatten)]
+        position: Place,
+    },
     Subscribed {
         room: &'a str,
         #[serde(flatten)]

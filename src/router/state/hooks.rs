@@ -50,7 +50,7 @@ pub(crate) trait SessionRights: Debug + Send + Sync {
     /// A backend has added a session to a room, for good or until a time in milliseconds since the Unix epoch.
     fn subscribed(&self, session: &Arc<Session>, room: &RoomName, expires_at: Option<u64>);
 
-    /// A backend has removed a session from a room.
+    /// A backend has removed a session from a room, or its user from the members.
     fn unsubscribed(&self, session: &Arc<Session>, room: &RoomName);
 
     /// A backend has replaced the expiry of a session's token.

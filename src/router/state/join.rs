@@ -187,6 +187,11 @@ impl JoinTicket {
         late
     }
 
+    /// Gives the room an error as its outcome.
+    pub fn refuse(self, refusal: Refusal) {
+        self.settle(Err(refusal));
+    }
+
     /// Returns whether the join of the token's rooms waits for this ticket. The outbox cannot drain until then.
     pub fn is_claimed(&self) -> bool {
         self.earlier.iter().any(Self::is_claimed)

@@ -7,6 +7,7 @@ pub(super) mod held;
 pub(super) mod hooks;
 pub(super) mod join;
 pub(super) mod journal;
+pub(super) mod member_work;
 pub(super) mod orders;
 pub(super) mod origin;
 pub(super) mod peer_link;
@@ -32,6 +33,7 @@ use self::guests::GuestQueue;
 use self::held::HeldMessages;
 use self::hooks::{Hooks, SessionRights};
 use self::journal::JournalHandle;
+use self::member_work::MemberTimers;
 use self::orders::OrderQueue;
 use self::origin::{Origin, Waiter};
 use self::redirects::Redirects;
@@ -102,6 +104,7 @@ pub struct Router {
     pub(super) catch_ups: Mutex<CatchUps>,
     pub(super) held: HeldMessages,
     pub(super) guests: GuestQueue,
+    pub(super) member_timers: MemberTimers,
     pub(super) anonymous_orders: OrderQueue,
     /// Orders to repeat to lost members when they return.
     pub(super) missed: Mutex<Missed>,
@@ -166,6 +169,7 @@ impl Router {
             catch_ups: Mutex::default(),
             held: HeldMessages::new(node.limits.peer_window),
             guests: GuestQueue::new(node.rebalance_rate),
+            member_timers: MemberTimers::default(),
             anonymous_orders: OrderQueue::default(),
             missed: Mutex::default(),
             share_warnings: Mutex::default(),

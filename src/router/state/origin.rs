@@ -6,12 +6,14 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
+use super::member_work::IndexRead;
 use super::removal::RemovalPart;
 use super::replies::ReplyTo;
 use super::senders::TransientSender;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey};
 use crate::link::{Answer, PeerId, Ticket};
+use crate::router::memberships::Gate;
 use crate::router::session::Session;
 use crate::store::{Message, Position, Skipped};
 use crate::subscriptions::rooms::{Fetch, Sequel};
@@ -40,6 +42,10 @@ pub enum Origin {
     },
     Roster(Box<SentReport>),
     Fetch(Box<SentFetch>),
+    /// A session that reads the index of its user.
+    Index(Box<IndexRead>),
+    /// A changed membership on its way to the sessions of this user on another node.
+    Announcement(StreamKey, Arc<Gate>),
     /// This node's subscription to the presence of a user or room.
     Watch(StreamKey),
     /// Requests that are repeated to a returning member.

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use super::join::JoinTicket;
+use super::member_work::MemberStep;
 use super::origin::Waiter;
 use super::senders::{Sender, TransientSender};
 use crate::error::CloseCode;
@@ -66,6 +67,8 @@ pub struct Shard {
     pub timed_append: Option<TimedAppend>,
     /// Notices for users of other shards, which are sent once the lock is released.
     pub notices: Vec<Envelope>,
+    /// Work for the sessions of members, which is done once the lock is released.
+    pub member_steps: Vec<MemberStep>,
     /// Marks that partitions of this shard have brought into the node's index. The next tick passes them on.
     pub new_sent_marks: Vec<SentMark>,
     pub user_budgets: UserBudgets,
@@ -88,6 +91,7 @@ impl Shard {
             awaited: Map::default(),
             timed_append: None,
             notices: Vec::new(),
+            member_steps: Vec::new(),
             new_sent_marks: Vec::new(),
             user_budgets: UserBudgets::default(),
         }

@@ -30,7 +30,7 @@ fn lobby() -> RoomName {
 }
 
 /// Reads all that is queued for a session.
-fn read(session: &Session) -> Vec<Value> {
+pub(super) fn read(session: &Session) -> Vec<Value> {
     let mut replies = Vec::new();
     while let Poll::Ready(taken) = (session.outbox()).poll_take(&Context::from_waker(Waker::noop()))
     {

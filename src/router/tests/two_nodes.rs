@@ -26,8 +26,8 @@ enum Parcel {
     Reply(Reply),
 }
 
-struct Pair {
-    nodes: [Arc<Router>; 2],
+pub(super) struct Pair {
+    pub nodes: [Arc<Router>; 2],
     clock: Arc<ManualClock>,
     /// Replies of each node to the other one.
     replies: [Arc<ReplyQueue>; 2],
@@ -36,16 +36,16 @@ struct Pair {
     /// True if the network drops everything.
     is_silent: bool,
     /// Latency in each direction, in steps.
-    latency: u64,
+    pub latency: u64,
     steps: u64,
-    sender: Arc<Session>,
+    pub sender: Arc<Session>,
     /// Users of the first node who have no message yet.
-    users: VecDeque<UserId>,
+    pub users: VecDeque<UserId>,
 }
 
 impl Pair {
     /// Starts two nodes that have just connected.
-    fn new(queue_bytes_max: usize) -> Self {
+    pub fn new(queue_bytes_max: usize) -> Self {
         let clock = Arc::new(ManualClock::new());
         let nodes = ["n1", "n2"].map(|me| {
             let view = view_of(me, &["n1", "n2"]);
@@ -74,7 +74,7 @@ impl Pair {
     }
 
     /// Advances the time. Both nodes tick and exchange parcels.
-    fn run(&mut self, time: Duration) {
+    pub fn run(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / STEP.as_millis() {
             self.steps += 1;
             *locked(&self.clock.1) += STEP;
@@ -112,7 +112,7 @@ impl Pair {
         }
     }
 
-    fn run_until_settled(&mut self) {
+    pub fn run_until_settled(&mut self) {
         while self.nodes.iter().any(|node| node.under_replicated() > 0) {
             assert!(self.steps < 3000, "the nodes do not settle in 30 s");
             self.run(Duration::from_millis(50));

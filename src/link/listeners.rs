@@ -1,0 +1,137 @@
+//! What the node of a member's session learns from the owners of the user and of the user's rooms.
+
+use crate::id::{RoomName, UserId};
+use crate::partition::{MemberChange, MemberChangeKind};
+use crate::store::{Membership, Offset, Position, Rights, Version};
+
+/// What a session needs to know of a membership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemberGrant {
+    pub rights: Rights,
+    /// The version at which the membership began. A later one is another membership.
+    pub since: Version,
+    /// The member may not see the messages before `since`.
+    pub hides_history: bool,
+}
+
+impl MemberGrant {
+    /// Returns the version before which messages are hidden.
+    pub fn hidden_before(&self) -> Version {
+        if self.hides_history {
+            self.since
+        } else {
+            Version::default()
+        }
+    }
+}
+
+impl From<Membership> for MemberGrant {
+    fn from(it: Membership) -> Self {
+        Self {
+            rights: it.rights,
+            since: it.since,
+            hides_history: it.hides_history,
+        }
+    }
+}
+
+/// What the owner of a room says about a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberCheck {
+    /// The owner has neither a membership nor the mark of a removal.
+    Unknown,
+    Removed,
+    Member {
+        grant: MemberGrant,
+        /// The position before the first message whose version is after the membership's start and after the asked one.
+        start: Position,
+        /// The position of the answer.
+        now: Position,
+    },
+}
+
+/// The client for which a page of a room is read. The owner leaves out what is hidden from it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PageReader {
+    pub user: UserId,
+    /// The membership that the request relies on. If the owner knows better, it answers with a [`MemberCheck`] and no page.
+    pub grant: Option<MemberGrant>,
+}
+
+/// The part of a delivery that only rooms with members have.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct MemberNews {
+    /// What has happened to members between the two positions of the delivery, in order.
+    pub changes: Vec<MemberEvent>,
+    /// The room is so small that all its listeners hear of the changes.
+    pub is_for_all: bool,
+    /// For each message of the delivery the version that decides from whom it is hidden.
+    pub versions: Vec<Version>,
+}
+
+impl MemberNews {
+    /// Estimates the bytes that the news take in a queue and in a batch.
+    pub fn size(&self) -> usize {
+        let changes = self.changes.iter().map(MemberEvent::size);
+        changes.sum::<usize>() + size_of_val(&self.versions[..])
+    }
+}
+
+/// One change of a membership.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberEvent {
+    /// The operation that has made the change.
+    pub offset: Offset,
+    pub user: UserId,
+    pub kind: UpdateKind,
+}
+
+impl MemberEvent {
+    /// Estimates the bytes that the change takes in a queue and in a batch.
+    pub fn size(&self) -> usize {
+        size_of::<Self>() + self.user.as_str().len()
+    }
+}
+
+impl From<MemberChange> for MemberEvent {
+    fn from(MemberChange { offset, user, kind }: MemberChange) -> Self {
+        let kind = match kind {
+            MemberChangeKind::Added(_) => UpdateKind::Added,
+            MemberChangeKind::Rights(_) => UpdateKind::Terms,
+            MemberChangeKind::Removed(_) => UpdateKind::Removed,
+            MemberChangeKind::Read(read) => UpdateKind::Read(read),
+        };
+        Self { offset, user, kind }
+    }
+}
+
+/// How a membership has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpdateKind {
+    Added,
+    /// The member has other rights, or other messages are hidden from it.
+    Terms,
+    Removed,
+    /// A request has moved the read position to this offset.
+    Read(Offset),
+}
+
+/// Tells a node with sessions of a user that the user's index has changed. The answer comes when they have the change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Announcement {
+    pub user: UserId,
+    pub room: RoomName,
+    /// `None` for a removal.
+    pub rights: Option<Rights>,
+    /// The version of the change in the room.
+    pub version: Version,
+}
+
+/// A page of the rooms in a user's index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IndexPage {
+    /// In the order of their names.
+    pub rooms: Vec<RoomName>,
+    /// Another page follows.
+    pub more: bool,
+}

@@ -1,0 +1,300 @@
+//! The sessions of members on a node that owns neither their user nor their room.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use super::counting::message;
+use super::session;
+use super::slow_readers::read;
+use super::two_nodes::Pair;
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::partition::MemberUpdate;
+use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient};
+use crate::router::Session;
+use crate::router::state::origin::Waiter;
+use crate::router::state::replies::ReplyTo;
+use crate::store::{Grant, IndexChange, Rights};
+
+const SECOND: Duration = Duration::from_secs(1);
+const MOMENT: Duration = Duration::from_millis(10);
+
+/// The first node owns the room and the user. Sessions are opened on the second one.
+struct Chat {
+    pair: Pair,
+    room: RoomName,
+    user: UserId,
+    sent: u32,
+}
+
+fn nobody() -> Waiter {
+    Waiter::ReplyTo(ReplyTo::Task(oneshot::channel().0))
+}
+
+impl Chat {
+    fn new() -> Self {
+        let mut pair = Pair::new(1 << 20);
+        pair.latency = 2;
+        pair.run(3 * SECOND);
+        pair.run_until_settled();
+        let user = pair.users[0].clone();
+        let room = RoomName::new(pair.users[1].as_str()).unwrap();
+        Self {
+            pair,
+            room,
+            user,
+            sent: 0,
+        }
+    }
+
+    fn key(&self) -> StreamKey {
+        StreamKey::Room(self.room.clone())
+    }
+
+    /// Writes the room, and returns the change for the index.
+    fn write(&self, update: &MemberUpdate) -> IndexChange {
+        let mut changes = Vec::new();
+        let written = self.pair.nodes[0].with_shard(&self.key(), |shard, ctx, _| {
+            (shard.streams).change_members(ctx, &self.room, update, |it| {
+                changes = it;
+                nobody()
+            })
+        });
+        written.unwrap();
+        changes.remove(0)
+    }
+
+    /// Adds the user, and returns when the announcement is done. Messages are sent all the time.
+    fn add(&mut self, hides_history: bool) {
+        let change = self.write(&MemberUpdate {
+            add: vec![self.user.clone()],
+            grant: Grant {
+                rights: None,
+                hides_history: Some(hides_history),
+            },
+            ..MemberUpdate::default()
+        });
+        self.talk(10);
+        let (inbox, owner) = (StreamKey::from(&self.user), &self.pair.nodes[0]);
+        let indexed = owner.with_shard(&inbox, |shard, ctx, _| {
+            (shard.streams).write_index(
+                ctx,
+                ctx.partition(&inbox),
+                std::slice::from_ref(&change),
+                nobody,
+            )
+        });
+        indexed.unwrap();
+        let is_done = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&is_done);
+        let done = move || flag.store(true, Ordering::Relaxed);
+        owner.announce_membership(
+            &self.user,
+            &self.room,
+            Some(Rights::ReadWrite),
+            change.version,
+            done,
+        );
+        while !is_done.load(Ordering::Relaxed) {
+            self.talk(1);
+        }
+    }
+
+    /// Removes the user from the room. No announcement follows.
+    fn remove(&self) {
+        self.write(&MemberUpdate {
+            remove: vec![self.user.clone()],
+            ..MemberUpdate::default()
+        });
+    }
+
+    /// Sends stored messages with rising ids, one in each step.
+    fn talk(&mut self, count: u32) {
+        for _ in 0..count {
+            self.send(Qos::AtLeastOnce);
+            self.pair.run(MOMENT);
+        }
+    }
+
+    fn send(&mut self, qos: Qos) {
+        self.sent += 1;
+        let id = self.sent.to_string();
+        let send = message(&id, Recipient::Stream(self.key()), qos);
+        self.pair.nodes[0].send(&self.pair.sender, &send);
+    }
+
+    fn connect(&mut self) -> Arc<Session> {
+        let session = session(&self.pair.nodes[1], &self.user);
+        self.pair.run(SECOND);
+        session
+    }
+
+    /// Lets a second pass, and returns the ids of the messages and the `member` events that a session has got.
+    fn heard(&mut self, session: &Session) -> (Vec<u32>, Vec<bool>) {
+        self.pair.run(SECOND);
+        let frames = read(session);
+        let of = |kind: &'static str| frames.iter().filter(move |it| it["type"] == kind);
+        let members = of("member").map(|it| it["member"] == true);
+        (of("message").map(number).collect(), members.collect())
+    }
+}
+
+fn number(message: &Value) -> u32 {
+    message["id"].as_str().unwrap().parse().unwrap()
+}
+
+#[test]
+fn a_member_gets_each_message_after_its_welcome_once() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let before = chat.sent;
+    chat.pair.run(SECOND);
+    let session = session(&chat.pair.nodes[1], &chat.user);
+    while session.outbox().is_held() {
+        chat.talk(1);
+    }
+    let welcomed = chat.sent;
+    chat.talk(20);
+    let (ids, events) = chat.heard(&session);
+    assert!(before < ids[0] && ids[0] <= welcomed + 1, "{ids:?}");
+    assert_eq!(ids, Vec::from_iter(ids[0]..=chat.sent));
+    assert!(events.is_empty());
+    assert_eq!(chat.pair.nodes[1].counters().member_waits_expired.get(), 0);
+}
+
+#[test]
+fn an_open_session_gets_each_message_after_the_addition_once_also_if_it_joins_and_leaves() {
+    let mut chat = Chat::new();
+    let session = chat.connect();
+    chat.talk(5);
+    chat.add(false);
+    assert!(session.member_status(&chat.room).grant().is_some());
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let join = Join {
+        id: "j".into(),
+        rooms: vec![JoinRoom::new(chat.room.clone(), None)],
+        single: true,
+        expires_at: None,
+        token_data: None,
+    };
+    let mut joining = node.begin_join(&session, join).unwrap();
+    while node.join_next(&mut joining) {}
+    chat.talk(20);
+    node.leave_room(&session, "l", &chat.room);
+    chat.talk(10);
+    assert_eq!(
+        chat.heard(&session),
+        ((6..=chat.sent).collect(), vec![true])
+    );
+}
+
+#[test]
+fn no_message_after_a_removal_reaches_the_user_however_late_its_node_hears_of_it() {
+    // The owner remembers changes for 5 s.
+    for latency in [2, 100, 800] {
+        let mut chat = Chat::new();
+        chat.add(false);
+        let session = chat.connect();
+        chat.pair.latency = latency;
+        chat.talk(3);
+        chat.remove();
+        let last = chat.sent;
+        chat.talk(20);
+        chat.pair.latency = 2;
+        chat.pair.run(20 * SECOND);
+        chat.talk(3);
+        let (ids, events) = chat.heard(&session);
+        assert!(ids.iter().all(|id| *id <= last), "{latency}: {ids:?}");
+        assert_eq!(events, [false], "{latency}");
+        assert!(
+            chat.pair.nodes[1]
+                .shard(&chat.key())
+                .rooms
+                .by_name
+                .is_empty()
+        );
+    }
+}
+
+#[test]
+fn no_transient_message_overtakes_a_removal() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    chat.send(Qos::AtMostOnce);
+    assert_eq!(chat.heard(&session).0, [chat.sent]);
+    // The delivery of this message is under way when the removal is committed, so that waits for the next one.
+    chat.talk(1);
+    let stored = chat.sent;
+    chat.remove();
+    chat.pair.run(6 * MOMENT);
+    chat.send(Qos::AtMostOnce);
+    assert_eq!(chat.heard(&session), (vec![stored], vec![false]));
+}
+
+#[test]
+fn a_member_who_is_added_again_gets_nothing_from_the_time_between() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    chat.remove();
+    chat.talk(2);
+    let last = chat.sent;
+    chat.add(false);
+    let (ids, events) = chat.heard(&session);
+    assert_eq!(ids, Vec::from_iter(last + 1..=chat.sent));
+    assert_eq!(events, [false, true]);
+}
+
+#[test]
+fn pages_leave_out_hidden_messages() {
+    let mut chat = Chat::new();
+    chat.talk(5);
+    chat.add(true);
+    let session = chat.connect();
+    read(&session);
+    for is_latest in [false, true] {
+        let page = Page {
+            is_latest,
+            limit: 100,
+            ..Page::default()
+        };
+        chat.pair.nodes[1].history(&session, "h", Some(chat.room.clone()), page);
+        chat.pair.run(SECOND);
+        let frames = read(&session);
+        let reply = frames.iter().find(|it| it["type"] == "history");
+        let reply = reply.unwrap_or_else(|| panic!("{frames:?}"));
+        let ids: Vec<_> = reply["messages"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(number)
+            .collect();
+        assert_eq!(ids, Vec::from_iter(6..=chat.sent));
+    }
+}
+
+#[test]
+fn a_quiet_room_tells_of_new_members_after_the_owner_has_forgotten_the_changes_of_others() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    let view = Arc::clone(&chat.pair.nodes[0].topology().view);
+    let names = chat.pair.users.iter().skip(2).map(UserId::as_str);
+    let mut neighbours =
+        names.filter(|it| view.partition(it) == view.partition(chat.room.as_str()));
+    let neighbour = RoomName::new(neighbours.next().unwrap()).unwrap();
+    let update = MemberUpdate {
+        add: vec![chat.pair.users[2].clone()],
+        ..MemberUpdate::default()
+    };
+    let own = std::mem::replace(&mut chat.room, neighbour);
+    chat.write(&update);
+    chat.room = own;
+    chat.pair.run(6 * SECOND);
+    chat.write(&update);
+    assert_eq!(chat.heard(&session).1, [true]);
+}
