@@ -1,5 +1,7 @@
 //! The API for backends over gRPC: the service, its health and its descriptors.
 
+mod members;
+
 use std::convert::Infallible;
 use std::future::ready;
 use std::sync::Arc;
@@ -200,21 +202,10 @@ impl Api for ApiService {
         }
         let page = self.0.service.messages(&stream, page).await;
         let page = page.map_err(Fault::from)?;
-        let position_of = |at: Position| api::Position {
-            epoch: at.epoch.to_string(),
-            offset: at.offset,
-        };
-        let message = |stored: &StoredMessage| api::Message {
-            position: Some(position_of(stored.position)),
-            id: stored.message.id().to_owned(),
-            from: stored.message.from().to_owned(),
-            body: stored.message.body().to_owned().into(),
-            ts_ms: stored.message.ts_ms,
-        };
         Ok(Response::new(api::Messages {
-            messages: page.messages.iter().map(message).collect(),
+            messages: page.messages.iter().map(message_to_wire).collect(),
             more: page.more,
-            position: Some(position_of(page.position)),
+            position: Some(position_to_wire(page.position)),
             recovered: page.recovered,
         }))
     }
@@ -223,6 +214,66 @@ impl Api for ApiService {
         let user = request.into_inner().user;
         let closed = self.0.disconnect(&user_id(&user)?).await?;
         Ok(Response::new(DisconnectResponse { user, closed }))
+    }
+
+    async fn update_members(
+        &self,
+        request: Request<api::UpdateMembersRequest>,
+    ) -> Reply<api::UpdateMembersResponse> {
+        let request = request.into_inner();
+        let (room, update) = (room_name(&request.room)?, members::update_of(&request)?);
+        let count = self.0.service.update_members(&room, update).await;
+        let count = count.map_err(Fault::from)?;
+        Ok(Response::new(api::UpdateMembersResponse { count }))
+    }
+
+    async fn get_members(&self, request: Request<api::GetMembersRequest>) -> Reply<api::Members> {
+        let request = request.into_inner();
+        let (room, query) = (room_name(&request.room)?, members::members_of(&request)?);
+        let page = self.0.service.members(&room, query).await;
+        Ok(Response::new(members::members_to_wire(
+            &page.map_err(Fault::from)?,
+        )))
+    }
+
+    async fn get_user_rooms(
+        &self,
+        request: Request<api::GetUserRoomsRequest>,
+    ) -> Reply<api::UserRooms> {
+        let request = request.into_inner();
+        let (user, query) = (user_id(&request.user)?, members::rooms_of(&request)?);
+        let page = self.0.service.conversations(&user, query).await;
+        Ok(Response::new(members::rooms_to_wire(
+            &page.map_err(Fault::from)?,
+        )))
+    }
+
+    async fn erase_room(
+        &self,
+        request: Request<api::EraseRoomRequest>,
+    ) -> Reply<api::RemoveResponse> {
+        let room = room_name(&request.into_inner().room)?;
+        let removed = self
+            .0
+            .service
+            .erase_room(&room)
+            .await
+            .map_err(Fault::from)?;
+        Ok(Response::new(api::RemoveResponse { removed }))
+    }
+
+    async fn erase_user(
+        &self,
+        request: Request<api::EraseUserRequest>,
+    ) -> Reply<api::RemoveResponse> {
+        let user = user_id(&request.into_inner().user)?;
+        let removed = self
+            .0
+            .service
+            .erase_user(&user)
+            .await
+            .map_err(Fault::from)?;
+        Ok(Response::new(api::RemoveResponse { removed }))
     }
 
     async fn compact(&self, _: Request<api::CompactRequest>) -> Reply<api::CompactResponse> {
@@ -340,6 +391,23 @@ impl From<Fault> for Status {
             ErrorCode::NotAllowed => Code::PermissionDenied,
         };
         Self::new(code, fault.message)
+    }
+}
+
+fn position_to_wire(at: Position) -> api::Position {
+    api::Position {
+        epoch: at.epoch.to_string(),
+        offset: at.offset,
+    }
+}
+
+fn message_to_wire(stored: &StoredMessage) -> api::Message {
+    api::Message {
+        position: Some(position_to_wire(stored.position)),
+        id: stored.message.id().to_owned(),
+        from: stored.message.from().to_owned(),
+        body: stored.message.body().to_owned().into(),
+        ts_ms: stored.message.ts_ms,
     }
 }
 

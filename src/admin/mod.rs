@@ -5,6 +5,7 @@ mod backup;
 mod centrifugo;
 mod grpc;
 mod keyless;
+mod members;
 mod metrics;
 mod page;
 
@@ -266,14 +267,15 @@ impl Admin {
                 "this is the admin address; clients connect to the client address (--listen)";
             return Err(Fault::with_status(404, ErrorCode::BadRequest, message));
         }
-        let (pattern, name) = route(method, request.uri().path())?;
+        let (pattern, [name, second_name]) = route(method, request.uri().path())?;
         if pattern.starts_with("/v1/") {
             if pattern != "/v1/cluster" {
                 refuse_browsers(&request)?;
                 self.has_cluster()?;
             }
             check_query(method, pattern, request.uri().query().unwrap_or_default())?;
-            let has_body = matches!(pattern, "/v1/send" | "/v1/restore");
+            let has_body =
+                matches!(pattern, "/v1/send" | "/v1/restore") || matches!(method, "PUT" | "PATCH");
             if !has_body && !self.body(&mut body).await?.is_empty() {
                 return Err(bad(format!("{method} {pattern} takes no body")));
             }
@@ -297,7 +299,9 @@ impl Admin {
             "/v1/send" => self.send(&request, &mut body).await?,
             "/v1/backup" => self.backup_page(&request).await?,
             "/v1/restore" => self.restore(&request, &mut body).await?,
+            "/v1/users/{user}" if method == "DELETE" => self.erase_user(user_id(&name)?).await?,
             "/v1/users/{user}" => self.sessions(&user_id(&name)?).await?,
+            "/v1/users/{user}/rooms" => self.conversations(&request, user_id(&name)?).await?,
             "/v1/users/{user}/sessions" => {
                 let user = user_id(&name)?;
                 let closed = self.disconnect(&user).await?;
@@ -306,6 +310,14 @@ impl Admin {
             "/v1/users/{user}/messages" => self.messages(&request, Inbox(user_id(&name)?)).await?,
             "/v1/users/{user}/sent" => self.removed(Removal::SentBy(user_id(&name)?)).await?,
             "/v1/rooms/{room}/messages" => self.messages(&request, Room(room_name(&name)?)).await?,
+            "/v1/rooms/{room}/members" => {
+                self.members(&request, &mut body, room_name(&name)?).await?
+            }
+            "/v1/rooms/{room}/members/{user}" => {
+                let (room, user) = (room_name(&name)?, user_id(&second_name)?);
+                self.member(&request, &mut body, room, user).await?
+            }
+            "/v1/rooms/{room}" if method == "DELETE" => self.erase_room(room_name(&name)?).await?,
             "/v1/rooms/{room}" => {
                 let room = room_name(&name)?;
                 let (after, limit) = page_of(request.uri().query().unwrap_or_default())?;

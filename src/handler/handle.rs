@@ -12,6 +12,9 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::protocol::api::route::ROOM_USERS_MAX;
 use crate::protocol::api::user::{Removal, UserSession};
+use crate::protocol::conversation::{
+    Conversations, MemberOptions, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
+};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{
     Messages, Page, Qos, Receipt, Recipient, SendMeta, SendRequest, check_promise, is_request_id,
@@ -187,6 +190,29 @@ impl Handle {
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
 
+    /// Returns a page of the rooms of which a user is a member, with their unread counts and last messages.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Unreachable`] if the user's owner has not answered in time. [`ErrorCode::RateLimited`] if the node has
+    /// too many such calls.
+    pub async fn rooms_of(
+        &self,
+        user: &UserId,
+        query: RoomsQuery,
+    ) -> Result<Conversations, Refusal> {
+        let page = self.service.conversations(user, query);
+        self.unless_stopped(page, ErrorCode::Unreachable).await
+    }
+
+    /// Erases the inbox, the memberships and the sent messages of a user, and returns the number of these messages.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Unreachable`] or [`ErrorCode::Unknown`] if a part has not finished in time. A repeat does the rest.
+    pub async fn erase_user(&self, user: &UserId) -> Result<u64, Refusal> {
+        let removed = self.service.erase_user(user);
+        self.unless_stopped(removed, ErrorCode::Unknown).await
+    }
+
     /// Returns a room, even if nobody is in it.
     pub fn room(&self, name: &RoomName) -> Room {
         let (handle, name) = (self.clone(), name.clone());
@@ -194,15 +220,15 @@ impl Handle {
     }
 
     /// Waits for an answer. When the node ends, nothing is answered any more, and the result is the error `or`.
-    pub(super) async fn unless_stopped<T>(
+    pub(super) async fn unless_stopped<T, E: From<ErrorCode>>(
         &self,
-        answer: impl Future<Output = Result<T, ErrorCode>>,
+        answer: impl Future<Output = Result<T, E>>,
         or: ErrorCode,
-    ) -> Result<T, ErrorCode> {
+    ) -> Result<T, E> {
         tokio::select! {
             biased;
             answer = answer => answer,
-            () = self.stop.cancelled() => Err(or),
+            () = self.stop.cancelled() => Err(or.into()),
         }
     }
 }
@@ -242,13 +268,67 @@ impl Room {
         self.handle.remove(&Removal::AllIn(room)).await
     }
 
-    /// Returns the number of users in the room, and up to 1,000 of them in order, starting after `after`.
+    /// Makes a user a lasting member of the room; see [`Self::update_members`].
+    ///
+    /// # Errors
+    /// See [`MemberUpdate::new`] and [`Self::update_members`].
+    pub async fn add_member(&self, user: &UserId, options: MemberOptions) -> Result<u64, Refusal> {
+        let update = MemberUpdate::new(vec![user.clone()], Vec::new(), options)?;
+        self.update_members(update).await
+    }
+
+    /// Ends the membership of a user, if there is one; see [`Self::update_members`].
+    ///
+    /// # Errors
+    /// See [`Self::update_members`].
+    pub async fn remove_member(&self, user: &UserId) -> Result<u64, Refusal> {
+        let update = MemberUpdate::new(Vec::new(), vec![user.clone()], MemberOptions::default())?;
+        self.update_members(update).await
+    }
+
+    /// Adds and removes members, and returns their number. The open sessions of these users have the change by then. A user
+    /// who is a member already gets the options that are given, and keeps the read position.
+    ///
+    /// # Errors
+    /// Nothing has changed after [`ErrorCode::TooLarge`] (too many members, or too many rooms for a user),
+    /// [`ErrorCode::InboxFull`] (no memory) and [`ErrorCode::RateLimited`]. After [`ErrorCode::Unreachable`] and
+    /// [`ErrorCode::Unknown`] the call should be repeated.
+    pub async fn update_members(&self, update: MemberUpdate) -> Result<u64, Refusal> {
+        let count = self.handle.service.update_members(&self.name, update);
+        self.handle.unless_stopped(count, ErrorCode::Unknown).await
+    }
+
+    /// Returns a page of the lasting members of the room, with their read positions.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Unreachable`] if no owner has answered in time. [`ErrorCode::RateLimited`] if the node has too many such
+    /// calls.
+    pub async fn memberships(&self, query: MembersQuery) -> Result<MemberPage, Refusal> {
+        let page = self.handle.service.members(&self.name, query);
+        self.handle
+            .unless_stopped(page, ErrorCode::Unreachable)
+            .await
+    }
+
+    /// Erases the messages and the members of the room, and returns the number of the messages.
+    ///
+    /// # Errors
+    /// See [`Handle::clear_inbox`].
+    pub async fn erase(&self) -> Result<u64, Refusal> {
+        let removed = self.handle.service.erase_room(&self.name);
+        self.handle
+            .unless_stopped(removed, ErrorCode::Unknown)
+            .await
+    }
+
+    /// Returns the number of users who have joined the room, and up to 1,000 of them in order, starting after `after`.
+    /// [`Self::memberships`] has the lasting members.
     ///
     /// # Errors
     /// [`ErrorCode::Unreachable`] if no owner has answered in time.
     pub async fn members(&self, after: Option<&UserId>) -> Result<RosterPage, ErrorCode> {
         let handle = &self.handle;
-        let members = handle.service.room(&self.name, after, ROOM_USERS_MAX);
-        handle.unless_stopped(members, ErrorCode::Unreachable).await
+        let users = handle.service.room(&self.name, after, ROOM_USERS_MAX);
+        handle.unless_stopped(users, ErrorCode::Unreachable).await
     }
 }

@@ -49,8 +49,12 @@ pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::traits::{Handler, RawHandler};
 pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SessionError, Verdict};
 pub use crate::protocol::api::user::UserSession;
+pub use crate::protocol::conversation::{
+    Conversation, Conversations, Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery,
+    RoomCursor, RoomsQuery,
+};
 pub use crate::protocol::room::RosterPage;
 pub use crate::protocol::{
     Messages, Page, Qos, RawMessage as Message, Receipt, Recipient, StoredMessage,
 };
-pub use crate::store::{Ballot as EpochNumber, Message as MessageContent, Position};
+pub use crate::store::{Ballot as EpochNumber, Message as MessageContent, Position, Rights};

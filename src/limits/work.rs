@@ -45,6 +45,8 @@ pub fn of_request(request: &Request<'_>) -> u32 {
         Request::Ack { .. } => FRAME,
         Request::Ping { .. } => PING,
         Request::Leave { .. } => ROOM,
+        // It is replicated like a stored message, and causes events.
+        Request::Read { .. } => MESSAGE,
         Request::Join(join) | Request::JoinClaimed(join) => times(join.rooms.len(), ROOM),
         Request::JoinWithToken { .. } => PAGE + ROOM,
         Request::Presence {
@@ -53,6 +55,8 @@ pub fn of_request(request: &Request<'_>) -> u32 {
         Request::RoomPresence { .. }
         | Request::Clients { .. }
         | Request::History { .. }
+        | Request::Rooms { .. }
+        | Request::Members { .. }
         | Request::Call(_)
         | Request::RenewRoomToken { .. }
         | Request::Auth { .. } => PAGE,
@@ -103,6 +107,11 @@ pub fn of_rooms(rooms: usize) -> u32 {
 /// The cost of the users in a page of a room's members.
 pub fn of_roster(users: usize) -> u32 {
     times(users, USER / 2)
+}
+
+/// The cost of a list of conversations, for which the owners of so many rooms are asked, whatever the size of the page.
+pub fn of_conversations(rooms: usize) -> u32 {
+    times(rooms, 2 * USER)
 }
 
 /// The cost of work whose time was measured.

@@ -1,5 +1,6 @@
 //! What nodes ask of each other, and what they answer. [`crate::wire`] converts these types to and from protobuf.
 
+use super::conversations::{Step, StepResult, Steps};
 use super::listeners::{Announcement, IndexPage, MemberCheck, MemberNews, PageReader};
 use crate::error::Outcome;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
@@ -340,6 +341,12 @@ pub enum Request {
     Save(Cursor),
     /// Asks the owner of a partition to restore parts of its streams.
     Restore(PartitionId, Vec<SavedStream>),
+    /// Asks the owner of rooms and users to carry out steps for conversations.
+    Steps(Steps),
+    /// Asks for the receiver's wall clock. The answer is an [`Answer::Count`] of milliseconds since the Unix epoch.
+    Clock,
+    /// Says that the indexes of the users in these partitions may have lost entries. Gets no reply.
+    Reindex(Vec<PartitionId>),
 }
 
 /// Removes stored messages. The answer is [`Answer::Removed`].
@@ -381,6 +388,7 @@ impl Request {
                 _ => size_of_val(&order.sessions.spared[..]),
             },
             Self::Restore(_, streams) => streams.iter().map(SavedStream::size).sum(),
+            Self::Steps(steps) => steps.all.iter().map(Step::size).sum(),
             Self::Replica(_, message) => message.size(),
             Self::Deliver(it) => {
                 let messages: usize = it.messages.iter().map(|(_, it)| size(it)).sum();
@@ -441,6 +449,8 @@ pub enum Answer {
     Saved(Box<Part>),
     /// Answers [`Request::Restore`].
     Restored(Skipped),
+    /// Answers [`Request::Steps`], in their order.
+    Steps(Vec<StepResult>),
 }
 
 /// The reply to a request that has a number.

@@ -2,6 +2,7 @@
 //!
 //! `messages` has the requests and replies, and [`crate::wire`] their protobuf form. A link repeats nothing: `send_queue` repeats
 //! stored messages until they have an outcome, and `missed` remembers the orders that a lost member did not get.
+//! `rounds` repeats the steps of `conversations`.
 //!
 //! A link has two lines. Messages of clients wait while the window is full. All other requests (replication,
 //! deliveries, registrations) go first and do not count in the window, because nodes need them to answer each other's
@@ -14,9 +15,11 @@
 //! *Invariant:* every context that enters through [`Link::push`] comes out exactly once, through [`Link::reply`],
 //! [`Link::expire`], [`Link::connected`], [`Link::disconnected`] or [`Link::take_unsent`].
 
+pub(crate) mod conversations;
 mod listeners;
 mod messages;
 pub(crate) mod missed;
+pub(crate) mod rounds;
 mod send_queue;
 
 use std::collections::VecDeque;

@@ -157,6 +157,14 @@ counters! {
     proxy_headers_refused,
     /// Requests refused, entirely or in part, because the client lacked the right.
     not_allowed,
+    /// Calls about members refused because of a limit of members, rooms, memory or calls.
+    members_over_limit,
+    /// Changes of members that reached their owner too late to be carried out. The calling node repeats them while it waits.
+    member_steps_late,
+    /// Changes of memberships that reached a user's index or a room through the repair, not through their call.
+    index_repairs,
+    /// Rooms that a list of conversations named as unavailable, because their owner did not answer.
+    rooms_unavailable,
     /// Access questions to the backend without a valid answer in time.
     access_unanswered,
     /// Memberships and presence subscriptions ended because the backend did not confirm the right in time.

@@ -36,6 +36,12 @@ impl Conversation<'_> {
         self.state(&Key::Members).map(|mark| mark.version)
     }
 
+    /// Returns the version of the last stored message up to an offset, or 0.
+    pub fn version_at(&self, offset: Offset) -> Version {
+        let last = self.copy.last_message(&self.room, offset);
+        last.map_or_else(Version::default, |it| it.version)
+    }
+
     /// Returns the number of members.
     pub fn count(&self) -> usize {
         let committed = self.log.committed_members(&self.room);

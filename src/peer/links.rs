@@ -26,6 +26,7 @@ use super::{Gate, REASON_CHARS_MAX};
 use crate::auth::login::TicketKey;
 use crate::error::Outcome;
 use crate::id::{NodeId, Shown};
+use crate::link::conversations::StepAnswer;
 use crate::link::{Answer, PeerId, Reply};
 use crate::router::{PeerLink, ReplyQueue, Topology};
 use crate::runtime::log_throttle::LogThrottle;
@@ -448,6 +449,12 @@ fn next_batch(replies: &mut impl Iterator<Item = Reply>) -> Vec<Reply> {
         if let Answer::History(history) = &reply.answer {
             let messages = history.messages.iter();
             bytes += messages.map(|(_, message)| message.size()).sum::<usize>();
+        } else if let Answer::Steps(results) = &reply.answer {
+            bytes += results
+                .iter()
+                .flatten()
+                .map(StepAnswer::size)
+                .sum::<usize>();
         }
         if let Answer::IndexNames(page) = &reply.answer {
             bytes += page.rooms.iter().map(|it| it.as_str().len()).sum::<usize>();

@@ -15,6 +15,7 @@ pub mod api;
 mod body;
 pub(crate) mod centrifugo;
 mod codec;
+pub mod conversation;
 mod event;
 pub mod json;
 mod message;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
+use super::conversation::{Conversations, MemberPage};
 use super::message::StoredMessage;
 use super::page::Messages;
 use super::presence::Clients;
@@ -110,6 +111,14 @@ pub enum Reply {
         stream: StreamKey,
         page: Messages,
     },
+    /// Some of the rooms of which the user is a member.
+    Rooms { id: RequestId, page: Conversations },
+    /// Some of the members of a room.
+    Members {
+        id: RequestId,
+        room: RoomName,
+        page: MemberPage,
+    },
     /// The result of a call, a JSON value.
     Result { id: RequestId, body: Box<str> },
     /// A fresh token is valid. It expires at this time in milliseconds since the Unix epoch, if ever.
@@ -143,6 +152,8 @@ impl Reply {
             | Self::RoomPresence { id, .. }
             | Self::Clients { id, .. }
             | Self::History { id, .. }
+            | Self::Rooms { id, .. }
+            | Self::Members { id, .. }
             | Self::Result { id, .. }
             | Self::Renewed { id, .. } => std::slice::from_ref(id),
         }
@@ -194,6 +205,8 @@ impl Reply {
                         .map(|it| it.size(stream))
                         .sum::<usize>()
             }
+            Self::Rooms { page, .. } => page.size(),
+            Self::Members { room, page, .. } => room.as_str().len() + page.size(),
             Self::Result { body, .. } => body.len(),
         };
         let ids = self.ids();

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::conversation::{MembersQuery, RoomsQuery};
 use super::message::Recipient;
 use super::page::Page;
 use super::presence::JoinPresence;
@@ -77,6 +78,21 @@ pub enum Request<'a> {
         room: Option<RoomName>,
         page: Page,
     },
+    /// Asks for a page of the rooms of which the user is a member.
+    Rooms { id: Cow<'a, str>, query: RoomsQuery },
+    /// Asks for a page of the members of a room.
+    Members {
+        id: Cow<'a, str>,
+        room: RoomName,
+        query: MembersQuery,
+    },
+    /// Moves the user's read position in a room forward.
+    Read {
+        id: Cow<'a, str>,
+        room: RoomName,
+        /// `None` if no node of this cluster gave out the epoch. Then nothing counts as read.
+        position: Option<Position>,
+    },
     /// Calls a method.
     Call(Call<'a>),
     /// Replaces the session's token.
@@ -99,6 +115,9 @@ impl Request<'_> {
             | Self::RoomPresence { id, .. }
             | Self::Clients { id, .. }
             | Self::History { id, .. }
+            | Self::Rooms { id, .. }
+            | Self::Members { id, .. }
+            | Self::Read { id, .. }
             | Self::Call(Call { id, .. })
             | Self::Auth { id, .. } => Some(id),
             Self::Ping { id } => id.as_deref(),

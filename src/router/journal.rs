@@ -57,6 +57,7 @@ impl Router {
     /// Continues with what has waited for the disk.
     pub fn changes_written(&self) {
         self.with_each_shard(|shard, ctx, _| shard.streams.changes_written(ctx));
+        self.run_jobs();
     }
 
     /// Returns the copies of a partition as records for the disk; see [`Journal::checkpoint`].

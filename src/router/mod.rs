@@ -12,6 +12,7 @@
 //! | --- | --- |
 //! | `view`, `tick` | what the node drives: a new view, ticks, the turns of large rooms |
 //! | `clients`, `peers`, `queries`, `settle` | other nodes: their requests, questions for owners, and the outcomes of requests |
+//! | `conversations/` | members of rooms, read positions, and the index of a user's rooms |
 //! | `backup`, `removal`, `orders` | this node's part in the calls of operators and backends |
 //! | `replication`, `eviction`, `journal` | the copies of streams: their number, their memory, the disk |
 //! | `rebalance`, `lifecycle` | sessions move, open and close |
@@ -35,6 +36,7 @@ mod batch;
 mod catch_up;
 mod clients;
 mod config;
+mod conversations;
 mod deliver;
 mod events;
 mod eviction;

@@ -93,6 +93,7 @@ impl Router {
             }
         }
         self.replicate(peer, &mut copies);
+        self.run_jobs();
     }
 
     /// Handles and removes these replication messages. Each partition gets all of its messages at once, so it answers many
@@ -142,6 +143,9 @@ impl Router {
                 });
             }
             Request::Remove(remove) => return self.remove_here(remove, reply_to()),
+            Request::Steps(steps) => return self.take_steps(steps, reply_to()),
+            Request::Reindex(partitions) => self.reindex(partitions),
+            Request::Clock => answer = Answer::Count(self.unix_ms()),
             Request::SentMarks(marks) => self.take_sent_marks(&marks),
             Request::Save(cursor) => return self.save_here(&cursor, reply_to()),
             Request::Restore(partition, streams) => {
@@ -228,6 +232,7 @@ impl Router {
                 self.settle_with(origin, outcome, answer, Some(link.node()));
             }
         }
+        self.run_jobs();
     }
 
     /// Gives every pending request an outcome, so that its origin is told before the node stops.

@@ -18,6 +18,7 @@ use crate::protocol::room::Start;
 use crate::protocol::{Event, Outgoing, Reason};
 use crate::store::Resume;
 use crate::subscriptions::directory::{Progress, Subscriber};
+use crate::util::lock::locked;
 
 /// Clients that are told to move do so at random moments within this time, in milliseconds.
 const MOVE_SPREAD_MS: u64 = 1000;
@@ -321,6 +322,14 @@ impl Router {
     /// of this node whose registration has failed.
     pub(super) fn serve_opened(&self, shard: &mut Shard, ctx: &Context<'_>) {
         let opened = std::mem::take(&mut shard.streams.opened);
+        for &partition in &opened {
+            let mut walk = locked(&self.conversations.walk);
+            walk.opened(ctx.now, partition);
+            let copy = shard.streams.of(partition).copy();
+            if copy.is_some_and(|it| it.history().follows_loss()) {
+                walk.lost.insert(partition);
+            }
+        }
         if !opened.is_empty() {
             let is_opened = |key: &StreamKey| opened.contains(&ctx.partition(key));
             for key in shard.directory.subscribed(is_opened) {

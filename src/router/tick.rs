@@ -36,6 +36,11 @@ impl Router {
             self.report_replication();
         }
         self.move_guests(now);
+        self.tick_rounds();
+        // The calls send their own changes first, so that the repair finds only what is left.
+        self.run_jobs();
+        self.repair_indexes();
+        self.run_jobs();
     }
 
     /// Does the work of all shards that is due. `has_new_view` is true if there is a new view.
@@ -79,6 +84,7 @@ impl Router {
             self.tick_positions(shard, ctx);
             self.tick_watches(shard, ctx);
             shard.user_budgets.expire(ctx.now);
+            shard.reservations.expire(ctx.now);
         });
     }
 

@@ -24,6 +24,8 @@ use crate::util::trace::TraceContext;
 const PENDING_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// The part of that which paced messages may take. They wait for capacity, and would leave none for those that do not.
 const PACED_BYTES_MAX: usize = PENDING_BYTES_MAX / 2;
+/// Maximum number of users in the calls about members that one node has under way, a guess. Further calls wait.
+const MEMBER_CALLS_MAX: usize = 16_384;
 /// Approximate memory of a message in addition to its body, in bytes.
 const MESSAGE_BYTES: usize = 256;
 /// Maximum number of rooms in a list of the cluster's rooms.
@@ -37,7 +39,9 @@ const ASK_AGAIN_MAX: Duration = Duration::from_millis(500);
 /// for a sender's messages take as long as they make progress.
 #[derive(Debug)]
 pub(crate) struct BackendService {
-    router: Arc<Router>,
+    pub(super) router: Arc<Router>,
+    /// Free capacity for calls about members, in users.
+    pub(super) member_calls: Arc<Semaphore>,
     /// Free bytes for messages without a receipt.
     capacity: Arc<Semaphore>,
     /// Free bytes of the share of paced messages. Such a message takes its bytes here first, and then of `capacity`.
@@ -51,6 +55,7 @@ impl BackendService {
         let paced = Semaphore::new(PACED_BYTES_MAX);
         Self {
             router,
+            member_calls: Arc::new(Semaphore::new(MEMBER_CALLS_MAX)),
             capacity,
             paced,
         }

@@ -3,6 +3,7 @@
 mod backend;
 mod backup;
 mod liveness;
+mod members;
 mod readiness;
 
 pub(crate) use self::backend::{BackendService, ROOMS_MAX};

@@ -127,6 +127,18 @@ impl ClientSession<'_> {
             Request::History { id, room, page } => {
                 async move { self.history(&id, room, page).await }.boxed()
             }
+            Request::Rooms { id, query } => {
+                self.router().rooms(self.session, &id, query);
+                return None;
+            }
+            Request::Members { id, room, query } => {
+                self.router().members(self.session, &id, room, query);
+                return None;
+            }
+            Request::Read { id, room, position } => {
+                self.router().mark_read(self.session, &id, room, position);
+                return None;
+            }
             Request::Call(call) => self.answer_call(call).boxed(),
             Request::Auth { id, token } => {
                 async move { self.renew_token(&id, &token).await }.boxed()

@@ -257,6 +257,11 @@ impl History {
         Some(Position { epoch, offset })
     }
 
+    /// Returns true if the last epoch began after a loss.
+    pub fn follows_loss(&self) -> bool {
+        self.0.last().is_some_and(|epoch| epoch.lossy)
+    }
+
     /// Returns true if messages may have been lost since a client got this position.
     pub fn has_loss_after(&self, at: Position) -> bool {
         let mut later = self.0.iter().rev().take_while(|epoch| epoch.id != at.epoch);

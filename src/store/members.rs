@@ -94,7 +94,7 @@ pub struct Grant {
 }
 
 /// The state of a membership as a user's index gets it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct IndexChange {
     pub room: RoomName,
     pub user: UserId,

@@ -3,6 +3,7 @@
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::Contents;
+use crate::link::conversations::{IndexWrite, RoomSummary, Step, StepAnswer, Steps};
 use crate::link::{
     Announcement, IndexPage, MemberCheck, MemberEvent, MemberGrant, MemberNews, PageReader,
     UpdateKind,
@@ -12,11 +13,15 @@ use crate::link::{
     Remove, Reply, Request, Standing, Traced,
 };
 use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
+use crate::protocol::StoredMessage;
 use crate::protocol::api::sessions::{
     CustomClose, ListedRoom, NamePattern, NodeReport, RoomList, Selection, SessionAction,
     SessionOrder, Subscription,
 };
 use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
+use crate::protocol::conversation::{
+    Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
+};
 use crate::protocol::presence::JoinPresence;
 use crate::protocol::presence::{ClientChanges, ClientEntry, Clients, Profile, ProfileFields};
 use crate::protocol::room::RosterPage;
@@ -123,6 +128,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(requests_of_clients());
     all.extend(removals());
     all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
+    all.extend(steps());
     all.extend(backups());
     all.extend(messages_with_meta());
     all
@@ -208,6 +214,108 @@ fn backup_answers() -> [(&'static str, Answer); 2] {
         ("saved", Answer::Saved(Box::new(part))),
         ("restored", Answer::Restored(skipped)),
     ]
+}
+
+fn steps() -> [(&'static str, Request); 3] {
+    let room = || RoomName::new("lobby").unwrap();
+    let options = MemberOptions {
+        rights: Some(Rights::Read),
+        history: Some(false),
+    };
+    let update = MemberUpdate::new(vec![user("alice")], vec![user("bob")], options);
+    let query = MembersQuery {
+        after: Some(user("alice")),
+        limit: 300,
+    };
+    let all = vec![
+        Step::Update {
+            room: room(),
+            update: Box::new(update.unwrap()),
+            above: VERSION,
+        },
+        Step::Expel {
+            room: room(),
+            user: user("bob"),
+            through: VERSION,
+        },
+        Step::EraseRoom(room()),
+        Step::Read {
+            room: room(),
+            user: user("bob"),
+            position: Some(position(20)),
+        },
+        Step::Members {
+            room: room(),
+            asker: Some(user("bob")),
+            query,
+        },
+        Step::Summary {
+            room: room(),
+            user: user("bob"),
+            wants_last: true,
+        },
+        Step::Reserve {
+            user: user("bob"),
+            room: room(),
+        },
+        Step::Release {
+            user: user("bob"),
+            room: room(),
+        },
+        Step::Index(IndexWrite {
+            user: user("bob"),
+            room: room(),
+            rights: Some(Rights::ReadWrite),
+            version: VERSION,
+        }),
+        Step::Rooms(user("bob")),
+        Step::EraseUser(user("bob")),
+    ];
+    let not_after_ms = 1_732_350_002_123;
+    [
+        ("steps", Request::Steps(Steps { all, not_after_ms })),
+        ("clock", Request::Clock),
+        ("reindex", Request::Reindex(vec![PartitionId(300)])),
+    ]
+}
+
+fn step_results() -> Answer {
+    let (rights, read) = (Rights::ReadWrite, position(4));
+    let member = Member {
+        user: user("bob"),
+        rights,
+        read,
+    };
+    let summary = RoomSummary {
+        rights,
+        unread: 300,
+        read,
+        top: position(21),
+        recency: Some(Recency {
+            ts_ms: 1_732_350_000_123,
+            version: VERSION,
+        }),
+        last_bytes: 300,
+        last: Some(StoredMessage {
+            position: position(20),
+            message: message(),
+        }),
+    };
+    Answer::Steps(vec![
+        Err(Outcome::TooMany),
+        Ok(StepAnswer::Done),
+        Ok(StepAnswer::NotMember),
+        Ok(StepAnswer::UnknownPosition),
+        Ok(StepAnswer::Count(300)),
+        Ok(StepAnswer::Version(VERSION)),
+        Ok(StepAnswer::Members(MemberPage {
+            count: 300,
+            members: vec![member],
+            more: true,
+        })),
+        Ok(StepAnswer::Summary(Box::new(summary))),
+        Ok(StepAnswer::Rooms(vec![RoomName::new("lobby").unwrap()])),
+    ])
 }
 
 fn removals() -> Vec<(&'static str, Request)> {
@@ -691,6 +799,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
                 entries: client_entries(),
             })),
         ),
+        ("step results", done(step_results())),
         (
             "roster",
             done(Answer::Roster(RosterPage {

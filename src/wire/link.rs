@@ -176,6 +176,11 @@ impl Wire for Request {
                 partition: partition.into_proto(),
                 streams: streams.into_proto(),
             }),
+            Self::Steps(steps) => Kind::Steps(steps.into_proto()),
+            Self::Reindex(partitions) => Kind::Reindex(proto::Reindex {
+                partitions: partitions.into_proto(),
+            }),
+            Self::Clock => Kind::Clock(proto::Empty {}),
             Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
             Self::UnderReplicated(streams, ring) => {
                 Kind::UnderReplicated(request::UnderReplicated {
@@ -242,6 +247,9 @@ impl Wire for Request {
                 Wire::from_proto(it.partition)?,
                 Vec::from_proto(it.streams)?,
             ),
+            Kind::Steps(steps) => Self::Steps(Wire::from_proto(steps)?),
+            Kind::Reindex(it) => Self::Reindex(Vec::from_proto(it.partitions)?),
+            Kind::Clock(_) => Self::Clock,
             Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
             Kind::UnderReplicated(it) => {
                 Self::UnderReplicated(number(it.streams)?, Digest(it.ring))
@@ -860,6 +868,9 @@ impl Wire for Answer {
             Self::Count(users) => reply::Answer::Count(users),
             Self::History(history) => reply::Answer::History(history.into_proto()),
             Self::Saved(part) => reply::Answer::Saved(part.into_proto()),
+            Self::Steps(results) => reply::Answer::Steps(reply::StepResults {
+                results: results.into_proto(),
+            }),
             Self::Restored(skipped) => reply::Answer::Restored(skipped.into_proto()),
             Self::Clients(clients) => reply::Answer::Clients(clients.into_proto()),
             Self::Roster(page) => reply::Answer::Roster(page.into_proto()),
@@ -898,6 +909,7 @@ impl Wire for Answer {
             reply::Answer::Count(users) => Self::Count(number(users)?),
             reply::Answer::History(history) => Self::History(Box::new(Wire::from_proto(history)?)),
             reply::Answer::Saved(part) => Self::Saved(Box::new(Wire::from_proto(part)?)),
+            reply::Answer::Steps(it) => Self::Steps(Vec::from_proto(it.results)?),
             reply::Answer::Restored(skipped) => Self::Restored(Wire::from_proto(skipped)?),
             reply::Answer::Clients(clients) => Self::Clients(Wire::from_proto(clients)?),
             reply::Answer::Roster(page) => Self::Roster(Wire::from_proto(page)?),

@@ -6,6 +6,7 @@
 
 mod backup;
 mod codec;
+mod conversations;
 #[cfg(test)]
 mod examples;
 mod field;

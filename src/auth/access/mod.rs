@@ -269,6 +269,11 @@ impl Decision<'_> {
         self.rule.is_some_and(|rule| rule.key != "join")
     }
 
+    /// Returns whether the rule says `nobody`, which also holds against a membership.
+    pub fn is_for_nobody(&self) -> bool {
+        self.source == Source::Nobody
+    }
+
     /// Returns whether a rule has turned off what the action asks for, with `history` or `presence` = `"nobody"`.
     pub fn is_turned_off(&self) -> bool {
         (self.rule).is_some_and(|rule| {

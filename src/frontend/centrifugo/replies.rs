@@ -572,6 +572,9 @@ impl Encoder<'_> {
                 presence_stats(id, clients)
             }
             Reply::Clients { clients, .. } => presence(id, clients),
+            Reply::Rooms { .. } | Reply::Members { .. } => {
+                unreachable!("this protocol does not ask for conversations")
+            }
             Reply::Presence { .. } | Reply::RoomPresence { .. } => {
                 unreachable!("this protocol asks for clients, not for users")
             }

@@ -7,7 +7,7 @@ pub mod route;
 pub mod sessions;
 pub mod user;
 
-use crate::error::ErrorCode;
+use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, UserId};
 
 pub const BATCH_MESSAGES_MAX: usize = 1000;
@@ -53,6 +53,12 @@ pub fn user_id(name: &str) -> Result<UserId, Fault> {
 
 pub fn room_name(name: &str) -> Result<RoomName, Fault> {
     RoomName::new(name).map_err(|why| bad(format!("not a room: {why}")))
+}
+
+impl From<Refusal> for Fault {
+    fn from(refusal: Refusal) -> Self {
+        Self::new(refusal.code, refusal.message)
+    }
 }
 
 impl From<ErrorCode> for Fault {

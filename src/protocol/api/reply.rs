@@ -7,6 +7,8 @@ use super::user::{Removal, UserReport};
 use crate::error::ErrorCode;
 use crate::id::RoomName;
 use crate::id::{SessionId, StreamKey, UserId};
+use crate::protocol::conversation::{Conversations, MemberPage};
+use crate::protocol::json::conversations::{MemberList, RoomList};
 use crate::protocol::json::objects::{self, History, ReceiptObject, Roster};
 use crate::protocol::page::Messages;
 use crate::protocol::reply::Receipt;
@@ -45,6 +47,39 @@ pub(crate) fn room(room: &RoomName, page: &RosterPage) -> Bytes {
 /// A page of the stored messages of a stream.
 pub(crate) fn messages(stream: &StreamKey, page: &Messages) -> Bytes {
     encoded(&History::new(stream, page))
+}
+
+/// A page of the members of a room.
+pub(crate) fn members(room: &RoomName, page: &MemberPage) -> Bytes {
+    encoded(&MemberList::new(room, page))
+}
+
+/// A page of the rooms of a user.
+pub(crate) fn conversations(page: &Conversations) -> Bytes {
+    encoded(&RoomList::from(page))
+}
+
+/// Whether a user is a member of a room now.
+pub(crate) fn member(room: &RoomName, user: &UserId, member: bool) -> Bytes {
+    #[derive(Serialize)]
+    struct Membership<'a> {
+        room: &'a str,
+        user: &'a str,
+        member: bool,
+    }
+    let (room, user) = (room.as_str(), user.as_str());
+    encoded(&Membership { room, user, member })
+}
+
+/// The number of the members that a room has now.
+pub(crate) fn member_count(room: &RoomName, count: u64) -> Bytes {
+    #[derive(Serialize)]
+    struct Count<'a> {
+        room: &'a str,
+        count: u64,
+    }
+    let room = room.as_str();
+    encoded(&Count { room, count })
 }
 
 fn encoded(object: &impl serde::Serialize) -> Bytes {

@@ -7,20 +7,24 @@ use percent_encoding::percent_decode_str;
 use super::{Fault, bad, user_id};
 use crate::error::ErrorCode;
 use crate::id::{Shown, UserId};
+use crate::protocol::conversation::{ENTRIES_MAX, NOT_A_CURSOR, RoomCursor, RoomsQuery};
 use crate::protocol::{PAGE_MESSAGES_MAX, Page};
 use crate::store::{OFFSET_END, Resume, is_epoch};
 
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
 
-const PATHS: [(&str, &str); 14] = [
+const PATHS: [(&str, &str); 17] = [
     ("/v1/send", "POST"),
-    ("/v1/users/{user}", READ),
+    ("/v1/users/{user}", READ_OR_DELETE),
+    ("/v1/users/{user}/rooms", READ),
     ("/v1/users/{user}/sessions", "DELETE"),
-    ("/v1/users/{user}/messages", STREAM),
+    ("/v1/users/{user}/messages", READ_OR_DELETE),
     ("/v1/users/{user}/sent", "DELETE"),
-    ("/v1/rooms/{room}", READ),
-    ("/v1/rooms/{room}/messages", STREAM),
+    ("/v1/rooms/{room}", READ_OR_DELETE),
+    ("/v1/rooms/{room}/members", "GET, HEAD, PATCH"),
+    ("/v1/rooms/{room}/members/{user}", "PUT, DELETE"),
+    ("/v1/rooms/{room}/messages", READ_OR_DELETE),
     ("/v1/compact", "POST"),
     ("/v1/backup", READ),
     ("/v1/restore", "POST"),
@@ -31,16 +35,19 @@ const PATHS: [(&str, &str); 14] = [
 ];
 
 const READ: &str = "GET, HEAD";
-const STREAM: &str = "GET, HEAD, DELETE";
+const READ_OR_DELETE: &str = "GET, HEAD, DELETE";
 
-/// Finds the pattern of a path, and the name that stands for its `{…}`.
+/// The names that stand for the `{…}` of a pattern, in order. Those that the pattern does not have are empty.
+pub type Names<'a> = [Cow<'a, str>; 2];
+
+/// Finds the pattern of a path, and the names in it.
 ///
 /// # Errors
 /// 404 for an unknown path, 405 for a wrong method, 400 for a name that is not UTF-8.
-pub fn route<'a>(method: &str, path: &'a str) -> Result<(&'static str, Cow<'a, str>), Fault> {
+pub fn route<'a>(method: &str, path: &'a str) -> Result<(&'static str, Names<'a>), Fault> {
     let mut paths = PATHS.into_iter();
     let known = paths.find_map(|(pattern, allow)| Some((pattern, allow, matches(pattern, path)?)));
-    let Some((pattern, allow, name)) = known else {
+    let Some((pattern, allow, [first, second])) = known else {
         let paths = PATHS.map(|(pattern, _)| pattern).join(", ");
         let message = format!("unknown path; the paths are {paths}");
         return Err(Fault::with_status(404, ErrorCode::BadRequest, message));
@@ -51,17 +58,22 @@ pub fn route<'a>(method: &str, path: &'a str) -> Result<(&'static str, Cow<'a, s
         fault.allow = Some(allow);
         return Err(fault);
     }
-    Ok((pattern, decoded(name)?))
+    Ok((pattern, [decoded(first)?, decoded(second)?]))
 }
 
-/// The segment of a path that stands for the `{…}` of a pattern, or `""`. Returns `None` if the path does not match.
-fn matches<'a>(pattern: &str, path: &'a str) -> Option<&'a str> {
-    let Some((start, rest)) = pattern.split_once('{') else {
-        return (pattern == path).then_some("");
-    };
-    let (_, end) = rest.split_once('}')?;
-    let name = path.strip_prefix(start)?.strip_suffix(end)?;
-    (!name.contains('/')).then_some(name)
+/// The segments of a path that stand for the `{…}` of a pattern; see [`Names`]. Returns `None` if the path does not match.
+fn matches<'a>(pattern: &str, path: &'a str) -> Option<[&'a str; 2]> {
+    let (mut names, mut segments) = ([""; 2], path.split('/'));
+    let mut free = names.iter_mut();
+    for expected in pattern.split('/') {
+        let segment = segments.next()?;
+        if expected.starts_with('{') {
+            *free.next()? = segment;
+        } else if expected != segment {
+            return None;
+        }
+    }
+    segments.next().is_none().then_some(names)
 }
 
 /// Checks that a query has only parameters of this call, each once and with a value. A parameter that is ignored could
@@ -71,7 +83,10 @@ fn matches<'a>(pattern: &str, path: &'a str) -> Option<&'a str> {
 /// 400, with the name of the parameter.
 pub fn check_query(method: &str, pattern: &str, query: &str) -> Result<(), Fault> {
     let known: &[&str] = match (method, pattern) {
-        ("GET" | "HEAD", "/v1/rooms/{room}") => &["after", "limit"],
+        (
+            "GET" | "HEAD",
+            "/v1/rooms/{room}" | "/v1/rooms/{room}/members" | "/v1/users/{user}/rooms",
+        ) => &["after", "limit"],
         ("GET" | "HEAD", "/v1/users/{user}/messages" | "/v1/rooms/{room}/messages") => {
             &["before", "since", "limit"]
         }
@@ -110,6 +125,22 @@ pub fn page_of(query: &str) -> Result<(Option<UserId>, u32), Fault> {
         }
     }
     Ok((after, limit))
+}
+
+/// Reads the query for a page of a user's rooms.
+pub(crate) fn rooms_of(query: &str) -> Result<RoomsQuery, Fault> {
+    let mut page = RoomsQuery::default();
+    for part in query.split('&') {
+        match part.split_once('=') {
+            Some(("after", text)) => {
+                let after = RoomCursor::parse(&decoded(text)?);
+                page.after = Some(after.ok_or_else(|| bad(NOT_A_CURSOR))?);
+            }
+            Some(("limit", number)) => page.limit = limit_of(number, 1, ENTRIES_MAX)?,
+            _ => {}
+        }
+    }
+    Ok(page)
 }
 
 /// Reads the query for a page of stored messages: `before` or `since`, each as `EPOCH:OFFSET`, and `limit`.
@@ -180,8 +211,14 @@ mod tests {
             ("HEAD", "/readyz", "/readyz", ""),
         ] {
             let found = route(method, path);
-            assert_eq!(found, Ok((pattern, name.into())), "{method} {path}");
+            assert_eq!(
+                found,
+                Ok((pattern, [name.into(), "".into()])),
+                "{method} {path}"
+            );
         }
+        let (_, names) = route("PUT", "/v1/rooms/a%2Fb/members/members").unwrap();
+        assert_eq!(names, ["a/b", "members"]);
     }
 
     #[test]
@@ -232,7 +269,7 @@ mod tests {
             ("%", "%"),
         ] {
             let path = format!("/v1/users/{segment}");
-            let (_, found) = route("GET", &path).unwrap();
+            let (_, [found, _]) = route("GET", &path).unwrap();
             assert_eq!(user_id(&found).unwrap().as_str(), name, "{segment}");
         }
         assert_eq!(status("GET", "/v1/users/%ff"), 400);
@@ -255,7 +292,7 @@ mod tests {
         }
         for (method, path, allow) in [
             ("GET", "/v1/send", "POST"),
-            ("POST", "/v1/users/bob", "GET, HEAD"),
+            ("POST", "/v1/users/bob", "GET, HEAD, DELETE"),
             ("GET", "/v1/users/bob/sessions", "DELETE"),
             ("POST", "/metrics", "GET, HEAD"),
             ("get", "/healthz", "GET, HEAD"),

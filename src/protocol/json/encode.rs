@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::conversations::{MemberList, PageReply, RoomList};
 use super::objects::{
     self, About, CheckedJson, Fault, History, MessageObject, Object, ReceiptObject, Roster, Status,
 };
@@ -109,6 +110,14 @@ fn reply(reply: &Reply) -> Bytes {
         Reply::History { id, stream, page } => {
             let page = History::new(stream, page);
             object(Object::History { id, page })
+        }
+        Reply::Rooms { id, page } => {
+            let (kind, page) = ("rooms", RoomList::from(page));
+            frames([PageReply { kind, id, page }], size)
+        }
+        Reply::Members { id, room, page } => {
+            let (kind, page) = ("members", MemberList::new(room, page));
+            frames([PageReply { kind, id, page }], size)
         }
         Reply::Result { id, body } => {
             let body = CheckedJson(body);

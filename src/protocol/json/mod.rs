@@ -1,5 +1,6 @@
 //! Ringpost's own protocol, `ringpost.v1.json`: one JSON object in each text message. docs/protocol.md describes it.
 
+pub(crate) mod conversations;
 mod encode;
 mod fields;
 pub(crate) mod objects;

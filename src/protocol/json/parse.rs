@@ -9,6 +9,9 @@ use super::fields::{Fields, Text, text_of};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{StreamKey, UserId};
 use crate::protocol::body::within_limits;
+use crate::protocol::conversation::{
+    ENTRIES_MAX, MembersQuery, NOT_A_CURSOR, RoomCursor, RoomsQuery,
+};
 use crate::protocol::message::Recipient;
 use crate::protocol::page::{PAGE_MESSAGES_MAX, Page};
 use crate::protocol::request::{
@@ -97,13 +100,20 @@ fn request<'a>(
         },
         "ack" => ack(fields)?,
         "history" => history(fields)?,
+        "rooms" => rooms(fields)?,
+        "members" => members(fields)?,
+        "read" => Request::Read {
+            id: id(fields)?,
+            room: checked_room(&fields.string("room")?)?,
+            position: position(fields)?.position(),
+        },
         "call" => call(fields)?,
         "auth" => Request::Auth {
             id: id(fields)?,
             token: Hidden::new(fields.string("token")?),
         },
         _ => {
-            let kinds = "send, ack, join, leave, presence, history, call, auth or ping";
+            let kinds = "send, ack, join, leave, presence, history, rooms, members, read, call, auth or ping";
             return Err(bad(format!("unknown `type`: it must be {kinds}")));
         }
     })
@@ -245,6 +255,36 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
     }
     let id = id(fields)?;
     Ok(Request::History { id, room, page })
+}
+
+fn rooms<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+    let mut query = RoomsQuery::default();
+    if fields.get("after")?.is_some() {
+        let after = RoomCursor::parse(&fields.string("after")?);
+        query.after = Some(after.ok_or_else(|| bad(NOT_A_CURSOR))?);
+    }
+    query.limit = entries(fields)?.unwrap_or(query.limit);
+    let id = id(fields)?;
+    Ok(Request::Rooms { id, query })
+}
+
+fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+    let mut query = MembersQuery::default();
+    if fields.get("after")?.is_some() {
+        query.after = Some(checked_user(&fields.string("after")?)?);
+    }
+    query.limit = entries(fields)?.unwrap_or(query.limit);
+    let (id, room) = (id(fields)?, checked_room(&fields.string("room")?)?);
+    Ok(Request::Members { id, room, query })
+}
+
+/// Reads the `limit` of a page of rooms or members.
+fn entries(fields: &Fields<'_>) -> Result<Option<u32>, Refusal> {
+    let check = |raw: &str| {
+        let limit = raw.parse().ok().filter(|it| (1..=ENTRIES_MAX).contains(it));
+        limit.ok_or_else(|| bad(format!("`limit` must be 1 to {ENTRIES_MAX}")))
+    };
+    fields.get("limit")?.map(check).transpose()
 }
 
 fn position(fields: &Fields<'_>) -> Result<Resume, Refusal> {

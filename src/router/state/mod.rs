@@ -1,10 +1,12 @@
 //! The router's state. The modules here have the parts, and none of them knows [`Router`], which holds them together.
 
 pub(super) mod catch_ups;
+pub(super) mod conversations;
 pub(super) mod fan_out_queue;
 pub(super) mod guests;
 pub(super) mod held;
 pub(super) mod hooks;
+pub(super) mod jobs;
 pub(super) mod join;
 pub(super) mod journal;
 pub(super) mod member_work;
@@ -13,10 +15,13 @@ pub(super) mod origin;
 pub(super) mod peer_link;
 pub(super) mod redirects;
 pub(super) mod removal;
+pub(super) mod repair;
 pub(super) mod replies;
 pub(super) mod reports;
+pub(super) mod reservations;
 pub(super) mod senders;
 pub(super) mod shard;
+pub(super) mod steps;
 pub(super) mod takeover;
 pub(super) mod topology;
 pub(super) mod user_work;
@@ -28,6 +33,7 @@ use std::time::Instant;
 use arc_swap::{ArcSwap, Guard};
 
 use self::catch_ups::CatchUps;
+use self::conversations::ConversationWork;
 use self::fan_out_queue::FanOutQueue;
 use self::guests::GuestQueue;
 use self::held::HeldMessages;
@@ -102,6 +108,7 @@ pub struct Router {
     pub(super) ticks: AtomicU32,
     pub(super) fan_out_queue: FanOutQueue,
     pub(super) catch_ups: Mutex<CatchUps>,
+    pub(super) conversations: ConversationWork<Self>,
     pub(super) held: HeldMessages,
     pub(super) guests: GuestQueue,
     pub(super) member_timers: MemberTimers,
@@ -167,6 +174,7 @@ impl Router {
             ticks: AtomicU32::new(0),
             fan_out_queue: FanOutQueue::default(),
             catch_ups: Mutex::default(),
+            conversations: ConversationWork::default(),
             held: HeldMessages::new(node.limits.peer_window),
             guests: GuestQueue::new(node.rebalance_rate),
             member_timers: MemberTimers::default(),

@@ -1,6 +1,5 @@
 //! What goes on when an outcome is known: the origin of a request to another node, and the waiter of a stream's operation.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -8,7 +7,7 @@ use tokio::sync::oneshot;
 
 use super::member_work::IndexRead;
 use super::removal::RemovalPart;
-use super::replies::ReplyTo;
+use super::replies::{Callback, ReplyTo};
 use super::senders::TransientSender;
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey};
@@ -65,7 +64,7 @@ pub struct NotUnderstood;
 impl Origin {
     /// Handles the answer with a function.
     pub fn callback(handle: impl FnOnce(Outcome, Answer) + Send + 'static) -> Self {
-        Self::Callback(Callback(Box::new(handle)))
+        Self::Callback(Callback::new(handle))
     }
 
     /// Returns the sender of an envelope that a link has not sent. Envelopes have no other origins.
@@ -94,22 +93,6 @@ pub struct SentFetch {
     pub fetch: Fetch,
     /// The work that is charged until the page has arrived.
     pub estimate: u32,
-}
-
-/// See [`Origin::callback`].
-pub struct Callback(Box<dyn FnOnce(Outcome, Answer) + Send>);
-
-impl Callback {
-    /// Calls the function.
-    pub fn call(self, outcome: Outcome, answer: Answer) {
-        self.0(outcome, answer);
-    }
-}
-
-impl fmt::Debug for Callback {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Callback")
-    }
 }
 
 /// The receiver of a stored message's outcome.

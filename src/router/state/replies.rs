@@ -1,6 +1,7 @@
 //! Where the answer to a request goes: to a task of this node, or back over the connection of a peer.
 
-use std::sync::{Arc, Mutex};
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use futures_util::task::AtomicWaker;
@@ -16,6 +17,7 @@ pub enum ReplyTo {
     Task(oneshot::Sender<(Outcome, Answer)>),
     /// Another node, with the queue for the answer and the number of the request on that connection.
     Peer(Arc<ReplyQueue>, u64),
+    Callback(Callback),
 }
 
 impl ReplyTo {
@@ -25,7 +27,33 @@ impl ReplyTo {
             // A task may have stopped waiting.
             Self::Task(reply_to) => drop(reply_to.send((outcome, answer))),
             Self::Peer(replies, seq) => replies.push(seq, outcome, answer),
+            Self::Callback(callback) => callback.call(outcome, answer),
         }
+    }
+}
+
+/// A function that takes an answer. It may be called under the lock of a shard.
+pub struct Callback(Box<dyn FnOnce(Outcome, Answer) + Send + Sync>);
+
+impl Callback {
+    /// Wraps the function.
+    pub fn new(handle: impl FnOnce(Outcome, Answer) + Send + 'static) -> Self {
+        // The lock is never taken. It lets the parts of a request share their receiver.
+        let handle = Mutex::new(handle);
+        Self(Box::new(move |outcome, answer| {
+            handle.into_inner().unwrap_or_else(PoisonError::into_inner)(outcome, answer);
+        }))
+    }
+
+    /// Calls the function.
+    pub fn call(self, outcome: Outcome, answer: Answer) {
+        self.0(outcome, answer);
+    }
+}
+
+impl fmt::Debug for Callback {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Callback")
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::join::JoinTicket;
 use super::member_work::MemberStep;
 use super::origin::Waiter;
+use super::reservations::Reservations;
 use super::senders::{Sender, TransientSender};
 use crate::error::CloseCode;
 use crate::id::{Generation, NodeId, SessionId, StreamKey};
@@ -55,6 +56,7 @@ pub struct Shard {
     pub rosters: Rosters,
     pub repeats: Repeats,
     pub quotas: Quotas,
+    pub reservations: Reservations,
     pub watches: Watches<Arc<Session>>,
     /// Nodes with presence subscriptions to keys that this node owns.
     pub watchers: Set<(StreamKey, NodeId)>,
@@ -85,6 +87,7 @@ impl Shard {
             rosters: Rosters::default(),
             repeats: Repeats::default(),
             quotas: Quotas::default(),
+            reservations: Reservations::default(),
             watches: Watches::default(),
             watchers: Set::default(),
             to_feed: Set::default(),

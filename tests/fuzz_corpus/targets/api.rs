@@ -17,7 +17,7 @@ pub fn api(data: &[u8]) {
         let (method, target) = line.trim_end().split_once(' ').unwrap_or(("GET", line));
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let named =
-            route(method, path).and_then(|(_, name)| Ok((user_id(&name)?, room_name(&name)?)));
+            route(method, path).and_then(|(_, [name, _])| Ok((user_id(&name)?, room_name(&name)?)));
         let page = page_of(query);
         for fault in [named.as_ref().err(), page.as_ref().err()] {
             fault.into_iter().for_each(check_fault);

@@ -36,6 +36,9 @@ fn check_request(request: &Request<'_>) {
         Request::Leave { id, .. }
         | Request::RoomPresence { id, .. }
         | Request::Clients { id, .. }
+        | Request::Rooms { id, .. }
+        | Request::Members { id, .. }
+        | Request::Read { id, .. }
         | Request::Auth { id, .. } => {
             check_id(id);
         }

@@ -1,1 +1,3 @@
 //! Conversations: members, unread counts, and messages that change.
+
+mod calls;

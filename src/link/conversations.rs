@@ -1,0 +1,193 @@
+//! The steps that nodes ask of the owners of rooms and users for conversations, and their results.
+//!
+//! Each step is about one stream, and is safe to repeat. One request carries the steps for all streams of one owner.
+
+use crate::error::Outcome;
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::StoredMessage;
+use crate::protocol::conversation::{
+    Conversation, MemberPage, MemberUpdate, MembersQuery, Recency,
+};
+use crate::store::{Position, Rights, Version};
+
+/// Maximum number of steps in one request. The receiver carries them out in one go.
+pub const STEPS_MAX: usize = 256;
+/// About the size of a step or an answer with short names, in bytes.
+const STEP_BYTES: usize = 64;
+
+/// The steps of one request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Steps {
+    /// At most [`STEPS_MAX`].
+    pub all: Vec<Step>,
+    /// The receiver refuses steps that [take a new version](Step::takes_new_version) once its own wall clock is past this
+    /// time, in milliseconds since the Unix epoch.
+    pub not_after_ms: u64,
+}
+
+/// Work for the owner of a room or of a user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// Changes the members of a room, and then their indexes. The answer is the [number](StepAnswer::Count) of members.
+    Update {
+        room: RoomName,
+        update: Box<MemberUpdate>,
+        /// The changes get higher versions than this.
+        above: Version,
+    },
+    /// Removes an erased user from a room, unless the membership has a version after `through`. Either way the user's
+    /// index learns the result.
+    Expel {
+        room: RoomName,
+        user: UserId,
+        through: Version,
+    },
+    /// Erases a room. The answer is the [number](StepAnswer::Count) of its messages.
+    EraseRoom(RoomName),
+    /// Moves a read position. The answer is the [number](StepAnswer::Count) of its copies.
+    Read {
+        room: RoomName,
+        user: UserId,
+        position: Option<Position>,
+    },
+    /// Asks for a page of members.
+    Members {
+        room: RoomName,
+        /// The user who asks, and has to be a member. `None` for a backend.
+        asker: Option<UserId>,
+        query: MembersQuery,
+    },
+    /// Asks how a member sees a room.
+    Summary {
+        room: RoomName,
+        user: UserId,
+        wants_last: bool,
+    },
+    /// Holds one of a user's places for a room. The answer is the highest [version](StepAnswer::Version) that the index
+    /// has for the room.
+    Reserve { user: UserId, room: RoomName },
+    /// Gives such a place back, because the user is not added after all.
+    Release { user: UserId, room: RoomName },
+    /// Writes a user's index, and tells the user's sessions.
+    Index(IndexWrite),
+    /// Asks for the rooms in a user's index.
+    Rooms(UserId),
+    /// Sets the mark "all rooms" in a user's index, and expels the user from the rooms that it covers.
+    EraseUser(UserId),
+}
+
+impl Step {
+    /// Returns the stream whose owner carries out the step.
+    pub fn stream(&self) -> StreamKey {
+        match self {
+            Self::Update { room, .. }
+            | Self::Expel { room, .. }
+            | Self::EraseRoom(room)
+            | Self::Read { room, .. }
+            | Self::Members { room, .. }
+            | Self::Summary { room, .. } => StreamKey::Room(room.clone()),
+            Self::Reserve { user, .. }
+            | Self::Release { user, .. }
+            | Self::Index(IndexWrite { user, .. })
+            | Self::Rooms(user)
+            | Self::EraseUser(user) => user.into(),
+        }
+    }
+
+    /// Returns whether the step takes its version from the owner's clock. If it is carried out late, it wins against
+    /// calls that were made after it.
+    pub fn takes_new_version(&self) -> bool {
+        matches!(
+            self,
+            Self::Update { .. } | Self::EraseRoom(_) | Self::EraseUser(_)
+        )
+    }
+
+    /// Estimates the bytes that the step takes in a queue.
+    pub fn size(&self) -> usize {
+        let Self::Update { update, .. } = self else {
+            return STEP_BYTES;
+        };
+        let users = update.added().iter().chain(update.removed());
+        STEP_BYTES + users.map(size_of_name).sum::<usize>()
+    }
+}
+
+/// The state of a membership, on its way from the room to the user's index.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IndexWrite {
+    pub user: UserId,
+    pub room: RoomName,
+    /// `None` if the user was removed.
+    pub rights: Option<Rights>,
+    /// The version of the membership in its room.
+    pub version: Version,
+}
+
+/// A room as one of its members sees it; see [`Conversation`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RoomSummary {
+    pub rights: Rights,
+    pub unread: u64,
+    pub read: Position,
+    pub top: Position,
+    /// When the last message was sent. `None` if the member may see none.
+    pub recency: Option<Recency>,
+    /// The size of that message, in bytes.
+    pub last_bytes: u32,
+    /// That message, if the step wants it.
+    pub last: Option<StoredMessage>,
+}
+
+impl RoomSummary {
+    /// Returns the entry of this room in a list.
+    pub fn into_conversation(self, room: RoomName) -> Conversation {
+        Conversation {
+            room,
+            rights: self.rights,
+            unread: self.unread,
+            read: self.read,
+            top: self.top,
+            last: self.last,
+        }
+    }
+}
+
+/// The answer to a [`Step`] that was carried out.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepAnswer {
+    Done,
+    /// The user of the step is no member of the room. Nothing has changed.
+    NotMember,
+    /// The position of a read is in no history of the room, or ahead of it. Nothing has changed.
+    UnknownPosition,
+    Count(u64),
+    Version(Version),
+    Members(MemberPage),
+    Summary(Box<RoomSummary>),
+    Rooms(Vec<RoomName>),
+}
+
+impl StepAnswer {
+    /// Estimates the bytes that the answer takes in a batch.
+    pub fn size(&self) -> usize {
+        let content = match self {
+            Self::Done
+            | Self::NotMember
+            | Self::UnknownPosition
+            | Self::Count(_)
+            | Self::Version(_) => 0,
+            Self::Members(page) => page.size(),
+            Self::Summary(it) => it.last.as_ref().map_or(0, |last| last.message.size()),
+            Self::Rooms(rooms) => rooms.iter().map(|it| it.as_str().len() + 2).sum(),
+        };
+        STEP_BYTES + content
+    }
+}
+
+/// The answer to a step, or why there is none. [`Outcome::TooMany`] stands for the limit of members or of rooms.
+pub type StepResult = Result<StepAnswer, Outcome>;
+
+fn size_of_name(user: &UserId) -> usize {
+    size_of::<UserId>() + user.as_str().len()
+}

@@ -1,0 +1,310 @@
+//! What clients and backends ask and learn about conversations: changes of members, and the lists of members and of rooms.
+
+use std::cmp::Reverse;
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
+use super::message::StoredMessage;
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::store::{Position, Rights, Version};
+
+/// Maximum number of users in one change of members, and of the entries in one page of members or rooms.
+pub const ENTRIES_MAX: u32 = 1000;
+/// A page of rooms ends when its last messages have this many bytes together.
+pub const LAST_MESSAGES_BYTES: usize = 512 * 1024;
+/// About the size of a member in JSON without its name, in bytes.
+const MEMBER_BYTES: usize = 88;
+/// About the size of a room in JSON without its name and its last message, in bytes.
+const ROOM_BYTES: usize = 160;
+
+/// What a member may do and see. With `None`, a user who is a member already keeps what it has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MemberOptions {
+    /// Whether the member may send. Default for a new member: [`Rights::ReadWrite`].
+    pub rights: Option<Rights>,
+    /// Whether the member sees the messages from before its membership. Default for a new member: true.
+    pub history: Option<bool>,
+}
+
+/// Users to add to a room and to remove from it, in one step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberUpdate {
+    add: Vec<UserId>,
+    remove: Vec<UserId>,
+    options: MemberOptions,
+}
+
+impl MemberUpdate {
+    /// Checks the users. `options` apply to all in `add`. A user who is twice in one list counts once.
+    ///
+    /// # Errors
+    /// [`ErrorCode::TooLarge`] for more than 1,000 users. [`ErrorCode::BadRequest`] if a user is in both lists, or
+    /// an anonymous client is to be added.
+    pub fn new(
+        mut add: Vec<UserId>,
+        mut remove: Vec<UserId>,
+        options: MemberOptions,
+    ) -> Result<Self, Refusal> {
+        if add.len() + remove.len() > ENTRIES_MAX as usize {
+            let message = format!("at most {ENTRIES_MAX} users in one request");
+            return Err(Refusal::new(ErrorCode::TooLarge, message));
+        }
+        for users in [&mut add, &mut remove] {
+            users.sort_unstable();
+            users.dedup();
+        }
+        let bad = |message| Err(Refusal::new(ErrorCode::BadRequest, message));
+        if let Some(user) = add.iter().find(|it| it.is_reserved()) {
+            return bad(format!(
+                "{user} cannot be a member: the id is reserved for anonymous clients or for backends"
+            ));
+        }
+        if let Some(user) = add.iter().find(|it| remove.binary_search(it).is_ok()) {
+            return bad(format!("{user} is in both `add` and `remove`"));
+        }
+        Ok(Self {
+            add,
+            remove,
+            options,
+        })
+    }
+
+    /// Returns the users to add, sorted.
+    pub fn added(&self) -> &[UserId] {
+        &self.add
+    }
+
+    /// Returns the users to remove, sorted.
+    pub fn removed(&self) -> &[UserId] {
+        &self.remove
+    }
+
+    /// Returns what the added users may do and see.
+    pub fn options(&self) -> MemberOptions {
+        self.options
+    }
+}
+
+/// Returns the name of rights in JSON.
+pub(crate) const fn name_of(rights: Rights) -> &'static str {
+    match rights {
+        Rights::Read => "r",
+        Rights::ReadWrite => "rw",
+    }
+}
+
+/// A member of a room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The member's id.
+    pub user: UserId,
+    /// Whether the member may send.
+    pub rights: Rights,
+    /// The member has read the messages up to here.
+    pub read: Position,
+}
+
+/// A page of the members of a room, ordered by user id.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MemberPage {
+    /// Number of members on all pages.
+    pub count: u64,
+    /// The members of this page.
+    pub members: Vec<Member>,
+    /// True if another page follows.
+    pub more: bool,
+}
+
+impl MemberPage {
+    /// Returns the user after whom the next page begins, if there is one.
+    pub fn next(&self) -> Option<&UserId> {
+        self.members.last().filter(|_| self.more).map(|it| &it.user)
+    }
+
+    /// Returns about the size of the page in JSON, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let each = self.members.iter();
+        each.map(|it| MEMBER_BYTES + it.user.as_str().len()).sum()
+    }
+}
+
+/// Selects a page of the members of a room.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MembersQuery {
+    /// The last user of the page before.
+    pub after: Option<UserId>,
+    /// Maximum number of members, 1 to 1,000. Default: 1,000.
+    pub limit: u32,
+}
+
+impl Default for MembersQuery {
+    fn default() -> Self {
+        Self {
+            after: None,
+            limit: ENTRIES_MAX,
+        }
+    }
+}
+
+/// When a message was sent. The version orders the messages of one millisecond.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Recency {
+    /// In milliseconds since the Unix epoch.
+    pub ts_ms: u64,
+    /// The version that the owner gave the message.
+    pub version: Version,
+}
+
+/// A place in the list of a user's rooms, which has the newest last message first. Its text is opaque for clients.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RoomCursor {
+    last: Reverse<Recency>,
+    room: RoomName,
+}
+
+impl RoomCursor {
+    /// Returns the place of a room. Rooms without a last message come last.
+    pub(crate) fn new(room: RoomName, last: Option<Recency>) -> Self {
+        let last = Reverse(last.unwrap_or_default());
+        Self { last, room }
+    }
+
+    /// Returns the room at this place.
+    pub(crate) fn room(&self) -> &RoomName {
+        &self.room
+    }
+
+    /// Reads the text that [`fmt::Display`] has written. Returns `None` for any other.
+    pub fn parse(text: &str) -> Option<Self> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let (ts_ms, rest) = bytes.split_first_chunk()?;
+        let (version, room) = rest.split_first_chunk()?;
+        let last = Recency {
+            ts_ms: u64::from_be_bytes(*ts_ms),
+            version: Version(u64::from_be_bytes(*version)),
+        };
+        let room = RoomName::new(std::str::from_utf8(room).ok()?).ok()?;
+        Some(Self::new(room, Some(last)))
+    }
+}
+
+impl fmt::Display for RoomCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Recency { ts_ms, version } = self.last.0;
+        let (ts_ms, version) = (ts_ms.to_be_bytes(), version.0.to_be_bytes());
+        let bytes = [&ts_ms, &version, self.room.as_str().as_bytes()].concat();
+        f.write_str(&URL_SAFE_NO_PAD.encode(bytes))
+    }
+}
+
+/// The explanation for an `after` that [`RoomCursor::parse`] refuses.
+pub(crate) const NOT_A_CURSOR: &str = "`after` must be the `next` of an earlier page";
+
+/// Selects a page of the rooms of a user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RoomsQuery {
+    /// The `next` of the page before.
+    pub after: Option<RoomCursor>,
+    /// Maximum number of rooms, 1 to 1,000. Default: 50.
+    pub limit: u32,
+}
+
+impl Default for RoomsQuery {
+    fn default() -> Self {
+        Self {
+            after: None,
+            limit: 50,
+        }
+    }
+}
+
+/// A room as one of its members sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Conversation {
+    /// The name of the room.
+    pub room: RoomName,
+    /// Whether the member may send.
+    pub rights: Rights,
+    /// Number of messages after `read`, also those that are no longer stored.
+    pub unread: u64,
+    /// The member has read the messages up to here.
+    pub read: Position,
+    /// The position for which the other fields are true.
+    pub top: Position,
+    /// The last message, unless the member may see none.
+    pub last: Option<StoredMessage>,
+}
+
+/// A page of the rooms of a user.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Conversations {
+    /// Number of unread messages in the rooms of all pages.
+    pub unread: u64,
+    /// The rooms of this page, the newest last message first.
+    pub rooms: Vec<Conversation>,
+    /// The `after` of the next page, if there is one.
+    pub next: Option<RoomCursor>,
+    /// The rooms whose owners have not answered, sorted. They are on no page, and do not count in `unread`.
+    pub unavailable: Vec<RoomName>,
+}
+
+impl Conversations {
+    /// Returns about the size of the page in JSON, in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let rooms = self.rooms.iter().map(|it| {
+            let stream = StreamKey::Room(it.room.clone());
+            let last = it.last.as_ref().map_or(0, |last| last.size(&stream));
+            ROOM_BYTES + it.room.as_str().len() + last
+        });
+        let names = self.unavailable.iter().map(|it| it.as_str().len() + 3);
+        rooms.chain(names).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn update(add: &[&str], remove: &[&str]) -> Result<MemberUpdate, ErrorCode> {
+        let users = |names: &[&str]| names.iter().map(|it| UserId::new(it).unwrap()).collect();
+        let update = MemberUpdate::new(users(add), users(remove), MemberOptions::default());
+        update.map_err(|refusal| refusal.code)
+    }
+
+    #[test]
+    fn an_update_names_each_user_once_and_no_anonymous_client() {
+        assert_eq!(update(&["b", "a", "b"], &[]), update(&["a", "b"], &[]));
+        assert_eq!(update(&["a"], &["c", "a"]), Err(ErrorCode::BadRequest));
+        assert_eq!(update(&["~anon-1"], &[]), Err(ErrorCode::BadRequest));
+        assert!(update(&["a"; 999], &["b"]).is_ok());
+        assert_eq!(update(&["a"; 1000], &["b"]), Err(ErrorCode::TooLarge));
+    }
+
+    #[test]
+    fn cursors_sort_the_newest_first_and_survive_their_text() {
+        let at = |room, last: Option<(u64, u64)>| {
+            let last = last.map(|(ts_ms, version)| Recency {
+                ts_ms,
+                version: Version(version),
+            });
+            RoomCursor::new(RoomName::new(room).unwrap(), last)
+        };
+        let all = [
+            at("z", Some((9, 1))),
+            at("y & ü", Some((8, 7))),
+            at("x", Some((8, 6))),
+            at("a", None),
+            at("b", None),
+        ];
+        assert!(all.is_sorted());
+        for cursor in all {
+            assert_eq!(RoomCursor::parse(&cursor.to_string()), Some(cursor));
+        }
+        for wrong in ["", "lobby", "ticket:42", &"A".repeat(22)] {
+            assert_eq!(RoomCursor::parse(wrong), None, "{wrong}");
+        }
+    }
+}

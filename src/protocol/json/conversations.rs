@@ -1,0 +1,184 @@
+//! The JSON of conversations, which clients and backends share: the lists of members and of rooms, and changes of members.
+
+use serde::{Serialize, Serializer};
+
+use super::fields::{Fields, Text};
+use super::objects::{MessageObject, Place};
+use crate::error::Refusal;
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::conversation::{
+    Conversation, Conversations, MemberOptions, MemberPage, MemberUpdate, RoomCursor, name_of,
+};
+use crate::protocol::request::{bad, checked_user};
+use crate::store::Rights;
+use crate::util::json::AsText;
+
+/// The reply to `members` or `rooms`: a page with the type and the id of the request.
+#[derive(Serialize)]
+pub struct PageReply<'a, P> {
+    #[serde(rename = "type")]
+    pub kind: &'static str,
+    pub id: &'a str,
+    #[serde(flatten)]
+    pub page: P,
+}
+
+/// The fields of a page of the members of a room.
+#[derive(Serialize)]
+pub struct MemberList<'a> {
+    room: &'a str,
+    count: u64,
+    members: Vec<MemberObject<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct MemberObject<'a> {
+    user: &'a str,
+    rights: &'static str,
+    read: Place,
+}
+
+impl<'a> MemberList<'a> {
+    /// Describes a page of this room.
+    pub fn new(room: &'a RoomName, page: &'a MemberPage) -> Self {
+        let members = page.members.iter().map(|it| MemberObject {
+            user: it.user.as_str(),
+            rights: name_of(it.rights),
+            read: it.read.into(),
+        });
+        Self {
+            room: room.as_str(),
+            count: page.count,
+            members: members.collect(),
+            next: page.next().map(UserId::as_str),
+        }
+    }
+}
+
+/// The fields of a page of the rooms of a user.
+#[derive(Serialize)]
+pub struct RoomList<'a> {
+    unread: u64,
+    rooms: Vec<RoomObject<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<AsText<&'a RoomCursor>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unavailable: Vec<&'a str>,
+}
+
+impl<'a> From<&'a Conversations> for RoomList<'a> {
+    fn from(page: &'a Conversations) -> Self {
+        Self {
+            unread: page.unread,
+            rooms: page.rooms.iter().map(RoomObject).collect(),
+            next: page.next.as_ref().map(AsText),
+            unavailable: page.unavailable.iter().map(RoomName::as_str).collect(),
+        }
+    }
+}
+
+struct RoomObject<'a>(&'a Conversation);
+
+impl Serialize for RoomObject<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        #[derive(Serialize)]
+        struct Room<'a> {
+            room: &'a str,
+            rights: &'static str,
+            unread: u64,
+            read: Place,
+            top: Place,
+            #[serde(skip_serializing_if = "Option::is_none")]
+            last: Option<MessageObject<'a>>,
+        }
+        let Self(it) = self;
+        let stream = StreamKey::Room(it.room.clone());
+        let room = Room {
+            room: it.room.as_str(),
+            rights: name_of(it.rights),
+            unread: it.unread,
+            read: it.read.into(),
+            top: it.top.into(),
+            last: it.last.as_ref().map(|last| last.view(&stream).into()),
+        };
+        room.serialize(serializer)
+    }
+}
+
+/// Parses the body of a backend's call that adds one member. It may be empty. Unknown fields are refused.
+pub(crate) fn parse_member_options(body: &[u8]) -> Result<MemberOptions, Refusal> {
+    if body.is_empty() {
+        return Ok(MemberOptions::default());
+    }
+    let fields = object(body)?;
+    fields.allow_only(&["rights", "history"])?;
+    options(&fields)
+}
+
+/// Parses the body of a backend's call that adds and removes members. Unknown fields are refused.
+pub(crate) fn parse_member_update(body: &[u8]) -> Result<MemberUpdate, Refusal> {
+    let fields = object(body)?;
+    fields.allow_only(&["add", "remove", "rights", "history"])?;
+    if fields.get("add")?.or(fields.get("remove")?).is_none() {
+        return Err(bad("`add` or `remove` is needed"));
+    }
+    let users = |name| -> Result<Vec<UserId>, Refusal> {
+        let names = serde_json::from_str::<Vec<Text<'_>>>(fields.get(name)?.unwrap_or("[]"));
+        let names = names.map_err(|_| bad(format!("`{name}` must be a list of strings")))?;
+        names.iter().map(|name| checked_user(&name.0)).collect()
+    };
+    MemberUpdate::new(users("add")?, users("remove")?, options(&fields)?)
+}
+
+fn object(body: &[u8]) -> Result<Fields<'_>, Refusal> {
+    let text = std::str::from_utf8(body).ok();
+    let fields = text.and_then(|text| Fields::of(text).ok());
+    fields.ok_or_else(|| bad("the body must be a JSON object"))
+}
+
+fn options(fields: &Fields<'_>) -> Result<MemberOptions, Refusal> {
+    let mut options = MemberOptions::default();
+    if fields.get("rights")?.is_some() {
+        let name = fields.string("rights")?;
+        let mut all = [Rights::ReadWrite, Rights::Read].into_iter();
+        let rights = all.find(|it| name_of(*it) == name);
+        options.rights = Some(rights.ok_or_else(|| bad("`rights` must be \"rw\" or \"r\""))?);
+    }
+    options.history = fields.flag("history")?;
+    Ok(options)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn options_have_defaults_and_nothing_in_them_is_ignored() {
+        let parse = |text: &str| parse_member_options(text.as_bytes());
+        assert_eq!(parse(""), Ok(MemberOptions::default()));
+        let (rights, history) = (Some(Rights::Read), Some(false));
+        let given = parse(r#"{"rights":"r","history":false}"#);
+        assert_eq!(given, Ok(MemberOptions { rights, history }));
+        for wrong in [
+            "[]",
+            r#"{"rights":"w"}"#,
+            r#"{"rights":null}"#,
+            r#"{"history":0}"#,
+            r#"{"add":[]}"#,
+        ] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_update_needs_a_list_of_users() {
+        let parse = |text: &str| parse_member_update(text.as_bytes());
+        let update = parse(r#"{"add":["a","b"],"remove":["c"]}"#).unwrap();
+        assert_eq!((update.added().len(), update.removed().len()), (2, 1));
+        for wrong in ["", "{}", r#"{"add":"a"}"#, r#"{"add":["a",""]}"#] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! The calls of backends about conversations. The router does the work; this bounds how much of it is under way.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::backend::BackendService;
+use crate::error::{ErrorCode, Refusal};
+use crate::id::{RoomName, UserId};
+use crate::protocol::api::user::Removal;
+use crate::protocol::conversation::{
+    Conversations, ENTRIES_MAX, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
+};
+
+/// The weight of a call that may involve any number of rooms or members.
+const LARGE: usize = ENTRIES_MAX as usize / 4;
+/// The weight of a call in addition to that of its users.
+const CALL: usize = 8;
+
+/// Takes the result of a call.
+type Done<T> = Box<dyn FnOnce(Result<T, Refusal>) + Send>;
+
+impl BackendService {
+    /// Adds and removes members, and returns their number; see [`crate::router::Router::update_members`].
+    pub async fn update_members(
+        &self,
+        room: &RoomName,
+        update: MemberUpdate,
+    ) -> Result<u64, Refusal> {
+        let users = update.added().len() + update.removed().len();
+        let begin = |done| self.router.update_members(room.clone(), update, done);
+        self.call(users, begin).await
+    }
+
+    /// Returns a page of the members of a room.
+    pub async fn members(
+        &self,
+        room: &RoomName,
+        query: MembersQuery,
+    ) -> Result<MemberPage, Refusal> {
+        check_limit(query.limit)?;
+        let begin = |done| self.router.list_members(room.clone(), query, done);
+        self.call(LARGE, begin).await
+    }
+
+    /// Returns a page of the rooms of a user.
+    pub async fn conversations(
+        &self,
+        user: &UserId,
+        query: RoomsQuery,
+    ) -> Result<Conversations, Refusal> {
+        check_limit(query.limit)?;
+        let begin = |done| self.router.list_rooms(user.clone(), query, done);
+        self.call(LARGE, begin).await
+    }
+
+    /// Erases the messages and the members of a room, and returns the number of the messages.
+    pub async fn erase_room(&self, room: &RoomName) -> Result<u64, Refusal> {
+        let begin = |done| self.router.erase_room(room.clone(), done);
+        self.call(LARGE, begin).await
+    }
+
+    /// Erases the memberships, the inbox and the sent messages of a user, and returns the number of these messages. The
+    /// memberships go first, because they are rights to send more. After an error a repeat does the rest.
+    pub async fn erase_user(&self, user: &UserId) -> Result<u64, Refusal> {
+        let begin = |done| self.router.erase_memberships(user.clone(), done);
+        self.call(LARGE, begin).await?;
+        let mut removed = 0;
+        for removal in [Removal::AllIn(user.into()), Removal::SentBy(user.clone())] {
+            let message = "a node has not answered; the memberships have ended, but messages may still be there";
+            let result = self.remove(&removal).await;
+            removed += result.map_err(|code| Refusal::new(code, message))?;
+        }
+        Ok(removed)
+    }
+
+    /// Waits for capacity for up to `--request-timeout`, begins a call, and waits for its result. The call keeps its
+    /// capacity until it ends, also if the backend hangs up.
+    async fn call<T: Send + 'static>(
+        &self,
+        weight: usize,
+        begin: impl FnOnce(Done<T>),
+    ) -> Result<T, Refusal> {
+        let weight = u32::try_from(CALL + weight).unwrap_or(u32::MAX);
+        let permit = Arc::clone(&self.member_calls).acquire_many_owned(weight);
+        let permit = tokio::time::timeout_at(self.router.deadline().into(), permit).await;
+        let Ok(Ok(permit)) = permit else {
+            self.router.counters().members_over_limit.add();
+            let message = "this node has too many calls about members; nothing has changed";
+            return Err(Refusal::new(ErrorCode::RateLimited, message));
+        };
+        let (sender, result) = oneshot::channel();
+        begin(Box::new(move |result| {
+            drop(permit);
+            // The caller may have stopped waiting.
+            let _ = sender.send(result);
+        }));
+        result
+            .await
+            .unwrap_or_else(|_| Err(ErrorCode::Unknown.into()))
+    }
+}
+
+/// Checks the size of a page, which a program can set to anything.
+fn check_limit(limit: u32) -> Result<(), Refusal> {
+    if (1..=ENTRIES_MAX).contains(&limit) {
+        return Ok(());
+    }
+    let message = format!("`limit` must be 1 to {ENTRIES_MAX}");
+    Err(Refusal::new(ErrorCode::BadRequest, message))
+}
