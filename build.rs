@@ -38,6 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".ringpost")
         // Most messages have none, and should not grow by its size.
         .boxed(".ringpost.store.v1.Message.meta")
+        .boxed(".ringpost.store.v1.Entry.revision")
         .boxed(".ringpost.peer.v1.TransientMessages.Item.meta")
         .compile_fds(protox::compile(
             [PEER, JOURNAL, FILES, MEMBERS, BACKUP],

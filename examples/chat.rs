@@ -59,6 +59,9 @@ impl Handler for Chat {
     }
 
     async fn on_message(&self, session: &Session, message: Incoming) -> Verdict {
+        if message.kind.is_change() {
+            return Verdict::refuse("messages of this chat do not change");
+        }
         let Some(text) = message.body.text() else {
             return Verdict::refuse("a message must be a text");
         };

@@ -31,6 +31,10 @@ pub enum ErrorCode {
     RateLimited,
     /// The user lacks the right.
     NotAllowed,
+    /// The message that a change is about is not stored, or is deleted.
+    NotFound,
+    /// An append or a cancel is about a message that is not open.
+    Closed,
 }
 
 impl ErrorCode {
@@ -67,6 +71,8 @@ impl ErrorCode {
             Self::TooLarge => ("too_large", 413, false, "the message is too large"),
             Self::RateLimited => ("rate_limited", 429, true, "too many messages"),
             Self::NotAllowed => ("not_allowed", 403, false, "not allowed"),
+            Self::NotFound => ("not_found", 404, false, "there is no such message"),
+            Self::Closed => ("closed", 409, false, "the message is not open"),
         }
     }
 }
@@ -139,6 +145,19 @@ pub enum Outcome {
     TooMany,
     /// The message was accepted before.
     Repeated,
+    /// The target of a change is not stored, or is deleted.
+    NotFound,
+    /// The target of an append or a cancel is not open.
+    Closed,
+    /// A change would make its target larger than a message may be.
+    TooLarge,
+}
+
+impl Outcome {
+    /// Returns true if a change does not fit its target, so that a repeat would be refused, too.
+    pub fn refuses_change(self) -> bool {
+        matches!(self, Self::NotFound | Self::Closed | Self::TooLarge)
+    }
 }
 
 /// The WebSocket close codes that a node sends. Of 4000 to 4999, clients reconnect (with jitter) after codes below

@@ -129,8 +129,8 @@ pub use error::RunError;
 pub use frontend::client_paths;
 #[cfg(feature = "server")]
 pub use handler::{
-    Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal, Session,
-    Verdict,
+    Body, Handle, Handler, Incoming, Message, RawHandler, RawSession, Recipient, Refusal, SendKind,
+    Session, Verdict,
 };
 #[cfg(feature = "server")]
 pub use node::{Node, Ready, StartError};

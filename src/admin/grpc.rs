@@ -32,10 +32,10 @@ use crate::protocol::api::route::{ROOM_USERS_MAX, position};
 use crate::protocol::api::user::{Removal, UserSession};
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use crate::protocol::{
-    self, PAGE_MESSAGES_MAX, Page, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendMeta,
-    StoredMessage, check_body, check_promise, is_request_id,
+    self, PAGE_MESSAGES_MAX, Page, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind,
+    SendMeta, StoredMessage, check_body, check_promise, checked_target, is_request_id,
 };
-use crate::store::Position;
+use crate::store::{MessageState, Position};
 
 /// Answers a gRPC call of any service: the API, health or reflection.
 pub(super) type Services = Arc<dyn Fn(hyper::Request<Incoming>) -> Answer + Send + Sync>;
@@ -207,6 +207,7 @@ impl Api for ApiService {
             more: page.more,
             position: Some(position_to_wire(page.position)),
             recovered: page.recovered,
+            top: Some(position_to_wire(page.top)),
         }))
     }
 
@@ -336,20 +337,60 @@ fn checked(message: &SendRequest) -> Result<Item<'_>, Fault> {
         Err(_) => return Err(bad(format!("unknown `qos`: {}", message.qos))),
     };
     check_promise(&to, qos, message.notify).map_err(bad)?;
-    Ok(Item {
-        from: user_id(&message.from)?,
-        send: protocol::SendRequest {
-            id: message.id.as_str().into(),
-            to,
-            body: check_body(body)
-                .map_err(|error| bad(error.to_string()))?
-                .into(),
-            qos,
-            notify: message.notify,
-            echo: true,
-            meta: SendMeta::default(),
+    let from = user_id(&message.from)?;
+    let kind = kind_of(message)?;
+    let body = match kind {
+        SendKind::Delete { .. } | SendKind::Cancel { .. } if body.is_empty() => "null",
+        SendKind::Delete { .. } | SendKind::Cancel { .. } => {
+            return Err(bad("a delete or a cancel has no `body`"));
+        }
+        SendKind::Append { done: true, .. } if body.is_empty() => "\"\"",
+        _ => check_body(body).map_err(|error| bad(error.to_string()))?,
+    };
+    let send = protocol::SendRequest {
+        id: message.id.as_str().into(),
+        to,
+        body: body.into(),
+        qos,
+        notify: message.notify,
+        echo: true,
+        meta: SendMeta {
+            kind,
+            ..SendMeta::default()
         },
-    })
+    };
+    send.meta.kind.check(&send).map_err(bad)?;
+    Ok(Item { from, send })
+}
+
+/// Returns whether a request makes a message or changes one.
+fn kind_of(message: &SendRequest) -> Result<SendKind, Fault> {
+    use api::change::Type;
+    let Some(change) = &message.change else {
+        return Ok(if message.open {
+            SendKind::Open
+        } else {
+            SendKind::Message
+        });
+    };
+    let target =
+        checked_target(&change.target).map_err(|refusal| bad(refusal.message.into_owned()))?;
+    let author = (!change.author.is_empty()).then(|| user_id(&change.author));
+    match (
+        change.r#type(),
+        message.open,
+        change.done,
+        author.transpose()?,
+    ) {
+        (Type::Edit, false, false, None) => Ok(SendKind::Edit { target }),
+        (Type::Delete, false, false, None) => Ok(SendKind::Delete { target }),
+        (Type::Append, false, done, None) => Ok(SendKind::Append { target, done }),
+        (Type::Cancel, false, false, author) => Ok(SendKind::Cancel { target, author }),
+        (Type::Unspecified, ..) => Err(bad("the `type` of the change is missing or unknown")),
+        _ => Err(bad(
+            "`open` is only for a new message, `done` for an append, and `author` for a cancel",
+        )),
+    }
 }
 
 /// Converts a receipt. Only refused messages may have no id.
@@ -382,7 +423,8 @@ impl From<Fault> for Status {
         let code = match fault.code {
             ErrorCode::BadRequest | ErrorCode::IdReused => Code::InvalidArgument,
             ErrorCode::Unsupported => Code::Unimplemented,
-            ErrorCode::Offline => Code::NotFound,
+            ErrorCode::Offline | ErrorCode::NotFound => Code::NotFound,
+            ErrorCode::Closed => Code::FailedPrecondition,
             ErrorCode::Unreachable => Code::Unavailable,
             ErrorCode::Unknown => Code::DeadlineExceeded,
             ErrorCode::InboxFull | ErrorCode::TooLarge | ErrorCode::RateLimited => {
@@ -408,6 +450,11 @@ fn message_to_wire(stored: &StoredMessage) -> api::Message {
         from: stored.message.from().to_owned(),
         body: stored.message.body().to_owned().into(),
         ts_ms: stored.message.ts_ms,
+        state: stored
+            .message
+            .state()
+            .map_or("", MessageState::as_str)
+            .to_owned(),
     }
 }
 
@@ -425,8 +472,34 @@ mod tests {
             }),
             id: "o1".into(),
             body: Bytes::from_static(b"{ \"a\" : 1e400 }"),
-            qos: 0,
-            notify: false,
+            ..api::SendRequest::default()
+        }
+    }
+
+    #[test]
+    fn a_change_means_the_same_as_in_json() {
+        use api::change::Type;
+        for (kind, body, fields) in [
+            (Type::Edit, "1", r#""type":"edit","body":1"#),
+            (Type::Delete, "", r#""type":"delete""#),
+            (Type::Append, r#""a""#, r#""type":"append","text":"a""#),
+            (Type::Cancel, "", r#""type":"cancel""#),
+        ] {
+            let change = api::Change {
+                r#type: kind.into(),
+                target: "m".into(),
+                ..api::Change::default()
+            };
+            let request = api::SendRequest {
+                body: Bytes::from_static(body.as_bytes()),
+                change: Some(change),
+                ..message()
+            };
+            let json = format!(
+                r#"{{"from":"shop","to":{{"user":"bob"}},"id":"o1","target":"m",{fields}}}"#
+            );
+            let item = protocol::api::order::Order::One(Ok(item_of(&request, 1000).unwrap()));
+            assert_eq!(protocol::api::order::parse(json.as_bytes(), 1000), Ok(item));
         }
     }
 

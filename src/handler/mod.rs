@@ -47,7 +47,7 @@ pub use self::handle::{Handle, Room, SendOptions, Sent};
 pub(crate) use self::hooks::Program;
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::traits::{Handler, RawHandler};
-pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SessionError, Verdict};
+pub use self::verdict::{Body, Incoming, InvalidBody, Refusal, SendKind, SessionError, Verdict};
 pub use crate::protocol::api::user::UserSession;
 pub use crate::protocol::conversation::{
     Conversation, Conversations, Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery,

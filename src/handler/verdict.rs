@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 
 pub use crate::error::Refusal;
 use crate::error::{CloseCode, ErrorCode};
+pub use crate::protocol::SendKind;
 use crate::protocol::{Qos, Recipient, SendRequest, check_body};
 
 /// A JSON value as text. A `&str` or a `String` becomes a JSON string.
@@ -82,14 +83,16 @@ impl fmt::Display for Body {
     }
 }
 
-/// A message that a client wants to send.
+/// A message that a client wants to send, or a change of one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Incoming {
     /// The id that the client chose. Id and sender together identify the message. Empty if a message with qos 0 has none.
     pub id: Box<str>,
     /// The recipient.
     pub to: Recipient,
-    /// The body.
+    /// Whether this is a message or a change.
+    pub kind: SendKind,
+    /// The body: the new one for an edit, the text for an append, and `null` for a delete or a cancel.
     pub body: Body,
     /// Delivery guarantee.
     pub qos: Qos,
@@ -100,6 +103,7 @@ impl Incoming {
         Self {
             id: Box::from(&*send.id),
             to: send.to.clone(),
+            kind: send.meta.kind.clone(),
             body: Body::checked(&send.body),
             qos: send.qos,
         }

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use super::rate::{Rate, Used};
-use crate::protocol::Request;
+use crate::protocol::{Request, SendKind};
 use crate::store::StreamHistory;
 
 /// Decoding a frame.
@@ -19,6 +19,8 @@ pub const PING: u32 = 8;
 pub const ROOM: u32 = 32;
 /// A message that the message rate counts.
 pub const MESSAGE: u32 = 64;
+/// Finding the target of a change among the messages of a stream, and making it anew.
+const SEARCH: u32 = 256;
 /// Looking up a user.
 const USER: u32 = 8;
 /// Listing a page of the members of a room, or checking the signature of a token.
@@ -41,7 +43,11 @@ pub const PAUSE_MIN: Duration = Duration::from_millis(8);
 /// The cost of a request, in addition to the cost of its message.
 pub fn of_request(request: &Request<'_>) -> u32 {
     match request {
-        Request::Send(_) => 0,
+        Request::Send(send) => match send.meta.kind {
+            // The target of an append is nearly always among the last messages.
+            SendKind::Message | SendKind::Open | SendKind::Append { .. } => 0,
+            SendKind::Edit { .. } | SendKind::Delete { .. } | SendKind::Cancel { .. } => SEARCH,
+        },
         Request::Ack { .. } => FRAME,
         Request::Ping { .. } => PING,
         Request::Leave { .. } => ROOM,

@@ -219,12 +219,14 @@ impl<S> SendQueues<S> {
                 | Outcome::OverNodeShare
                 | Outcome::RateLimited
                 | Outcome::Unreachable => is_current && !item.maybe && item.in_flight == 0,
-                _ => false,
+                _ => outcome.refuses_change() && is_current && item.in_flight == 0,
             };
+            // An owner that is cut off may have accepted the change. But waiting for it would hold up the whole queue.
+            let is_unsure = item.maybe && outcome.refuses_change();
             if is_final {
                 send_queue.refused_since = None;
                 if let Some(item) = send_queue.items.remove(index) {
-                    settle(item, outcome);
+                    settle(item, if is_unsure { Outcome::Unknown } else { outcome });
                 }
             } else if is_current
                 && outcome == Outcome::OutOfOrder

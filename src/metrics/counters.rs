@@ -69,6 +69,12 @@ counters! {
     accepted,
     /// Repeats of messages that had been accepted before.
     repeats,
+    /// Edits, deletes, appends and cancels among the accepted messages.
+    changes,
+    /// Changes refused because their message was not found, was not open, or would have become too large.
+    changes_refused,
+    /// Open messages that were cancelled because they had got no append for 60 s.
+    open_messages_cancelled,
     /// Messages refused because the recipient's inbox or the memory of its node was full.
     messages_inbox_full,
     /// Messages refused because the sender had filled its share of the recipient's inbox or of the memory of its node.

@@ -31,6 +31,8 @@ pub struct PartitionConfig {
     pub absence_ms: Millis,
     /// Memory for all partitions of the node, in bytes. See [`crate::store::Budget`].
     pub node_bytes_max: usize,
+    /// Size up to which changes may make a message grow, in bytes.
+    pub message_bytes_max: usize,
     /// Shares of these limits that the messages of one user may fill.
     pub shares: Shares,
 }

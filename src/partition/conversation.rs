@@ -83,7 +83,7 @@ impl Conversation<'_> {
         })
     }
 
-    /// Returns what a member's list shows of this room, or `None` if the user is no member. It copies no text.
+    /// Returns what a member's list shows of this room, or `None` if the user is no member. It copies no text, unless the last message is changing.
     pub fn summary(&self, user: &UserId) -> Option<Summary> {
         let state = self.state(&Key::Member(user.clone()));
         let (record, _) = record(state, self.erased())?;
@@ -95,7 +95,7 @@ impl Conversation<'_> {
             rights: record.rights,
             unread: self.copy.unread(&self.room, record.count, self.committed),
             read: self.position(record.read),
-            last: last.map(|entry| (self.position(entry.offset), entry.message.clone())),
+            last: last.map(|entry| (self.position(entry.offset), entry.as_of(self.committed))),
             top: self.position(self.committed),
         })
     }

@@ -321,6 +321,13 @@ impl<T> Partition<T> {
         Some((&owner.copy, 1 + owner.counted().count()))
     }
 
+    /// Returns the number of copies that count for commits and have all operations from `offset` on. 0 unless this node
+    /// is the owner.
+    pub fn copies_since(&self, offset: Offset) -> usize {
+        self.as_owner()
+            .map_or(0, |owner| 1 + owner.counted_since(offset))
+    }
+
     /// Applies an operation and sends it to the replicas. Returns its offset, or `None` if this node is not the owner.
     pub fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Option<Offset> {
         let owner = self.as_owner_mut()?;

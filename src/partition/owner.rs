@@ -270,6 +270,13 @@ impl<T> Owner<T> {
         self.following().filter_map(|(_, progress)| progress.acked)
     }
 
+    /// Returns the number of replicas that count for commits, and get all operations from `offset` on.
+    pub(super) fn counted_since(&self, offset: Offset) -> usize {
+        let counted = self.following().filter(|(_, it)| it.acked.is_some());
+        let has_all = |it: &Progress| it.is_complete || it.whole >= it.start || offset > it.start;
+        counted.filter(|(_, it)| has_all(it)).count()
+    }
+
     /// Applies an operation and sends it to the replicas. If it takes messages from a conversation, a second one changes
     /// the tally. Returns the last offset. [`Self::commit`] has to follow.
     pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {

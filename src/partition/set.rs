@@ -1,10 +1,11 @@
 //! The partitions of one shard, as the router uses them.
 //!
 //! Each call gets a [`Context`] and queues [`Effect`]s. This file passes messages, views and ticks to the state machines,
-//! and handles their outputs. The files beside it have the requests (`writes`, `reads`, `removal`, `members`, `backup`) and what
+//! and handles their outputs. The files beside it have the requests (`writes`, `changes`, `reads`, `removal`, `members`, `backup`) and what
 //! the partitions share (`disk`, `transfers`).
 
 mod backup;
+mod changes;
 mod disk;
 mod members;
 mod reads;
@@ -15,6 +16,7 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use self::changes::Upkeep;
 pub use self::members::{MemberUpdate, ReadError, UserIndex};
 use super::backups::Listings;
 use super::context::Context;
@@ -68,6 +70,8 @@ pub enum Effect<T> {
     Evicted(usize),
     /// Count unread messages that a full inbox has dropped for newer ones.
     Displaced(usize),
+    /// Count open messages that were cancelled because their senders had fallen silent.
+    Cancelled(usize),
     /// Report a replica that was left out because it does not acknowledge.
     Silent(PartitionId, Process),
     /// Report messages and keyed entries that were set aside; see [`Output::SetAside`].
@@ -113,6 +117,8 @@ pub struct PartitionSet<T> {
     retention: BTreeMap<PartitionId, Retention>,
     /// The partitions whose owner remembers changes of members.
     member_logs: BTreeSet<PartitionId>,
+    /// The partitions that this node serves and that have open messages, or changes that are not folded.
+    changing: BTreeMap<PartitionId, Upkeep>,
     effects: VecDeque<Effect<T>>,
     transfers: BTreeMap<Process, Transfers>,
     /// Partitions that this node newly serves, or serves from another copy than before. The caller takes these, and makes
@@ -153,6 +159,7 @@ impl<T> PartitionSet<T> {
             active: BTreeSet::new(),
             retention: BTreeMap::new(),
             member_logs: BTreeSet::new(),
+            changing: BTreeMap::new(),
             effects: VecDeque::new(),
             transfers: BTreeMap::new(),
             opened: BTreeSet::new(),
@@ -224,6 +231,7 @@ impl<T> PartitionSet<T> {
         if owner != before {
             ctx.owners.set(partition, owner, false);
             self.moved.insert(partition, false);
+            self.changing.remove(&partition);
         }
         let has_work = !machine.is_settled(&step)
             || (owner == Some(self.me) && !ctx.owners.is_ready(partition));
@@ -237,6 +245,9 @@ impl<T> PartitionSet<T> {
         }
         if machine.member_log().is_some_and(|log| !log.is_empty()) {
             self.member_logs.insert(partition);
+        }
+        if machine.served().is_some_and(|(copy, _)| copy.is_changing()) {
+            self.changing.entry(partition).or_default();
         }
         if let (Some(journal), Some(position)) = (&self.journal, machine.next_awaited()) {
             journal.hurry();
@@ -265,6 +276,8 @@ impl<T> PartitionSet<T> {
                 self.take_output(ctx, partition, output);
             }
         }
+        // After the outputs, because replicas must get the operations in their order.
+        self.fold_urgent(ctx, partition);
         result
     }
 
@@ -415,6 +428,7 @@ impl<T> PartitionSet<T> {
         }
         self.listings.expire(now);
         (self.member_logs).retain(|id| self.all[id.get() / self.step].expire_member_log(now));
+        self.visit_changing(ctx);
         let due = self.retention.iter().filter(|(_, it)| it.is_due(now));
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.sweep(ctx, partition);

@@ -41,7 +41,9 @@ pub fn number_of(code: ErrorCode) -> u32 {
         ErrorCode::Offline | ErrorCode::Unreachable | ErrorCode::Unknown => 100,
         ErrorCode::NotAllowed => 103,
         ErrorCode::TooLarge | ErrorCode::InboxFull => 106,
-        ErrorCode::BadRequest | ErrorCode::IdReused => 107,
+        ErrorCode::BadRequest | ErrorCode::IdReused | ErrorCode::NotFound | ErrorCode::Closed => {
+            107
+        }
         ErrorCode::Unsupported => 108,
         ErrorCode::RateLimited => 111,
     }

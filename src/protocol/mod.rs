@@ -43,8 +43,10 @@ pub use self::page::{Messages, PAGE_MESSAGES_MAX, Page};
 pub use self::reply::{JoinedRoom, Receipt, Reply, RequestId, RequestIds};
 pub use self::request::{
     Byline, Call, InvalidRequest, JOIN_DATA_BYTES_MAX, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX,
-    Request, RequestLimits, SendMeta, SendRequest, is_request_id,
+    Request, RequestLimits, SendKind, SendMeta, SendRequest, is_request_id,
 };
-pub(crate) use self::request::{check_promise, checked_method, checked_room, checked_user};
+pub(crate) use self::request::{
+    check_promise, checked_method, checked_room, checked_target, checked_user,
+};
 pub use self::shared::Shared;
 pub use self::tags::{TAGS_BYTES_MAX, Tags};

@@ -29,10 +29,11 @@ impl Default for Page {
 }
 
 impl Page {
-    /// Takes the page from the owner's answer, which may have more messages.
+    /// Takes the page from the owner's answer, which may have more messages. Changes are left out.
     pub fn of(self, history: &StreamHistory) -> Messages {
         let Position { epoch, mut offset } = history.upto;
-        let all = &history.messages;
+        let all = history.messages.iter().filter(|(_, it)| !it.is_change());
+        let all: Vec<_> = all.collect();
         let limit = all.len().min(self.limit as usize);
         let (messages, more) = if self.is_latest {
             (
@@ -40,7 +41,7 @@ impl Page {
                 limit < all.len() || history.position.offset > 0,
             )
         } else {
-            let bytes: usize = all.iter().map(|(_, message)| message.size()).sum();
+            let bytes: usize = history.messages.iter().map(|(_, it)| it.size()).sum();
             if limit < all.len() {
                 offset = all[..limit]
                     .last()
@@ -48,7 +49,7 @@ impl Page {
             }
             (&all[..limit], limit < all.len() || bytes >= PAGE_BYTES)
         };
-        let messages = messages.iter().cloned();
+        let messages = messages.iter().copied().cloned();
         let messages = messages.map(|(offset, message)| StoredMessage {
             position: Position { epoch, offset },
             message,
@@ -73,7 +74,8 @@ pub struct Messages {
     pub messages: Vec<StoredMessage>,
     /// The position to read on from, towards later messages.
     pub position: Position,
-    /// The position of the stream's last message, or a later one if that is no longer stored.
+    /// The position of the stream's last message or change, or a later one if that is no longer stored. The messages
+    /// have all their changes up to here, and no later ones.
     pub top: Position,
     /// True if no message between the requested position and the page is missing. For the latest messages it is `None`,
     /// unless the owner does not know the position that they should precede.

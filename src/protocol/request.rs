@@ -7,10 +7,13 @@ use super::conversation::{MembersQuery, RoomsQuery};
 use super::message::Recipient;
 use super::page::Page;
 use super::presence::JoinPresence;
+use super::reply::RequestId;
 use super::tags::Tags;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::store::{Meta, OFFSET_END, Position, Resume, is_epoch};
+use crate::store::{
+    ChangeKind, MessageChange, MessageState, Meta, OFFSET_END, Position, Resume, is_epoch,
+};
 use crate::util::hidden::Hidden;
 
 /// Maximum length of a request id, in bytes of UTF-8. The minimum is 1.
@@ -23,7 +26,7 @@ const METHOD_BYTES_MAX: usize = 64;
 /// A valid request. docs/protocol.md describes the fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request<'a> {
-    /// Sends a message.
+    /// Sends a message, or changes one.
     Send(SendRequest<'a>),
     /// Joins rooms, by the session's rights.
     Join(Join<'a>),
@@ -160,7 +163,7 @@ impl Qos {
     }
 }
 
-/// A request to send a message.
+/// A request to send a message, or to change one; see [`SendMeta::kind`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SendRequest<'a> {
     /// The sender's id for the message, 1 to 64 bytes. Empty if the sender wants no receipt, only with [`Qos::AtMostOnce`].
@@ -181,6 +184,89 @@ pub struct SendRequest<'a> {
 pub struct SendMeta {
     pub byline: Byline,
     pub tags: Tags,
+    pub kind: SendKind,
+}
+
+/// Says whether a request makes a message or changes one. `target` is the id of a message of the same sender.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum SendKind {
+    /// A complete message.
+    #[default]
+    Message,
+    /// A message whose body is a string that will grow.
+    Open,
+    /// Replaces the body of a message.
+    Edit {
+        /// The id of the message.
+        target: RequestId,
+    },
+    /// Deletes a message. The body of the request is `null`.
+    Delete {
+        /// The id of the message.
+        target: RequestId,
+    },
+    /// Adds the body of the request, a string, to an open message.
+    Append {
+        /// The id of the message.
+        target: RequestId,
+        /// True if that completes the message.
+        done: bool,
+    },
+    /// Closes an open message as it is. The body of the request is `null`.
+    Cancel {
+        /// The id of the message.
+        target: RequestId,
+        /// The sender of the message, if the request names one.
+        author: Option<UserId>,
+    },
+}
+
+impl SendKind {
+    /// Returns true if the request changes a message that was sent before.
+    pub fn is_change(&self) -> bool {
+        !matches!(self, Self::Message | Self::Open)
+    }
+
+    fn change(&self) -> Option<MessageChange<'_>> {
+        Some(match self {
+            Self::Message | Self::Open => return None,
+            Self::Edit { target } => MessageChange::new(ChangeKind::Edit, target),
+            Self::Delete { target } => MessageChange::new(ChangeKind::Delete, target),
+            Self::Append {
+                target,
+                done: false,
+            } => MessageChange::new(ChangeKind::Append, target),
+            Self::Append { target, done: true } => MessageChange::new(ChangeKind::Finish, target),
+            Self::Cancel { target, author } => MessageChange {
+                author: author.as_ref().map_or("", UserId::as_str),
+                ..MessageChange::new(ChangeKind::Cancel, target)
+            },
+        })
+    }
+
+    /// Checks that the other fields of a request go with this kind. An error says why they do not.
+    pub(crate) fn check(&self, send: &SendRequest<'_>) -> Result<(), &'static str> {
+        let is_stored = send.qos == Qos::AtLeastOnce && send.to.key().is_some();
+        let is_text = send.body.starts_with('"');
+        match self {
+            Self::Message => Ok(()),
+            _ if !is_stored => Err("a message that changes needs qos 1, and a user or a room"),
+            Self::Open if !is_text => Err("`open` needs a string as `body`"),
+            Self::Append { .. } if !is_text => Err("`text` must be a string"),
+            _ if send.notify && self.is_change() => Err("a change cannot have `notify`"),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Checks the id of the message that a change is about.
+pub(crate) fn checked_target(id: &str) -> Result<RequestId, Refusal> {
+    let rule = || {
+        bad(format!(
+            "`target` must be a string of 1 to {REQUEST_ID_BYTES_MAX} bytes"
+        ))
+    };
+    is_request_id(id).then(|| id.into()).ok_or_else(rule)
 }
 
 /// What recipients learn about the sender of a message.
@@ -201,6 +287,8 @@ impl SendMeta {
         Meta {
             tags: self.tags.as_str(),
             is_unsigned: self.byline == Byline::Nobody,
+            state: (self.kind == SendKind::Open).then_some(MessageState::Open),
+            change: self.kind.change(),
             ..Meta::default()
         }
     }

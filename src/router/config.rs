@@ -70,6 +70,7 @@ impl RouterConfig {
             ids_ms: millis(inbox.dedupe_window),
             absence_ms: millis(config.max_absence),
             node_bytes_max: inbox.node_bytes_max,
+            message_bytes_max: config.limits.message_bytes_max,
             shares: inbox.shares,
         };
         Self {

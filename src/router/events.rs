@@ -56,6 +56,7 @@ impl Router {
             let is_offline = !directory.is_online(to) && directory.readers(to).is_empty();
             for (message, outcome) in messages.into_iter().zip(outcomes) {
                 let payload = match outcome {
+                    _ if message.is_change() => continue,
                     Outcome::InboxFull | Outcome::NodeFull => {
                         Payload::InboxFull(Box::new(message.without_body()))
                     }

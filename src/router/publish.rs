@@ -72,6 +72,9 @@ impl Router {
 
     /// Sends a client's message that a handler has changed, like [`Self::send`].
     pub(crate) fn send_rewritten(&self, session: &Arc<Session>, mut send: SendRequest<'_>) {
+        if let Err(reason) = send.meta.kind.check(&send) {
+            return session.fail(&send.id, Refusal::new(ErrorCode::BadRequest, reason));
+        }
         send.notify &= check_promise(&send.to, send.qos, true).is_ok();
         // The program may send to everyone, even if its clients may not.
         self.send(session, &send);

@@ -36,6 +36,9 @@ impl Router {
                 self.counters.repeats.add_many(count);
             } else {
                 self.counters.accepted.add_many(count);
+                if let changes @ 1.. = items.iter().filter(|it| it.message.is_change()).count() {
+                    self.counters.changes.add_many(changes as u64);
+                }
                 deliveries.record_many(took, count);
             }
             Receipt::Accepted { copies, duplicate }
@@ -143,6 +146,9 @@ impl Router {
             Outcome::OverInboxShare | Outcome::OverNodeShare => {
                 (ErrorCode::InboxFull, &self.counters.messages_over_share)
             }
+            Outcome::NotFound => (ErrorCode::NotFound, &self.counters.changes_refused),
+            Outcome::Closed => (ErrorCode::Closed, &self.counters.changes_refused),
+            Outcome::TooLarge => (ErrorCode::TooLarge, &self.counters.changes_refused),
             Outcome::RateLimited => (
                 ErrorCode::RateLimited,
                 &self.counters.messages_over_room_rate,
@@ -170,6 +176,7 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
             "your unread messages have filled your share of the memory of the recipient's node; it takes more once \
              some of them are acked or too old"
         }
+        Outcome::TooLarge => "the change would make its message larger than a message may be",
         _ => code.message(),
     }
 }

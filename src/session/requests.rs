@@ -16,7 +16,8 @@ use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::protocol::{
-    Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendRequest,
+    Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
+    SendRequest,
 };
 use crate::store::Position;
 use crate::util::hidden::Hidden;
@@ -157,7 +158,23 @@ impl ClientSession<'_> {
             },
             Recipient::Everyone => Action::SendToEveryone,
         };
-        let denial = self.check(Basis::Request, action);
+        let mut needs_right = true;
+        if let (Some(StreamKey::Inbox(user)), SendKind::Cancel { author, .. }) =
+            (send.to.key(), &send.meta.kind)
+        {
+            // An inbox is private: others may stop only what they have written themselves.
+            let me = self.session.user();
+            needs_right = user != me;
+            if needs_right && author.as_ref().is_some_and(|author| author != me) {
+                self.router().counters().not_allowed.add();
+                let message = "in an inbox only its user and the sender may cancel a message";
+                (self.session).fail(&send.id, Refusal::new(ErrorCode::NotAllowed, message));
+                return None;
+            }
+        }
+        let denial = needs_right
+            .then(|| self.check(Basis::Request, action))
+            .flatten();
         if denial.is_none() && self.hooks.is_none() {
             (self.router()).enqueue(self.session, &send, &mut self.batches);
             return None;

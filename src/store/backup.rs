@@ -200,14 +200,14 @@ impl PartitionLog {
                 for entry in stream.after(after).take_while(|it| it.offset <= committed) {
                     let age_ms = now.own_ms.saturating_sub(entry.at_ms);
                     messages.push(SavedMessage {
-                        message: entry.message.clone(),
+                        message: entry.as_of(committed),
                         version: entry.version,
                         accepted_ms: now.unix_ms.saturating_sub(age_ms),
                         is_acked: !key.is_room() && entry.offset <= stream.read,
                         number: entry.number,
                     });
                     after = entry.offset;
-                    bytes += ITEM_BYTES + entry.message.size();
+                    bytes += ITEM_BYTES + entry.size();
                     if bytes >= SAVED_BYTES {
                         break;
                     }
@@ -323,7 +323,7 @@ impl PartitionLog {
                 operations.push(Operation::Append {
                     stream: stream.clone(),
                     key,
-                    message,
+                    message: self.unless_deleted(&stream, message, version),
                     version,
                     age_ms,
                     count: Count {
@@ -348,6 +348,8 @@ impl PartitionLog {
                 operations.extend(self.restoring_member(&stream, key, &state));
                 continue;
             }
+            // The message may have been saved before it was deleted.
+            operations.extend(self.deleting(&stream, &key, state.version));
             let mut put = self.merging(stream.clone(), key, &state);
             if let Some(Operation::Put { through, .. }) = &mut put {
                 *through = end;

@@ -158,7 +158,7 @@ impl Budget {
     }
 
     /// Returns the memory that the messages and ids of one author take.
-    pub(super) fn usage_of(&self, author: Author) -> Usage {
+    pub(crate) fn usage_of(&self, author: Author) -> Usage {
         let usage = self.users_with(author).usage.get(&author).copied();
         usage.unwrap_or_default()
     }

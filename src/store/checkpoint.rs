@@ -87,7 +87,7 @@ impl PartitionLog {
         streams.sort_unstable_by_key(|(key, _)| *key);
         for (key, stream) in streams {
             for entry in &stream.entries {
-                let streams = &mut cutter.part_for(entry.message.size()).streams;
+                let streams = &mut cutter.part_for(entry.size()).streams;
                 match streams.last_mut().filter(|state| state.key == *key) {
                     Some(state) => state.entries.push(entry.clone()),
                     None => streams.push(StreamState {

@@ -143,14 +143,14 @@ impl Survey {
     fn gain(&mut self, entry: &Entry, is_last: bool) -> Option<usize> {
         let Account::User(user) = self.shortage.account else {
             let stream = usize::from(is_last) * (STREAM_BYTES - FLOOR_BYTES);
-            return Some(stream + ENTRY_BYTES + entry.message.size());
+            return Some(stream + ENTRY_BYTES + entry.size());
         };
         let (author, bytes) = entry.message.charge();
         if author != user {
             return None;
         }
         self.user.get_or_insert_with(|| entry.message.sender());
-        Some(bytes)
+        Some(bytes + entry.revision_bytes())
     }
 
     fn add(&mut self, victim: Victim) {

@@ -97,10 +97,12 @@ impl Change {
                     state.value,
                     Value::Member(_) | Value::Tally(_) | Value::Indexed
                 ),
-                Operation::Drop { .. } | Operation::Evict { .. } | Operation::ForgetMarks(_) => {
-                    true
-                }
+                Operation::Drop { .. }
+                | Operation::Fold { .. }
+                | Operation::Evict { .. }
+                | Operation::ForgetMarks(_) => true,
                 Operation::Append { .. }
+                | Operation::Change { .. }
                 | Operation::Earlier { .. }
                 | Operation::Read { .. }
                 | Operation::Recount { .. }

@@ -37,6 +37,30 @@ pub enum Key {
     Rooms,
     /// In an inbox: an entry of the user's index.
     Room(RoomName),
+    /// A mark that says that this message is deleted, if it was accepted up to the mark's version. It outlives the
+    /// message, so that no other copy brings the text back.
+    Message(MessageName),
+}
+
+/// Names a message within its stream: its sender and its id, with a line break between them, which no user id has.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct MessageName(Arc<str>);
+
+impl MessageName {
+    /// Names the message that a user, whose name is checked, has sent with this id.
+    pub fn new(sender: &str, id: &str) -> Self {
+        Self(format!("{sender}\n{id}").into())
+    }
+
+    /// Returns the sender's user id.
+    pub fn sender(&self) -> &str {
+        self.0.split_once('\n').unwrap_or_default().0
+    }
+
+    /// Returns the sender's id for the message.
+    pub fn id(&self) -> &str {
+        self.0.split_once('\n').unwrap_or_default().1
+    }
 }
 
 impl Key {
@@ -59,7 +83,7 @@ impl Key {
             Self::Messages | Self::Sent | Self::Tally | Self::Members | Self::Rooms => "",
             Self::Room(room) => room.as_str(),
             Self::MessagesFrom(user) | Self::Member(user) => user.as_str(),
-            Self::Named(name) => name,
+            Self::Named(name) | Self::Message(MessageName(name)) => name,
         }
     }
 }

@@ -16,6 +16,8 @@ pub type Millis = u64;
 pub const STREAM_BYTES: usize = 300;
 /// Memory of a stored message without its sender, id and body, in bytes.
 pub const ENTRY_BYTES: usize = 180;
+/// Memory of a message's changes without its steps, in bytes.
+pub const REVISION_BYTES: usize = 200;
 /// Memory of an id by which a repeat is recognised, in bytes.
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.

@@ -1,9 +1,10 @@
 //! A copy of one partition: its messages in their streams, and the history that gives positions a meaning.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::budget::{Budget, Usage};
+use super::changes::Step;
 use super::history::{Ballot, Branch, Fork, History, Offset, Position, Process};
 use super::journal::{Change, Recorder};
 use super::keyed::{Forgotten, Key, KeyedEntries, KeyedEntry, Versioned};
@@ -44,6 +45,14 @@ pub(super) struct Accepted {
     author: Author,
 }
 
+/// The memory of a mark [`Key::Message`], which counts in the account of the message's sender.
+#[derive(Debug, Clone, Copy)]
+struct MarkCharge {
+    offset: Offset,
+    author: Author,
+    bytes: usize,
+}
+
 /// One node's copy of a partition: the state that the operations of its branch have led to.
 ///
 /// The operations themselves are not stored, so a copy that is behind catches up from a snapshot. All memory of a copy
@@ -58,6 +67,10 @@ pub struct PartitionLog {
     pub(super) forks: Vec<Fork>,
     /// The streams that have messages.
     pub(super) streams: Streams,
+    /// Those of them with open messages, or with changes that are not folded.
+    pub(super) changing: BTreeSet<StreamKey>,
+    /// One for each mark of a deleted message.
+    mark_charges: Vec<MarkCharge>,
     /// Floors of empty streams, by the hash of the stream's name.
     pub(super) floors: HashMap<StreamHash, Offset>,
     /// Floor of all streams that are neither in `streams` nor in `floors`.
@@ -86,6 +99,8 @@ impl PartitionLog {
             branch: Branch::default(),
             forks: Vec::new(),
             streams: Streams::default(),
+            changing: BTreeSet::new(),
+            mark_charges: Vec::new(),
             floors: HashMap::new(),
             horizon: 0,
             ids: HashMap::default(),
@@ -324,6 +339,32 @@ impl PartitionLog {
                 entry.number = count.number;
                 self.append(stream, entry);
             }
+            Operation::Change {
+                stream,
+                key,
+                target,
+                after,
+                change,
+                version,
+            } => {
+                let step = Step {
+                    offset: at,
+                    version: *version,
+                    change: change.clone(),
+                };
+                // An id without its change would keep a repeat from being accepted.
+                if self.add_step(stream, *target, *after, step)
+                    && let Some(key) = key
+                {
+                    self.remember(*key, at, change.author);
+                    self.change(stream, at, |stream, _| stream.count_change(change.author));
+                }
+            }
+            Operation::Fold {
+                stream,
+                target,
+                through,
+            } => self.fold(stream, at, *target, *through),
             Operation::Earlier {
                 stream,
                 offset,
@@ -382,6 +423,7 @@ impl PartitionLog {
             }
             Operation::ForgetMarks(through) => {
                 if let Some(marks) = self.change_keyed(|keyed| keyed.forget_marks(*through)) {
+                    self.refund_marks(*through);
                     self.adopt_forgotten(marks);
                 }
             }
@@ -470,7 +512,28 @@ impl PartitionLog {
     pub(super) fn set_keyed(&mut self, entry: KeyedEntry) {
         // Messages that a mark has spared have the version after it.
         self.clock = self.clock.max(entry.state.version.next());
+        if let Key::Message(name) = &entry.key
+            && self.keyed(&entry.stream, &entry.key).is_none()
+        {
+            let (offset, author, bytes) = (entry.offset, Author::user(name.sender()), entry.size());
+            self.budget
+                .charge(author, Usage::NONE, Usage::promised(bytes));
+            self.mark_charges.push(MarkCharge {
+                offset,
+                author,
+                bytes,
+            });
+        }
         self.change_keyed(|keyed| keyed.set(entry));
+    }
+
+    /// Takes the marks of deleted messages up to an offset out of the accounts of their senders.
+    fn refund_marks(&mut self, through: Offset) {
+        for it in self.mark_charges.extract_if(.., |it| it.offset <= through) {
+            self.budget
+                .charge(it.author, Usage::promised(it.bytes), Usage::NONE);
+        }
+        self.mark_charges.shrink_to_fit();
     }
 
     /// Changes the keyed entries, and updates the node's memory count.
@@ -509,9 +572,14 @@ impl PartitionLog {
         let Some(stream) = self.streams.get_mut(key) else {
             return;
         };
-        let before = stream.usage(key);
+        let (before, was_changing) = (stream.usage(key), stream.is_changing());
         stream.last = at;
         change(stream, &self.budget);
+        match (was_changing, stream.is_changing()) {
+            (false, true) => _ = self.changing.insert(key.clone()),
+            (true, false) => _ = self.changing.remove(key),
+            _ => {}
+        }
         self.budget.replace(before, stream.usage(key));
         if stream.entries.is_empty() {
             self.take_out(key);
@@ -542,12 +610,18 @@ impl PartitionLog {
             let (author, usage) = entry.charge(stream.history_end(&key));
             self.budget.charge(author, Usage::NONE, usage);
         }
+        if stream.is_changing() {
+            self.changing.insert(key.clone());
+        } else {
+            self.changing.remove(&key);
+        }
         self.streams.insert(key, stream);
     }
 
     fn take_out(&mut self, key: &StreamKey) {
         if let Some(stream) = self.streams.remove(key) {
             self.release(key, &stream);
+            self.changing.remove(key);
             self.set_floor(stream_hash(key), stream.floor);
         }
     }
@@ -689,6 +763,7 @@ impl PartitionLog {
         self.timeline = meta.timeline;
         if meta.forgotten != self.forgotten {
             self.change_keyed(|keyed| keyed.forget_marks(meta.forgotten.through));
+            self.refund_marks(meta.forgotten.through);
             self.forgotten = meta.forgotten;
         }
         if !has_all {
@@ -722,7 +797,7 @@ impl PartitionLog {
             before.last = stream.last.min(end + 1);
             before.has_dropped = stream.has_dropped;
             let entries = stream.entries.iter().filter(|entry| entry.offset <= end);
-            entries.for_each(|entry| before.push(entry.clone()));
+            entries.for_each(|entry| before.push(entry.before(end)));
             if before.entries.is_empty() {
                 copy.set_floor(stream_hash(key), before.floor);
             } else {
@@ -763,6 +838,7 @@ impl Drop for PartitionLog {
         self.streams().for_each(|(key, it)| self.release(key, it));
         self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
+        self.refund_marks(Offset::MAX);
         self.change_keyed(|keyed| *keyed = KeyedEntries::default());
         self.record_change(|| Change::End);
     }

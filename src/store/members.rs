@@ -551,6 +551,12 @@ impl PartitionLog {
                 through,
                 ..
             } => (stream, *through),
+            Operation::Change {
+                stream,
+                target,
+                change,
+                ..
+            } if change.deletes() => return self.uncounting(stream, *target),
             _ => return None,
         };
         let tally = self.tally(room)?;

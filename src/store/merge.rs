@@ -309,7 +309,7 @@ impl<'a> Merge<'a> {
                 operations.push(Operation::Append {
                     stream: stream.clone(),
                     key,
-                    message: entry.message.clone(),
+                    message: copy.unless_deleted(stream, entry.as_of(Offset::MAX), found.version),
                     version: found.version,
                     age_ms: 0,
                     count: Count::default(),
@@ -378,7 +378,7 @@ impl<'a> Merge<'a> {
         beginnings.chain(operations).collect()
     }
 
-    /// Completes the merge of a source, after its messages: read positions, floors, ids and branches.
+    /// Completes the merge of a source, after its messages: read positions, changes, floors, ids and branches.
     fn rest(&mut self, copy: &PartitionLog, source: usize) -> Vec<Operation> {
         let source = &self.sources[source];
         let (other, common) = (source.copy, source.since);
@@ -407,6 +407,10 @@ impl<'a> Merge<'a> {
         }
         // The order must not depend on the hash map: simulations with the same seed have to run alike.
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
+        let is_known = |at: Position| covers(&self.known, at.epoch, at.offset, at.offset);
+        operations.extend(copy.merging_changes(other, common, |offset| {
+            offset > source.covered && !other.history().operation(offset).is_some_and(is_known)
+        }));
         let floors = other.floors.iter().filter(|(_, floor)| **floor > common);
         missing.extend(floors.map(|(hash, _)| *hash));
         // Below a common floor, any other stream may have dropped messages.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ring::digest::{Context, SHA256};
 
 use super::limits::{Author, ENTRY_BYTES, STREAM_BYTES};
-use super::meta::{Meta, Parts};
+use super::meta::{ChangeKind, MessageChange, MessageState, Meta, Parts};
 use crate::id::{StreamKey, UserId};
 
 /// A stored message, without its place in a stream. A clone copies no text.
@@ -62,6 +62,39 @@ impl Message {
             ts_ms,
             notify,
         }
+    }
+
+    /// Returns a message of the same sender, account and time with another id and content.
+    pub(super) fn rebuilt(&self, id: &str, meta: Meta<'_>, body: &str) -> Self {
+        Self {
+            author: self.author,
+            ..Self::joined(self.from(), id, meta, body, self.ts_ms, self.notify)
+        }
+    }
+
+    /// Returns true if this is no message of its own, but changes another one. A change travels like a message, from its
+    /// sender to the owner and from there to readers. It is never an entry of a stream.
+    pub fn is_change(&self) -> bool {
+        self.parts.has_change()
+    }
+
+    /// Returns what a change does, or `None` for a message.
+    pub fn change(&self) -> Option<MessageChange<'_>> {
+        self.is_change().then(|| self.meta_and_body().0.change)?
+    }
+
+    /// Returns the kind of a change, and the sender and the id of its target.
+    pub(super) fn target(&self) -> Option<(ChangeKind, &str, &str)> {
+        let change = self.change()?;
+        let author = Some(change.author).filter(|author| !author.is_empty());
+        Some((change.kind, author.unwrap_or(self.from()), change.target))
+    }
+
+    /// Returns the state of the message, if it has one.
+    pub fn state(&self) -> Option<MessageState> {
+        self.parts
+            .has_state()
+            .then(|| self.meta_and_body().0.state)?
     }
 
     /// Records that a backend has sent the message in the sender's name. Such messages count in no user's account.

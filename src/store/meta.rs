@@ -2,10 +2,12 @@
 
 use std::fmt::Write as _;
 
+use super::history::Offset;
+use super::version::Version;
 use crate::id::SessionId;
 
-/// Number of characters of a packed session id. Each has 7 of its bits, the highest first, so that it is ASCII.
-const ID_DIGITS: usize = 10;
+/// Number of characters of a packed number. Each has 7 of its bits, the highest first, so that it is ASCII.
+const NUMBER_DIGITS: usize = 10;
 /// Number of hexadecimal digits before a packed text, which give its length.
 const LENGTH_DIGITS: usize = 4;
 
@@ -23,6 +25,95 @@ pub struct Meta<'a> {
     pub tags: &'a str,
     /// A backend has sent the message in no user's name. Protocols that can leave out the sender do so.
     pub is_unsigned: bool,
+    /// What has happened to the message. `None` if it is complete, and as its sender wrote it.
+    pub state: Option<MessageState>,
+    /// Set if this is no message of its own, but changes another one.
+    pub change: Option<MessageChange<'a>>,
+}
+
+/// The state of a message that changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MessageState {
+    /// Its body is a string that takes appends.
+    Open,
+    /// It was open, and was stopped before its end.
+    Cancelled,
+    /// Its sender has replaced the body.
+    Edited,
+    /// Its sender has deleted it. The body is `null`.
+    Deleted,
+}
+
+impl MessageState {
+    /// All states, in the order of their declaration.
+    const ALL: [Self; 4] = [Self::Open, Self::Cancelled, Self::Edited, Self::Deleted];
+
+    /// Returns the name that clients and backends see.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Open => "open",
+            Self::Cancelled => "cancelled",
+            Self::Edited => "edited",
+            Self::Deleted => "deleted",
+        }
+    }
+}
+
+/// What a change does to its target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeKind {
+    /// Replaces the body by that of the change.
+    Edit,
+    /// Takes the body away for good.
+    Delete,
+    /// Adds the body of the change, a string, to an open message.
+    Append,
+    /// The last append, which completes the message.
+    Finish,
+    /// Closes an open message as it is.
+    Cancel,
+    /// Has the whole message as it is now, except that the id is in [`MessageChange::target`]. Only an owner makes one:
+    /// in a merge, and for readers, who get no other kind but this and [`Self::Append`].
+    Replace,
+}
+
+impl ChangeKind {
+    /// All kinds, in the order of their declaration.
+    const ALL: [Self; 6] = [
+        Self::Edit,
+        Self::Delete,
+        Self::Append,
+        Self::Finish,
+        Self::Cancel,
+        Self::Replace,
+    ];
+}
+
+/// Says which message a change is about, and what it does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MessageChange<'a> {
+    pub kind: ChangeKind,
+    /// The sender of the target. Empty if that is the sender of the change, as always except for a cancel.
+    pub author: &'a str,
+    /// The id of the target.
+    pub target: &'a str,
+    /// The offset of the target. 0 until the owner has found it.
+    pub offset: Offset,
+    /// The version with which the target was accepted. The default until the owner has found it.
+    pub version: Version,
+}
+
+impl<'a> MessageChange<'a> {
+    /// Describes a change of its sender's own message with the id `target`.
+    pub fn new(kind: ChangeKind, target: &'a str) -> Self {
+        Self {
+            kind,
+            author: "",
+            target,
+            offset: 0,
+            version: Version::default(),
+        }
+    }
 }
 
 /// Says which parts of a [`Meta`] a packed text has, with one bit for each.
@@ -34,39 +125,84 @@ impl Parts {
     const UNSIGNED: u8 = 2;
     /// The bits of [`Meta::texts`].
     const TEXTS: [u8; 3] = [4, 8, 16];
+    const STATE: u8 = 32;
+    const CHANGE: u8 = 64;
 
     fn has(self, bit: u8) -> bool {
         self.0 & bit != 0
     }
 
+    /// Returns true if the [`Meta`] has a state.
+    pub fn has_state(self) -> bool {
+        self.has(Self::STATE)
+    }
+
+    /// Returns true if the [`Meta`] is that of a change.
+    pub fn has_change(self) -> bool {
+        self.has(Self::CHANGE)
+    }
+
     /// Reads what [`Meta::pack`] has written at the start of `text`. Also returns the rest.
-    pub fn unpack(self, mut text: &str) -> (Meta<'_>, &str) {
+    pub fn unpack(self, text: &str) -> (Meta<'_>, &str) {
         if self == Self::default() {
             return (Meta::default(), text);
         }
-        let mut take = |bytes| {
-            let taken;
-            (taken, text) = text.split_at(bytes);
-            taken
-        };
-        let session = self.has(Self::SESSION).then(|| take(ID_DIGITS));
-        let session = session.map(|id| id.bytes().fold(0, |id, it| id << 7 | u64::from(it)));
-        let [session_info, room_info, tags] = Self::TEXTS.map(|bit| {
-            if !self.has(bit) {
-                return "";
-            }
-            let length = usize::from_str_radix(take(LENGTH_DIGITS), 16);
-            take(length.expect("a length was packed"))
-        });
+        let mut rest = Packed(text);
+        let session = self.has(Self::SESSION).then(|| SessionId(rest.number()));
+        let [session_info, room_info, tags] =
+            Self::TEXTS.map(|bit| if self.has(bit) { rest.text() } else { "" });
         let meta = Meta {
-            session: session.map(SessionId),
+            session,
             session_info,
             room_info,
             tags,
             is_unsigned: self.has(Self::UNSIGNED),
+            state: self.has_state().then(|| MessageState::ALL[rest.index()]),
+            change: self.has_change().then(|| MessageChange {
+                kind: ChangeKind::ALL[rest.index()],
+                author: rest.text(),
+                target: rest.text(),
+                offset: rest.number(),
+                version: Version(rest.number()),
+            }),
         };
-        (meta, text)
+        (meta, rest.0)
     }
+}
+
+/// The rest of a packed text.
+struct Packed<'a>(&'a str);
+
+impl<'a> Packed<'a> {
+    fn take(&mut self, bytes: usize) -> &'a str {
+        let taken;
+        (taken, self.0) = self.0.split_at(bytes);
+        taken
+    }
+
+    fn index(&mut self) -> usize {
+        self.take(1).as_bytes()[0].into()
+    }
+
+    fn number(&mut self) -> u64 {
+        let digits = self.take(NUMBER_DIGITS).bytes();
+        digits.fold(0, |number, digit| number << 7 | u64::from(digit))
+    }
+
+    fn text(&mut self) -> &'a str {
+        let length = usize::from_str_radix(self.take(LENGTH_DIGITS), 16);
+        self.take(length.expect("a length was packed"))
+    }
+}
+
+fn pack_number(out: &mut String, number: u64) {
+    let digit = |place: usize| char::from((number >> (7 * place)).to_le_bytes()[0] & 0x7f);
+    out.extend((0..NUMBER_DIGITS).rev().map(digit));
+}
+
+fn pack_text(out: &mut String, text: &str) {
+    let length = u16::try_from(text.len()).expect("infos, tags and names are short");
+    write!(out, "{length:0LENGTH_DIGITS$x}{text}").expect("writing to a String cannot fail");
 }
 
 impl<'a> Meta<'a> {
@@ -91,16 +227,25 @@ impl<'a> Meta<'a> {
         let mut parts = if self.is_unsigned { Parts::UNSIGNED } else { 0 };
         if let Some(SessionId(id)) = self.session {
             parts |= Parts::SESSION;
-            let digit = |place: usize| char::from((id >> (7 * place)).to_le_bytes()[0] & 0x7f);
-            out.extend((0..ID_DIGITS).rev().map(digit));
+            pack_number(out, id);
         }
         for (text, bit) in self.texts().into_iter().zip(Parts::TEXTS) {
             if !text.is_empty() {
                 parts |= bit;
-                let length = u16::try_from(text.len()).expect("infos and tags are short");
-                write!(out, "{length:0LENGTH_DIGITS$x}{text}")
-                    .expect("writing to a String cannot fail");
+                pack_text(out, text);
             }
+        }
+        if let Some(state) = self.state {
+            parts |= Parts::STATE;
+            out.push(char::from(state as u8));
+        }
+        if let Some(change) = self.change {
+            parts |= Parts::CHANGE;
+            out.push(char::from(change.kind as u8));
+            pack_text(out, change.author);
+            pack_text(out, change.target);
+            pack_number(out, change.offset);
+            pack_number(out, change.version.0);
         }
         Parts(parts)
     }
@@ -113,18 +258,25 @@ mod tests {
     #[test]
     fn each_combination_of_parts_is_unpacked_as_it_was_packed() {
         let longest = "1".repeat(Meta::TEXT_BYTES_MAX);
-        for bits in 0..32 {
+        for bits in 0..128 {
             let text = |bit: u8, text| if bits & bit == 0 { "" } else { text };
             let meta = Meta {
-                session: (bits & 1 != 0).then_some(SessionId(u64::MAX >> bits)),
+                session: (bits & 1 != 0).then_some(SessionId(u64::MAX >> (bits % 64))),
                 session_info: text(2, "\"Zoë\""),
                 room_info: text(4, &longest),
                 tags: text(8, r#"{"a":"b"}"#),
                 is_unsigned: bits & 16 != 0,
+                state: (bits & 32 != 0).then_some(MessageState::ALL[usize::from(bits) % 4]),
+                change: (bits & 64 != 0).then_some(MessageChange {
+                    author: text(2, "Zoë"),
+                    offset: bits.into(),
+                    version: Version(u64::MAX),
+                    ..MessageChange::new(ChangeKind::ALL[usize::from(bits) % 6], "m1")
+                }),
             };
             let mut packed = String::new();
             let parts = meta.pack(&mut packed);
-            assert_eq!(packed.is_empty(), bits % 16 == 0);
+            assert_eq!(packed.is_empty(), bits & !16 == 0);
             assert_eq!(parts.unpack(&(packed + "12")), (meta, "12"));
         }
     }

@@ -9,6 +9,7 @@
 //! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
 //! | `keyed`, `version`, `sent` | what streams store beside messages, such as marks of removal |
 //! | `members`, `tally` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
+//! | `changes` | edits, deletes, appends and cancels of messages |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
 //! | `resume`, `read` | where a client goes on, and what it gets |
 //! | `snapshot`, `merge` | what one copy takes from another |
@@ -19,6 +20,7 @@
 
 mod backup;
 mod budget;
+mod changes;
 mod checkpoint;
 mod eviction;
 mod history;
@@ -47,12 +49,13 @@ pub(crate) use self::backup::{Listing, Moment, SAVED_BYTES};
 #[cfg(test)]
 pub(crate) use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, Usage};
+pub use self::changes::{Folded, Revision, Step};
 pub use self::checkpoint::PART_BYTES;
 pub use self::eviction::Eviction;
 pub(crate) use self::eviction::{Evictor, Plan};
 pub use self::history::{Ballot, Branch, Epoch, Fork, History, Offset, Position, Process};
 pub use self::journal::{Change, Changes, CopyId, Journal, Place, Taken};
-pub use self::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned};
+pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned};
 pub(crate) use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
@@ -60,8 +63,8 @@ pub use self::members::{Grant, IndexChange, Membership, MembershipRecord, Rights
 pub(crate) use self::members::{membership, record};
 pub(crate) use self::merge::Merge;
 pub use self::message::{Message, MessageKey, StreamHash};
-pub use self::meta::Meta;
 pub(crate) use self::meta::Parts;
+pub use self::meta::{ChangeKind, MessageChange, MessageState, Meta};
 pub use self::operation::Operation;
 pub use self::read::StreamHistory;
 pub(crate) use self::read::{Served, next_messages};

@@ -26,6 +26,24 @@ pub enum Operation {
         earlier: Vec<Position>,
         count: Count,
     },
+    /// Adds a change to a message, as a step. A delete also sets the mark [`Key::Message`].
+    Change {
+        stream: StreamKey,
+        /// The key by which repeats are recognised. `None` if the owner itself makes the change.
+        key: Option<MessageKey>,
+        /// Offset of the message.
+        target: Offset,
+        /// Offset of the message's last change before this one, or of the message. A copy with a gap may lack that one.
+        after: Offset,
+        change: Message,
+        version: Version,
+    },
+    /// Folds the changes of the message at `target` into it, up to `through`, which is committed.
+    Fold {
+        stream: StreamKey,
+        target: Offset,
+        through: Offset,
+    },
     /// Adds positions to a message that both sides of a split have. Readers of the other side saw the message there.
     Earlier {
         stream: StreamKey,
@@ -88,6 +106,8 @@ impl Operation {
     pub fn stream(&self) -> Option<&StreamKey> {
         match self {
             Self::Append { stream, .. }
+            | Self::Change { stream, .. }
+            | Self::Fold { stream, .. }
             | Self::Earlier { stream, .. }
             | Self::Read { stream, .. }
             | Self::Drop { stream, .. }
@@ -104,6 +124,11 @@ impl Operation {
         let content = match self {
             Self::Append {
                 stream, message, ..
+            }
+            | Self::Change {
+                stream,
+                change: message,
+                ..
             } => stream.as_str().len() + message.size(),
             Self::Evict { stream, offsets } => {
                 stream.as_str().len() + size_of_val(offsets.as_slice())

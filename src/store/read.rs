@@ -26,11 +26,12 @@ impl Served<'_> {
         self.copy.history().position(offset)
     }
 
-    /// Returns the earliest offset after which the stream has nothing, and has dropped nothing.
+    /// Returns the earliest offset after which the stream has nothing, and has changed or dropped nothing.
     pub fn top(&self) -> Offset {
         let last = self.stream.and_then(|stream| {
             let last = stream.after(0).rfind(|it| it.offset <= self.committed)?;
-            Some(last.offset.max(stream.floor))
+            let changed = stream.last_change(self.committed);
+            Some(last.offset.max(changed).max(stream.floor))
         });
         last.map_or(self.committed, |last| last.min(self.committed))
     }
@@ -43,7 +44,7 @@ pub struct StreamHistory {
     pub position: Position,
     /// True if no message after the position is missing. For the messages before a position: true if it is known.
     pub recovered: bool,
-    /// The messages with their offsets, the oldest first.
+    /// The messages with their offsets, the oldest first. A page after a position has changes among them.
     pub messages: Vec<(Offset, Message)>,
     /// Position from which to read on.
     pub upto: Position,
@@ -69,28 +70,33 @@ impl StreamHistory {
     }
 }
 
-/// Returns the next messages for a reader, about `bytes_max` bytes, and the offset up to which it then has everything.
-/// `taken` gets the entry of each of them.
+/// Returns the next messages and changes for a reader, about `bytes_max` bytes, and the offset up to which it then has
+/// everything. The result is cut short only if it has that many bytes. `taken` gets the entry of each.
+///
+/// A message comes as it is now, and again at the offset of its last change. So a reader whose page was cut may be ahead
+/// of its position, and an append would give it some text twice. It gets appends only to a text that it has got after
+/// `exact_after`, and since then no page may have been cut.
 pub(crate) fn next_messages(
     served: &Served<'_>,
     resumed: &Resumed,
     cursor: Offset,
+    exact_after: Offset,
     bytes_max: usize,
     mut taken: impl FnMut(&Entry),
 ) -> (Vec<(Offset, Message)>, Offset) {
     let (mut messages, mut bytes) = (Vec::new(), 0);
     let stream = served.stream.into_iter();
-    for entry in stream.flat_map(|stream| stream.after(cursor)) {
-        if entry.offset > served.committed {
+    for (offset, entry) in stream.flat_map(|stream| stream.events_after(cursor)) {
+        if offset > served.committed {
             break;
         }
         if entry.version < served.visible_from {
             continue;
         }
-        if resumed.has_seen(entry) {
-            if let Some((offset, _)) = messages.last_mut() {
+        if offset == entry.offset && resumed.has_seen(entry) {
+            if let Some((last, _)) = messages.last_mut() {
                 // The position of the message before covers this one.
-                *offset = entry.offset;
+                *last = offset;
             }
             continue;
         }
@@ -98,9 +104,11 @@ pub(crate) fn next_messages(
             let last = messages.last().map_or(cursor, |(offset, _)| *offset);
             return (messages, last);
         }
-        taken(entry);
-        bytes += entry.message.size();
-        messages.push((entry.offset, entry.message.clone()));
+        if let Some(message) = entry.for_reader(offset, cursor, served.committed, exact_after) {
+            taken(entry);
+            bytes += message.size();
+            messages.push((offset, message));
+        }
     }
     (messages, cursor.max(served.committed))
 }

@@ -117,16 +117,17 @@ impl PartitionLog {
         is_reader: bool,
     ) -> Option<Resumed> {
         let stream = self.streams.get(key);
-        // Move on to just before the next message that the client lacks, so that its position stays known for longer.
+        // Move on to just before the next message or change that the client lacks, so that its position stays known for longer.
         let after = |cursor, recovered, seen| {
             let mut resumed = Resumed {
                 cursor,
                 recovered,
                 seen,
             };
-            let mut later = stream.into_iter().flat_map(|stream| stream.after(cursor));
-            let next = later.find(|entry| !resumed.has_seen(entry));
-            resumed.cursor = next.map_or(committed, |next| committed.min(next.offset - 1));
+            let mut later = stream.into_iter().flat_map(|it| it.events_after(cursor));
+            let next =
+                later.find(|(offset, entry)| *offset != entry.offset || !resumed.has_seen(entry));
+            resumed.cursor = next.map_or(committed, |(next, _)| committed.min(next - 1));
             Some(resumed)
         };
         let position = match from {

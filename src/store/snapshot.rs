@@ -26,7 +26,7 @@ impl StreamState {
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
         const EACH: usize = 24;
-        let entries = self.entries.iter().map(|entry| EACH + entry.message.size());
+        let entries = self.entries.iter().map(|entry| EACH + entry.size());
         2 * EACH + self.key.as_str().len() + entries.sum::<usize>()
     }
 }

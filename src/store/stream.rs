@@ -6,6 +6,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use hashbrown::HashTable;
 
 use super::budget::Usage;
+use super::changes::{ChangeIndex, Revision};
 use super::history::{Offset, Position};
 use super::limits::{
     Amount, Author, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits, USER_MESSAGES_MIN,
@@ -25,13 +26,20 @@ pub struct Entry {
     pub offset: Offset,
     /// Time when the message was accepted.
     pub at_ms: Millis,
+    /// The message with the changes that are folded into it. [`Self::as_of`] has the later ones, too.
     pub message: Message,
     /// Given by the owner that accepted the message. A mark of removal covers the messages up to its own version.
     pub version: Version,
     pub number: Number,
-    /// Positions that the message had in histories that were merged into this one. There are nearly always none.
-    #[expect(clippy::box_collection, reason = "an entry needs only one pointer")]
-    earlier: Option<Box<Vec<Position>>>,
+    rare: Option<Box<Rare>>,
+}
+
+/// What few entries have. The others need only one pointer for it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Rare {
+    /// Positions that the message had in histories that were merged into this one.
+    earlier: Vec<Position>,
+    revision: Option<Box<Revision>>,
 }
 
 impl Entry {
@@ -49,7 +57,7 @@ impl Entry {
             message,
             version,
             number: 0,
-            earlier: None,
+            rare: None,
         };
         entry.add_earlier(earlier);
         entry
@@ -58,6 +66,7 @@ impl Entry {
     /// Returns the author, and what the message adds to the author's account. See [`Stream::history_end`].
     pub(super) fn charge(&self, history_end: Offset) -> (Author, Usage) {
         let (author, bytes) = self.message.charge();
+        let bytes = bytes + self.revision_bytes();
         if self.offset <= history_end {
             (author, Usage::history(bytes))
         } else {
@@ -67,7 +76,22 @@ impl Entry {
 
     /// Returns the positions that the message had in merged histories.
     pub fn earlier(&self) -> &[Position] {
-        self.earlier.as_ref().map_or(&[], |earlier| earlier)
+        self.rare.as_ref().map_or(&[], |rare| &rare.earlier)
+    }
+
+    /// Returns the changes of the message, if it has had any.
+    pub fn revision(&self) -> Option<&Revision> {
+        self.rare.as_ref()?.revision.as_deref()
+    }
+
+    pub(super) fn revision_mut(&mut self) -> &mut Revision {
+        let rare = self.rare.get_or_insert_default();
+        rare.revision.get_or_insert_default()
+    }
+
+    /// Returns the approximate size of the message and its changes in a snapshot, in bytes.
+    pub fn size(&self) -> usize {
+        self.message.size() + self.revision_bytes()
     }
 
     /// Returns true for the first message of each part of a stream that came from a backup. Its earlier position, in the
@@ -79,7 +103,7 @@ impl Entry {
     /// Adds those of the positions that the entry does not have yet.
     pub(super) fn add_earlier(&mut self, positions: &[Position]) {
         if !positions.is_empty() {
-            let earlier = self.earlier.get_or_insert_default();
+            let earlier = &mut self.rare.get_or_insert_default().earlier;
             earlier.reserve_exact(positions.len());
             for at in positions {
                 if !earlier.contains(at) {
@@ -108,6 +132,8 @@ pub struct Stream {
     read_bytes: u32,
     /// `None` while the stream has few messages and has dropped none of them: then all count as recent.
     pub(super) recent: Option<Box<Recent>>,
+    /// `None` while no message is open or has changes.
+    pub(super) changes: Option<Box<ChangeIndex>>,
 }
 
 impl Stream {
@@ -149,7 +175,8 @@ impl Stream {
 
     /// Returns the memory that the stream takes, in bytes, as the budget counts it.
     pub(crate) fn taken(&self) -> usize {
-        STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize
+        let changes = self.changes.as_ref().map_or(0, |index| index.bytes);
+        STREAM_BYTES + self.entries.len() * ENTRY_BYTES + self.bytes as usize + changes
     }
 
     /// Returns the offset up to which the budget counts messages as history.
@@ -237,6 +264,67 @@ impl Stream {
         Ok(displaced)
     }
 
+    /// Checks whether a change of `target` fits. Its id counts like that of a message. An unread message of an inbox may
+    /// grow only as far as a new message would fit, and displaces none.
+    pub(crate) fn admit_change(
+        &self,
+        key: &StreamKey,
+        target: &Entry,
+        change: &Message,
+        limits: &StreamLimits,
+        shares: Shares,
+    ) -> Result<(), Outcome> {
+        let is_unread = !key.is_room() && target.offset > self.read;
+        let growth = if is_unread {
+            target.growth_by(change)
+        } else {
+            0
+        };
+        let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
+            let waits = || {
+                self.waits()
+                    .filter(|it| counts(it))
+                    .map(Entry::size_with_changes)
+            };
+            ids < limits.ids_max
+                && (growth == 0
+                    || self.waiting().bytes + self.step_bytes() + growth
+                        <= limits.waiting_bytes_max
+                    || waits().sum::<usize>() + growth <= limits.waiting_bytes_max)
+        };
+        let refusal = |of_inbox| {
+            if key.is_room() {
+                Outcome::RateLimited
+            } else {
+                of_inbox
+            }
+        };
+        let (is_of_backend, backend_ids) =
+            (change.is_of_backend(), self.recent(Some(Author::BACKEND)));
+        let ids = if is_of_backend {
+            backend_ids
+        } else {
+            self.recent(None) - backend_ids
+        };
+        if !fits(limits, ids, &|it| {
+            it.message.is_of_backend() == target.message.is_of_backend()
+        }) {
+            return Err(refusal(Outcome::InboxFull));
+        }
+        let (of_user, ids) = (
+            limits.of_one_user(shares.user_of_inbox),
+            self.recent(Some(change.author)),
+        );
+        if !is_of_backend
+            && !fits(&of_user, ids, &|it| {
+                it.message.author == target.message.author
+            })
+        {
+            return Err(refusal(Outcome::OverInboxShare));
+        }
+        Ok(())
+    }
+
     fn waits(&self) -> impl Iterator<Item = &Entry> + Clone {
         self.entries.range(self.read_messages as usize..)
     }
@@ -260,6 +348,22 @@ impl Stream {
         self.push(entry);
     }
 
+    /// Counts a change as recent.
+    pub(super) fn count_change(&mut self, author: Author) {
+        self.count_recent();
+        if let Some(recent) = &mut self.recent {
+            recent.count(author);
+        }
+    }
+
+    /// Records that the size of the message at `offset` has changed.
+    pub(super) fn resize(&mut self, offset: Offset, before: usize, after: usize) {
+        self.bytes = self.bytes + count(after) - count(before);
+        if offset <= self.read {
+            self.read_bytes = self.read_bytes + count(after) - count(before);
+        }
+    }
+
     fn count_recent(&mut self) {
         self.recent.get_or_insert_with(|| {
             let mut recent = Box::<Recent>::default();
@@ -281,6 +385,7 @@ impl Stream {
             self.read_messages += 1;
             self.read_bytes += bytes;
         }
+        Self::index(&mut self.changes, &entry);
         self.entries.push_back(entry);
     }
 
@@ -343,7 +448,9 @@ impl Stream {
                 self.read_messages -= 1;
                 self.read_bytes -= bytes;
             }
-            self.floor = self.floor.max(entry.offset);
+            Self::unindex(&mut self.changes, entry);
+            // A reader before the last change has missed that.
+            self.floor = self.floor.max(entry.last_change());
             self.has_dropped = true;
         }
         // The budget counts no more than two places for each message.

@@ -405,6 +405,9 @@ pub struct Progress {
     members_searched: Offset,
     /// The last removal of a member that the reader needs, or 0.
     last_removal: Offset,
+    /// The reader has exactly the text of each message that was made or changed after this offset, so it may get appends
+    /// to those. It is what was committed at the registration, or at the last delivery that did not reach the end.
+    exact_after: Offset,
     /// True if the reader has to register again: it has missed messages, or the stream comes from another copy.
     pub is_outdated: bool,
     /// True while a delivery has no answer. Only one is sent at a time.
@@ -425,6 +428,7 @@ impl Progress {
             members_checked: 0,
             members_searched: 0,
             last_removal: 0,
+            exact_after: served.committed,
             is_outdated: false,
             in_flight: false,
             delay: BUSY_MIN,
@@ -542,8 +546,18 @@ impl Subscriber {
             (Vec::new(), cursor)
         } else {
             let taken = |entry: &store::Entry| versions.extend(members.map(|_| entry.version));
-            next_messages(served, &progress.resumed, cursor, DELIVERY_BYTES, taken)
+            next_messages(
+                served,
+                &progress.resumed,
+                cursor,
+                progress.exact_after,
+                DELIVERY_BYTES,
+                taken,
+            )
         };
+        if upto < served.committed {
+            progress.exact_after = served.committed;
+        }
         let changes = member_events(members, cursor.max(progress.members_checked), upto);
         progress.is_outdated |= changes.is_none();
         let changes = changes.unwrap_or_default();

@@ -28,11 +28,12 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Ballot, Bookmark, Branch, Change, Changes, Chunk, Count, Cursor, Entry, Epoch, Eviction,
-    Forgotten, Fork, History, Key, KeyedEntry, MembershipRecord, Message, Meta, Milestone, Offset,
-    Operation, Part, Place, Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage,
-    SavedStream, SentMark, Skipped, SnapshotMeta, StreamHash, StreamHistory, StreamState, Tally,
-    Timeline, Value, Version, Versioned,
+    Ballot, Bookmark, Branch, Change, ChangeKind, Changes, Chunk, Count, Cursor, Entry, Epoch,
+    Eviction, Folded, Forgotten, Fork, History, Key, KeyedEntry, MembershipRecord, Message,
+    MessageChange, MessageName, MessageState, Meta, Milestone, Offset, Operation, Part, Place,
+    Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage, SavedStream, SentMark,
+    Skipped, SnapshotMeta, Step, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value,
+    Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -141,6 +142,7 @@ fn messages_with_meta() -> [(&'static str, Request); 2] {
         room_info: "[1]",
         tags: r#"{"a":"b"}"#,
         is_unsigned: true,
+        ..Meta::default()
     };
     let append = Append {
         to: room("lobby"),
@@ -747,6 +749,9 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         ("over inbox share", bare(Outcome::OverInboxShare)),
         ("node full", bare(Outcome::NodeFull)),
         ("over node share", bare(Outcome::OverNodeShare)),
+        ("not found", bare(Outcome::NotFound)),
+        ("closed", bare(Outcome::Closed)),
+        ("too large", bare(Outcome::TooLarge)),
         ("too many", bare(Outcome::TooMany)),
         ("rate limited", bare(Outcome::RateLimited)),
         ("count", done(Answer::Count(300))),
@@ -1022,6 +1027,8 @@ pub fn replicas() -> Vec<Request> {
     messages.extend(operations.map(append));
     messages.extend(control());
     messages.extend(of_members().into_iter().map(append));
+    messages.extend(operations_of_changes().map(append));
+    messages.push(snapshot_with_changes());
     let request = |message| Request::Replica(PartitionId(300), Box::new(message));
     messages.into_iter().map(request).collect()
 }
@@ -1090,6 +1097,65 @@ fn of_members() -> Vec<Operation> {
     };
     operations.push(Operation::Recount { stream, recount });
     operations
+}
+
+/// Returns a change with every field.
+fn message_change() -> Message {
+    let meta = Meta {
+        state: Some(MessageState::Cancelled),
+        change: Some(MessageChange {
+            author: "bob",
+            offset: 18,
+            version: VERSION,
+            ..MessageChange::new(ChangeKind::Replace, "m1")
+        }),
+        ..Meta::default()
+    };
+    Message::joined("alice", "c1", meta, "\"a\"", 300, false)
+}
+
+fn operations_of_changes() -> [Operation; 3] {
+    [
+        Operation::Change {
+            stream: room("lobby"),
+            key: Some(message_change().key(&room("lobby"))),
+            target: 18,
+            after: 19,
+            change: message_change(),
+            version: VERSION,
+        },
+        Operation::Fold {
+            stream: room("lobby"),
+            target: 18,
+            through: 21,
+        },
+        Operation::Put {
+            stream: room("lobby"),
+            key: Key::Message(MessageName::new("alice", "m\n1")),
+            state: Versioned {
+                version: VERSION,
+                value: Value::Deleted,
+            },
+            through: 20,
+        },
+    ]
+}
+
+fn snapshot_with_changes() -> ReplicaMessage {
+    let folded = Folded {
+        offset: 19,
+        version: VERSION,
+        id: "e1".into(),
+    };
+    let step = Step {
+        offset: 21,
+        version: VERSION,
+        change: message_change(),
+    };
+    let (mut state, mut chunk) = (stream(), SnapshotChunk::default());
+    state.entries[0].set_changes(folded, [step]);
+    chunk.content.streams.push(state);
+    ReplicaMessage::Snapshot(chunk.into())
 }
 
 fn control() -> Vec<ReplicaMessage> {

@@ -7,9 +7,11 @@ use bytes::Bytes;
 use super::field::{ensure, number, required};
 use super::proto::{key, tally, versioned};
 use super::{Wire, WireError, proto};
+use crate::id::UserId;
+use crate::protocol::is_request_id;
 use crate::store::{
-    Key, KeyedEntry, MembershipRecord, Milestone, Rights, Run, TRAIL_MAX, Tally, Value, Version,
-    Versioned,
+    Key, KeyedEntry, MembershipRecord, MessageName, Milestone, Rights, Run, TRAIL_MAX, Tally,
+    Value, Version, Versioned,
 };
 
 /// Maximum length of [`Key::Named`], in bytes.
@@ -41,6 +43,10 @@ impl Wire for Key {
             Self::Rooms => key::Kind::Rooms(proto::Empty {}),
             Self::Room(room) => key::Kind::Room(room.into_proto()),
             Self::Named(name) => key::Kind::Named(name.as_ref().to_owned()),
+            Self::Message(name) => key::Kind::Message(key::MessageName {
+                sender: name.sender().to_owned(),
+                id: name.id().to_owned(),
+            }),
         };
         proto::Key { kind: Some(kind) }
     }
@@ -55,6 +61,11 @@ impl Wire for Key {
             key::Kind::Member(user) => Self::Member(Wire::from_proto(user)?),
             key::Kind::Rooms(_) => Self::Rooms,
             key::Kind::Room(room) => Self::Room(Wire::from_proto(room)?),
+            key::Kind::Message(it) => {
+                let is_valid = UserId::check(&it.sender).is_ok() && is_request_id(&it.id);
+                ensure(is_valid, "name of a message")?;
+                Self::Message(MessageName::new(&it.sender, &it.id))
+            }
             key::Kind::Named(name) => {
                 ensure((1..=NAME_BYTES_MAX).contains(&name.len()), "name of a key")?;
                 Self::Named(name.into())

@@ -5,6 +5,7 @@
 //! else that the rest of the node relies on: required fields, names, bounds and orders.
 
 mod backup;
+mod changes;
 mod codec;
 mod conversations;
 #[cfg(test)]

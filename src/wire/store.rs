@@ -4,6 +4,9 @@ use std::sync::Arc;
 
 use bytes::{Buf as _, Bytes};
 
+use super::changes::{
+    read_change, read_change_message, read_revision, write_change, write_revision,
+};
 use super::field::{ensure, list, number, optional, required, text};
 use super::proto::{operation, snapshot_meta, stream_key};
 use super::{Wire, WireError, proto};
@@ -78,13 +81,16 @@ impl Wire for Message {
 
 /// Converts what a message carries beside its session, unless that is nothing. Its texts are parts of `text`, and are not copied.
 pub(super) fn write_meta(meta: Meta<'_>, text: &Bytes) -> Option<Box<proto::Meta>> {
-    (meta.is_unsigned || meta.text_bytes() > 0).then(|| {
+    let changes = meta.state.is_some() || meta.change.is_some();
+    (meta.is_unsigned || meta.text_bytes() > 0 || changes).then(|| {
         let [session_info, room_info, tags] = meta.texts().map(|it| text.slice_ref(it.as_bytes()));
         Box::new(proto::Meta {
             session_info,
             room_info,
             tags,
             is_unsigned: meta.is_unsigned,
+            state: meta.state.map(Wire::into_proto),
+            change: meta.change.map(|change| write_change(change, text)),
         })
     })
 }
@@ -107,6 +113,8 @@ pub(super) fn read_meta(
         room_info: text(&proto.room_info)?,
         tags: text(&proto.tags)?,
         is_unsigned: proto.is_unsigned,
+        state: optional(proto.state)?,
+        change: proto.change.as_ref().map(read_change).transpose()?,
     };
     let is_short = |text: &&str| text.len() <= Meta::TEXT_BYTES_MAX;
     ensure(
@@ -279,6 +287,30 @@ impl Wire for Operation {
                 uncounted: recount.uncounted.into_proto(),
                 stored_from: recount.stored_from,
             }),
+            Self::Change {
+                stream,
+                key,
+                target,
+                after,
+                change,
+                version,
+            } => operation::Kind::Change(operation::Change {
+                stream: Some(stream.into_proto()),
+                key: key.map(Wire::into_proto),
+                target,
+                after,
+                change: Some(change.into_proto()),
+                version: version.into_proto(),
+            }),
+            Self::Fold {
+                stream,
+                target,
+                through,
+            } => operation::Kind::Fold(operation::Fold {
+                stream: Some(stream.into_proto()),
+                target,
+                through,
+            }),
             Self::Earlier {
                 stream,
                 offset,
@@ -357,6 +389,19 @@ impl Wire for Operation {
                         stored_from: number(it.stored_from)?,
                     },
                 },
+                operation::Kind::Change(it) => Self::Change {
+                    stream: required(it.stream)?,
+                    key: optional(it.key)?,
+                    target: number(it.target)?,
+                    after: number(it.after)?,
+                    change: read_change_message(it.change)?,
+                    version: Wire::from_proto(it.version)?,
+                },
+                operation::Kind::Fold(it) => Self::Fold {
+                    stream: required(it.stream)?,
+                    target: number(it.target)?,
+                    through: number(it.through)?,
+                },
                 operation::Kind::Earlier(it) => Self::Earlier {
                     stream: required(it.stream)?,
                     offset: number(it.offset)?,
@@ -428,6 +473,8 @@ impl Wire for StreamState {
         ensure(!stream.entries.is_empty(), "stream without entries")?;
         let offsets = stream.entries.iter().map(|entry| entry.offset);
         ensure(is_rising(offsets, stream.last), "order of entries")?;
+        let is_within = |entry: &Entry| entry.last_change() <= stream.last;
+        ensure(stream.entries.iter().all(is_within), "offset of a change")?;
         Ok(stream)
     }
 }
@@ -442,6 +489,7 @@ impl Wire for Entry {
             number: self.number,
             version: self.version.into_proto(),
             earlier: self.earlier().to_vec().into_proto(),
+            revision: self.revision().map(write_revision),
             message: Some(self.message.into_proto()),
         }
     }
@@ -452,6 +500,9 @@ impl Wire for Entry {
         let (message, version) = (required(proto.message)?, Wire::from_proto(proto.version)?);
         let mut entry = Self::new(offset, at_ms, message, version, &earlier);
         entry.number = number(proto.number)?;
+        if let Some(revision) = proto.revision {
+            read_revision(*revision, &mut entry)?;
+        }
         Ok(entry)
     }
 }

@@ -82,6 +82,7 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
         room_info: "[1]",
         tags: r#"{"a":"b"}"#,
         is_unsigned: true,
+        ..Meta::default()
     };
     let message = Message::joined("alice", "m1", meta, "1", 300, false);
     assert_eq!(message.meta_and_body(), (meta, "1"));

@@ -113,9 +113,13 @@ impl Encoder<'_> {
             start.offset = start.offset.saturating_sub(1);
             self.move_to(&stored.stream, start);
         }
-        self.write(stored.encoded(format.name(), |it| {
-            format.encode(it.messages().map(delivered))
-        }));
+        // This protocol has no form for changes.
+        if !stored.messages.iter().all(|it| it.message.is_change()) {
+            self.write(stored.encoded(format.name(), |it| {
+                let messages = it.messages().filter(|it| it.meta.change.is_none());
+                format.encode(messages.map(delivered))
+            }));
+        }
         let Client { inbox, clock, .. } = self.client;
         if !stored.stream.is_room() && inbox.wants_ping(|| clock.now()) {
             self.ping();

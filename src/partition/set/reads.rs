@@ -4,7 +4,9 @@ use super::{PartitionSet, refusal};
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::partition::context::Context;
-use crate::store::{Position, Resume, Resumed, Served, StreamHistory, Version, next_messages};
+use crate::store::{
+    Offset, Position, Resume, Resumed, Served, StreamHistory, Version, next_messages,
+};
 
 impl<T> PartitionSet<T> {
     /// Returns the place from which a reader of this stream starts; see [`PartitionLog::resume`].
@@ -31,8 +33,8 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Returns the messages after a position: about `bytes_max` bytes, and at least one message if there is any.
-    /// It leaves out those with a version before `visible_from`.
+    /// Returns the messages and changes after a position, without appends: about `bytes_max` bytes, and at least one
+    /// if there is any. It leaves out messages with a version before `visible_from`, and their changes.
     pub fn history(
         &self,
         ctx: &Context<'_>,
@@ -47,8 +49,14 @@ impl<T> PartitionSet<T> {
             visible_from,
             ..served
         };
-        let (messages, cursor) =
-            next_messages(&served, &resumed, resumed.cursor, bytes_max, |_| ());
+        let (messages, cursor) = next_messages(
+            &served,
+            &resumed,
+            resumed.cursor,
+            Offset::MAX,
+            bytes_max,
+            |_| (),
+        );
         Ok(StreamHistory {
             position: served.position(resumed.cursor),
             recovered: resumed.recovered.unwrap_or(true),
@@ -90,8 +98,9 @@ impl<T> PartitionSet<T> {
         let next = older.find(|entry| {
             let is_full = messages.len() >= count || bytes >= bytes_max;
             if !is_full {
-                bytes += entry.message.size();
-                messages.push((entry.offset, entry.message.clone()));
+                let message = entry.as_of(served.committed);
+                bytes += message.size();
+                messages.push((entry.offset, message));
             }
             is_full
         });

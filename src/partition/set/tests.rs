@@ -1,3 +1,4 @@
+mod changes;
 mod members;
 
 use std::time::Duration;
@@ -83,6 +84,7 @@ impl World {
                 ids_ms: 40_000,
                 absence_ms: 30 * 24 * 3_600_000,
                 node_bytes_max: 1 << 20,
+                message_bytes_max: 64 * 1024,
                 shares: Shares {
                     user_of_node: 100,
                     user_of_inbox: 100,

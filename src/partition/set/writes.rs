@@ -1,5 +1,6 @@
 //! Accepts messages and read positions, and drops what is too old or too much.
 
+use super::changes::{self, Target, Urgent};
 use super::{Effect, PartitionSet, can_age, members, refusal};
 use crate::config::millis;
 use crate::error::Outcome;
@@ -13,7 +14,7 @@ use crate::store::{
 };
 
 impl<T> PartitionSet<T> {
-    /// Appends messages of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
+    /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
     /// `previous` is the sender's message before these, if that had no outcome yet.
     pub fn append(
         &mut self,
@@ -24,10 +25,11 @@ impl<T> PartitionSet<T> {
         sender: T,
     ) {
         let journal = self.journal.clone();
-        let mut displaced_count = 0;
+        let (mut displaced_count, mut urgent) = (0, Vec::new());
         // Clients learn positions from the messages that they read, so their receipts need no such list.
         let wants_positions = messages.first().is_some_and(Message::is_of_backend);
-        self.change(ctx, ctx.partition(stream), |machine, step| {
+        let partition = ctx.partition(stream);
+        self.change(ctx, partition, |machine, step| {
             let mut outcomes = Vec::with_capacity(messages.len());
             for message in messages {
                 let key = message.key(stream);
@@ -64,6 +66,25 @@ impl<T> PartitionSet<T> {
                         let offset = machine.append(step, &operation);
                         offset.map_or((0, Outcome::Unknown), |offset| (offset, Outcome::Done))
                     }
+                    Ok(Admission::Change { version, target }) => {
+                        let operation = Operation::Change {
+                            stream: stream.clone(),
+                            key: Some(key),
+                            target: target.offset,
+                            after: target.after,
+                            change: message,
+                            version,
+                        };
+                        let offset = machine.append(step, &operation);
+                        urgent.extend(offset.filter(|_| target.is_urgent).map(|offset| Urgent {
+                            offset,
+                            target: target.offset,
+                            stream: stream.clone(),
+                        }));
+                        offset.map_or((0, Outcome::Unknown), |offset| (offset, Outcome::Done))
+                    }
+                    // The sender does not repeat these, so later messages need not wait.
+                    Err(outcome) if outcome.refuses_change() => (0, outcome),
                     Err(outcome) => {
                         // No new message may overtake this one, which the sender may repeat.
                         previous = Some(key);
@@ -75,6 +96,11 @@ impl<T> PartitionSet<T> {
         });
         if displaced_count > 0 {
             self.effects.push_back(Effect::Displaced(displaced_count));
+        }
+        if !urgent.is_empty() {
+            let upkeep = self.changing.entry(partition).or_default();
+            upkeep.urgent.extend(urgent);
+            self.fold_urgent(ctx, partition);
         }
     }
 
@@ -88,7 +114,7 @@ impl<T> PartitionSet<T> {
         let (Some(through), Some(stream)) = (through, copy.stream(inbox)) else {
             return;
         };
-        if stream.read_by(through).next().is_none() {
+        if stream.read_by(through).next().is_none() && stream.last_change(through) <= stream.read {
             return;
         }
         let noticed = stream.read_by(through).filter(|entry| entry.message.notify);
@@ -112,7 +138,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Drops the oldest read messages if there are too many.
-    fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
+    pub(super) fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
         let operation = self.of(partition).served().and_then(|(copy, committed)| {
             let limits = ctx.limits_as(key, copy.is_conversation(key));
             copy.dropping(key, copy.stream(key)?.surplus(&limits)?, committed)
@@ -182,6 +208,8 @@ enum Admission {
         version: Version,
         displaced: Vec<Offset>,
     },
+    /// The message is a change of this one.
+    Change { version: Version, target: Target },
 }
 
 /// Checks whether a message can be accepted.
@@ -209,22 +237,29 @@ fn check<T>(
         // Another member is about to become a replica, so the send queue tries again.
         return Err(Outcome::Busy);
     }
-    copy.budget.takes(message.charge())?;
-    let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
-    if let Some(there) = copy.stream(stream) {
-        displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
-    }
-    let committed = machine.served().map(|(_, committed)| committed);
-    if displaced.last().copied() > committed {
-        // Not even a connected reader has had the chance to get that message.
-        return Err(Outcome::Busy);
-    }
-    if previous.is_some_and(|previous| copy.accepted(&previous).is_none()) {
+    let is_next = previous.is_none_or(|previous| copy.accepted(&previous).is_some());
+    let version = copy.next_version(ctx.clock());
+    let admission = if message.is_change() {
+        let target = changes::check(ctx, machine, copy, stream, message, is_next)?;
+        Admission::Change { version, target }
+    } else {
+        copy.budget.takes(message.charge())?;
+        let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
+        if let Some(there) = copy.stream(stream) {
+            displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
+        }
+        let committed = machine.served().map(|(_, committed)| committed);
+        if displaced.last().copied() > committed {
+            // Not even a connected reader has had the chance to get that message.
+            return Err(Outcome::Busy);
+        }
+        Admission::New { version, displaced }
+    };
+    if !is_next {
         return Err(Outcome::OutOfOrder);
     }
     if journal.is_some_and(|journal| !journal.admits(message)) {
         return Err(Outcome::Busy);
     }
-    let version = copy.next_version(ctx.clock());
-    Ok(Admission::New { version, displaced })
+    Ok(admission)
 }

@@ -209,7 +209,7 @@ mod tests {
         for (fields, name) in [
             (r#""to":{"user":"b"},"ttl":5"#, "ttl"),
             (r#""to":{"user":"b"},"Qos":null"#, "Qos"),
-            (r#""to":{"user":"b"},"type":"delete""#, "`type`"),
+            (r#""to":{"user":"b"},"type":"join""#, "`type`"),
             (r#""to":{"user":"b","session":"1"}"#, "session"),
             (r#""to":{"room":"r","except":["b"]}"#, "except"),
             (r#""to":{"room":"r","users":["b"]}"#, "`users`"),

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::conversations::{MemberList, PageReply, RoomList};
 use super::objects::{
-    self, About, CheckedJson, Fault, History, MessageObject, Object, ReceiptObject, Roster, Status,
+    self, About, CheckedJson, Fault, History, Object, ReceiptObject, Roster, Status, StreamObject,
 };
 use crate::error::ErrorCode;
 use crate::protocol::event::{EVENTS_DROPPED, Event, UNSUBSCRIBED};
@@ -52,7 +52,7 @@ fn frames(objects: impl IntoIterator<Item = impl Serialize>, size: usize) -> Byt
 }
 
 fn messages<'a>(messages: impl Iterator<Item = Message<'a>>, size: usize) -> Bytes {
-    frames(messages.map(MessageObject::from), size)
+    frames(messages.map(StreamObject::from), size)
 }
 
 fn reply(reply: &Reply) -> Bytes {

@@ -12,7 +12,7 @@ use crate::protocol::message::Message;
 use crate::protocol::page::Messages;
 use crate::protocol::reply::{JoinedRoom, Receipt};
 use crate::protocol::room::{RosterPage, Start};
-use crate::store::{Ballot, Position};
+use crate::store::{Ballot, ChangeKind, MessageState, Position};
 use crate::util::json::AsText;
 
 /// Appends an object in compact JSON.
@@ -178,6 +178,8 @@ pub struct MessageObject<'a> {
     body: CheckedJson<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     tags: Option<CheckedJson<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    state: Option<&'static str>,
     ts: u64,
 }
 
@@ -192,8 +194,69 @@ impl<'a> From<Message<'a>> for MessageObject<'a> {
             to: message.to.map_or(Address::Everyone, Address::from),
             body: CheckedJson(message.body),
             tags: (!tags.is_empty()).then_some(CheckedJson(tags)),
+            state: message.meta.state.map(MessageState::as_str),
             ts: message.ts_ms,
         }
+    }
+}
+
+/// What a stream has for a client: a `message`, a `changed` or an `appended`.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub enum StreamObject<'a> {
+    Message(MessageObject<'a>),
+    Changed(Changed<'a>),
+    Appended(Appended<'a>),
+}
+
+/// A `changed`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "changed")]
+pub struct Changed<'a> {
+    stream: StreamName<'a>,
+    #[serde(flatten)]
+    position: Option<Place>,
+    message: MessageObject<'a>,
+}
+
+/// An `appended`.
+#[derive(Serialize)]
+#[serde(tag = "type", rename = "appended")]
+pub struct Appended<'a> {
+    stream: StreamName<'a>,
+    #[serde(flatten)]
+    position: Option<Place>,
+    from: &'a str,
+    target: &'a str,
+    text: CheckedJson<'a>,
+}
+
+impl<'a> From<Message<'a>> for StreamObject<'a> {
+    fn from(message: Message<'a>) -> Self {
+        let Some(change) = message.meta.change else {
+            return Self::Message(message.into());
+        };
+        let (stream, position) = (StreamName(message.to), message.position.map(Place::from));
+        if change.kind == ChangeKind::Append {
+            return Self::Appended(Appended {
+                stream,
+                position,
+                from: message.from,
+                target: change.target,
+                text: CheckedJson(message.body),
+            });
+        }
+        let offset = change.offset;
+        let target = Message {
+            position: message.position.map(|at| Position { offset, ..at }),
+            id: change.target,
+            ..message
+        };
+        Self::Changed(Changed {
+            stream,
+            position,
+            message: target.into(),
+        })
     }
 }
 
@@ -365,6 +428,7 @@ pub struct History<'a> {
     start: StartFields,
     messages: Vec<MessageObject<'a>>,
     more: bool,
+    top: Place,
 }
 
 impl<'a> History<'a> {
@@ -374,6 +438,7 @@ impl<'a> History<'a> {
             start: (page.position, page.recovered).into(),
             messages: (page.messages.iter().map(|it| it.view(stream).into())).collect(),
             more: page.more,
+            top: page.top.into(),
         }
     }
 }

@@ -16,8 +16,8 @@ use crate::protocol::message::Recipient;
 use crate::protocol::page::{PAGE_MESSAGES_MAX, Page};
 use crate::protocol::request::{
     Call, InvalidRequest, Join, JoinRoom, Qos, REQUEST_ID_BYTES_MAX, Request, RequestLimits,
-    SendMeta, SendRequest, bad, check_promise, checked_method, checked_position, checked_room,
-    checked_user, is_request_id,
+    SendKind, SendMeta, SendRequest, bad, check_promise, checked_method, checked_position,
+    checked_room, checked_target, checked_user, is_request_id,
 };
 use crate::store::Resume;
 use crate::util::hidden::Hidden;
@@ -31,8 +31,27 @@ pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, I
     request(&kind, &fields, limits).map_err(|refusal| refuse(&fields, refusal))
 }
 
-/// The fields of a backend's message. `echo` concerns the sending session, and a backend has none.
-const BACKEND_FIELDS: [&str; 8] = ["from", "to", "id", "body", "qos", "notify", "echo", "type"];
+/// Returns the fields of a backend's message with this `type`. `echo` concerns the sending session, and a backend has none.
+fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
+    Ok(match kind {
+        "send" => &[
+            "from", "to", "id", "body", "qos", "notify", "open", "echo", "type",
+        ],
+        "edit" => &["from", "to", "id", "target", "body", "qos", "echo", "type"],
+        "delete" => &["from", "to", "id", "target", "qos", "echo", "type"],
+        "append" => &[
+            "from", "to", "id", "target", "text", "done", "qos", "echo", "type",
+        ],
+        "cancel" => &[
+            "from", "to", "id", "target", "author", "qos", "echo", "type",
+        ],
+        _ => {
+            return Err(bad(
+                "`type` must be send, edit, delete, append or cancel, or absent",
+            ));
+        }
+    })
+}
 
 /// A parsed message of a backend.
 pub(crate) struct BackendMessage<'a> {
@@ -42,7 +61,7 @@ pub(crate) struct BackendMessage<'a> {
     pub message: Result<(UserId, SendRequest<'a>), InvalidRequest>,
 }
 
-/// Parses a message of a backend: a `send` that needs no `type`, with the sender in `from`. Unknown fields are refused.
+/// Parses a message of a backend: a `send` that needs no `type`, or a change, with the sender in `from`. Unknown fields are refused.
 pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
     let mut users = None;
     let message = fields_of(text).and_then(|fields| {
@@ -51,15 +70,14 @@ pub(crate) fn parse_of_backend(text: &str) -> BackendMessage<'_> {
         users = to.required("users").ok().filter(|it| it.starts_with('['));
         let read = || {
             id(&fields)?;
-            fields.allow_only(&BACKEND_FIELDS)?;
+            let kind = fields.get("type")?.map(|_| fields.string("type"));
+            let kind = kind.transpose()?.unwrap_or(Cow::Borrowed("send"));
+            fields.allow_only(backend_fields(&kind)?)?;
             to.allow_only(&["user", "users", "room"])?;
-            if fields.get("type")?.is_some() && fields.string("type")? != "send" {
-                return Err(bad("`type` must be \"send\", or absent"));
-            }
             let from = checked_user(&fields.string("from")?)?;
             let send = match (to.get("users")?, users) {
-                (None, _) => send(&fields)?,
-                (_, Some(_)) if to.count() == 1 => send_to(&fields, Recipient::from(&from))?,
+                (None, _) => send(&kind, &fields)?,
+                (_, Some(_)) if to.count() == 1 => send_to(&kind, &fields, Recipient::from(&from))?,
                 _ => return Err(bad("`users` must be a list, and the only field of `to`")),
             };
             Ok((from, send))
@@ -88,7 +106,7 @@ fn request<'a>(
     limits: &RequestLimits,
 ) -> Result<Request<'a>, Refusal> {
     Ok(match kind {
-        "send" => Request::Send(send(fields)?),
+        "send" | "edit" | "delete" | "append" | "cancel" => Request::Send(send(kind, fields)?),
         "join" => Request::Join(join(fields, limits.rooms_max)?),
         "leave" => Request::Leave {
             id: id(fields)?,
@@ -113,7 +131,8 @@ fn request<'a>(
             token: Hidden::new(fields.string("token")?),
         },
         _ => {
-            let kinds = "send, ack, join, leave, presence, history, rooms, members, read, call, auth or ping";
+            let kinds = "send, edit, delete, append, cancel, ack, join, leave, presence, history, \
+                         rooms, members, read, call, auth or ping";
             return Err(bad(format!("unknown `type`: it must be {kinds}")));
         }
     })
@@ -126,13 +145,44 @@ fn id<'a>(fields: &Fields<'a>) -> Result<Cow<'a, str>, Refusal> {
     id.ok_or_else(|| bad(rule()))
 }
 
-fn send<'a>(fields: &Fields<'a>) -> Result<SendRequest<'a>, Refusal> {
-    send_to(fields, recipient(fields.required("to")?)?)
+fn send<'a>(kind: &str, fields: &Fields<'a>) -> Result<SendRequest<'a>, Refusal> {
+    send_to(kind, fields, recipient(fields.required("to")?)?)
 }
 
-/// Reads all fields of a `send` except `to`.
-fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Refusal> {
-    let body = within_limits(fields.required("body")?)?.into();
+/// Reads the fields in which a `send` and the changes differ. Returns what the request is, and its body.
+fn content<'a>(kind: &str, fields: &Fields<'a>) -> Result<(SendKind, &'a str), Refusal> {
+    let target = || checked_target(&fields.string("target")?);
+    Ok(match kind {
+        "edit" => (
+            SendKind::Edit { target: target()? },
+            fields.required("body")?,
+        ),
+        "delete" => (SendKind::Delete { target: target()? }, "null"),
+        "append" => {
+            let (target, done) = (target()?, fields.flag("done")?.unwrap_or(false));
+            let nothing = done.then_some("\"\"");
+            let text = fields
+                .get("text")?
+                .or(nothing)
+                .ok_or_else(|| bad("`text` is missing"))?;
+            (SendKind::Append { target, done }, text)
+        }
+        "cancel" => {
+            let author = fields
+                .get("author")?
+                .map(|_| checked_user(&fields.string("author")?));
+            let (target, author) = (target()?, author.transpose()?);
+            (SendKind::Cancel { target, author }, "null")
+        }
+        _ if fields.flag("open")? == Some(true) => (SendKind::Open, fields.required("body")?),
+        _ => (SendKind::Message, fields.required("body")?),
+    })
+}
+
+/// Reads all fields of a `send` or of a change except `to`.
+fn send_to<'a>(kind: &str, fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Refusal> {
+    let (kind, body) = content(kind, fields)?;
+    let body = within_limits(body)?.into();
     let qos = match fields.get("qos")? {
         None => Qos::default_for(&to),
         Some("0") => Qos::AtMostOnce,
@@ -146,15 +196,20 @@ fn send_to<'a>(fields: &Fields<'a>, to: Recipient) -> Result<SendRequest<'a>, Re
         (Qos::AtMostOnce, None) => Cow::Borrowed(""),
         _ => id(fields)?,
     };
-    Ok(SendRequest {
+    let send = SendRequest {
         id,
         to,
         body,
         qos,
         notify,
         echo,
-        meta: SendMeta::default(),
-    })
+        meta: SendMeta {
+            kind,
+            ..SendMeta::default()
+        },
+    };
+    send.meta.kind.check(&send).map_err(bad)?;
+    Ok(send)
 }
 
 fn call<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {

@@ -60,6 +60,35 @@ fn body(text: &str) -> Cow<'_, str> {
 }
 
 #[test]
+fn a_change_with_a_missing_or_wrong_field_is_refused() {
+    let limits = RequestLimits {
+        presence_users_max: 1,
+        rooms_max: 1,
+    };
+    for (fields, wrong) in [
+        (r#""type":"send","body":1,"open":true"#, "`open`"),
+        (r#""type":"send","body":"","open":true,"qos":0"#, "qos 1"),
+        (r#""type":"edit","target":"m""#, "`body`"),
+        (r#""type":"edit","body":1"#, "`target`"),
+        (r#""type":"delete","target":"""#, "`target`"),
+        (r#""type":"delete","target":"m","qos":0"#, "qos 1"),
+        (r#""type":"delete","target":"m","notify":true"#, "`notify`"),
+        (r#""type":"append","target":"m""#, "`text`"),
+        (r#""type":"append","target":"m","text":1"#, "`text`"),
+        (
+            r#""type":"append","target":"m","text":"","done":1"#,
+            "`done`",
+        ),
+        (r#""type":"cancel","target":"m","author":7"#, "`author`"),
+    ] {
+        let text = format!(r#"{{"id":"1","to":{{"user":"b"}},{fields}}}"#);
+        let refusal = super::parse::parse(&text, &limits).unwrap_err().refusal;
+        assert_eq!(refusal.code, ErrorCode::BadRequest, "{text}");
+        assert!(refusal.message.contains(wrong), "{text}: {refusal:?}");
+    }
+}
+
+#[test]
 fn a_send_has_an_id_a_recipient_and_an_unchanged_body() {
     let text = r#" {"type":"send","id":"m1","to":{"user":"bob"},"body": { "a" : [1.0, 1e400] } } "#;
     let Ok(Request::Send(send)) = read(text) else {
@@ -798,7 +827,7 @@ fn other_replies_have_the_documented_order() {
                 stream: StreamKey::from(&alice),
                 page,
             },
-            r#"{"type":"history","id":"p1",PLACE,"recovered":true,"messages":[{"type":"message","stream":"inbox",PLACE,"id":"m1","from":"alice","to":{"user":"alice"},"body":1,"ts":1732350000123}],"more":false}"#,
+            r#"{"type":"history","id":"p1",PLACE,"recovered":true,"messages":[{"type":"message","stream":"inbox",PLACE,"id":"m1","from":"alice","to":{"user":"alice"},"body":1,"ts":1732350000123}],"more":false,"top":{PLACE}}"#,
         ),
         (
             Reply::Presence {

@@ -212,7 +212,8 @@ impl JoinTicket {
                 position: Position { epoch, offset },
                 message,
             };
-            outcomes.missed = page.messages.iter().cloned().map(stored).collect();
+            let messages = page.messages.iter().filter(|(_, it)| !it.is_change());
+            outcomes.missed = messages.cloned().map(stored).collect();
         }
         fits
     }

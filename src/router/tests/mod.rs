@@ -122,6 +122,7 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
         ids_ms: 600_000,
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: 1 << 24,
+        message_bytes_max: 64 * 1024,
         shares: Shares {
             user_of_node: 100,
             user_of_inbox: 100,

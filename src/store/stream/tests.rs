@@ -28,14 +28,7 @@ fn message_from(from: &str) -> Message {
 fn append_to(stream: &mut Stream, from: &str) -> Offset {
     let offset = stream.entries.back().map_or(0, |entry| entry.offset) + 1;
     let message = message_from(from);
-    let entry = Entry {
-        number: 0,
-        offset,
-        at_ms: offset,
-        message,
-        version: Version(1),
-        earlier: None,
-    };
+    let entry = Entry::new(offset, offset, message, Version(1), &[]);
     stream.append(entry);
     offset
 }

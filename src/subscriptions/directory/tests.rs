@@ -1,3 +1,5 @@
+mod changes;
+
 use super::*;
 
 const SINCE: u64 = 1_732_350_000_123;
@@ -149,6 +151,7 @@ fn deliveries_to_a_slow_client_wait_longer_each_time() {
         members_checked: 0,
         members_searched: 0,
         last_removal: 0,
+        exact_after: 0,
         is_outdated: false,
         in_flight: false,
         delay: BUSY_MIN,

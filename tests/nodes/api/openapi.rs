@@ -251,9 +251,11 @@ fn every_error_code_is_described_with_its_status() {
         .collect();
     let all = [
         "bad_request",
+        "closed",
         "id_reused",
         "inbox_full",
         "not_allowed",
+        "not_found",
         "offline",
         "rate_limited",
         "too_large",
@@ -264,7 +266,7 @@ fn every_error_code_is_described_with_its_status() {
     assert_eq!(told, all.map(str::to_owned).into());
     let responses = root["paths"]["/v1/send"]["post"]["responses"].as_object();
     let statuses: BTreeSet<_> = responses.expect("responses").keys().cloned().collect();
-    for status in [400, 403, 404, 413, 429, 503, 504, 507] {
+    for status in [400, 403, 404, 409, 413, 429, 503, 504, 507] {
         assert!(statuses.contains(&status.to_string()), "{status}");
     }
 }

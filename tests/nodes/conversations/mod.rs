@@ -1,3 +1,4 @@
 //! Conversations: members, unread counts, and messages that change.
 
 mod calls;
+mod changes;

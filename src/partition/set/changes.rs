@@ -1,0 +1,190 @@
+//! Accepts changes of messages, folds them into their targets, and cancels open messages whose senders have fallen silent.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{Effect, PartitionSet};
+use crate::config::millis;
+use crate::error::Outcome;
+use crate::id::StreamKey;
+use crate::partition::context::Context;
+use crate::partition::machine::Partition;
+use crate::ring::PartitionId;
+use crate::store::{ChangeKind, Message, Millis, Offset, Operation, PartitionLog};
+
+/// Time without an append after which an open message is cancelled.
+pub(super) const OPEN_MS: Millis = 60_000;
+/// Interval between two visits of the messages that change. An append is folded by the second visit after it, so live
+/// readers have at least this long to get it as an append.
+const VISIT_MS: Millis = 1000;
+/// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded as soon as they are
+/// committed. Beyond it their senders wait.
+const STEP_BYTES_MAX: usize = 1024 * 1024;
+
+/// The message that an accepted change is about.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Target {
+    pub offset: Offset,
+    /// Offset of its last change so far.
+    pub after: Offset,
+    /// The change is folded as soon as it is committed: it takes text away, or memory is short.
+    pub is_urgent: bool,
+}
+
+/// A change that is folded as soon as it is committed.
+#[derive(Debug)]
+pub(super) struct Urgent {
+    pub offset: Offset,
+    pub target: Offset,
+    pub stream: StreamKey,
+}
+
+/// The last change of an open message, and the time at which this owner first saw it.
+#[derive(Debug, Clone, Copy)]
+struct Silence {
+    after: Offset,
+    since_ms: Millis,
+}
+
+/// What the owner of a partition remembers about its messages that change. A new owner begins without it.
+#[derive(Debug, Default)]
+pub(super) struct Upkeep {
+    /// Time of the next visit.
+    due_ms: Millis,
+    /// What was committed at the last visit.
+    committed: Offset,
+    /// The open messages, by offset.
+    open: BTreeMap<Offset, Silence>,
+    /// By rising offset. Each is a step in its stream, so [`STEP_BYTES_MAX`] bounds them.
+    pub urgent: VecDeque<Urgent>,
+}
+
+impl Upkeep {
+    /// Returns the operations that fold old changes, and those that cancel messages.
+    fn visit(&mut self, now: Millis, copy: &PartitionLog, committed: Offset) -> Vec<Operation> {
+        self.due_ms = now + VISIT_MS;
+        let through = std::mem::replace(&mut self.committed, committed).min(committed);
+        let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
+        for (key, stream) in copy.changing_streams() {
+            for entry in stream.changing() {
+                if entry.can_fold(through) {
+                    operations.push(Operation::Fold {
+                        stream: key.clone(),
+                        target: entry.offset,
+                        through,
+                    });
+                }
+                if !entry.is_open() {
+                    continue;
+                }
+                let after = entry.last_change();
+                let known = known.get(&entry.offset).filter(|it| it.after == after);
+                let since_ms = known.map_or(now, |it| it.since_ms);
+                if now < since_ms + OPEN_MS {
+                    self.open.insert(entry.offset, Silence { after, since_ms });
+                } else {
+                    operations.push(entry.cancelling(key));
+                }
+            }
+        }
+        operations
+    }
+}
+
+impl<T> PartitionSet<T> {
+    /// Folds old changes and cancels silent messages, in the partitions in which that is due.
+    pub(super) fn visit_changing(&mut self, ctx: &Context<'_>) {
+        let now = millis(ctx.now);
+        let due = self.changing.iter().filter(|(_, it)| it.due_ms <= now);
+        for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
+            let served = self.all[self.place(partition)].served();
+            let served = served.filter(|(copy, _)| copy.is_changing());
+            let Some(((copy, committed), upkeep)) = served.zip(self.changing.get_mut(&partition))
+            else {
+                self.changing.remove(&partition);
+                continue;
+            };
+            let operations = upkeep.visit(now, copy, committed);
+            let is_cancel = |it: &&Operation| matches!(it, Operation::Change { .. });
+            if let count @ 1.. = operations.iter().filter(is_cancel).count() {
+                self.effects.push_back(Effect::Cancelled(count));
+            }
+            self.apply_folds(ctx, partition, operations);
+        }
+    }
+
+    /// Folds the urgent changes of a partition that are committed.
+    pub(super) fn fold_urgent(&mut self, ctx: &Context<'_>, partition: PartitionId) {
+        let place = self.place(partition);
+        let Some(upkeep) = self.changing.get_mut(&partition) else {
+            return;
+        };
+        let Some((copy, through)) = self.all[place].served() else {
+            return;
+        };
+        let count = upkeep.urgent.partition_point(|it| it.offset <= through);
+        let due = upkeep.urgent.drain(..count);
+        let due: BTreeMap<_, _> = due.map(|it| (it.target, it.stream)).collect();
+        let folds = due.into_iter().filter_map(|(target, stream)| {
+            let can_fold = copy.stream(&stream)?.entry(target)?.can_fold(through);
+            can_fold.then_some(Operation::Fold {
+                stream,
+                target,
+                through,
+            })
+        });
+        self.apply_folds(ctx, partition, folds.collect());
+    }
+
+    /// Applies operations that may make messages larger, and then drops the history that exceeds its limits.
+    fn apply_folds(&mut self, ctx: &Context<'_>, partition: PartitionId, all: Vec<Operation>) {
+        let mut streams: Vec<_> = all.iter().filter_map(Operation::stream).cloned().collect();
+        streams.dedup();
+        self.apply(ctx, partition, all);
+        for stream in streams {
+            self.trim(ctx, partition, &stream);
+        }
+    }
+}
+
+/// Checks whether a change fits its target and the limits. `is_next` is false if an earlier message of its sender is
+/// missing, which may be the target.
+pub(super) fn check<T>(
+    ctx: &Context<'_>,
+    machine: &Partition<T>,
+    copy: &PartitionLog,
+    key: &StreamKey,
+    change: &Message,
+    is_next: bool,
+) -> Result<Target, Outcome> {
+    let found = copy
+        .stream(key)
+        .ok_or(Outcome::NotFound)
+        .and_then(|stream| {
+            let entry = stream.target_of(change, ctx.config.message_bytes_max)?;
+            Ok((stream, entry))
+        });
+    let (stream, entry) = found.map_err(|outcome| match outcome {
+        Outcome::NotFound | Outcome::TooLarge if !is_next => Outcome::OutOfOrder,
+        // The target may be in a copy that is still to be merged.
+        Outcome::NotFound if !machine.has_heard_all() => Outcome::Busy,
+        outcome => outcome,
+    })?;
+    // A replica that is still fetching the target would acknowledge a change that it cannot keep.
+    if machine.copies_since(entry.offset) < ctx.min_copies()
+        || stream.step_bytes() >= STEP_BYTES_MAX
+    {
+        return Err(Outcome::Busy);
+    }
+    let kind = change.change().map(|it| it.kind);
+    // A message is deleted or cancelled only once, so these need no limit, and a full node must not keep a text readable.
+    if !matches!(kind, Some(ChangeKind::Delete | ChangeKind::Cancel)) {
+        copy.budget.takes(change.charge())?;
+        stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
+    }
+    Ok(Target {
+        offset: entry.offset,
+        after: entry.last_change(),
+        is_urgent: matches!(kind, Some(ChangeKind::Edit | ChangeKind::Delete))
+            || stream.step_bytes() >= STEP_BYTES_MAX / 2,
+    })
+}

@@ -1,0 +1,279 @@
+//! What an owner does with changes: refusals, folds, silent senders, marks and backups.
+
+use super::*;
+use crate::id::RoomName;
+use crate::partition::set::changes::OPEN_MS;
+use crate::store::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
+use crate::store::{ChangeKind, Entry, Merge, MessageChange, MessageState, Meta};
+
+fn room() -> StreamKey {
+    StreamKey::Room(RoomName::new("r").unwrap())
+}
+
+fn open(id: &str, body: &str) -> Message {
+    let state = Some(MessageState::Open);
+    Message::joined(
+        "ann",
+        id,
+        Meta {
+            state,
+            ..Meta::default()
+        },
+        body,
+        0,
+        false,
+    )
+}
+
+fn change(id: &str, kind: ChangeKind, target: &str, body: &str) -> Message {
+    let change = Some(MessageChange::new(kind, target));
+    Message::joined(
+        "ann",
+        id,
+        Meta {
+            change,
+            ..Meta::default()
+        },
+        body,
+        0,
+        false,
+    )
+}
+
+/// A node that is alone.
+struct Node {
+    world: World,
+    partitions: PartitionSet<()>,
+}
+
+impl Node {
+    fn new() -> Self {
+        let mut world = World::new(&["n1"]);
+        world.config.rooms.age_max_ms = 1_000_000;
+        let partitions = world.partitions();
+        Self { world, partitions }
+    }
+
+    fn send(&mut self, to: &StreamKey, messages: &[Message]) -> Vec<Outcome> {
+        (self.partitions).append(&self.world.context(), to, messages.to_vec(), None, ());
+        let answers = effects(&mut self.partitions)
+            .into_iter()
+            .filter_map(|it| match it {
+                Effect::Settled { outcomes, .. } => Some(outcomes),
+                _ => None,
+            });
+        answers.flatten().collect()
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.world.now += Duration::from_secs(1);
+            self.partitions.tick(&self.world.context());
+        }
+    }
+
+    fn partition(&self) -> PartitionId {
+        self.world.context().partition(&room())
+    }
+
+    fn copy(&self) -> &PartitionLog {
+        self.partitions.of(self.partition()).copy().unwrap()
+    }
+
+    fn first(&self) -> &Entry {
+        self.copy().messages(&room()).next().unwrap()
+    }
+}
+
+#[test]
+fn a_refused_change_changes_nothing_and_stops_nothing_behind_it() {
+    use Outcome::{Closed, Done, NotFound, Repeated, TooLarge};
+    let mut node = Node::new();
+    node.world.config.message_bytes_max = 6;
+    let (messages, outcomes): (Vec<_>, Vec<_>) = [
+        (change("1", Edit, "m", "1"), NotFound),
+        (open("m", r#""a""#), Done),
+        (change("2", Append, "m", r#""b""#), Done),
+        (change("2", Append, "m", r#""b""#), Repeated),
+        (change("3", Append, "m", r#""cde""#), TooLarge),
+        (change("4", Finish, "m", r#""cd""#), Done),
+        (change("5", Append, "m", r#""""#), Closed),
+        (change("6", Cancel, "m", "null"), Closed),
+        (change("7", Delete, "2", "null"), NotFound),
+    ]
+    .into_iter()
+    .unzip();
+    assert_eq!(node.send(&room(), &messages), outcomes);
+    node.pass(3);
+    let message = &node.first().message;
+    assert_eq!((message.body(), message.state()), (r#""abcd""#, None));
+    assert!(!node.copy().is_changing() && node.partitions.changing.is_empty());
+}
+
+#[test]
+fn an_open_message_is_cancelled_60_s_after_its_last_append() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    node.pass(50);
+    node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
+    node.pass(OPEN_MS / 1000);
+    assert!(node.first().is_open());
+    node.pass(1);
+    let message = node.first().as_of(Offset::MAX);
+    assert_eq!(
+        (message.body(), message.state()),
+        (r#""ab""#, Some(MessageState::Cancelled))
+    );
+}
+
+#[test]
+fn an_unread_message_grows_only_within_the_limits_of_its_inbox() {
+    let mut node = Node::new();
+    node.world.config.inboxes.waiting_bytes_max = 100;
+    let (inbox, text) = (
+        StreamKey::from(&UserId::new("bob").unwrap()),
+        format!("\"{:60}\"", ""),
+    );
+    let messages = [
+        open("m", r#""""#),
+        change("1", Append, "m", &text),
+        change("2", Append, "m", &text),
+    ];
+    assert_eq!(
+        node.send(&inbox, &messages),
+        [Outcome::Done, Outcome::Done, Outcome::InboxFull]
+    );
+}
+
+#[test]
+fn a_deleted_text_leaves_the_memory_at_once_and_its_mark_counts_for_its_sender() {
+    let mut node = Node::new();
+    node.send(
+        &room(),
+        &[open("m", r#""secret""#), change("1", Delete, "m", "null")],
+    );
+    assert!(!format!("{:?}", node.copy()).contains("secret"));
+    assert_eq!(
+        node.send(&room(), &[change("2", Edit, "m", "1")]),
+        [Outcome::NotFound]
+    );
+    node.pass(1100);
+    let (author, _) = open("m", "1").charge();
+    assert!(node.copy().stream(&room()).is_none() && node.copy().marks() == 1);
+    assert!(node.world.budget.usage_of(author).promised > 0);
+    drop(node.partitions);
+    assert_eq!(node.world.budget.usage_of(author).total(), 0);
+}
+
+#[test]
+fn a_mark_deletes_the_text_of_another_copy_and_of_a_backup_in_any_order() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""secret""#)]);
+    let cursor = Cursor {
+        backup: 1,
+        partition: node.partition(),
+        place: Bookmark::Start,
+    };
+    let save = |node: &mut Node| {
+        let part = node
+            .partitions
+            .save_unserved(&node.world.context(), &cursor);
+        part.unwrap().streams
+    };
+    let text = save(&mut node);
+    node.send(&room(), &[change("1", Delete, "m", "null")]);
+    node.pass(1100);
+    let mark = save(&mut node);
+    for parts in [[text.clone(), mark.clone()], [mark, text]] {
+        let mut restored = Node::new();
+        let mut copies = [0, 1].map(|round| {
+            let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+            copy.open(Ballot::after(round, Process::default()), false);
+            copy
+        });
+        for (part, copy) in parts.into_iter().zip(&mut copies) {
+            let (operations, _) =
+                (copy.restoring(part[0].clone(), 0, 1, &SentMarks::default())).unwrap();
+            for operation in &operations {
+                copy.apply(1, operation);
+            }
+            (restored.partitions).restore(
+                &restored.world.context(),
+                cursor.partition,
+                part,
+                |_| (),
+            );
+        }
+        assert!(restored.first().as_of(Offset::MAX).is_deleted());
+        let ([copy], others) = copies.split_first_chunk_mut().unwrap();
+        let mut merge = Merge::new(copy, others, 1, Millis::MAX);
+        while let Some(operations) = merge.next_stage(copy) {
+            for operation in &operations {
+                copy.apply(1, operation);
+            }
+        }
+        assert!(
+            copy.messages(&room())
+                .next()
+                .unwrap()
+                .as_of(Offset::MAX)
+                .is_deleted()
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_lacks_an_append_takes_no_later_one() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    let mut replica = node.copy().before_gap();
+    node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
+    replica.follow(
+        node.copy().owner,
+        node.copy().history().clone(),
+        replica.end(),
+    );
+    let change = change("2", Append, "m", r#""c""#);
+    let key = change.key(&room());
+    let operation = Operation::Change {
+        stream: room(),
+        key: Some(key),
+        target: node.first().offset,
+        after: node.first().last_change(),
+        change,
+        version: Version(1),
+    };
+    replica.apply(1, &operation);
+    let message = replica.messages(&room()).next().unwrap().as_of(Offset::MAX);
+    assert_eq!((message.body(), replica.accepted(&key)), (r#""a""#, None));
+}
+
+#[test]
+fn changes_are_not_unread_and_a_deleted_message_stops_counting() {
+    let mut node = Node::new();
+    let (name, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
+    let update = MemberUpdate {
+        add: vec![bob.clone()],
+        ..MemberUpdate::default()
+    };
+    (node
+        .partitions
+        .change_members(&node.world.context(), &name, &update, |_| ()))
+    .unwrap();
+    let mut after = |messages: &[Message]| {
+        node.send(&room(), messages);
+        let conversation = node.partitions.conversation(&node.world.context(), &name);
+        let summary = conversation.unwrap().summary(&bob).unwrap();
+        (summary.unread, summary.last.unwrap().1.body().to_owned())
+    };
+    let sent = [
+        open("m", r#""a""#),
+        open("n", r#""b""#),
+        change("1", Append, "n", r#""c""#),
+    ];
+    assert_eq!(after(&sent), (2, r#""bc""#.into()));
+    assert_eq!(
+        after(&[change("2", Delete, "n", "null")]),
+        (1, "null".into())
+    );
+}

@@ -1,0 +1,690 @@
+//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in docs/replication.md.
+//!
+//! A change is stored in the entry of its target, as a [`Step`], so it goes wherever that message goes, and counts in no
+//! limit of messages. A later operation *folds* committed steps into the message. Only the offset of the last one stays.
+//! Folding changes nothing that a client can tell, except that it gets one `changed` in place of some `appended`.
+//!
+//! *Invariant:* [`Entry::message`] lacks the steps. Whoever shows a message takes it from [`Entry::as_of`].
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use super::history::Offset;
+use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
+use super::limits::{ENTRY_BYTES, REVISION_BYTES};
+use super::log::PartitionLog;
+use super::message::Message;
+use super::meta::{ChangeKind, MessageChange, MessageState, Meta};
+use super::operation::Operation;
+use super::stream::{Entry, Stream};
+use super::version::Version;
+use crate::error::Outcome;
+use crate::id::StreamKey;
+
+/// The body of a deleted message.
+const NO_BODY: &str = "null";
+/// The id of a change that no single request has made. It keeps `echo:false` of the target from hiding the change.
+const NO_ID: &str = "\0";
+
+/// A change that is not folded into its target yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    /// Offset of the operation that made the change.
+    pub offset: Offset,
+    pub version: Version,
+    /// A message for which [`Message::is_change`] is true.
+    pub change: Message,
+}
+
+impl Step {
+    fn kind(&self) -> Option<ChangeKind> {
+        self.change.change().map(|change| change.kind)
+    }
+
+    /// Returns the state in which the step leaves its target.
+    fn state(&self) -> Option<MessageState> {
+        match self.kind()? {
+            ChangeKind::Edit => Some(MessageState::Edited),
+            ChangeKind::Delete => Some(MessageState::Deleted),
+            ChangeKind::Append => Some(MessageState::Open),
+            ChangeKind::Finish => None,
+            ChangeKind::Cancel => Some(MessageState::Cancelled),
+            ChangeKind::Replace => self.change.state(),
+        }
+    }
+
+    /// Returns the id of an edit or a delete, which says everything about its target. Empty for other changes.
+    fn sole_id(&self) -> &str {
+        match self.kind() {
+            Some(ChangeKind::Edit | ChangeKind::Delete) => self.change.id(),
+            _ => "",
+        }
+    }
+
+    /// Returns the memory that the step takes, in bytes.
+    fn size(&self) -> usize {
+        ENTRY_BYTES + self.change.size()
+    }
+}
+
+/// What is left of the last change that was folded into a message. The default stands for none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Folded {
+    /// Readers with an earlier position get the message again. 0 if none needs that.
+    pub offset: Offset,
+    /// Decides between two states of the message in a merge.
+    pub version: Version,
+    /// The sender's id for the change, if it was an edit or a delete. Else empty.
+    pub id: Box<str>,
+}
+
+/// The changes of one message.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Revision {
+    pub folded: Folded,
+    /// By rising offset, all after `folded`.
+    steps: Vec<Step>,
+    /// Sum of the sizes of the steps.
+    step_bytes: usize,
+    /// Size of the body after all steps, in bytes. It means nothing without steps.
+    body_len: usize,
+}
+
+impl Revision {
+    /// Returns the changes that are not folded yet, the oldest first.
+    pub fn steps(&self) -> &[Step] {
+        &self.steps
+    }
+
+    /// Returns the memory that the changes take, in bytes.
+    pub(super) fn size(&self) -> usize {
+        REVISION_BYTES + self.folded.id.len() + self.step_bytes
+    }
+
+    fn offsets(&self) -> impl Iterator<Item = Offset> {
+        let folded = Some(self.folded.offset).filter(|offset| *offset > 0);
+        (folded.into_iter()).chain(self.steps.iter().map(|step| step.offset))
+    }
+}
+
+/// Returns the text of a JSON string between its quotes, with its escapes. Any other value has none.
+fn text_of(body: &str) -> Option<&str> {
+    body.strip_prefix('"')?.strip_suffix('"')
+}
+
+/// Returns the size of a body of `before` bytes after a change.
+fn body_len_after(before: usize, change: &Message) -> usize {
+    match change.change().map(|it| it.kind) {
+        Some(ChangeKind::Edit | ChangeKind::Replace) => change.body_len(),
+        Some(ChangeKind::Delete) => NO_BODY.len(),
+        Some(ChangeKind::Append | ChangeKind::Finish) => {
+            before + text_of(change.body()).map_or(0, str::len)
+        }
+        Some(ChangeKind::Cancel) | None => before,
+    }
+}
+
+impl Message {
+    /// Returns the message with another state and body. A deleted message loses its tags and infos, too.
+    fn in_state(&self, state: Option<MessageState>, body: &str) -> Self {
+        let (mut meta, _) = self.meta_and_body();
+        if state == Some(MessageState::Deleted) {
+            (meta.session_info, meta.room_info, meta.tags) = ("", "", "");
+        }
+        self.rebuilt(self.id(), Meta { state, ..meta }, body)
+    }
+
+    fn deleted(&self) -> Self {
+        self.in_state(Some(MessageState::Deleted), NO_BODY)
+    }
+
+    /// Returns true for a change that leaves its target deleted.
+    pub(super) fn deletes(&self) -> bool {
+        (self.change()).is_some_and(|it| it.kind == ChangeKind::Delete || self.is_deleted())
+    }
+
+    /// Returns true for a message that was deleted, and for a change that replaces its target by such a one.
+    pub fn is_deleted(&self) -> bool {
+        self.state() == Some(MessageState::Deleted)
+    }
+}
+
+impl Entry {
+    fn steps(&self) -> &[Step] {
+        self.revision().map_or(&[], Revision::steps)
+    }
+
+    fn steps_through(&self, offset: Offset) -> &[Step] {
+        let steps = self.steps();
+        &steps[..steps.partition_point(|step| step.offset <= offset)]
+    }
+
+    fn folded_offset(&self) -> Offset {
+        self.revision().map_or(0, |it| it.folded.offset)
+    }
+
+    /// Returns the offset of the last change up to `through`, or that of the message if there is none. Folded changes
+    /// count whatever their offset is.
+    pub fn changed_at(&self, through: Offset) -> Offset {
+        let last = self.steps_through(through).last();
+        last.map_or(self.folded_offset().max(self.offset), |step| step.offset)
+    }
+
+    /// Returns the offset of the last change, committed or not, or that of the message.
+    pub fn last_change(&self) -> Offset {
+        self.changed_at(Offset::MAX)
+    }
+
+    /// Returns the version of the last change. It is the default for a message without changes.
+    fn change_version(&self) -> Version {
+        let folded = self.revision().map(|it| it.folded.version);
+        let last = self.steps().last().map(|step| step.version);
+        last.or(folded).unwrap_or_default()
+    }
+
+    /// Returns the state of the message after its changes up to an offset.
+    pub fn state_as_of(&self, through: Offset) -> Option<MessageState> {
+        let last = self.steps_through(through).last();
+        last.map_or_else(|| self.message.state(), Step::state)
+    }
+
+    /// Returns true if the message takes appends.
+    pub fn is_open(&self) -> bool {
+        self.state_as_of(Offset::MAX) == Some(MessageState::Open)
+    }
+
+    /// Returns true if a change up to this offset is not folded yet.
+    pub(crate) fn can_fold(&self, through: Offset) -> bool {
+        !self.steps_through(through).is_empty()
+    }
+
+    /// Returns the size of the body after all changes, in bytes.
+    fn body_len(&self) -> usize {
+        let revision = self.revision().filter(|it| !it.steps.is_empty());
+        revision.map_or_else(|| self.message.body_len(), |it| it.body_len)
+    }
+
+    /// Returns the size that the message has after all its changes, in bytes.
+    pub(super) fn size_with_changes(&self) -> usize {
+        self.message.size() - self.message.body_len() + self.body_len()
+    }
+
+    /// Returns the bytes that a change adds to the body.
+    pub(super) fn growth_by(&self, change: &Message) -> usize {
+        let before = self.body_len();
+        body_len_after(before, change).saturating_sub(before)
+    }
+
+    /// Returns the memory that the changes of the message take, in bytes.
+    pub(super) fn revision_bytes(&self) -> usize {
+        self.revision().map_or(0, Revision::size)
+    }
+
+    /// Returns the message with its changes up to an offset. Without unfolded changes that copies no text.
+    pub fn as_of(&self, through: Offset) -> Message {
+        let steps = self.steps_through(through);
+        let Some(last) = steps.last() else {
+            return self.message.clone();
+        };
+        let mut body = self.message.body().to_owned();
+        for step in steps {
+            match step.kind() {
+                Some(ChangeKind::Edit | ChangeKind::Replace) => {
+                    step.change.body().clone_into(&mut body);
+                }
+                Some(ChangeKind::Delete) => NO_BODY.clone_into(&mut body),
+                // The texts are joined with their escapes, so a surrogate pair may come in two appends.
+                Some(ChangeKind::Append | ChangeKind::Finish) if body.ends_with('"') => {
+                    let text = text_of(step.change.body()).unwrap_or_default();
+                    body.insert_str(body.len() - 1, text);
+                }
+                _ => {}
+            }
+        }
+        self.message.in_state(last.state(), &body)
+    }
+
+    /// Gives a new entry the changes that it has in another copy.
+    pub fn set_changes(&mut self, folded: Folded, steps: impl IntoIterator<Item = Step>) {
+        *self.revision_mut() = Revision {
+            folded,
+            ..Revision::default()
+        };
+        steps.into_iter().for_each(|step| self.add_step(step));
+    }
+
+    fn add_step(&mut self, step: Step) {
+        let body_len = body_len_after(self.body_len(), &step.change);
+        let revision = self.revision_mut();
+        revision.body_len = body_len;
+        revision.step_bytes += step.size();
+        revision.steps.push(step);
+    }
+
+    fn fold(&mut self, through: Offset) {
+        let done = self.steps_through(through);
+        let Some(last) = done.last() else { return };
+        let folded = Folded {
+            offset: last.offset,
+            version: last.version,
+            id: last.sole_id().into(),
+        };
+        let later = self.steps()[done.len()..].to_vec();
+        self.message = self.as_of(through);
+        self.set_changes(folded, later);
+    }
+
+    /// Returns the entry without a trace of the offsets after `end`. Changes that are folded stay in the text, so the
+    /// entry has to be merged into the result before that is served.
+    pub(super) fn before(&self, end: Offset) -> Self {
+        let mut entry = self.clone();
+        if let Some(revision) = self.revision() {
+            let mut folded = revision.folded.clone();
+            if folded.offset > end {
+                folded.offset = 0;
+            }
+            entry.set_changes(folded, self.steps_through(end).iter().cloned());
+        }
+        entry
+    }
+
+    // ---- for readers ----------------------------------------------------------------------------
+
+    fn target(&self, kind: ChangeKind) -> MessageChange<'_> {
+        MessageChange {
+            offset: self.offset,
+            version: self.version,
+            ..MessageChange::new(kind, self.message.id())
+        }
+    }
+
+    /// Returns the change with this id that makes this entry's message the same as `message`.
+    fn replacement(&self, id: &str, message: &Message) -> Message {
+        let (meta, body) = message.meta_and_body();
+        let change = Some(self.target(ChangeKind::Replace));
+        let id = if id.is_empty() { NO_ID } else { id };
+        message.rebuilt(id, Meta { change, ..meta }, body)
+    }
+
+    /// Returns true if a reader can get the changes after `cursor` one by one: they end with an append, none is folded,
+    /// and the reader has exactly the text before them, because that came after `exact_after`.
+    fn is_stepwise(&self, cursor: Offset, committed: Offset, exact_after: Offset) -> bool {
+        let last = self.steps_through(committed).last();
+        last.is_some_and(|step| step.kind() == Some(ChangeKind::Append))
+            && self.folded_offset() <= cursor
+            && self.changed_at(cursor) > exact_after
+    }
+
+    /// Returns what a reader gets for the operation at `offset`, which has made or changed this message: the message, an
+    /// append or a replacement. `None` if a later change stands for this one. See [`super::next_messages`].
+    pub(super) fn for_reader(
+        &self,
+        offset: Offset,
+        cursor: Offset,
+        committed: Offset,
+        exact_after: Offset,
+    ) -> Option<Message> {
+        let is_stepwise = self.is_stepwise(cursor, committed, exact_after);
+        if offset == self.offset {
+            return Some(self.as_of(if is_stepwise { offset } else { committed }));
+        }
+        if !is_stepwise && offset != self.changed_at(committed) {
+            return None;
+        }
+        let id = match self.steps_through(offset).last() {
+            Some(step) if is_stepwise && step.kind() == Some(ChangeKind::Append) => {
+                let meta = Meta {
+                    change: Some(self.target(ChangeKind::Append)),
+                    ..Meta::default()
+                };
+                let append = &step.change;
+                return Some(append.rebuilt(append.id(), meta, append.body()));
+            }
+            Some(step) => step.sole_id(),
+            None => &self.revision()?.folded.id,
+        };
+        Some(self.replacement(id, &self.as_of(offset)))
+    }
+
+    // ---- operations of the owner ----------------------------------------------------------------
+
+    /// Returns the operation that gives the message the state and the body of `message`.
+    fn replacing(&self, stream: &StreamKey, message: &Message, version: Version) -> Operation {
+        self.changing(stream, self.replacement("", message), version)
+    }
+
+    /// Returns the operation that cancels an open message whose sender has fallen silent. It has the lowest possible
+    /// version, so that it loses against any later append on the other side of a split.
+    pub(crate) fn cancelling(&self, stream: &StreamKey) -> Operation {
+        let meta = Meta {
+            change: Some(self.target(ChangeKind::Cancel)),
+            ..Meta::default()
+        };
+        let version = self.change_version().max(self.version).next();
+        self.changing(stream, self.message.rebuilt(NO_ID, meta, NO_BODY), version)
+    }
+
+    fn changing(&self, stream: &StreamKey, change: Message, version: Version) -> Operation {
+        Operation::Change {
+            stream: stream.clone(),
+            key: None,
+            target: self.offset,
+            after: self.last_change(),
+            change,
+            version,
+        }
+    }
+}
+
+/// Finds the changes of a stream's messages. It follows from the entries, so it is neither sent nor written.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ChangeIndex {
+    /// The offset of each step and each last folded change, with that of its target.
+    targets: BTreeMap<Offset, Offset>,
+    /// The messages that are open or have steps.
+    active: BTreeSet<Offset>,
+    /// Memory of all revisions, in bytes.
+    pub(super) bytes: usize,
+    /// The part of it that steps take.
+    pub(super) step_bytes: usize,
+}
+
+impl Stream {
+    /// Adds an entry of this stream to the index, if it has changes or may get appends.
+    pub(super) fn index(changes: &mut Option<Box<ChangeIndex>>, entry: &Entry) {
+        if entry.is_open() || !entry.steps().is_empty() {
+            changes.get_or_insert_default().active.insert(entry.offset);
+        }
+        if let Some(revision) = entry.revision() {
+            let index = changes.get_or_insert_default();
+            (index.targets).extend(revision.offsets().map(|offset| (offset, entry.offset)));
+            index.bytes += revision.size();
+            index.step_bytes += revision.step_bytes;
+        }
+    }
+
+    /// Takes an entry out of the index.
+    pub(super) fn unindex(changes: &mut Option<Box<ChangeIndex>>, entry: &Entry) {
+        let Some(index) = changes else { return };
+        index.active.remove(&entry.offset);
+        if let Some(revision) = entry.revision() {
+            revision
+                .offsets()
+                .for_each(|it| _ = index.targets.remove(&it));
+            index.bytes -= revision.size();
+            index.step_bytes -= revision.step_bytes;
+        }
+        changes.take_if(|index| index.bytes == 0 && index.active.is_empty());
+    }
+
+    fn place_of(&self, offset: Offset) -> Option<usize> {
+        (self.entries.binary_search_by_key(&offset, |it| it.offset)).ok()
+    }
+
+    /// Returns the message that has this offset.
+    pub fn entry(&self, offset: Offset) -> Option<&Entry> {
+        self.entries.get(self.place_of(offset)?)
+    }
+
+    /// Returns the last message with this sender and id. The search begins at the end, where nearly all targets are.
+    pub(crate) fn named(&self, from: &str, id: &str) -> Option<&Entry> {
+        let mut newest_first = self.entries.iter().rev();
+        newest_first.find(|entry| entry.message.id() == id && entry.message.from() == from)
+    }
+
+    /// Returns true if a message is open, or has changes that are not folded.
+    pub(super) fn is_changing(&self) -> bool {
+        (self.changes.as_ref()).is_some_and(|index| !index.active.is_empty())
+    }
+
+    /// Returns the messages that are open, or have changes that are not folded.
+    pub(crate) fn changing(&self) -> impl Iterator<Item = &Entry> {
+        let offsets = self.changes.iter().flat_map(|index| &index.active);
+        offsets.filter_map(|offset| self.entry(*offset))
+    }
+
+    /// Returns the memory of the changes that are not folded, in bytes.
+    pub(crate) fn step_bytes(&self) -> usize {
+        self.changes.as_ref().map_or(0, |index| index.step_bytes)
+    }
+
+    /// Returns the offset of the last change up to `through`, or 0.
+    pub(crate) fn last_change(&self, through: Offset) -> Offset {
+        let index = self.changes.as_ref();
+        let last = index.and_then(|index| index.targets.range(..=through).next_back());
+        last.map_or(0, |(offset, _)| *offset)
+    }
+
+    /// Returns the messages and changes after an offset in their order: the offset of each, and the message that it is
+    /// or has changed.
+    pub(super) fn events_after(&self, offset: Offset) -> impl Iterator<Item = (Offset, &Entry)> {
+        let mut messages = self.after(offset).map(|it| (it.offset, it)).peekable();
+        let index = self.changes.iter();
+        let changes = index.flat_map(move |it| it.targets.range(offset.saturating_add(1)..));
+        let changes = changes.filter_map(|(offset, target)| Some((*offset, self.entry(*target)?)));
+        let mut changes = changes.peekable();
+        std::iter::from_fn(move || match changes.peek() {
+            Some(&(change, _)) => messages
+                .next_if(|(message, _)| *message < change)
+                .or_else(|| changes.next()),
+            None => messages.next(),
+        })
+    }
+
+    /// Checks a change against its target, and returns that. The result may have `bytes_max` bytes with its [`Meta`].
+    ///
+    /// # Errors
+    /// [`Outcome::NotFound`], [`Outcome::Closed`] or [`Outcome::TooLarge`].
+    pub(crate) fn target_of(&self, change: &Message, bytes_max: usize) -> Result<&Entry, Outcome> {
+        let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
+        let entry = self.named(author, id).ok_or(Outcome::NotFound)?;
+        let needs_open = !matches!(kind, ChangeKind::Edit | ChangeKind::Delete);
+        if needs_open && !entry.is_open() {
+            return Err(Outcome::Closed);
+        }
+        // Only an owner replaces a message, and never by this way.
+        let is_deleted = entry.state_as_of(Offset::MAX) == Some(MessageState::Deleted);
+        if is_deleted || kind == ChangeKind::Replace {
+            return Err(Outcome::NotFound);
+        }
+        let (growth, meta) = (entry.growth_by(change), entry.message.meta_and_body().0);
+        if growth > 0 && meta.text_bytes() + entry.body_len() + growth > bytes_max {
+            return Err(Outcome::TooLarge);
+        }
+        Ok(entry)
+    }
+
+    /// Adds a step to the message at this place.
+    fn add_step(&mut self, place: usize, step: Step) {
+        let (entry, index) = (
+            &mut self.entries[place],
+            self.changes.get_or_insert_default(),
+        );
+        index.targets.insert(step.offset, entry.offset);
+        index.active.insert(entry.offset);
+        index.step_bytes += step.size();
+        index.bytes -= entry.revision_bytes();
+        entry.add_step(step);
+        index.bytes += entry.revision_bytes();
+    }
+
+    /// Folds the steps of the message at this place, up to an offset.
+    fn fold(&mut self, place: usize, through: Offset) {
+        let entry = &mut self.entries[place];
+        let before = entry.message.size();
+        Self::unindex(&mut self.changes, entry);
+        entry.fold(through);
+        Self::index(&mut self.changes, entry);
+        let (offset, after) = (entry.offset, entry.message.size());
+        self.resize(offset, before, after);
+    }
+}
+
+impl PartitionLog {
+    /// Returns the streams that have open messages, or changes that are not folded.
+    pub(crate) fn changing_streams(&self) -> impl Iterator<Item = (&StreamKey, &Stream)> {
+        (self.changing.iter()).filter_map(|key| Some((key, self.stream(key)?)))
+    }
+
+    /// Returns true if a message is open, or has changes that are not folded.
+    pub(crate) fn is_changing(&self) -> bool {
+        !self.changing.is_empty()
+    }
+
+    /// Changes the message at `target` by the operation at `at`, and counts its memory. `change` gets its place.
+    fn change_entry(
+        &mut self,
+        key: &StreamKey,
+        at: Offset,
+        target: Offset,
+        change: impl FnOnce(&mut Stream, usize),
+    ) {
+        self.change(key, at, |stream, budget| {
+            let Some(place) = stream.place_of(target) else {
+                return;
+            };
+            let history_end = stream.history_end(key);
+            let (author, before) = stream.entries[place].charge(history_end);
+            change(stream, place);
+            budget.charge(author, before, stream.entries[place].charge(history_end).1);
+        });
+    }
+
+    /// Applies [`Operation::Change`]. Returns false if this copy has a gap with the target, or with the text before an
+    /// append. Then a chunk brings the result.
+    pub(super) fn add_step(
+        &mut self,
+        key: &StreamKey,
+        target: Offset,
+        after: Offset,
+        step: Step,
+    ) -> bool {
+        self.clock = self.clock.max(step.version);
+        let entry = self.stream(key).and_then(|stream| stream.entry(target));
+        let is_append = matches!(step.kind(), Some(ChangeKind::Append | ChangeKind::Finish));
+        let fits = entry.is_some_and(|entry| !is_append || entry.last_change() == after);
+        if step.change.deletes()
+            && let Some((_, author, id)) = step.change.target()
+        {
+            let version = entry.map_or(step.version, |entry| entry.version.max(step.version));
+            let name = Key::Message(MessageName::new(author, id));
+            let mark = Versioned {
+                version,
+                value: Value::Deleted,
+            };
+            let state = self.keyed(key, &name).unwrap_or(&mark).merge(&mark);
+            self.set_keyed(KeyedEntry {
+                stream: key.clone(),
+                key: name,
+                state,
+                offset: step.offset,
+            });
+        }
+        self.change_entry(key, step.offset, target, |stream, place| {
+            if fits {
+                stream.add_step(place, step);
+            }
+        });
+        fits
+    }
+
+    /// Applies [`Operation::Fold`].
+    pub(super) fn fold(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
+        self.change_entry(key, at, target, |stream, place| stream.fold(place, through));
+    }
+
+    // ---- merges and backups ---------------------------------------------------------------------
+
+    /// Returns a message of another copy or of a backup as this copy takes it: deleted, if a mark says so.
+    pub(super) fn unless_deleted(
+        &self,
+        key: &StreamKey,
+        message: Message,
+        version: Version,
+    ) -> Message {
+        let name = || Key::Message(MessageName::new(message.from(), message.id()));
+        let mark = (self.marks() > 0).then(|| self.keyed(key, &name()));
+        if mark.flatten().is_some_and(|mark| version <= mark.version) {
+            message.deleted()
+        } else {
+            message
+        }
+    }
+
+    /// Returns the operation that deletes the message which a keyed entry marks as deleted, if its text is still here.
+    pub(super) fn deleting(
+        &self,
+        stream: &StreamKey,
+        key: &Key,
+        mark: Version,
+    ) -> Option<Operation> {
+        let Key::Message(name) = key else {
+            return None;
+        };
+        let entry = self.stream(stream)?.named(name.sender(), name.id())?;
+        let is_deleted = entry.state_as_of(Offset::MAX) == Some(MessageState::Deleted);
+        (entry.version <= mark && !is_deleted)
+            .then(|| entry.replacing(stream, &entry.message.deleted(), mark))
+    }
+
+    /// Returns the operations that merge the changes of another copy into this one, which has its messages and keyed
+    /// entries already. Only what has changed after `since` is looked at. `is_new` says whether this copy lacked the
+    /// other one's operation at an offset.
+    ///
+    /// Each message that the other copy has changed is replaced, even by the same text: readers of either copy may lack it.
+    pub(super) fn merging_changes(
+        &self,
+        other: &Self,
+        since: Offset,
+        is_new: impl Fn(Offset) -> bool,
+    ) -> Vec<Operation> {
+        let mut operations = Vec::new();
+        for key in other.changed_after(since) {
+            let has_changes = other.stream(&key).is_some_and(|it| it.changes.is_some());
+            if !has_changes && self.marks() == 0 {
+                continue;
+            }
+            let own = self.messages(&key);
+            let own: HashMap<_, _> =
+                (own.map(|it| ((it.message.from(), it.message.id()), it))).collect();
+            for theirs in other.messages(&key).filter(|it| is_new(it.last_change())) {
+                let Some(own) = own.get(&(theirs.message.from(), theirs.message.id())) else {
+                    continue;
+                };
+                let is_deleted = own.state_as_of(Offset::MAX) == Some(MessageState::Deleted);
+                if theirs.revision().is_some() || is_deleted {
+                    let version = own.change_version().max(theirs.change_version());
+                    let message = self.unless_deleted(&key, merged(own, theirs), own.version);
+                    operations.push(own.replacing(&key, &message, version));
+                }
+            }
+        }
+        // The other copy may have dropped what it has deleted.
+        let marks = other.keyed_entries(None).filter(|it| it.offset > since);
+        operations
+            .extend(marks.filter_map(|it| self.deleting(&it.stream, &it.key, it.state.version)));
+        operations
+    }
+}
+
+/// Returns the state that a message gets if two copies have changed it independently.
+fn merged(own: &Entry, theirs: &Entry) -> Message {
+    let (mut winner, mut loser) = (own.as_of(Offset::MAX), theirs.as_of(Offset::MAX));
+    if winner.is_deleted() || loser.is_deleted() {
+        return own.message.deleted();
+    }
+    if theirs.change_version() > own.change_version() {
+        std::mem::swap(&mut winner, &mut loser);
+    }
+    let (mut state, mut body) = (winner.state(), winner.body());
+    let is_edited = [state, loser.state()].contains(&Some(MessageState::Edited));
+    if let (false, Some(short), Some(long)) = (is_edited, text_of(body), text_of(loser.body()))
+        && long.starts_with(short)
+    {
+        // The sender has repeated appends on the winner's side, or that side has missed some.
+        if state == Some(MessageState::Open) && (long != short || loser.state().is_none()) {
+            state = loser.state();
+        }
+        body = loser.body();
+    }
+    own.message.in_state(state, body)
+}

@@ -1,0 +1,140 @@
+//! The conversions of the changes of messages in `store.proto`.
+
+use bytes::Bytes;
+
+use super::field::{ensure, list, number, required, text};
+use super::proto::message_change::Kind;
+use super::proto::revision;
+use super::{Wire, WireError, proto};
+use crate::id::UserId;
+use crate::protocol::is_request_id;
+use crate::store::{
+    ChangeKind, Entry, Folded, Message, MessageChange, MessageState, Revision, Step,
+};
+
+impl Wire for MessageState {
+    type Proto = i32;
+
+    fn into_proto(self) -> i32 {
+        i32::from(match self {
+            Self::Open => proto::MessageState::Open,
+            Self::Cancelled => proto::MessageState::Cancelled,
+            Self::Edited => proto::MessageState::Edited,
+            Self::Deleted => proto::MessageState::Deleted,
+        })
+    }
+
+    fn from_proto(proto: i32) -> Result<Self, WireError> {
+        match proto::MessageState::try_from(proto) {
+            Ok(proto::MessageState::Open) => Ok(Self::Open),
+            Ok(proto::MessageState::Cancelled) => Ok(Self::Cancelled),
+            Ok(proto::MessageState::Edited) => Ok(Self::Edited),
+            Ok(proto::MessageState::Deleted) => Ok(Self::Deleted),
+            Ok(proto::MessageState::Unspecified) | Err(_) => Err(WireError::UnknownKind("state")),
+        }
+    }
+}
+
+impl Wire for ChangeKind {
+    type Proto = i32;
+
+    fn into_proto(self) -> i32 {
+        i32::from(match self {
+            Self::Edit => Kind::Edit,
+            Self::Delete => Kind::Delete,
+            Self::Append => Kind::Append,
+            Self::Finish => Kind::Finish,
+            Self::Cancel => Kind::Cancel,
+            Self::Replace => Kind::Replace,
+        })
+    }
+
+    fn from_proto(proto: i32) -> Result<Self, WireError> {
+        match Kind::try_from(proto) {
+            Ok(Kind::Edit) => Ok(Self::Edit),
+            Ok(Kind::Delete) => Ok(Self::Delete),
+            Ok(Kind::Append) => Ok(Self::Append),
+            Ok(Kind::Finish) => Ok(Self::Finish),
+            Ok(Kind::Cancel) => Ok(Self::Cancel),
+            Ok(Kind::Replace) => Ok(Self::Replace),
+            Ok(Kind::Unspecified) | Err(_) => Err(WireError::UnknownKind("change")),
+        }
+    }
+}
+
+/// Converts what a change does. Its names are parts of `text`, and are not copied.
+pub(super) fn write_change(change: MessageChange<'_>, text: &Bytes) -> proto::MessageChange {
+    proto::MessageChange {
+        kind: change.kind.into_proto(),
+        author: text.slice_ref(change.author.as_bytes()),
+        target: text.slice_ref(change.target.as_bytes()),
+        offset: change.offset,
+        version: change.version.into_proto(),
+    }
+}
+
+/// Reads what a change does.
+pub(super) fn read_change(proto: &proto::MessageChange) -> Result<MessageChange<'_>, WireError> {
+    let (author, target) = (text(&proto.author)?, text(&proto.target)?);
+    ensure(author.is_empty() || UserId::check(author).is_ok(), "author")?;
+    ensure(is_request_id(target), "target")?;
+    Ok(MessageChange {
+        kind: Wire::from_proto(proto.kind)?,
+        author,
+        target,
+        offset: number(proto.offset)?,
+        version: Wire::from_proto(proto.version)?,
+    })
+}
+
+/// Reads a message that must be a change.
+pub(super) fn read_change_message(proto: Option<proto::Message>) -> Result<Message, WireError> {
+    let change: Message = required(proto)?;
+    ensure(change.is_change(), "change")?;
+    Ok(change)
+}
+
+/// Converts the changes of a message.
+pub(super) fn write_revision(revision: &Revision) -> Box<proto::Revision> {
+    let step = |step: &Step| revision::Step {
+        offset: step.offset,
+        version: step.version.into_proto(),
+        change: Some(step.change.clone().into_proto()),
+    };
+    Box::new(proto::Revision {
+        offset: revision.folded.offset,
+        version: revision.folded.version.into_proto(),
+        id: revision.folded.id.to_string(),
+        steps: revision.steps().iter().map(step).collect(),
+    })
+}
+
+/// Reads the changes of a message into its entry.
+pub(super) fn read_revision(proto: proto::Revision, entry: &mut Entry) -> Result<(), WireError> {
+    ensure(
+        proto.id.is_empty() || is_request_id(&proto.id),
+        "id of a change",
+    )?;
+    let folded = Folded {
+        offset: number(proto.offset)?,
+        version: Wire::from_proto(proto.version)?,
+        id: proto.id.into(),
+    };
+    let steps = list(proto.steps, |it| {
+        Ok(Step {
+            offset: number(it.offset)?,
+            version: Wire::from_proto(it.version)?,
+            change: read_change_message(it.change)?,
+        })
+    })?;
+    let offsets = [entry.offset]
+        .into_iter()
+        .chain((folded.offset > 0).then_some(folded.offset));
+    let offsets = offsets.chain(steps.iter().map(|step| step.offset));
+    ensure(
+        offsets.is_sorted_by(|one, next| one < next),
+        "order of changes",
+    )?;
+    entry.set_changes(folded, steps);
+    Ok(())
+}

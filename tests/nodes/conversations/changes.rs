@@ -1,0 +1,181 @@
+//! Edits, deletes, appends and cancels, from clients and from backends.
+
+use serde_json::{Value, json};
+
+use crate::support::client::outcome;
+use crate::support::stored::{Position, RECEIPT};
+use crate::support::{Client, Cluster, PATIENCE, Signal, http};
+
+fn connect(cluster: &Cluster, index: usize, user: &str, query: &str) -> Client {
+    Client::welcomed(&format!(
+        "{}&redirect=never{query}",
+        cluster.nodes[index].url(user)
+    ))
+    .0
+}
+
+/// Sends a request to `to`, and returns its outcome.
+fn ask(client: &mut Client, to: &Value, mut request: Value) -> String {
+    request["to"] = to.clone();
+    client.send_json(&request);
+    outcome(&client.reply_to(request["id"].as_str().expect("an id"), RECEIPT))
+}
+
+/// Returns the next message or change.
+fn next(client: &mut Client) -> Value {
+    let found = client.find(PATIENCE, |it| it.get("stream").is_some());
+    found.expect("a message or a change")
+}
+
+fn post(cluster: &Cluster, index: usize, message: &Value) -> u16 {
+    let (address, body) = (cluster.nodes[index].admin, message.to_string());
+    let response = http::call(address, ("POST", "/v1/send"), &[], body.as_bytes());
+    response.expect("an answer").status
+}
+
+#[test]
+fn readers_of_rooms_and_inboxes_get_each_change_and_history_has_the_result() {
+    let cluster = Cluster::of(2, &[]);
+    let (name, room) = (cluster.user_of(0, "bob"), cluster.user_of(0, "room"));
+    let (mut ann, mut bob) = (
+        connect(&cluster, 1, "ann", ""),
+        connect(&cluster, 1, &name, ""),
+    );
+    assert_eq!(
+        ask(
+            &mut bob,
+            &Value::Null,
+            json!({"type": "join", "id": "j", "room": room})
+        ),
+        "joined"
+    );
+    let streams = [
+        (json!({"room": room}), format!("room:{room}")),
+        (json!({"user": name}), "inbox".into()),
+    ];
+    for (round, (to, stream)) in streams.iter().enumerate() {
+        let id = |name: &str| format!("{name}{round}");
+        let m = id("m");
+        assert_eq!(
+            ask(
+                &mut ann,
+                to,
+                json!({"type": "send", "id": m, "body": "The", "open": true})
+            ),
+            "accepted"
+        );
+        let first = next(&mut bob);
+        assert_eq!(first["state"], "open");
+        let append = |id| json!({"type": "append", "id": id, "target": m, "text": " \"answer\""});
+        assert_eq!(ask(&mut ann, to, append(id("a"))), "accepted");
+        let appended = next(&mut bob);
+        let expected = json!({"type": "appended", "stream": stream, "epoch": first["epoch"],
+            "offset": appended["offset"], "from": "ann", "target": m, "text": " \"answer\""});
+        assert_eq!(appended, expected);
+        assert_eq!(
+            ask(
+                &mut bob,
+                to,
+                json!({"type": "delete", "id": id("x"), "target": m})
+            ),
+            "not_found"
+        );
+        assert_eq!(
+            ask(
+                &mut bob,
+                to,
+                json!({"type": "cancel", "id": id("c"), "target": m, "author": "ann"})
+            ),
+            "accepted"
+        );
+        let mut message = first.clone();
+        (message["body"], message["state"]) = (json!("The \"answer\""), json!("cancelled"));
+        assert_eq!(next(&mut bob)["message"], message);
+        assert_eq!(ask(&mut ann, to, append(id("b"))), "closed");
+        assert_eq!(
+            ask(
+                &mut ann,
+                to,
+                json!({"type": "edit", "id": id("e"), "target": m, "body": [1]})
+            ),
+            "accepted"
+        );
+        (message["body"], message["state"]) = (json!([1]), json!("edited"));
+        assert_eq!(next(&mut bob)["message"], message);
+        let delete = |id| json!({"type": "delete", "from": "ann", "to": to, "id": id, "target": m});
+        assert_eq!(
+            [id("d"), id("d"), id("f")].map(|id| post(&cluster, 1, &delete(id))),
+            [200, 200, 404]
+        );
+        (message["body"], message["state"]) = (Value::Null, json!("deleted"));
+        let changed = next(&mut bob);
+        assert_eq!(
+            (&changed["type"], &changed["message"]),
+            (&json!("changed"), &message)
+        );
+        for since in [false, true] {
+            let mut request = json!({"type": "history", "id": "h", "stream": stream});
+            if since {
+                request["since"] = json!({"epoch": "0", "offset": 0});
+            }
+            bob.send_json(&request);
+            let page = bob.reply_to("h", RECEIPT);
+            assert_eq!(
+                (&page["messages"], &page["top"]["offset"]),
+                (&json!([message]), &changed["offset"])
+            );
+        }
+    }
+    let foreign = json!({"type": "cancel", "id": "y", "target": "m1", "author": "ann"});
+    assert_eq!(
+        ask(&mut connect(&cluster, 0, "eve", ""), &streams[1].0, foreign),
+        "not_allowed"
+    );
+}
+
+#[test]
+fn a_growing_text_survives_its_owner_and_a_client_that_resumes_gets_it_whole() {
+    let mut cluster = Cluster::of(3, &[]);
+    let name = cluster.user_of(0, "bob");
+    let (to, mut ann) = (json!({"user": name}), connect(&cluster, 1, "ann", ""));
+    let mut bob = connect(&cluster, 2, &name, "");
+    assert_eq!(
+        ask(
+            &mut ann,
+            &to,
+            json!({"type": "send", "id": "m", "body": "", "open": true})
+        ),
+        "accepted"
+    );
+    let first = next(&mut bob);
+    let mut expected = String::new();
+    for word in 0..40 {
+        if word == 20 {
+            cluster.nodes[0].signal(Signal::Kill);
+        }
+        let text = format!("{word} ");
+        expected += &text;
+        let append =
+            json!({"type": "append", "id": text, "target": "m", "text": text, "done": word == 39});
+        assert_eq!(ask(&mut ann, &to, append), "accepted");
+    }
+    let mut resumed = connect(&cluster, 1, &name, &Position::of(&first).query());
+    for client in [&mut bob, &mut resumed] {
+        let mut message = first.clone();
+        while message["state"] == "open" {
+            let event = next(client);
+            match (message["body"].as_str(), event["text"].as_str()) {
+                (Some(body), Some(text)) => message["body"] = json!([body, text].concat()),
+                _ => message = event["message"].clone(),
+            }
+            assert!(
+                expected.starts_with(message["body"].as_str().expect("a text")),
+                "{message}"
+            );
+        }
+        assert_eq!(
+            (&message["body"], &message["offset"]),
+            (&json!(expected), &first["offset"])
+        );
+    }
+}
