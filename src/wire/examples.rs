@@ -32,8 +32,8 @@ use crate::store::{
     Eviction, Folded, Forgotten, Fork, History, Key, KeyedEntry, MembershipRecord, Message,
     MessageChange, MessageName, MessageState, Meta, Milestone, Offset, Operation, Part, Place,
     Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage, SavedStream, SentMark,
-    Skipped, SnapshotMeta, Step, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value,
-    Version, Versioned,
+    Skipped, SnapshotMeta, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version,
+    Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -1147,7 +1147,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
         version: VERSION,
         id: "e1".into(),
     };
-    let step = Step {
+    let step = crate::store::Step {
         offset: 21,
         version: VERSION,
         change: message_change(),
