@@ -34,6 +34,6 @@ pub use self::member_log::{MemberChange, MemberChangeKind};
 pub use self::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
 pub(crate) use self::placement::{Owners, Placement};
 pub use self::set::StreamCounts;
+pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
 pub(crate) use self::set::{Effect, PartitionSet};
-pub use self::set::{MemberUpdate, ReadError, UserIndex};
 pub use self::step::{LocalDisk, Members, Output, Step};

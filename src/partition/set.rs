@@ -7,7 +7,7 @@
 mod backup;
 mod changes;
 mod disk;
-mod members;
+pub(super) mod members;
 mod reads;
 mod removal;
 mod transfers;
@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use self::changes::Upkeep;
-pub use self::members::{MemberUpdate, ReadError, UserIndex};
 use super::backups::Listings;
 use super::context::Context;
 use super::machine::Partition;

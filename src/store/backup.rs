@@ -217,7 +217,14 @@ impl PartitionLog {
                 streams.push(SavedStream {
                     stream: key.clone(),
                     messages,
-                    keyed: self.announcing(&key).into_iter().collect(),
+                    keyed: self
+                        .announcing(&key)
+                        .map(|state| SavedEntry {
+                            key: Key::Tally,
+                            state,
+                        })
+                        .into_iter()
+                        .collect(),
                 });
             }
             if bytes >= SAVED_BYTES {

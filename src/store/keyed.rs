@@ -3,14 +3,11 @@
 //! An entry has a [`Version`], so two copies of it can be merged without knowing their histories. Removing an entry or
 //! messages leaves a *mark* (a tombstone), which is an entry like any other. Marks are forgotten after `--max-absence`.
 
-mod entries;
-
 use std::sync::Arc;
 
-pub(super) use self::entries::KeyedEntries;
 use super::history::Offset;
 use super::limits::{INLINE_NAME_BYTES, KEYED_BYTES, MEMBER_BYTES, NAME_BYTES};
-use super::members::MembershipRecord;
+use super::member::MembershipRecord;
 use super::message::Message;
 use super::tally::Tally;
 use super::version::Version;
@@ -74,7 +71,7 @@ impl Key {
     }
 
     /// Returns true for a membership and for an entry of an index. There are very many of them.
-    fn is_named(&self) -> bool {
+    pub(super) fn is_named(&self) -> bool {
         matches!(self, Self::Member(_) | Self::Room(_))
     }
 

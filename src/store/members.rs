@@ -4,9 +4,10 @@
 
 use std::sync::Arc;
 
-use super::history::{Offset, Position};
+use super::history::Offset;
 use super::keyed::{Key, Value, Versioned};
 use super::log::PartitionLog;
+use super::member::{Grant, IndexChange, Membership, MembershipRecord, Rights};
 use super::message::Message;
 use super::operation::Operation;
 use super::stream::Entry;
@@ -16,58 +17,6 @@ use crate::id::{RoomName, StreamKey, UserId};
 
 /// Two owners' clocks cannot order changes that are closer than this, in microseconds.
 const UNCLEAR_US: u64 = 250_000;
-
-/// What a member may do in its room.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Rights {
-    /// Gets the messages, the history and the presence.
-    Read,
-    /// Also sends.
-    #[default]
-    ReadWrite,
-}
-
-/// A user's membership of a room, as the room's owner shows it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Membership {
-    /// The version of a backend's last call about it.
-    pub version: Version,
-    pub rights: Rights,
-    /// The version at which it began.
-    pub since: Version,
-    /// The member does not see messages with a version before `since`.
-    pub hides_history: bool,
-    /// The member has read everything up to this offset.
-    pub read: Offset,
-}
-
-impl Membership {
-    /// Returns the lowest version of the messages that the member may see.
-    pub fn visible_from(&self) -> Version {
-        if self.hides_history {
-            self.since
-        } else {
-            Version::default()
-        }
-    }
-}
-
-/// A membership as it is stored. Fields that [`Membership`] has, too, mean the same.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct MembershipRecord {
-    pub rights: Rights,
-    pub hides_history: bool,
-    pub since: Version,
-    /// The last removal of this user that the owner knew of when it added the member, or 0.
-    pub after_removal: Version,
-    pub read: Offset,
-    /// The messages up to this number are read, or older than `since`.
-    pub count: Number,
-    /// The member has read or sent. Otherwise `count` only says where the membership began.
-    pub has_read: bool,
-    /// The user's index is not known to have this version.
-    pub is_pending: bool,
-}
 
 impl MembershipRecord {
     fn shown(&self, version: Version) -> Membership {
@@ -84,36 +33,6 @@ impl MembershipRecord {
         let value = Value::Member(self);
         Versioned { version, value }
     }
-}
-
-/// What an addition gives. `None` keeps what a member has, and gives a new one `rw` and all history.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Grant {
-    pub rights: Option<Rights>,
-    pub hides_history: Option<bool>,
-}
-
-/// The state of a membership as a user's index gets it.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct IndexChange {
-    pub room: RoomName,
-    pub user: UserId,
-    /// The version of the membership, or of its removal.
-    pub version: Version,
-    pub is_member: bool,
-}
-
-/// What a list of conversations shows of one room.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Summary {
-    pub rights: Rights,
-    /// Number of messages after `read` that count.
-    pub unread: u64,
-    pub read: Position,
-    /// The last message with its position, unless the member may see none.
-    pub last: Option<(Position, Message)>,
-    /// The position that `unread` is true for.
-    pub top: Position,
 }
 
 /// Returns the membership in the state of a [`Key::Member`], unless the room was erased at or after its version.
@@ -543,9 +462,8 @@ impl PartitionLog {
     /// Returns the operation that has to follow this one, because it takes messages from a room with a tally.
     pub(crate) fn recounting(&self, operation: &Operation) -> Option<Operation> {
         let (room, through) = match operation {
-            Operation::Drop { stream, through } => (stream, *through),
-            Operation::Evict { stream, offsets } => (stream, *offsets.last()?),
-            Operation::Put {
+            Operation::Drop { stream, through }
+            | Operation::Put {
                 stream,
                 key: Key::Messages | Key::MessagesFrom(_),
                 through,
@@ -557,6 +475,7 @@ impl PartitionLog {
                 change,
                 ..
             } if change.deletes() => return self.uncounting(stream, *target),
+            Operation::Evict { stream, offsets } => (stream, *offsets.last()?),
             _ => return None,
         };
         let tally = self.tally(room)?;

@@ -3,6 +3,7 @@
 //! A merge changes nothing itself. It yields operations, which the owner applies and replicates like any others.
 
 mod counts;
+mod source;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -10,6 +11,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use indexmap::IndexMap;
 
 use self::counts::{Counts, Fates};
+use self::source::Source;
 use super::history::{Branch, Offset, Position, covers};
 use super::keyed::{Key, Value, Versioned};
 use super::limits::Millis;
@@ -56,20 +58,6 @@ impl PartitionLog {
         let has_missed = || self.history().covered_by(known) < forgotten.offset;
         (forgotten.offset <= self.branch.whole && has_missed()).then_some(forgotten.version)
     }
-}
-
-/// A copy that is merged into the owner's.
-#[derive(Debug, Clone, Copy)]
-struct Source<'a> {
-    copy: &'a PartitionLog,
-    /// Streams and keyed entries that have not changed after this offset are not new.
-    since: Offset,
-    /// The owner has all operations of the copy's history up to here.
-    covered: Offset,
-    /// The copy's data up to this version is set aside; see [`PartitionLog::outdates`].
-    outdated: Option<Version>,
-    /// The owner's data up to this version is set aside, unless this copy has it.
-    outdates: Option<Version>,
 }
 
 /// A message of the sources. Several of them may have the same one.

@@ -7,8 +7,8 @@
 //! | | |
 //! | --- | --- |
 //! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
-//! | `keyed`, `version`, `sent` | what streams store beside messages, such as marks of removal |
-//! | `members`, `tally` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
+//! | `keyed`, `keyed_entries`, `version`, `sent` | what streams store beside messages, such as marks of removal |
+//! | `member`, `members`, `tally` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
 //! | `changes` | edits, deletes, appends and cancels of messages |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
 //! | `resume`, `read` | where a client goes on, and what it gets |
@@ -26,8 +26,10 @@ mod eviction;
 mod history;
 mod journal;
 mod keyed;
+mod keyed_entries;
 mod limits;
 mod log;
+mod member;
 mod members;
 mod merge;
 mod message;
@@ -59,7 +61,7 @@ pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned}
 pub(crate) use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
-pub use self::members::{Grant, IndexChange, Membership, MembershipRecord, Rights, Summary};
+pub use self::member::{Grant, IndexChange, Membership, MembershipRecord, Rights, Summary};
 pub(crate) use self::members::{membership, record};
 pub(crate) use self::merge::Merge;
 pub use self::message::{Message, MessageKey, StreamHash};

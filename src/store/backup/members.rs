@@ -5,7 +5,6 @@
 
 use std::sync::Arc;
 
-use super::SavedEntry;
 use crate::id::StreamKey;
 use crate::store::history::Offset;
 use crate::store::keyed::{Key, KeyedEntry, Value, Versioned};
@@ -35,13 +34,12 @@ pub(super) fn saved(mut entry: KeyedEntry) -> Option<KeyedEntry> {
 }
 
 impl PartitionLog {
-    /// Returns the entry that goes with the messages of a conversation: an empty tally. The members come later, and without it
+    /// Returns the state that goes with the messages of a conversation: an empty tally. The members come later, and without it
     /// a restore would apply the limits of other rooms.
-    pub(super) fn announcing(&self, room: &StreamKey) -> Option<SavedEntry> {
+    pub(super) fn announcing(&self, room: &StreamKey) -> Option<Versioned> {
         let state = self.keyed(room, &Key::Tally);
         let version = state.filter(|_| self.is_conversation(room))?.version;
-        let (key, state) = (Key::Tally, state_of(version, Tally::default()));
-        Some(SavedEntry { key, state })
+        Some(state_of(version, Tally::default()))
     }
 
     /// Returns true if a backup has to wait for a commit before it saves this entry. In a busy room the tally is never

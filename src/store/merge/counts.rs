@@ -8,12 +8,13 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use super::Source;
+use super::source::Source;
 use crate::id::StreamKey;
 use crate::store::history::{Offset, Position};
 use crate::store::keyed::{Key, Value, Versioned};
 use crate::store::log::PartitionLog;
-use crate::store::members::{MembershipRecord, merged, record};
+use crate::store::member::MembershipRecord;
+use crate::store::members::{merged, record};
 use crate::store::message::MessageKey;
 use crate::store::operation::Operation;
 use crate::store::stream::Entry;
@@ -266,7 +267,7 @@ impl<'a> Counts<'a> {
         for index in 0..self.sides.len() {
             let (offset, counted) = (self.sides[index].source.covered, self.sides[index].counted);
             self.each_with(index, offset, |side| {
-                side.counted = side.counted.max(counted)
+                side.counted = side.counted.max(counted);
             });
         }
         let mut here: HashMap<MessageKey, Number> = HashMap::new();

@@ -214,9 +214,9 @@ fn the_history_of_a_conversation_is_evicted_last_and_its_last_message_never() {
     node.update(&["ann"], &[]).unwrap();
     node.send(&stream(), "bob", 3);
     node.wait(1);
-    let plain = StreamKey::Room(RoomName::new("plain").unwrap());
-    node.send(&plain, "bob", 3);
-    let plan = |node: &Node, bytes| {
+    let other = StreamKey::Room(RoomName::new("plain").unwrap());
+    node.send(&other, "bob", 3);
+    let survey_for = |node: &Node, bytes| {
         let shortage = Shortage {
             account: Account::Node,
             bytes,
@@ -230,7 +230,10 @@ fn the_history_of_a_conversation_is_evicted_last_and_its_last_message_never() {
         let plan = evictor.finish(0, survey);
         (plan.through.len(), plan.conversations.len())
     };
-    assert_eq!([plan(&node, 500), plan(&node, 5000)], [(1, 0), (1, 1)]);
+    assert_eq!(
+        [500, 5000].map(|bytes| survey_for(&node, bytes)),
+        [(1, 0), (1, 1)]
+    );
     for (of_conversations, left) in [(false, 3), (true, 1)] {
         let eviction = Eviction {
             partition: node.partition(),

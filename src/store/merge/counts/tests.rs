@@ -157,7 +157,9 @@ impl Node {
     fn merge(&mut self, others: &[PartitionLog]) {
         let mut merge = Merge::new(&self.copy, others, 1, u64::MAX);
         while let Some(operations) = merge.next_stage(&self.copy) {
-            operations.into_iter().for_each(|it| self.apply(it));
+            for operation in operations {
+                self.apply(operation);
+            }
         }
     }
 
@@ -251,7 +253,9 @@ impl Node {
     }
 
     fn run(&mut self, clock: &mut u64, actions: &[Action]) {
-        actions.iter().for_each(|action| self.act(clock, *action));
+        for action in actions {
+            self.act(clock, *action);
+        }
     }
 
     /// Returns `since` and `unread` of each user that is a member.

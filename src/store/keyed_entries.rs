@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::{Forgotten, Key, KeyedEntry, Value, Versioned, size_of_entry};
+use super::history::Offset;
+use super::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned, size_of_entry};
+use super::limits::{GROUP_BYTES, UNSETTLED_BYTES};
+use super::message::Message;
+use super::tally::{Number, Tally};
+use super::version::Version;
 use crate::id::{StreamKey, UserId};
-use crate::store::history::Offset;
-use crate::store::limits::{GROUP_BYTES, UNSETTLED_BYTES};
-use crate::store::message::Message;
-use crate::store::tally::{Number, Tally};
-use crate::store::version::Version;
 use crate::util::paged_map::PagedMap;
 
 /// A state, and the operation that changed it last.
@@ -69,7 +69,7 @@ fn is_unsettled(state: &Versioned, erased: Option<Version>) -> bool {
 
 /// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their streams.
 #[derive(Debug, Default)]
-pub(in crate::store) struct KeyedEntries {
+pub(super) struct KeyedEntries {
     groups: BTreeMap<StreamKey, Group>,
     /// Sum of the sizes of entries and groups.
     bytes: usize,
