@@ -2,7 +2,7 @@
 //!
 //! Each call gets a [`Context`] and queues [`Effect`]s. This file passes messages, views and ticks to the state machines,
 //! and handles their outputs. The files beside it have the requests (`writes`, `changes`, `reads`, `removal`, `members`, `backup`) and what
-//! the partitions share (`disk`, `transfers`).
+//! the partitions share (`disk`, `transfers`). `upkeep` has an owner's schedule for the messages that change.
 
 mod backup;
 mod changes;
@@ -11,12 +11,13 @@ pub(super) mod members;
 mod reads;
 mod removal;
 mod transfers;
+mod upkeep;
 mod writes;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use self::changes::Upkeep;
+use self::upkeep::Upkeep;
 use super::backups::Listings;
 use super::context::Context;
 use super::machine::Partition;

@@ -6,15 +6,15 @@
 //!
 //! *Invariant:* [`Entry::message`] lacks the steps. Whoever shows a message takes it from [`Entry::as_of`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
-use super::limits::{ENTRY_BYTES, REVISION_BYTES};
 use super::log::PartitionLog;
 use super::message::Message;
 use super::meta::{ChangeKind, MessageChange, MessageState, Meta};
 use super::operation::Operation;
+use super::revision::{ChangeIndex, Folded, Revision, Step};
 use super::stream::{Entry, Stream};
 use super::version::Version;
 use crate::error::Outcome;
@@ -24,87 +24,6 @@ use crate::id::StreamKey;
 const NO_BODY: &str = "null";
 /// The id of a change that no single request has made. It keeps `echo:false` of the target from hiding the change.
 const NO_ID: &str = "\0";
-
-/// A change that is not folded into its target yet.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
-    /// Offset of the operation that made the change.
-    pub offset: Offset,
-    pub version: Version,
-    /// A message for which [`Message::is_change`] is true.
-    pub change: Message,
-}
-
-impl Step {
-    fn kind(&self) -> Option<ChangeKind> {
-        self.change.change().map(|change| change.kind)
-    }
-
-    /// Returns the state in which the step leaves its target.
-    fn state(&self) -> Option<MessageState> {
-        match self.kind()? {
-            ChangeKind::Edit => Some(MessageState::Edited),
-            ChangeKind::Delete => Some(MessageState::Deleted),
-            ChangeKind::Append => Some(MessageState::Open),
-            ChangeKind::Finish => None,
-            ChangeKind::Cancel => Some(MessageState::Cancelled),
-            ChangeKind::Replace => self.change.state(),
-        }
-    }
-
-    /// Returns the id of an edit or a delete, which says everything about its target. Empty for other changes.
-    fn sole_id(&self) -> &str {
-        match self.kind() {
-            Some(ChangeKind::Edit | ChangeKind::Delete) => self.change.id(),
-            _ => "",
-        }
-    }
-
-    /// Returns the memory that the step takes, in bytes.
-    fn size(&self) -> usize {
-        ENTRY_BYTES + self.change.size()
-    }
-}
-
-/// What is left of the last change that was folded into a message. The default stands for none.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Folded {
-    /// Readers with an earlier position get the message again. 0 if none needs that.
-    pub offset: Offset,
-    /// Decides between two states of the message in a merge.
-    pub version: Version,
-    /// The sender's id for the change, if it was an edit or a delete. Else empty.
-    pub id: Box<str>,
-}
-
-/// The changes of one message.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Revision {
-    pub folded: Folded,
-    /// By rising offset, all after `folded`.
-    steps: Vec<Step>,
-    /// Sum of the sizes of the steps.
-    step_bytes: usize,
-    /// Size of the body after all steps, in bytes. It means nothing without steps.
-    body_len: usize,
-}
-
-impl Revision {
-    /// Returns the changes that are not folded yet, the oldest first.
-    pub fn steps(&self) -> &[Step] {
-        &self.steps
-    }
-
-    /// Returns the memory that the changes take, in bytes.
-    pub(super) fn size(&self) -> usize {
-        REVISION_BYTES + self.folded.id.len() + self.step_bytes
-    }
-
-    fn offsets(&self) -> impl Iterator<Item = Offset> {
-        let folded = Some(self.folded.offset).filter(|offset| *offset > 0);
-        (folded.into_iter()).chain(self.steps.iter().map(|step| step.offset))
-    }
-}
 
 /// Returns the text of a JSON string between its quotes, with its escapes. Any other value has none.
 fn text_of(body: &str) -> Option<&str> {
@@ -373,19 +292,6 @@ impl Entry {
             version,
         }
     }
-}
-
-/// Finds the changes of a stream's messages. It follows from the entries, so it is neither sent nor written.
-#[derive(Debug, Clone, Default)]
-pub(super) struct ChangeIndex {
-    /// The offset of each step and each last folded change, with that of its target.
-    targets: BTreeMap<Offset, Offset>,
-    /// The messages that are open or have steps.
-    active: BTreeSet<Offset>,
-    /// Memory of all revisions, in bytes.
-    pub(super) bytes: usize,
-    /// The part of it that steps take.
-    pub(super) step_bytes: usize,
 }
 
 impl Stream {

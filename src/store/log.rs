@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use super::budget::{Budget, Usage};
-use super::changes::Step;
 use super::history::{Ballot, Branch, Fork, History, Offset, Position, Process};
 use super::journal::{Change, Recorder};
 use super::keyed::{Forgotten, Key, KeyedEntry, Versioned};
@@ -12,6 +11,7 @@ use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::Operation;
+use super::revision::Step;
 use super::snapshot::{Chunk, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
 use super::timeline::Timeline;

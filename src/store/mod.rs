@@ -9,7 +9,7 @@
 //! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
 //! | `keyed`, `keyed_entries`, `version`, `sent` | what streams store beside messages, such as marks of removal |
 //! | `member`, `members`, `tally` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
-//! | `changes` | edits, deletes, appends and cancels of messages |
+//! | `revision`, `changes` | edits, deletes, appends and cancels of messages: what is stored, and the rules |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
 //! | `resume`, `read` | where a client goes on, and what it gets |
 //! | `snapshot`, `merge` | what one copy takes from another |
@@ -39,6 +39,7 @@ mod read;
 mod replay;
 mod resume;
 mod retention;
+mod revision;
 mod sent;
 mod snapshot;
 mod stream;
@@ -51,7 +52,6 @@ pub(crate) use self::backup::{Listing, Moment, SAVED_BYTES};
 #[cfg(test)]
 pub(crate) use self::budget::{Account, Shortage};
 pub use self::budget::{Budget, Usage};
-pub use self::changes::{Folded, Revision, Step};
 pub use self::checkpoint::PART_BYTES;
 pub use self::eviction::Eviction;
 pub(crate) use self::eviction::{Evictor, Plan};
@@ -73,6 +73,7 @@ pub(crate) use self::read::{Served, next_messages};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
 pub use self::retention::{MayForget, Retention, RetentionPolicy, Sweep};
+pub use self::revision::{Folded, Revision, Step};
 pub use self::sent::{SearchStep, SentMark, SentMarks};
 pub use self::snapshot::{Chunk, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};

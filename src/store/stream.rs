@@ -6,13 +6,13 @@ use std::hash::{BuildHasher as _, RandomState};
 use hashbrown::HashTable;
 
 use super::budget::Usage;
-use super::changes::{ChangeIndex, Revision};
 use super::history::{Offset, Position};
 use super::limits::{
     Amount, Author, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits, USER_MESSAGES_MIN,
     WhenFull,
 };
 use super::message::Message;
+use super::revision::{ChangeIndex, Revision};
 use super::tally::Number;
 use super::version::Version;
 use crate::config::Shares;

@@ -1,6 +1,6 @@
 //! Accepts changes of messages, folds them into their targets, and cancels open messages whose senders have fallen silent.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use super::{Effect, PartitionSet};
 use crate::config::millis;
@@ -9,13 +9,8 @@ use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::partition::machine::Partition;
 use crate::ring::PartitionId;
-use crate::store::{ChangeKind, Message, Millis, Offset, Operation, PartitionLog};
+use crate::store::{ChangeKind, Message, Offset, Operation, PartitionLog};
 
-/// Time without an append after which an open message is cancelled.
-pub(super) const OPEN_MS: Millis = 60_000;
-/// Interval between two visits of the messages that change. An append is folded by the second visit after it, so live
-/// readers have at least this long to get it as an append.
-const VISIT_MS: Millis = 1000;
 /// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded as soon as they are
 /// committed. Beyond it their senders wait.
 const STEP_BYTES_MAX: usize = 1024 * 1024;
@@ -28,66 +23,6 @@ pub(super) struct Target {
     pub after: Offset,
     /// The change is folded as soon as it is committed: it takes text away, or memory is short.
     pub is_urgent: bool,
-}
-
-/// A change that is folded as soon as it is committed.
-#[derive(Debug)]
-pub(super) struct Urgent {
-    pub offset: Offset,
-    pub target: Offset,
-    pub stream: StreamKey,
-}
-
-/// The last change of an open message, and the time at which this owner first saw it.
-#[derive(Debug, Clone, Copy)]
-struct Silence {
-    after: Offset,
-    since_ms: Millis,
-}
-
-/// What the owner of a partition remembers about its messages that change. A new owner begins without it.
-#[derive(Debug, Default)]
-pub(super) struct Upkeep {
-    /// Time of the next visit.
-    due_ms: Millis,
-    /// What was committed at the last visit.
-    committed: Offset,
-    /// The open messages, by offset.
-    open: BTreeMap<Offset, Silence>,
-    /// By rising offset. Each is a step in its stream, so [`STEP_BYTES_MAX`] bounds them.
-    pub urgent: VecDeque<Urgent>,
-}
-
-impl Upkeep {
-    /// Returns the operations that fold old changes, and those that cancel messages.
-    fn visit(&mut self, now: Millis, copy: &PartitionLog, committed: Offset) -> Vec<Operation> {
-        self.due_ms = now + VISIT_MS;
-        let through = std::mem::replace(&mut self.committed, committed).min(committed);
-        let (known, mut operations) = (std::mem::take(&mut self.open), Vec::new());
-        for (key, stream) in copy.changing_streams() {
-            for entry in stream.changing() {
-                if entry.can_fold(through) {
-                    operations.push(Operation::Fold {
-                        stream: key.clone(),
-                        target: entry.offset,
-                        through,
-                    });
-                }
-                if !entry.is_open() {
-                    continue;
-                }
-                let after = entry.last_change();
-                let known = known.get(&entry.offset).filter(|it| it.after == after);
-                let since_ms = known.map_or(now, |it| it.since_ms);
-                if now < since_ms + OPEN_MS {
-                    self.open.insert(entry.offset, Silence { after, since_ms });
-                } else {
-                    operations.push(entry.cancelling(key));
-                }
-            }
-        }
-        operations
-    }
 }
 
 impl<T> PartitionSet<T> {

@@ -1,6 +1,7 @@
 //! Accepts messages and read positions, and drops what is too old or too much.
 
-use super::changes::{self, Target, Urgent};
+use super::changes::{self, Target};
+use super::upkeep::Urgent;
 use super::{Effect, PartitionSet, can_age, members, refusal};
 use crate::config::millis;
 use crate::error::Outcome;

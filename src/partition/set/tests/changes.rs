@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::id::RoomName;
-use crate::partition::set::changes::OPEN_MS;
+use crate::partition::MemberUpdate;
+use crate::partition::set::upkeep::OPEN_MS;
 use crate::store::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
 use crate::store::{ChangeKind, Entry, Merge, MessageChange, MessageState, Meta};
 

@@ -1,0 +1,103 @@
+//! What a stream stores about the changes of its messages. `changes` has the rules that make and fold them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::history::Offset;
+use super::limits::{ENTRY_BYTES, REVISION_BYTES};
+use super::message::Message;
+use super::meta::{ChangeKind, MessageState};
+use super::version::Version;
+
+/// A change that is not folded into its target yet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    /// Offset of the operation that made the change.
+    pub offset: Offset,
+    pub version: Version,
+    /// A message for which [`Message::is_change`] is true.
+    pub change: Message,
+}
+
+impl Step {
+    pub(super) fn kind(&self) -> Option<ChangeKind> {
+        self.change.change().map(|change| change.kind)
+    }
+
+    /// Returns the state in which the step leaves its target.
+    pub(super) fn state(&self) -> Option<MessageState> {
+        match self.kind()? {
+            ChangeKind::Edit => Some(MessageState::Edited),
+            ChangeKind::Delete => Some(MessageState::Deleted),
+            ChangeKind::Append => Some(MessageState::Open),
+            ChangeKind::Finish => None,
+            ChangeKind::Cancel => Some(MessageState::Cancelled),
+            ChangeKind::Replace => self.change.state(),
+        }
+    }
+
+    /// Returns the id of an edit or a delete, which says everything about its target. Empty for other changes.
+    pub(super) fn sole_id(&self) -> &str {
+        match self.kind() {
+            Some(ChangeKind::Edit | ChangeKind::Delete) => self.change.id(),
+            _ => "",
+        }
+    }
+
+    /// Returns the memory that the step takes, in bytes.
+    pub(super) fn size(&self) -> usize {
+        ENTRY_BYTES + self.change.size()
+    }
+}
+
+/// What is left of the last change that was folded into a message. The default stands for none.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Folded {
+    /// Readers with an earlier position get the message again. 0 if none needs that.
+    pub offset: Offset,
+    /// Decides between two states of the message in a merge.
+    pub version: Version,
+    /// The sender's id for the change, if it was an edit or a delete. Else empty.
+    pub id: Box<str>,
+}
+
+/// The changes of one message.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Revision {
+    pub folded: Folded,
+    /// By rising offset, all after `folded`.
+    pub(super) steps: Vec<Step>,
+    /// Sum of the sizes of the steps.
+    pub(super) step_bytes: usize,
+    /// Size of the body after all steps, in bytes. It means nothing without steps.
+    pub(super) body_len: usize,
+}
+
+impl Revision {
+    /// Returns the changes that are not folded yet, the oldest first.
+    pub fn steps(&self) -> &[Step] {
+        &self.steps
+    }
+
+    /// Returns the memory that the changes take, in bytes.
+    pub(super) fn size(&self) -> usize {
+        REVISION_BYTES + self.folded.id.len() + self.step_bytes
+    }
+
+    pub(super) fn offsets(&self) -> impl Iterator<Item = Offset> {
+        let folded = Some(self.folded.offset).filter(|offset| *offset > 0);
+        (folded.into_iter()).chain(self.steps.iter().map(|step| step.offset))
+    }
+}
+
+/// Finds the changes of a stream's messages. It follows from the entries, so it is neither sent nor written.
+#[derive(Debug, Clone, Default)]
+pub(super) struct ChangeIndex {
+    /// The offset of each step and each last folded change, with that of its target.
+    pub(super) targets: BTreeMap<Offset, Offset>,
+    /// The messages that are open or have steps.
+    pub(super) active: BTreeSet<Offset>,
+    /// Memory of all revisions, in bytes.
+    pub(super) bytes: usize,
+    /// The part of it that steps take.
+    pub(super) step_bytes: usize,
+}
