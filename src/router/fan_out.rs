@@ -107,7 +107,7 @@ impl Router {
         if room.listener(id).is_some_and(|it| !it.is_lagging()) {
             let mut given = Given::default();
             room.flush(id, |session, posted| {
-                self.give(session, key, posted, &mut given)
+                self.give(session, key, posted, &mut given);
             });
             self.count_given(&given);
         }

@@ -149,7 +149,7 @@ impl Router {
                 Effect::Evicted(count) => self.counters.history_evicted.add_many(count as u64),
                 Effect::Displaced(count) => self.counters.unread_dropped.add_many(count as u64),
                 Effect::Cancelled(count) => {
-                    self.counters.open_messages_cancelled.add_many(count as u64)
+                    self.counters.open_messages_cancelled.add_many(count as u64);
                 }
                 Effect::SetAside(partition, count) => self.report_set_aside(partition, count),
                 Effect::SentMarks(mut marks) => shard.new_sent_marks.append(&mut marks),

@@ -228,7 +228,7 @@ impl Router {
             for some in written.chunk_by(|one, next| one.room == next.room) {
                 let room = StreamKey::Room(some[0].room.clone());
                 router.with_shard(&room, |shard, ctx, _| {
-                    shard.streams.clear_pending(ctx, some)
+                    shard.streams.clear_pending(ctx, some);
                 });
             }
             then(router, failed);
@@ -249,7 +249,7 @@ impl Router {
         });
         let steps = steps.collect();
         self.track(covered, steps, deadline, |router, _, failed| {
-            then(router, failed)
+            then(router, failed);
         });
     }
 

@@ -160,7 +160,7 @@ fn a_member_gets_each_message_after_its_welcome_once() {
     chat.talk(20);
     let (ids, events) = chat.heard(&session);
     assert!(before < ids[0] && ids[0] <= welcomed + 1, "{ids:?}");
-    assert_eq!(ids, Vec::from_iter(ids[0]..=chat.sent));
+    assert_eq!(ids, (ids[0]..=chat.sent).collect::<Vec<_>>());
     assert!(events.is_empty());
     assert_eq!(chat.pair.nodes[1].counters().member_waits_expired.get(), 0);
 }
@@ -245,7 +245,7 @@ fn a_member_who_is_added_again_gets_nothing_from_the_time_between() {
     let last = chat.sent;
     chat.add(false);
     let (ids, events) = chat.heard(&session);
-    assert_eq!(ids, Vec::from_iter(last + 1..=chat.sent));
+    assert_eq!(ids, (last + 1..=chat.sent).collect::<Vec<_>>());
     assert_eq!(events, [false, true]);
 }
 
@@ -273,7 +273,7 @@ fn pages_leave_out_hidden_messages() {
             .iter()
             .map(number)
             .collect();
-        assert_eq!(ids, Vec::from_iter(6..=chat.sent));
+        assert_eq!(ids, (6..=chat.sent).collect::<Vec<_>>());
     }
 }
 
