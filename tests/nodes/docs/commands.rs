@@ -235,6 +235,11 @@ fn the_commands_of_the_backend_guide_work() {
 }
 
 #[test]
+fn the_commands_of_the_guide_to_conversations_work() {
+    run_at_three_nodes("docs/conversations.md");
+}
+
+#[test]
 fn the_commands_of_the_other_documents_work() {
     for name in [
         "docs/migrating.md",
