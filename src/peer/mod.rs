@@ -111,6 +111,7 @@ impl Gate {
             node: self.router.me().as_str().to_owned(),
             generation: self.router.generation().0,
             partitions: Partitions::DEFAULT.count().into(),
+            knows_conversations: true,
         }
     }
 
@@ -151,7 +152,11 @@ impl Gate {
             let generation = Generation(caller.generation);
             let node = NodeId::new(&caller.node)
                 .map_err(|error| Status::invalid_argument(format!("the caller's id: {error}")))?;
-            return Ok(PeerId { node, generation });
+            let peer = PeerId { node, generation };
+            if !caller.knows_conversations {
+                self.router.note_older_peer(&peer);
+            }
+            return Ok(peer);
         };
         self.refuse(info.remote, refused.message());
         Err(refused)

@@ -24,7 +24,7 @@
 //! | `append`, `deliver` | stored messages: to the owner, and from there to the readers |
 //! | `transient`, `fan_out` | transient messages; any message to the listeners of a room |
 //! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
-//! | `anonymous` | the limits of anonymous clients |
+//! | `anonymous`, `upgrade` | the limits of anonymous clients; what waits until all nodes are upgraded |
 //! | `state/` | [`Router`] and its parts |
 //! | `session`, `outbox`, `backlog`, `room_turns`, `memberships`, `config` | one client, and the settings |
 
@@ -70,6 +70,7 @@ mod state;
 mod stats;
 mod tick;
 mod transient;
+mod upgrade;
 mod view;
 
 pub use self::batch::Batches;

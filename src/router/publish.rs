@@ -45,7 +45,7 @@ impl Router {
         self.count_received(1, send.body.len());
         match &send.to {
             Recipient::Stream(to) => {
-                if let Err(refusal) = check_exists(to) {
+                if let Err(refusal) = check_exists(to).and(self.check_kind(&send.meta.kind)) {
                     session.fail(&send.id, refusal);
                 } else if session.may_use(&send.id, to) {
                     if !send.echo {
@@ -91,7 +91,8 @@ impl Router {
         let pending = Box::new(pending);
         match (&send.to, send.qos) {
             (Recipient::Stream(to), Qos::AtLeastOnce) => {
-                if let Err(Refusal { code, message }) = check_exists(to) {
+                let checked = check_exists(to).and(self.check_kind(&send.meta.kind));
+                if let Err(Refusal { code, message }) = checked {
                     return pending.settle(Receipt::Failed { code, message });
                 }
                 let mut message = self.stored_message(from, send, send.meta.view());

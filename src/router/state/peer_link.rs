@@ -31,6 +31,8 @@ pub struct PeerLink {
     broken: AtomicBool,
     /// The last connection has led through a third node.
     relayed: AtomicBool,
+    /// The peer knows neither members nor messages that change.
+    older: AtomicBool,
     /// Cancelled when the peer is no longer a member.
     pub gone: CancellationToken,
     /// Key of tickets for the peer, once the peer has sent it.
@@ -54,6 +56,7 @@ impl PeerLink {
             sender: AtomicWaker::new(),
             broken: AtomicBool::new(false),
             relayed: AtomicBool::new(false),
+            older: AtomicBool::new(false),
             gone: CancellationToken::new(),
             ticket_key: OnceLock::new(),
             session_key: OnceLock::new(),
@@ -93,6 +96,16 @@ impl PeerLink {
     /// Records whether the last attempt to connect has succeeded and the connection still exists.
     pub fn set_reachable(&self, reachable: bool) {
         self.broken.store(!reachable, Ordering::Relaxed);
+    }
+
+    /// Returns whether the peer has called without knowing members and messages that change.
+    pub(in crate::router) fn is_older(&self) -> bool {
+        self.older.load(Ordering::Relaxed)
+    }
+
+    /// Records such a call.
+    pub(in crate::router) fn set_older(&self) {
+        self.older.store(true, Ordering::Relaxed);
     }
 
     /// Returns the number of queued requests and of unanswered ones.

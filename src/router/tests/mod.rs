@@ -14,6 +14,7 @@ mod removal;
 mod rooms;
 mod slow_readers;
 mod two_nodes;
+mod upgrade;
 
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
