@@ -78,7 +78,10 @@ impl ClientSession<'_> {
         let is_undecided = match status {
             MemberStatus::Unknown => differs(Rights::Read) || differs(Rights::ReadWrite),
             MemberStatus::Changing => {
-                decision.verdict == Verdict::Refused && differs(Rights::ReadWrite)
+                // A subscription that rests on the membership must not pass for one of a user who is no member.
+                let is_joined = |room| self.session.has_joined_as_member(room);
+                action.room().is_some_and(is_joined)
+                    || (decision.verdict == Verdict::Refused && differs(Rights::ReadWrite))
             }
             MemberStatus::NoMember | MemberStatus::Member(_) => false,
         };

@@ -485,8 +485,13 @@ impl ClientSession<'_> {
                 .any(|it| it.basis == Basis::Membership)
                 || self.session.has_joined_as_member(room)
         };
-        let grant = (room.as_ref().filter(is_of_member))
-            .and_then(|room| self.session.member_status(room).grant().or(before));
+        let as_member = room.as_ref().filter(is_of_member);
+        let grant = as_member.and_then(|room| self.session.member_status(room).grant().or(before));
+        if as_member.is_some() && grant.is_none() {
+            // Without the membership the owner would hide nothing.
+            let message = "the user's membership is changing";
+            return (self.session).fail(id, Refusal::new(ErrorCode::Unreachable, message));
+        }
         (self.router()).history_by(self.session, id, room, page, grant);
     }
 
