@@ -1,7 +1,7 @@
 //! Two nodes that cannot reach each other, while a third one reaches both.
 #![cfg(target_os = "linux")]
 
-mod network;
+pub(crate) mod network;
 
 use std::fs;
 use std::time::{Duration, Instant};

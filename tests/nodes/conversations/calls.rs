@@ -21,19 +21,19 @@ fn call(node: &Node, method: &str, target: &str, body: &Value) -> Response {
 }
 
 #[track_caller]
-fn ok(node: &Node, method: &str, target: &str, body: &Value) -> Value {
+pub(super) fn ok(node: &Node, method: &str, target: &str, body: &Value) -> Value {
     let answer = call(node, method, target, body);
     assert_eq!(answer.status, 200, "{method} {target}: {}", answer.text());
     answer.json()
 }
 
 #[track_caller]
-fn bare(node: &Node, method: &str, target: &str) -> Value {
+pub(super) fn bare(node: &Node, method: &str, target: &str) -> Value {
     ok(node, method, target, &Value::Null)
 }
 
 #[track_caller]
-fn send(node: &Node, from: &str, room: &str, id: &str) {
+pub(super) fn send(node: &Node, from: &str, room: &str, id: &str) {
     let message = json!({"from": from, "to": {"room": room}, "id": id, "body": 1});
     assert_eq!(ok(node, "POST", "send", &message)["status"], "accepted");
 }
@@ -60,7 +60,7 @@ fn members_of(node: &Node, room: &str) -> Value {
     )
 }
 
-fn ask(client: &mut Client, mut request: Value) -> Value {
+pub(super) fn ask(client: &mut Client, mut request: Value) -> Value {
     request["id"] = "q".into();
     client.send_json(&request);
     client.reply_to("q", PATIENCE)
