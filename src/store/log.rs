@@ -313,6 +313,7 @@ impl PartitionLog {
     }
 
     /// Applies the next operation of the last epoch, and returns its offset. The copy must have an epoch.
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
         self.record_change(|| Change::Apply(now, operation.clone()));
         let is_complete = self.is_complete();

@@ -95,18 +95,18 @@ pub(super) fn read_change_message(proto: Option<proto::Message>) -> Result<Messa
 }
 
 /// Converts the changes of a message.
-pub(super) fn write_revision(revision: &Revision) -> Box<proto::Revision> {
+pub(super) fn write_revision(revision: &Revision) -> proto::Revision {
     let step = |step: &Step| revision::Step {
         offset: step.offset,
         version: step.version.into_proto(),
         change: Some(step.change.clone().into_proto()),
     };
-    Box::new(proto::Revision {
+    proto::Revision {
         offset: revision.folded.offset,
         version: revision.folded.version.into_proto(),
         id: revision.folded.id.to_string(),
         steps: revision.steps().iter().map(step).collect(),
-    })
+    }
 }
 
 /// Reads the changes of a message into its entry.

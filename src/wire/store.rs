@@ -261,6 +261,7 @@ impl Wire for Branch {
 impl Wire for Operation {
     type Proto = proto::Operation;
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
     fn into_proto(self) -> Self::Proto {
         let kind = match self {
             Self::Append {
@@ -489,7 +490,7 @@ impl Wire for Entry {
             number: self.number,
             version: self.version.into_proto(),
             earlier: self.earlier().to_vec().into_proto(),
-            revision: self.revision().map(write_revision),
+            revision: self.revision().map(write_revision).map(Box::new),
             message: Some(self.message.into_proto()),
         }
     }

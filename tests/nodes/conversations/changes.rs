@@ -179,3 +179,41 @@ fn a_growing_text_survives_its_owner_and_a_client_that_resumes_gets_it_whole() {
         );
     }
 }
+
+#[test]
+fn a_member_gets_changes_without_a_join_but_none_of_hidden_messages_or_of_its_own_without_echo() {
+    let cluster = Cluster::of(2, &[]);
+    let room = cluster.user_of(0, "room");
+    let to = json!({"room": room});
+    let backend = |mut message: Value| {
+        (message["from"], message["to"]) = (json!("bot"), to.clone());
+        assert_eq!(post(&cluster, 0, &message), 200);
+    };
+    backend(json!({"id": "old", "body": "secret", "open": true}));
+    let target = format!("/v1/rooms/{room}/members/bob");
+    let added = http::call(
+        cluster.nodes[0].admin,
+        ("PUT", &target),
+        &[],
+        br#"{"history":false}"#,
+    );
+    assert_eq!(added.expect("an answer").status, 200);
+    let mut bob = connect(&cluster, 1, "bob", "");
+    assert_eq!(
+        ask(
+            &mut bob,
+            &to,
+            json!({"type": "send", "id": "own", "body": 1})
+        ),
+        "accepted"
+    );
+    assert_eq!(next(&mut bob)["id"], "own");
+    let edit = json!({"type": "edit", "id": "e", "target": "own", "body": 2, "echo": false});
+    assert_eq!(ask(&mut bob, &to, edit), "accepted");
+    backend(json!({"type": "append", "id": "a", "target": "old", "text": "s"}));
+    backend(json!({"type": "cancel", "id": "c", "target": "old"}));
+    backend(json!({"id": "new", "body": "a", "open": true}));
+    assert_eq!(next(&mut bob)["id"], "new");
+    backend(json!({"type": "append", "id": "b", "target": "new", "text": "b"}));
+    assert_eq!(next(&mut bob)["text"], "b");
+}
