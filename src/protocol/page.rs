@@ -16,6 +16,8 @@ pub struct Page {
     pub is_latest: bool,
     /// Maximum number of messages, at most [`PAGE_MESSAGES_MAX`].
     pub limit: u32,
+    /// A page after a position has the changes since then, too. They count in the limit.
+    pub with_changes: bool,
 }
 
 impl Default for Page {
@@ -24,15 +26,19 @@ impl Default for Page {
             at: None,
             is_latest: true,
             limit: 50,
+            with_changes: false,
         }
     }
 }
 
 impl Page {
-    /// Takes the page from the owner's answer, which may have more messages. Changes are left out.
+    /// Takes the page from the owner's answer, which may have more messages.
     pub fn of(self, history: &StreamHistory) -> Messages {
         let Position { epoch, mut offset } = history.upto;
-        let all = history.messages.iter().filter(|(_, it)| !it.is_change());
+        let all = history
+            .messages
+            .iter()
+            .filter(|(_, it)| self.with_changes || !it.is_change());
         let all: Vec<_> = all.collect();
         let limit = all.len().min(self.limit as usize);
         let (messages, more) = if self.is_latest {

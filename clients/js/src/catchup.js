@@ -148,7 +148,7 @@ export function createCatchUp(host, joined, deliver) {
         room.spilled = false;
         notBefore = host.now() + PACE_MS;
         // A room that is not behind needs only its position.
-        ask(name, { type: "history", stream: `room:${name}`, ...(room.behind ? { since: room.at, limit: PAGE_ITEMS } : { limit: 0 }) });
+        ask(name, { type: "history", stream: `room:${name}`, ...(room.behind ? { since: room.at, changes: true, limit: PAGE_ITEMS } : { limit: 0 }) });
       }
     },
 

@@ -58,6 +58,7 @@ impl HistoryReader {
             at: self.at,
             // With the limit 0 the caller only wants the position of the last message.
             is_latest: self.is_reversed || self.left == 0,
+            with_changes: false,
             limit: self.left.min(PAGE_MESSAGES_MAX),
         }
     }

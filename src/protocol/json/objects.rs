@@ -426,7 +426,7 @@ impl<'a> Roster<'a> {
 pub struct History<'a> {
     #[serde(flatten)]
     start: StartFields,
-    messages: Vec<MessageObject<'a>>,
+    messages: Vec<StreamObject<'a>>,
     more: bool,
     top: Place,
 }

@@ -301,6 +301,7 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
     let mut page = Page {
         at: at.transpose()?.and_then(Resume::position),
         is_latest: since.is_none(),
+        with_changes: fields.flag("changes")?.unwrap_or(false),
         ..Page::default()
     };
     if let Some(limit) = fields.get("limit")? {
