@@ -100,9 +100,9 @@ pub struct ServeArgs {
 
 /// Run a whole cluster in one process, with web pages to try it.
 ///
-/// Starts real nodes on free loopback ports above 10000, prints their addresses, and serves a page. On the page you are up to six
-/// users at once, and see which node each is connected to and which way each message takes. Stop, kill and add nodes,
-/// and see that no accepted message is lost. Ctrl-C ends the demo.
+/// Starts real nodes on free loopback ports above 10000, prints their addresses, and serves a page. It is a support desk, where
+/// you are up to six users at once, and an assistant answers word by word. Stop, kill and add nodes, and see that no
+/// accepted message is lost. Ctrl-C ends the demo.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:

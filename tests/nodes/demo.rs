@@ -146,6 +146,7 @@ fn the_demo_serves_its_page_which_may_connect_only_to_the_nodes() {
         ("/ringpost/index.js", "text/javascript"),
         ("/favicon.svg", "image/svg+xml"),
         ("/api/state", "application/json"),
+        ("/api/titles", "application/json"),
         ("/nothing", "text/plain"),
     ] {
         let answer = get(demo.page, path).unwrap();
@@ -220,6 +221,23 @@ fn an_added_node_joins_and_is_a_seed_of_nodes_that_start_later() {
     assert_eq!(demo.add().status, 200);
     assert_eq!(demo.order("n1", "start").status, 200);
     demo.wait_for_all(3);
+}
+
+#[test]
+fn the_conversations_are_created_again_when_all_nodes_have_lost_them() {
+    let demo = Demo::start(1);
+    let admin = demo.nodes()[0]["admin"].as_str().unwrap().to_owned();
+    let admin: SocketAddr = admin.strip_prefix("http://").unwrap().parse().unwrap();
+    let wait_for_the_desk = || {
+        wait_until(PATIENCE, "bob has five unread messages", || {
+            let list = get(admin, "/v1/users/bob/rooms").map(|answer| answer.json());
+            list.is_ok_and(|list| list["unread"] == 5 && list["rooms"][4]["last"].is_object())
+        });
+    };
+    wait_for_the_desk();
+    assert_eq!(demo.order("n1", "kill").status, 200);
+    assert_eq!(demo.order("n1", "start").status, 200);
+    wait_for_the_desk();
 }
 
 #[test]

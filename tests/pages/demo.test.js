@@ -1,16 +1,21 @@
 // The demo page, used like a person would.
 
 import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
 import { after, afterEach, before, describe, it } from "node:test";
 
 import { withoutBrowser } from "../../clients/js/test/support/platform.js";
 import { until } from "../../clients/js/test/support/wait.js";
-import { artefact, Demo } from "./support/demo.js";
+import { artefact, Demo, pane } from "./support/demo.js";
 
-/** Parses a note like `n1 → n2 · 1 hop · 2.3 ms`. */
+const ANSWER = readFileSync(new URL("../../src/cli/demo/answer.txt", import.meta.url), "utf8").trimEnd();
+const ASSISTED = "ticket:44";
+const PRIVATE = "ticket:41";
+
+/** Returns the nodes in a note like `n1 → n2 · 2.3 ms`. */
 function parse(way) {
-  const [, nodes, hops] = /^(n\d(?: → n\d)*) · (\d+) hops? · [\d.]+ m?s$/.exec(way) ?? assert.fail(`no path: ${way}`);
-  return { nodes: nodes.split(" → "), hops: Number(hops) };
+  const [, nodes] = /^(n\d(?: → n\d)*) · [\d.]+ m?s$/.exec(way) ?? assert.fail(`no path: ${way}`);
+  return nodes.split(" → ");
 }
 
 describe("the demo page", { skip: withoutBrowser }, () => {
@@ -65,24 +70,123 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     assert.deepEqual(await demo.counts(), { sent, received: sent, ...nothing });
   }
 
+  /** Waits until a user sees an open answer with more than this many characters, and returns its text. */
+  async function growsBeyond(user, length) {
+    const { text } = await until(`the answer grows for ${user}`, async () => {
+      const last = (await demo.messages(user)).at(-1);
+      return last?.from === "assistant" && last.state === "open" && last.text.length > length && last;
+    });
+    assert.equal(text, ANSWER.slice(0, text.length));
+    return text;
+  }
+
+  /** Returns the selectors whose elements are not all inside the window. @param {string[]} selectors */
+  function outOfSight(...selectors) {
+    return demo.run(`scrollTo(0, 0), ${JSON.stringify(selectors)}.filter((selector) => {
+      const boxes = [...document.querySelectorAll(selector)].map((element) => element.getBoundingClientRect());
+      return !boxes.length || boxes.some(({ width, right, bottom }) => !width || right > innerWidth || bottom > innerHeight);
+    })`);
+  }
+
+  async function hasBadges(user, expected) {
+    const has = async () => String(await demo.badges(user)) === String(expected);
+    await until("the badges", has).catch(async () => assert.deepEqual(await demo.badges(user), expected));
+  }
+
+  it("the chats, the buttons that kill and the counters are visible without scrolling", async () => {
+    assert.deepEqual(await outOfSight(".write", "[data-order=kill]", "#count-lost", "#count-twice"), []);
+  });
+
+  it("a message raises a badge and moves its conversation up, and reading it gives a receipt", async () => {
+    await hasBadges("bob", [[ASSISTED, 0], [PRIVATE, 0], ["ticket:40", 3], ["ticket:39", 0], ["lobby", 2]]);
+    await hasBadges("alice", [[ASSISTED, 0], [PRIVATE, 1], ["lobby", 3]]);
+    await demo.choose(PRIVATE, "alice");
+    for (const text of ["thank you", "it is right now"]) await demo.write("alice", text);
+    await hasBadges("bob", [[PRIVATE, 2], [ASSISTED, 0], ["ticket:40", 3], ["ticket:39", 0], ["lobby", 2]]);
+    await hasBadges("alice", [[PRIVATE, 0], [ASSISTED, 0], ["lobby", 3]]);
+    await demo.last("alice", { text: "it is right now", receipt: "✓ sent" });
+    await demo.choose(PRIVATE, "bob");
+    await demo.last("alice", { receipt: "✓✓ read by bob" });
+    await hasBadges("bob", [[PRIVATE, 0], [ASSISTED, 0], ["ticket:40", 3], ["ticket:39", 0], ["lobby", 2]]);
+  });
+
   it("two users write to each other, and each message shows its path", async () => {
-    const [alice, bob] = [await demo.nodeOf("alice"), await demo.nodeOf("bob")];
+    const [alice, owner, bob] = [await demo.nodeOf("alice"), await ownerOf(PRIVATE), await demo.nodeOf("bob")];
     assert.notEqual(alice, bob);
+    const nodes = [alice, owner, bob].filter((node, index, all) => node !== all[index - 1]);
     const [there] = await waysOf("alice", "good morning", "bob");
-    assert.deepEqual(parse(there), { nodes: [alice, bob], hops: 1 });
+    assert.deepEqual(parse(there), nodes);
+    assert.match(await demo.way("alice", "good morning"), /^2 copies · /);
     const [back] = await waysOf("bob", "<b>you, too</b>", "alice");
-    assert.deepEqual(parse(back), { nodes: [bob, alice], hops: 1 });
-    const hasArrived = /^accepted, 2 copies, .* · has arrived$/;
-    await until("the receipt", async () => hasArrived.test(await demo.text("[data-user=alice] .mine .note")));
+    assert.deepEqual(parse(back), nodes.toReversed());
+  });
+
+  it("a message is edited and deleted at both ends, and stays so after a reload", async () => {
+    const button = (action) => `${pane("alice")} .bubble:last-child [data-action=${action}]`;
+    await demo.write("alice", "see you at 5");
+    await demo.last("alice", { text: "see you at 5", receipt: "✓✓ read by bob" });
+    await demo.click(button("edit"));
+    await demo.type(":30");
+    await demo.press("Enter");
+    for (const user of ["alice", "bob"]) await demo.last(user, { text: "see you at 5:30", state: "edited" });
+    await demo.write("alice", "my password is hunter2");
+    await demo.last("alice", { text: "my password is hunter2", receipt: "✓✓ read by bob" });
+    await demo.click(button("delete"));
+    for (const user of ["alice", "bob"]) await demo.last(user, { state: "deleted" });
+    assert.doesNotMatch(await demo.text("#panes"), /hunter2/);
+    await demo.reload();
+    for (const user of ["alice", "bob"]) {
+      await demo.last(user, { state: "deleted" });
+      assert.equal((await demo.messages(user)).at(-2).text, "see you at 5:30");
+    }
+    assert.doesNotMatch(await demo.text("#panes"), /hunter2/);
   });
 
   it("the last line of a chat stays visible while receipts arrive", async () => {
     const hidden = `Math.max(...[...document.querySelectorAll(".messages")].map((list) =>
       list.querySelector("li:last-child").getBoundingClientRect().bottom - list.getBoundingClientRect().bottom))`;
-    for (const number of [1, 2, 3, 4, 5, 6, 7]) await waysOf("alice", `a message of more than one line, number ${number}`, "bob");
-    const notes = async () => (await demo.texts("[data-user=alice] .mine .note")).at(-1) ?? "";
-    await until("the last message has arrived", async () => (await notes()).endsWith("has arrived"));
+    for (const number of [1, 2, 3, 4, 5]) await waysOf("alice", `a message that is longer than one line of the chat, number ${number}`, "bob");
+    await demo.last("alice", { receipt: "✓✓ read by bob" });
+    assert.ok(await demo.run(`[...document.querySelectorAll(".messages")].every((list) => list.scrollHeight > list.clientHeight)`));
     assert.ok((await demo.run(hidden)) <= 0);
+  });
+
+  it("the assistant's answer is whole after its room's owner is killed and the page is reloaded", async () => {
+    await demo.choose(ASSISTED, "alice", "bob");
+    await demo.allCopiesMade();
+    const owner = await demo.text(`${pane("alice")} .owner .chip`);
+    assert.equal(owner, await ownerOf(ASSISTED));
+    await demo.click(`${pane("alice")} .suggestion`);
+    await growsBeyond("alice", 20);
+    await demo.order(owner, "kill");
+    await until("the node is dead", async () => (await demo.text("#said")) === `${owner} was killed`);
+    // A word or two may still have been on their way.
+    const { length } = await growsBeyond("alice", (await growsBeyond("alice", 0)).length + 30);
+    await demo.reload();
+    for (const user of ["alice", "bob"]) await growsBeyond(user, length);
+    await demo.picture(artefact("demo-answer"), { whole: false });
+    for (const user of ["alice", "bob"]) {
+      assert.equal((await demo.last(user, { from: "assistant", state: "complete" })).text, ANSWER);
+      assert.deepEqual((await demo.messages(user)).map(({ from }) => from), ["alice", "bob", "alice", "assistant"]);
+    }
+    await endTraffic();
+    await demo.order(owner, "start");
+    await until("the node has a share", async () => (await demo.isNow(owner, "running")) > 20);
+    for (const user of ["alice", "bob"]) await demo.isHome(user);
+  });
+
+  it("the other end stops an answer, and the assistant takes the next question", async () => {
+    const stopped = [];
+    for (const user of ["bob", "alice"]) {
+      await demo.write("alice", "and once more?");
+      await growsBeyond(user, 20);
+      await demo.click(`${pane(user)} [data-state=open] [data-action=cancel]`);
+      const { text } = await demo.last("alice", { state: "cancelled" });
+      await demo.last("bob", { state: "cancelled", text });
+      assert.ok(ANSWER.startsWith(text) && text.length < ANSWER.length, text);
+      stopped.push(text);
+    }
+    assert.deepEqual(await demo.texts(`${pane("bob")} [data-state=cancelled] .text`), stopped);
   });
 
   it("the page links to the dashboard", async () => {
@@ -90,30 +194,28 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     assert.match(await page.text(), /dashboard\.js/);
   });
 
-  it("the lobby shows new and leaving users, and a message waits for an absent user", async () => {
+  it("the lobby shows who is online, and a message waits for an absent user", async () => {
+    await demo.choose("lobby", "alice", "bob");
+    await demo.seesOnline("alice", "carol", false);
     await demo.click("#add-user");
-    await demo.areOnline("alice", "bob", "carol");
-    await demo.sees("alice", "carol joined the lobby");
+    await demo.seesOnline("alice", "carol");
+    await demo.isHome("carol");
     const [toBob, toAlice] = await waysOf("carol", "hello all", "bob", "alice");
-    const { nodes, hops } = parse(toBob);
     const [from, owner, to] = [await demo.nodeOf("carol"), await ownerOf("lobby"), await demo.nodeOf("bob")];
-    assert.deepEqual(nodes, [from, owner, to].filter((node, index, all) => node !== all[index - 1]));
-    assert.equal(hops, nodes.length - 1);
-    assert.match(toAlice, / hops? · /);
+    assert.deepEqual(parse(toBob), [from, owner, to].filter((node, index, all) => node !== all[index - 1]));
+    assert.equal(parse(toAlice).at(-1), await demo.nodeOf("alice"));
 
     await demo.click("[data-user=carol] .away");
-    await demo.sees("bob", "carol left the lobby");
-    await demo.choose("bob", "carol");
+    await demo.seesOnline("bob", "carol", false);
     await demo.write("bob", "are you there?");
-    const last = async () => (await demo.texts("[data-user=bob] .mine .note")).at(-1) ?? "";
-    await until("the receipt", async () => (await last()).startsWith("accepted, 2 copies"));
+    await demo.last("bob", { text: "are you there?", receipt: "✓✓ read by alice" });
     assert.equal(await demo.text("[data-user=carol] .here"), "away");
     // The form is disabled while the user is away.
     assert.equal(await demo.run(`document.querySelector("[data-user=carol] [name=text]").disabled`), true);
     await demo.click("[data-user=carol] .away");
-    await demo.way("carol", "are you there?");
-    await demo.areOnline("alice", "bob", "carol");
-    assert.equal((await demo.texts("[data-user=carol] .theirs .text")).length, 1);
+    await demo.last("carol", { text: "are you there?" });
+    await demo.last("bob", { receipt: "✓✓ read by alice, carol" });
+    assert.equal((await demo.messages("carol")).filter(({ text }) => text === "are you there?").length, 1);
   });
 
   it("a user who leaves and returns under load gets all messages once, in order", async () => {
@@ -123,19 +225,16 @@ describe("the demo page", { skip: withoutBrowser }, () => {
       await demo.run(`for (const _ of [0, 1]) document.querySelector("[data-user=bob] .away").click()`);
       await demo.traffic(10);
     }
-    await demo.areOnline("alice", "bob", "carol");
+    await demo.seesOnline("bob", "alice");
     await endTraffic();
   });
 
   it("all messages arrive once and in order when a user's node is killed under load", async () => {
     await traffic(true);
     await demo.traffic(20);
-    await demo.appear({ width: 1280 });
+    await demo.allCopiesMade();
     await demo.picture(artefact("demo-light"));
     const gone = await demo.nodeOf("bob");
-    await demo.choose("bob", "lobby");
-    await waysOf("bob", "from me to all", "alice");
-    await demo.choose("alice", "bob");
     await demo.click("[data-user=alice] [name=text]");
     await demo.type("still there?");
     await demo.order(gone, "kill");
@@ -147,9 +246,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     await until("bob is on another node", async () => ![undefined, gone].includes(await demo.nodeOf("bob")));
     assert.equal(await demo.text(`#stands .stand:nth-child(${gone.slice(1)}) .part-of`), "gone");
     await demo.traffic(30);
-    // The new node does not know that bob's messages were sent without echo.
-    const senders = await demo.texts("[data-user=bob] .theirs .head");
-    assert.deepEqual(senders.filter((head) => head.startsWith("bob")), []);
+    assert.equal((await demo.messages("bob")).filter(({ text }) => text === "still there?").length, 1);
     await demo.allCopiesMade();
     await demo.picture(artefact("demo-killed"));
     await endTraffic();
@@ -168,7 +265,7 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     await demo.order(leaving, "stop");
     assert.equal(await demo.isNow(leaving, "stopped"), 0);
     await until("alice is elsewhere", async () => ![undefined, leaving].includes(await demo.nodeOf("alice")));
-    await demo.sees("alice", "told to move: the node is stopping");
+    await demo.sees("alice", /^Moved n\d → n\d: the node is stopping$/);
     await demo.traffic(20);
     await demo.order(leaving, "start");
     await until("the node is back", async () => (await demo.isNow(leaving, "running")) > 15);
@@ -177,14 +274,15 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     await endTraffic();
   });
 
-  it("fits on a phone, light and dark", async () => {
+  it("fits on a phone, where the chat comes first, light and dark", async () => {
     for (const dark of [false, true]) {
       await demo.appear({ width: 390, height: 844, phone: true, dark });
       await until("the layout", async () => (await demo.run("innerWidth")) === 390);
       assert.equal(await demo.run("document.documentElement.scrollWidth"), 390);
+      assert.deepEqual(await outOfSight(`${pane("alice")} .write`, `${pane("alice")} .conversations`), []);
       await demo.picture(artefact(`demo-phone-${dark ? "dark" : "light"}`));
     }
-    await demo.appear({ width: 1280, dark: true });
+    await demo.appear({ width: 1440, dark: true });
     await demo.picture(artefact("demo-dark"));
   });
 });
@@ -224,7 +322,7 @@ describe("the demo page without a mouse", { skip: withoutBrowser }, () => {
 
   /** Presses Tab until a matching element has the focus. @param {string} selector */
   async function tabTo(selector) {
-    for (let steps = 0; steps < 80; steps += 1) {
+    for (let steps = 0; steps < 120; steps += 1) {
       await demo.press("Tab");
       if (await demo.run(`document.activeElement.matches(${JSON.stringify(selector)})`)) return;
     }
@@ -244,12 +342,17 @@ describe("the demo page without a mouse", { skip: withoutBrowser }, () => {
     assert.equal(await demo.run("document.activeElement.getAttribute('aria-label')"), "Kill -9 n3");
     await tabTo("#add-user");
     await demo.press(" ");
-    await demo.areOnline("alice", "bob", "carol");
+    await demo.isHome("carol");
+    await tabTo(`[data-user=alice] [data-room="${PRIVATE}"] button`);
+    await demo.press("Enter");
     await tabTo("[data-user=alice] [name=text]");
     await demo.type("by keyboard");
     await demo.press("Enter");
-    await demo.way("bob", "by keyboard");
-    assert.equal(await demo.text("#said"), "alice to bob: by keyboard");
+    await until("the message is announced", async () => (await demo.text("#said")) === "alice to bob: by keyboard");
+    await demo.last("alice", { text: "by keyboard", state: "complete" });
+    await tabTo("[data-user=alice] .bubble:last-child [data-action=delete]");
+    await demo.press("Enter");
+    await demo.last("alice", { state: "deleted" });
     assert.deepEqual(demo.errors, []);
   });
 

@@ -12,7 +12,8 @@ use ringpost::{Config, Node, StartError};
 use serde::Serialize;
 use tokio::sync::watch;
 
-/// The cluster's name, which seeds the ring. With it the page's first users, alice and bob, have different owners.
+/// The cluster's name, which seeds the ring. With it the page's first users, alice and bob, have different owners,
+/// and their first conversation has a third one.
 pub const CLUSTER: &str = "demo-7";
 /// Maximum number of nodes, with those that the page adds.
 pub const NODES_MAX: u16 = 8;

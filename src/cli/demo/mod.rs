@@ -1,9 +1,12 @@
-//! `ringpost demo`: a cluster in one process, and a web page to play with it.
+//! `ringpost demo`: a cluster in one process, and a support desk that runs on it: a web page and its backend.
 //!
 //! The nodes are real. Each has its own ports, and they communicate over loopback sockets only, so the cluster reacts to a
 //! killed node as it would to a machine that fails.
 
+mod api;
+mod assistant;
 mod cluster;
+mod desk;
 mod page;
 
 use std::process::ExitCode;
@@ -16,6 +19,7 @@ use crate::cli::args::DemoArgs;
 use crate::cli::outcome::Outcome;
 use crate::cli::output::{LogFormat, print_in_background, start_log};
 use crate::cli::signals::signals;
+use api::Api;
 use cluster::Cluster;
 use page::Page;
 
@@ -48,10 +52,13 @@ pub async fn run(args: DemoArgs) -> Outcome {
         format!("  {id:<4} clients {url}   peers {peer}   admin http://{admin}\n")
     });
     print_in_background(format!(
-        "These nodes run in this process:\n\n{}\nOpen http://{at}/ in a browser: send messages as some users, and kill \
+        "These nodes run in this process:\n\n{}\nOpen http://{at}/ in a browser: chat as some users, and kill \
          their nodes. Ctrl-C ends everything.",
         nodes.collect::<String>()
     ));
+    let cluster = Arc::new(cluster);
+    tokio::spawn(desk::run(Api(Arc::clone(&cluster))));
+    tokio::spawn(assistant::run(Api(Arc::clone(&cluster))));
     tokio::spawn(Arc::new(Page { cluster, origins }).serve(listener));
     signals.recv().await;
     // The nodes end with the process. A drain would be useless: no node remains to take over.
@@ -64,6 +71,7 @@ mod tests {
     use ringpost::ring::{Partitions, Ring, RingNode, Seed};
 
     use super::cluster::{CLUSTER, NODES_MAX};
+    use super::desk::ASSISTED_ROOM;
 
     fn owner(cluster: &str, nodes: &[u16], user: &str) -> usize {
         let nodes = nodes.iter().map(|number| RingNode {
@@ -78,6 +86,13 @@ mod tests {
 
     fn are_apart(cluster: &str, nodes: &[u16]) -> bool {
         owner(cluster, nodes, "alice") != owner(cluster, nodes, "bob")
+    }
+
+    #[test]
+    fn the_first_conversation_and_its_two_ends_are_on_three_nodes() {
+        let mut owners = ["alice", "bob", ASSISTED_ROOM].map(|key| owner(CLUSTER, &[1, 2, 3], key));
+        owners.sort_unstable();
+        assert_eq!(owners, [0, 1, 2]);
     }
 
     #[test]

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::cluster::{CLUSTER, Cluster, Machine, State};
+use super::desk;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -31,7 +32,7 @@ const PARTS: u32 = 720;
 
 /// The web server of the demonstration.
 pub struct Page {
-    pub cluster: Cluster,
+    pub cluster: Arc<Cluster>,
     pub origins: Vec<Origin>,
 }
 
@@ -123,6 +124,9 @@ impl Page {
                 let state = self.state(query.unwrap_or_default()).await;
                 return (200, "application/json", state.to_string().into());
             }
+            (_, ["api", "titles"]) => {
+                return (200, "application/json", desk::titles().to_string().into());
+            }
             _ => return file_at(path).unwrap_or_else(|| text(404, "not found")),
         };
         done.map_or_else(|why| text(409, &why.to_string()), |()| text(200, "done"))
@@ -207,8 +211,8 @@ macro_rules! files {
 /// Paths on the page's server, and texts.
 const FILES: &[(&str, &str)] = files! {
     "/" from "page/":
-        "cluster.js" "demo.js" "dom.js" "index.html" "ledger.js" "nodes.js" "pane.js" "ring.js" "style.css"
-        "traffic.js";
+        "bubble.js" "chat.css" "cluster.js" "demo.js" "desk.js" "dom.js" "index.html" "ledger.js" "list.js" "nodes.js"
+        "pane.js" "ring.js" "style.css" "thread.js" "traffic.js" "way.js";
     "/" from "../../admin/page/": "base.css" "favicon.svg";
     "/admin/page/" from "../../admin/page/": "dom.js";
     "/ringpost/" from "../../../clients/js/src/":
@@ -239,7 +243,7 @@ mod tests {
 
     /// Returns whether a page at this port answers a request.
     fn answers(port: u16, method: &Method, host: &str, origin: Option<&str>) -> bool {
-        let cluster = Cluster(Vec::new());
+        let cluster = Arc::new(Cluster(Vec::new()));
         let origins = origins(([127, 0, 0, 1], port).into());
         let origin = origin.map(|origin| (header::ORIGIN, origin));
         let fields = origin.into_iter().chain([(header::HOST, host)]);

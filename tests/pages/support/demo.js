@@ -1,17 +1,19 @@
 // A running `ringpost demo`, and a browser with its page.
 
+import assert from "node:assert/strict";
 import { spawn } from "node:child_process";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
 import { Browser } from "../../../clients/js/test/support/chromium.js";
 import { binary } from "../../../clients/js/test/support/platform.js";
-import { until, within } from "../../../clients/js/test/support/wait.js";
+import { START_MS, until, within } from "../../../clients/js/test/support/wait.js";
 
 /** Returns the path for a screenshot. @param {string} name */
 export const artefact = (name) => fileURLToPath(new URL(`../../artefacts/${name}.png`, import.meta.url));
 
-const pane = (user) => `[data-user=${user}]`;
+/** Returns the selector of a user's window. @param {string} user */
+export const pane = (user) => `[data-user=${user}]`;
 const card = (id) => `#nodes li:nth-child(${id.slice(1)})`;
 
 export class Demo extends Browser {
@@ -42,12 +44,20 @@ export class Demo extends Browser {
     });
     this.url = await within("the demo", opened);
     await this.start(this.url);
-    await this.appear({ width: 1280 });
-    await this.areOnline("alice", "bob");
+    await this.appear({ width: 1440 });
     const onRing = `document.querySelectorAll("#stands .stand:not(.gone)").length`;
     await this.until("all nodes share the ring", `${onRing} === ${nodes}`);
     // Users who connected earlier may have to move.
     for (const user of ["alice", "bob"]) await this.isHome(user);
+    await until("the desk is set up", async () => (await this.messages("alice")).length === 2, START_MS);
+    await this.seesOnline("alice", "bob");
+  }
+
+  /** Loads the page again, and waits until the old one is gone. */
+  async reload() {
+    await this.run("window.isOld = true");
+    await this.call("Page.reload");
+    await until("the new page", () => this.run(`!window.isOld && !!document.querySelector(".pane")`).catch(() => false));
   }
 
   /** @param {string} selector */
@@ -60,15 +70,10 @@ export class Demo extends Browser {
     return this.run(`[...document.querySelectorAll(${JSON.stringify(selector)})].map(({ textContent }) => textContent)`);
   }
 
-  /** Waits until all users are connected and see each other in the lobby. @param {string[]} users */
-  async areOnline(...users) {
-    for (const user of users) {
-      await until(`${user} sees ${users}`, async () => {
-        const here = await this.text(`${pane(user)} .here`);
-        const online = await this.text(`${pane(user)} .online`);
-        return here.startsWith("on n") && online.endsWith(users.toSorted().join(", "));
-      });
-    }
+  /** Waits until a user sees another member of the open conversation as online, or as away. @param {string} user @param {string} other */
+  async seesOnline(user, other, is = true) {
+    const expected = `${other} is ${is ? "online" : "away"}.`;
+    await until(`${user} sees that ${expected}`, async () => (await this.text(`${pane(user)} .members`)).includes(expected));
   }
 
   /** Waits until the page shows that a user is on its owner. @param {string} user */
@@ -81,27 +86,57 @@ export class Demo extends Browser {
     return /^on (n\d)/.exec(await this.text(`${pane(user)} .here`))?.[1];
   }
 
-  /** Writes a message with mouse and keyboard, to the selected recipient. @param {string} user @param {string} text */
+  /** Writes a message with mouse and keyboard, in the open conversation. @param {string} user @param {string} text */
   async write(user, text) {
     await this.click(`${pane(user)} [name=text]`);
     await this.type(text);
     await this.press("Enter");
   }
 
-  /** @param {string} user @param {string} to */
-  choose(user, to) {
-    return this.run(`document.querySelector("${pane(user)} [name=to]").value = "${to}"`);
+  /** Opens a conversation in the windows of some users. @param {string} room @param {string[]} users */
+  async choose(room, ...users) {
+    for (const user of users) {
+      const row = `${pane(user)} [data-room="${room}"] button`;
+      await until(`${user} has ${room}`, () => this.text(row));
+      await this.click(row);
+      await until(`${user} is in ${room}`, () => this.text(`${pane(user)} [aria-busy=false]`));
+      assert.ok((await this.text(`${pane(user)} .owner`)).startsWith(room));
+    }
+  }
+
+  /** Returns the rooms in a user's list, each with its badge. @param {string} user @returns {Promise<[string, number][]>} */
+  badges(user) {
+    return this.run(`[...document.querySelectorAll("${pane(user)} [data-room]")]
+      .map((row) => [row.dataset.room, Number(row.querySelector(".unread:not([hidden]) b")?.textContent ?? 0)])`);
+  }
+
+  /**
+   * Returns the messages of a user's open conversation.
+   * @param {string} user @returns {Promise<{from: string, state: string, text: string, note: string, receipt: string}[]>}
+   */
+  messages(user) {
+    return this.run(`[...document.querySelectorAll("${pane(user)} .bubble")].map((bubble) => ({
+      ...bubble.dataset,
+      ...Object.fromEntries(["text", "note", "receipt"].map((name) => [name, bubble.querySelector("." + name).textContent])),
+    }))`);
+  }
+
+  /** Waits until the last message that a user sees has these fields, and returns it. @param {string} user @param {object} fields */
+  last(user, fields) {
+    return until(`the last message of ${user} has ${JSON.stringify(fields)}`, async () => {
+      const last = (await this.messages(user)).at(-1);
+      return last && Object.entries(fields).every(([name, value]) => last[name] === value) && last;
+    });
   }
 
   /** Waits for a message and returns the note below it. @param {string} user @param {string} text */
   way(user, text) {
-    return this.until(`${user} has “${text}”`, `[...document.querySelectorAll("${pane(user)} .theirs")]
-      .find((bubble) => bubble.querySelector(".text").textContent === ${JSON.stringify(text)})?.querySelector(".note").textContent`);
+    return until(`${user} has “${text}”`, async () => (await this.messages(user)).find((it) => it.text === text)?.note);
   }
 
-  /** @param {string} user @param {string} event */
+  /** Waits until the last event of a user's connection matches. @param {string} user @param {RegExp} event */
   async sees(user, event) {
-    await until(`${user} sees “${event}”`, async () => (await this.texts(`${pane(user)} .event`)).includes(event));
+    await until(`${user} sees ${event}`, async () => event.test(await this.text(`${pane(user)} .event`)));
   }
 
   /** @param {string} id @param {"stop" | "kill" | "start"} what */

@@ -11,8 +11,6 @@ const POLL_MS = 500;
  * @typedef {{digest: string, nodes: string[], parts: number[]}} Ring
  */
 
-export const LOBBY = "lobby";
-
 export const cluster = {
   /** @type {Node[]} */
   nodes: [],

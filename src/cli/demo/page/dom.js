@@ -1,6 +1,6 @@
 // Helpers for the document.
 
-import { byId, write } from "../../../admin/page/dom.js";
+import { byId, make, tint, write } from "../../../admin/page/dom.js";
 
 export { byId, make, percent, point, svg, tint, write } from "../../../admin/page/dom.js";
 
@@ -26,4 +26,23 @@ export const now = () => performance.timeOrigin + performance.now();
 export function duration(ms) {
   if (ms >= 1000) return `${(ms / 1000).toFixed(1)} s`;
   return `${ms < 10 ? ms.toFixed(1) : Math.round(ms)} ms`;
+}
+
+/**
+ * Makes these the children of an element. Those that are in order already are not moved, so they keep the focus.
+ * @param {Element} parent @param {Element[]} children
+ */
+export function arrange(parent, children) {
+  const wanted = new Set(children);
+  for (const child of [...parent.children]) if (!wanted.has(child)) child.remove();
+  children.forEach((child, index) => {
+    if (parent.children[index] !== child) parent.insertBefore(child, parent.children[index] ?? null);
+  });
+}
+
+/** Returns the name of a node in its colour. @param {string} node */
+export function chip(node) {
+  const element = make("span", "chip tinted", node);
+  tint(element, node);
+  return element;
 }

@@ -1,6 +1,6 @@
 // A card for each node, with buttons to stop, kill and start it.
 
-import { cluster, order } from "./cluster.js";
+import { cluster, order, ownerOf } from "./cluster.js";
 import { byId, copyOf, enable, find, isEnabled, percent, say, tint, write } from "./dom.js";
 
 const NODES_MAX = 8;
@@ -13,9 +13,10 @@ const EXPECTED = { running: ["alive"], stopping: ["leaving", "down"], stopped: [
 /** @type {Record<string, string>} */
 const DONE = { stop: "is stopping", kill: "was killed", start: "has started again" };
 
-export function drawNodes() {
+/** @param {string[]} keys the users and rooms whose owners are shown */
+export function drawNodes(keys) {
   const cards = byId("nodes");
-  cluster.nodes.forEach((node, index) => drawCard(cards.children[index] ?? addCard(node.id), node));
+  cluster.nodes.forEach((node, index) => drawCard(cards.children[index] ?? addCard(node.id), node, keys));
   enable(byId("add-node"), cluster.nodes.length < NODES_MAX);
   const running = cluster.nodes.filter(({ state }) => state === "running");
   // The link changes only when its node ends.
@@ -54,8 +55,8 @@ function addCard(id) {
   return card;
 }
 
-/** @param {any} card @param {import("./cluster.js").Node} node */
-function drawCard(card, { id, state, sessions, url }) {
+/** @param {any} card @param {import("./cluster.js").Node} node @param {string[]} keys */
+function drawCard(card, { id, state, sessions, url }, keys) {
   const member = cluster.members.get(id);
   const isLeaving = member?.draining && member.state !== "down";
   const seen = isLeaving ? "leaving" : (member?.state ?? "unknown");
@@ -67,6 +68,7 @@ function drawCard(card, { id, state, sessions, url }) {
   write(find(card, ".node-share"), percent(member?.share ?? 0));
   write(find(card, ".node-sessions"), String(sessions ?? "–"));
   write(find(card, ".node-copies"), member && state !== "stopped" ? copies : "–");
+  write(find(card, ".node-owns"), keys.filter((key) => ownerOf(key) === id).join(", ") || "–");
   write(find(card, ".node-at"), new URL(url).host);
   const can = { stop: state === "running", kill: state !== "stopped", start: state === "stopped" };
   for (const [what, may] of Object.entries(can)) enable(find(card, `[data-order=${what}]`), may);

@@ -1,14 +1,16 @@
-// A user of the cluster, with the user's node, the users in the lobby and the messages.
+// The window of one user: a connection to the cluster, the user's conversations, and the one that is open.
 
 import { connect } from "/ringpost/index.js";
-import { addresses, cluster, LOBBY, ownerOf, seenAgain } from "./cluster.js";
-import { byId, copyOf, duration, find, make, now, say, tint, write } from "./dom.js";
+import { conversations } from "/ringpost/live/index.js";
+import { addresses, ownerOf } from "./cluster.js";
+import { AGENT, ASSISTED_ROOM, NAMES } from "./desk.js";
+import { byId, chip, copyOf, find, now, tint, write } from "./dom.js";
+import { List } from "./list.js";
+import { Thread } from "./thread.js";
 import { takeTraffic } from "./traffic.js";
 
 /** @typedef {import("../../../../clients/js/index.d.ts").Client} Client */
 
-/** Older lines are removed. */
-const LINES_MAX = 200;
 const RETRY_MS = 250;
 /** Reasons for redirects. @type {Record<string, string>} */
 const WHY = { drain: "the node is stopping", moved: "the ring has changed", not_owner: "another node is the owner" };
@@ -19,37 +21,46 @@ export class Pane {
   client;
   /** Time of the last welcome, while the user is connected. @type {number | undefined} */
   since;
+  /** The live list of `client`. @type {import("../../../../clients/js/live.d.ts").Conversations | undefined} */
+  #conversations;
   #root = copyOf("pane-template");
+  #list;
+  #thread;
   /** The user's last node. @type {string | undefined} */
   #lastNode;
+  /** Why the user leaves its node. */
+  #why = "";
   /** Resolves with the user's position when the previous connection has all its receipts. @type {Promise<Client["position"]> | undefined} */
   #closing;
   /** False after the user went away. */
   #isHere = false;
-  /** Users in the lobby. @type {string[]} */
-  #online = [];
-  #users;
+  /** By user. @type {Record<string, boolean>} */
+  #online = {};
   #find = (/** @type {string} */ selector) => find(this.#root, selector);
 
-  /** @param {string} user @param {() => string[]} users all users, as recipients */
-  constructor(user, users) {
+  /** @param {string} user */
+  constructor(user) {
     this.user = user;
-    this.#users = users;
     this.#root.dataset.user = user;
     for (const element of [this.#root, ...this.#root.querySelectorAll("[aria-label]")]) {
       element.setAttribute("aria-label", String(element.getAttribute("aria-label")).replace("USER", user));
     }
-    write(this.#find("h3"), user);
-    this.#find(".write").addEventListener("submit", (/** @type {SubmitEvent} */ event) => {
-      event.preventDefault();
-      this.#send();
-    });
+    write(this.#find(".avatar"), user[0]);
+    write(this.#find("h2"), user);
+    write(this.#find(".role"), user === AGENT ? "support agent" : "customer");
+    this.#list = new List(this.#find(".conversations"), user, (room) => this.#open(room));
+    this.#thread = new Thread(this.#find(".thread"), user, (other) => this.#online[other]);
     this.#find(".away").addEventListener("click", () => (this.#isHere ? this.#leave() : this.come()));
     byId("panes").append(this.#root);
   }
 
   get node() {
     return this.client?.node;
+  }
+
+  /** The open conversation. */
+  get room() {
+    return this.#thread.room;
   }
 
   /**
@@ -74,51 +85,58 @@ export class Pane {
       backoffMaxMs: 3000,
     });
     this.client = client;
-    client.on("message", (message) => this.#message(message));
-    client.on("state", (state) => this.#state(state));
-    client.on("redirect", ({ reason }) => this.#log(`told to move: ${WHY[reason] ?? reason}`));
-    client.on("joined", ({ user }) => this.#log(`${user} joined the lobby`));
-    client.on("left", ({ user }) => this.#log(`${user} left the lobby`));
-    client.on("presence_change", () => this.#inLobby(client, () => this.#askWhoIsThere(client)));
-    client.on("delivered", ({ id }) => this.#find(`[data-id="${CSS.escape(id)}"] .note`)?.append(" · has arrived"));
-    client.on("not_rejoined", ({ error }) => error.retry || this.#log(`not in the lobby any more: ${error.message}`, "bad"));
-    client.on("gap", ({ stream }) => this.#log(`messages to ${stream === "inbox" ? this.user : "the lobby"} may be missing`, "bad"));
-    this.#inLobby(client, async () => {
-      await client.join(LOBBY);
-      await client.subscribe({ room: LOBBY });
-      await this.#askWhoIsThere(client);
+    client.on("message", (message) => {
+      if (message.stream === "inbox") takeTraffic(message.body);
+      else if (message.stream.startsWith("room:")) this.#thread.arrived(message, message.stream.slice("room:".length));
     });
+    client.on("state", (state) => client === this.client && this.#state(state));
+    client.on("redirect", ({ reason }) => (this.#why = WHY[reason] ?? reason));
+    client.on("gap", ({ stream }) => this.#log("bad", `Messages of ${stream} may be missing`));
+    client.on("presence_change", (change) => "user" in change && this.#seeOnline({ [change.user]: change.online }));
+    this.#watchOthers(client);
+    this.#conversations = conversations(client);
+    // A reload keeps the open conversation.
+    const first = ["alice", AGENT].includes(this.user) ? ASSISTED_ROOM : "lobby";
+    this.#open(sessionStorage.getItem(this.user) ?? first);
+    this.#conversations.subscribe((list) => this.#list.draw(list, this.room));
     this.draw();
   }
 
-  /**
-   * Sends requests about the lobby, and repeats them while another node takes the lobby over.
-   * @param {Client} client @param {() => Promise<void>} act
-   */
-  async #inLobby(client, act) {
+  /** @param {string} room */
+  #open(room) {
+    if (!this.client || !this.#conversations) return;
+    sessionStorage.setItem(this.user, room);
+    this.#thread.open(this.client, room, this.#conversations.open(room));
+    this.#list.draw(this.#conversations.snapshot(), room);
+  }
+
+  /** Subscribes to the presence of the others, and repeats that while a node is taken over. @param {Client} client */
+  async #watchOthers(client) {
     while (client === this.client) {
-      const error = await act().then(() => undefined, (error) => error);
+      const error = await client.subscribe(NAMES).then((online) => this.#seeOnline(online), (error) => error);
       if (client !== this.client || !error) return;
-      if (!error.retry) return this.#log(`cannot be in the lobby: ${error.message}`, "bad");
+      if (!error.retry) return this.#log("bad", `Cannot see who is online: ${error.message}`);
       await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
     }
+  }
+
+  /** @param {Record<string, boolean>} online */
+  #seeOnline(online) {
+    Object.assign(this.#online, online);
+    this.#thread.draw();
   }
 
   #leave() {
     this.#isHere = false;
     const client = this.client;
     if (client) {
-      this.client = this.since = undefined;
-      this.#online = [];
-      this.#log(`${this.user} went away; messages to ${this.user} are kept`);
+      this.#thread.close();
+      this.#conversations?.close();
+      this.client = this.since = this.#conversations = undefined;
+      this.#log("", `Away. Messages to ${this.user} are kept`);
       this.#closing = client.close().then(() => client.position);
     }
     this.draw();
-  }
-
-  /** Selects a recipient. @param {string} to */
-  writeTo(to) {
-    this.#find("[name=to]").value = to;
   }
 
   draw() {
@@ -127,125 +145,30 @@ export class Pane {
     write(this.#find(".here"), !this.#isHere ? "away" : node ? where : "connecting…");
     tint(this.#find(".here"), node);
     write(this.#find(".away"), this.#isHere ? "Go away" : "Come back");
-    const input = this.#find("[name=text]");
-    input.disabled = this.#find(".write button").disabled = !this.client;
-    input.placeholder = this.client ? "Message" : `${this.user} is away`;
-    write(this.#find(".online"), this.since && this.#online.length ? `in the lobby: ${this.#online.join(", ")}` : "");
-    const select = this.#find("[name=to]");
-    const recipients = [LOBBY, ...this.#users().filter((user) => user !== this.user)];
-    for (const to of recipients.slice(select.options.length)) select.add(new Option(to === LOBBY ? `#${to}` : to, to));
+    this.#root.classList.toggle("absent", !this.#isHere);
+    this.#thread.draw();
   }
 
   /** @param {import("../../../../clients/js/index.d.ts").State} state */
   #state({ state, node, error }) {
+    const last = this.#lastNode;
     this.since = state === "connected" ? now() : undefined;
-    if (state === "connected") {
-      const moved = this.#lastNode && this.#lastNode !== node;
-      const from = moved ? [...chips([this.#lastNode]), " → "] : [];
-      this.#log(moved ? "moved " : this.#lastNode ? "back on " : "on ", "move", ...from, ...chips([node]));
-      this.#lastNode = node;
-    } else if (state === "connecting" && error && this.#lastNode) {
-      if (!this.#root.classList.contains("lost")) this.#log(`lost ${this.#lastNode}, looking for another node`, "bad");
+    if (state === "connected" && node) {
+      if (last && last !== node) this.#log("", "Moved ", chip(last), " → ", chip(node), this.#why && `: ${this.#why}`);
+      else this.#log("", last ? "Back on " : "Connected to ", chip(node));
+      [this.#lastNode, this.#why] = [node, ""];
+    } else if (state === "connecting" && error && last) {
+      this.#why ||= "the connection was lost";
+      this.#log("bad", `Lost ${last}, looking for another node`);
     } else if (state === "closed" && error) {
-      this.#log(`refused: ${error.message}`, "bad");
+      this.#log("bad", `Refused: ${error.message}`);
     }
-    this.#root.classList.toggle("lost", state !== "connected");
     this.draw();
   }
 
-  /** @param {Client} client */
-  async #askWhoIsThere(client) {
-    const { users } = await client.presence({ room: LOBBY });
-    if (client !== this.client) return;
-    this.#online = users;
-    this.draw();
+  /** Shows the last event of the connection. @param {"" | "bad"} kind @param {(Element | string)[]} content */
+  #log(kind, ...content) {
+    this.#find(".event").classList.toggle("bad", kind === "bad");
+    write(this.#find(".event"), ...content);
   }
-
-  #send() {
-    const input = this.#find("[name=text]");
-    const text = input.value.trim();
-    if (!text || !this.client) return;
-    const to = this.#find("[name=to]").value;
-    const id = crypto.randomUUID();
-    const inLobby = to === LOBBY;
-    const start = { at: now(), node: this.node, digest: cluster.ring.digest };
-    const bubble = this.#bubble("mine", `to ${inLobby ? "#" : ""}${to}`, text);
-    bubble.dataset.id = id;
-    const note = find(bubble, ".note");
-    const receipt = note.appendChild(make("span", "", "on its way"));
-    const options = { id, notify: !inLobby, echo: false };
-    this.client.send(inLobby ? { room: to } : { user: to }, { text, ...start }, options).then(
-      ({ copies }) => write(receipt, `accepted, ${copies === 1 ? "1 copy" : `${copies} copies`}, ${duration(now() - start.at)}`),
-      (error) => {
-        write(receipt, `not accepted: ${error.message}`);
-        bubble.classList.add("failed");
-      },
-    );
-    input.value = "";
-    // Scroll to the newest message.
-    this.#find(".messages").scrollTop = 0;
-  }
-
-  /** @param {import("../../../../clients/js/index.d.ts").Message} message */
-  #message(message) {
-    if (takeTraffic(message.body)) return;
-    const { from, body, stream } = message;
-    const inLobby = stream !== "inbox";
-    const text = String(body?.text ?? JSON.stringify(body));
-    const bubble = this.#bubble("theirs", `${from}${inLobby ? ` in #${LOBBY}` : ""}`, text);
-    const target = inLobby ? LOBBY : this.user;
-    if (typeof body?.at === "number") drawWay(body, target, this.node).then((way) => find(bubble, ".note").append(way));
-    say(`${from} to ${inLobby ? "the lobby" : this.user}: ${text}`);
-  }
-
-  /** @param {string} whose @param {string} head @param {string} text */
-  #bubble(whose, head, text) {
-    return this.#append(make("li", `bubble ${whose}`, make("small", "head", head), make("span", "text", text), make("small", "note")));
-  }
-
-  /** @param {string} text @param {string} [kind] @param {(Node | string)[]} more */
-  #log(text, kind = "", ...more) {
-    this.#append(make("li", `event ${kind}`, text, ...more));
-  }
-
-  /** @param {HTMLElement} item */
-  #append(item) {
-    const list = this.#find(".messages ol");
-    list.append(item);
-    if (list.children.length > LINES_MAX) list.firstElementChild.remove();
-    return item;
-  }
-}
-
-/** A message that took longer was kept for its reader or sent again. */
-const DIRECT_MS = 1500;
-
-/**
- * Draws the route of a message, after the next poll of the ring: a message may arrive before the page learns of a
- * change.
- * @param {any} body @param {string} target the user or the room it was sent to @param {string | undefined} here the reader's node
- */
-async function drawWay(body, target, here) {
-  const took = now() - body.at;
-  await seenAgain();
-  const owner = ownerOf(target);
-  const nodes = [body.node, owner, here].filter((node, index, all) => node && node !== all[index - 1]);
-  const runs = (/** @type {string} */ id) => cluster.nodes.some((node) => node.id === id && node.state !== "stopped");
-  const changed = body.digest !== cluster.ring.digest || !nodes.every(runs);
-  if (changed || took > DIRECT_MS || !body.node || !owner) {
-    const why = changed ? "the ring has changed meanwhile" : "it was kept for its reader";
-    return make("span", "way", ...chips([body.node]), " ⋯ ", ...chips([here]), ` · ${duration(took)}: ${why}`);
-  }
-  const hops = nodes.length === 2 ? "1 hop" : `${nodes.length - 1} hops`;
-  return make("span", "way", ...chips(nodes), ` · ${hops} · ${duration(took)}`);
-}
-
-/** @param {(string | undefined)[]} nodes missing ones are left out */
-function chips(nodes) {
-  return nodes.flatMap((node, index) => {
-    if (!node) return [];
-    const chip = make("span", "chip tinted", node);
-    tint(chip, node);
-    return index ? [" → ", chip] : [chip];
-  });
 }

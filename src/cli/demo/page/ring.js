@@ -1,6 +1,6 @@
-// The ring, to scale, with the parts that each node owns and the places of this page's users.
+// The ring, to scale, with the parts that each node owns and the places of this page's users and open conversations.
 
-import { cluster, LOBBY, ownerOf } from "./cluster.js";
+import { cluster, ownerOf } from "./cluster.js";
 import { byId, percent, point, svg, tint } from "./dom.js";
 
 /** @typedef {{x: number, y: number}} Point */
@@ -15,15 +15,15 @@ const LABELS = 127;
 /** Digest of the ring that is drawn. */
 let drawn = "";
 
-/** @param {{user: string, node: string | undefined}[]} people */
-export function drawRing(people) {
+/** @param {{user: string, node: string | undefined}[]} people @param {string[]} rooms */
+export function drawRing(people, rooms) {
   if (drawn !== cluster.ring.digest) byId("parts").replaceChildren(...partsOf(cluster.ring));
   drawn = cluster.ring.digest;
   byId("stands").replaceChildren(...cluster.nodes.map(({ id }) => standOf(id)));
   /** @type {Point[]} */
   const labels = [];
-  const marks = people.flatMap(({ user, node }) => markOf(user, user, node, labels));
-  byId("marks").replaceChildren(...marks, ...markOf(LOBBY, `#${LOBBY}`, undefined, labels));
+  const marks = people.flatMap(({ user, node }) => markOf(user, "user", node, labels));
+  byId("marks").replaceChildren(...marks, ...rooms.flatMap((room) => markOf(room, "room", undefined, labels)));
   const shares = cluster.ring.nodes.map((id) => `${id} ${percent(cluster.members.get(id)?.share ?? 0)}`);
   const owned = people.map(({ user }) => `${user} at ${ownerOf(user) ?? "nobody"}`);
   byId("ring").setAttribute("aria-label", `The ring: ${[...shares, ...owned].join(", ") || "empty"}`);
@@ -68,20 +68,20 @@ function standOf(id) {
 }
 
 /**
- * Returns the mark of a user or the lobby on the rim, with a line to the owner. Guests have a second line to their node.
- * @param {string} key @param {string} name @param {string | undefined} node @param {Point[]} labels those of other marks
+ * Returns the mark of a user or a room on the rim, with a line to the owner. Guests have a second line to their node.
+ * @param {string} key @param {"user" | "room"} kind @param {string | undefined} node @param {Point[]} labels those of other marks
  */
-function markOf(key, name, node, labels) {
+function markOf(key, kind, node, labels) {
   const at = cluster.places.get(key)?.at;
   if (at === undefined) return [];
   const [rim, owner, side] = [point(RIM, at), ownerOf(key), Math.sin(at * 2 * Math.PI)];
   const mark = svg(
     "g",
-    { class: `mark tinted ${key === LOBBY ? "room" : ""}` },
+    { class: `mark tinted ${kind}` },
     ...lineTo(owner, rim, "to-owner"),
     ...lineTo(node === owner ? undefined : node, rim, "to-node"),
     svg("circle", { cx: rim.x, cy: rim.y, r: 5 }),
-    svg("text", { ...apart(labels, at), class: side > 0.4 ? "right" : side < -0.4 ? "left" : "middle" }, name),
+    svg("text", { ...apart(labels, at), class: side > 0.4 ? "right" : side < -0.4 ? "left" : "middle" }, key),
   );
   tint(mark, owner);
   return [mark];
@@ -91,7 +91,7 @@ function markOf(key, name, node, labels) {
 function apart(labels, at) {
   const label = point(LABELS, at);
   const away = label.y < 0 ? -11 : 11;
-  while (labels.some(({ x, y }) => Math.abs(x - label.x) < 30 && Math.abs(y - label.y) < 11)) label.y += away;
+  while (labels.some(({ x, y }) => Math.abs(x - label.x) < 42 && Math.abs(y - label.y) < 11)) label.y += away;
   labels.push(label);
   // The point is the text's baseline.
   return { x: label.x, y: label.y + (away < 0 ? 2 : 6) };

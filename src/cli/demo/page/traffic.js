@@ -1,4 +1,4 @@
-// Sends ten messages a second among the users of this page, and counts them.
+// Sends ten messages a second to the inboxes of this page's users, beside their chats, and counts them.
 
 import { byId, duration, now, say, write } from "./dom.js";
 import { Ledger } from "./ledger.js";
@@ -18,13 +18,18 @@ let timer;
 /** @param {Pane[]} panes */
 export function listenForTraffic(panes) {
   const button = byId("traffic");
-  button.addEventListener("click", () => {
+  function toggle() {
     const starts = timer === undefined;
     clearInterval(timer);
     timer = starts ? setInterval(() => sendNext(panes), INTERVAL_MS) : undefined;
     button.setAttribute("aria-pressed", String(starts));
-    say(starts ? "Ten messages a second" : "No more messages");
+  }
+  button.addEventListener("click", () => {
+    toggle();
+    say(timer ? "Ten messages a second" : "No more messages");
   });
+  // It runs from the start, so that the counters say something about the first kill.
+  toggle();
   setInterval(() => draw(panes), DRAW_MS);
   draw(panes);
 }
@@ -43,10 +48,9 @@ function sendNext(panes) {
   );
 }
 
-/** Counts a message of the traffic. Returns false for other messages, which are shown. @param {any} body */
+/** Counts a message of an inbox, if it is of this page's traffic. @param {any} body */
 export function takeTraffic(body) {
   if (body?.run === run) ledger.receive(body.number, now());
-  return typeof body?.run === "string";
 }
 
 /** @param {Pane[]} panes */

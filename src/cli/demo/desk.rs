@@ -1,0 +1,114 @@
+//! The conversations of the demonstration's support desk. Its backend knows their titles; all else is in the nodes.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tokio::time::sleep;
+
+use super::api::{Api, Refusal};
+
+/// The user who works at the desk. The other people are customers.
+pub const AGENT: &str = "bob";
+/// The user in whose name the assistant writes.
+pub const ASSISTANT: &str = "assistant";
+/// The conversation in which the assistant answers, and which the page shows first.
+pub const ASSISTED_ROOM: &str = "ticket:44";
+/// Time between two checks that the conversations exist.
+const CHECK_PAUSE: Duration = Duration::from_secs(2);
+
+/// A conversation as it is at the start.
+struct Conversation {
+    room: &'static str,
+    title: &'static str,
+    members: &'static [&'static str],
+    /// Senders and texts.
+    messages: &'static [(&'static str, &'static str)],
+}
+
+/// The oldest first.
+const CONVERSATIONS: &[Conversation] = &[
+    Conversation {
+        room: "lobby",
+        title: "Lobby",
+        members: &["alice", AGENT, "carol", "dave", "erin", "frank"],
+        messages: &[
+            (AGENT, "Welcome! This room is for everyone."),
+            ("erin", "Hello from Lisbon."),
+            ("frank", "And from Oslo."),
+        ],
+    },
+    Conversation {
+        room: "ticket:39",
+        title: "Data export",
+        members: &["dave", AGENT],
+        messages: &[
+            ("dave", "Can I get a copy of all my messages?"),
+            (AGENT, "Of course. It is on its way."),
+        ],
+    },
+    Conversation {
+        room: "ticket:40",
+        title: "Cannot log in",
+        members: &["carol", AGENT],
+        messages: &[
+            ("carol", "My password no longer works."),
+            ("carol", "The link to reset it has expired, too."),
+            ("carol", "Is anyone there?"),
+        ],
+    },
+    Conversation {
+        room: "ticket:41",
+        title: "March invoice",
+        members: &["alice", AGENT],
+        messages: &[
+            ("alice", "The invoice for March has our old address."),
+            (AGENT, "Sorry about that. I have sent you a new one."),
+        ],
+    },
+    Conversation {
+        room: ASSISTED_ROOM,
+        title: "Node failures",
+        members: &["alice", AGENT, ASSISTANT],
+        messages: &[
+            ("alice", "Hello! We want to run our chat on Ringpost."),
+            (
+                AGENT,
+                "Welcome, Alice. Ask anything here: our assistant answers first, and I read along.",
+            ),
+        ],
+    },
+];
+
+/// The titles of the conversations, by room.
+pub fn titles() -> Value {
+    let titles = CONVERSATIONS.iter().map(|it| (it.room, it.title));
+    titles.collect()
+}
+
+/// Creates the conversations, until the process ends: the nodes have no disks, so killing all of them loses everything.
+pub async fn run(api: Api) {
+    loop {
+        for conversation in CONVERSATIONS {
+            if let Err(refusal) = conversation.create_if_missing(&api).await {
+                tracing::warn!(room = conversation.room, %refusal, "a conversation cannot be created");
+            }
+        }
+        sleep(CHECK_PAUSE).await;
+    }
+}
+
+impl Conversation {
+    async fn create_if_missing(&self, api: &Api) -> Result<(), Refusal> {
+        let members = format!("/v1/rooms/{}/members", self.room);
+        if api.get(&members).await?["count"] != 0 {
+            return Ok(());
+        }
+        api.patch(&members, &json!({"add": self.members})).await?;
+        for (number, (from, text)) in self.messages.iter().enumerate() {
+            let (to, id) = (json!({"room": self.room}), format!("start-{number}"));
+            let message = json!({"from": from, "to": to, "id": id, "body": text});
+            api.send(&message).await?;
+        }
+        Ok(())
+    }
+}
