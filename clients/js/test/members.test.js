@@ -203,8 +203,7 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     assert.deepEqual(ben.heard.events.filter(([name]) => name === "gap"), []);
   });
 
-  const todo = "nodes leave `changed` out of a page of history since a position";
-  it("after a break a member gets the changes of older messages as events", { todo }, async () => {
+  it("after a break a member gets the changes of older messages as events", async () => {
     const { ben } = await missSome();
     await becomes(() => ben.texts.get("later"), "xyz");
     assert.deepEqual([...ben.texts.values()], ["new", "abc", "missed", "xyz"]);
