@@ -576,12 +576,10 @@ impl Encoder<'_> {
                 presence_stats(id, clients)
             }
             Reply::Clients { clients, .. } => presence(id, clients),
-            Reply::Rooms { .. } | Reply::Members { .. } => {
-                unreachable!("this protocol does not ask for conversations")
-            }
-            Reply::Presence { .. } | Reply::RoomPresence { .. } => {
-                unreachable!("this protocol asks for clients, not for users")
-            }
+            Reply::Presence { .. }
+            | Reply::RoomPresence { .. }
+            | Reply::Rooms { .. }
+            | Reply::Members { .. } => unreachable!("this protocol does not ask for these"),
             Reply::History { stream, page, .. } => {
                 match self.client.readings.on_page(reading??, stream, page) {
                     AfterPage::Reply(reply) => *reply,

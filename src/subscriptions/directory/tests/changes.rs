@@ -286,7 +286,7 @@ impl Side {
                     (Some(shown), _) | (None, [shown]) => assert!(merged[id] == **shown, "{id}"),
                     (None, []) => assert!(merged[id] == base[id], "{id}"),
                     (None, both) => {
-                        assert!(both.iter().any(|it| it.body == merged[id].body), "{id}")
+                        assert!(both.iter().any(|it| it.body == merged[id].body), "{id}");
                     }
                 }
             }
@@ -422,7 +422,7 @@ fn play(seed: u64) -> usize {
                 sides.push(side.taken_over_with_gap(old.take().unwrap(), round));
             }
             98.. if count == 2 => {
-                sides = vec![sides.remove(side).meet(sides.remove(0), round, &base)]
+                sides = vec![sides.remove(side).meet(sides.remove(0), round, &base)];
             }
             _ => {}
         }
