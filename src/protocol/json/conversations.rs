@@ -84,7 +84,7 @@ struct RoomObject<'a>(&'a Conversation);
 impl Serialize for RoomObject<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         #[derive(Serialize)]
-        struct Fields<'a> {
+        struct Listed<'a> {
             room: &'a str,
             rights: &'static str,
             unread: u64,
@@ -95,7 +95,7 @@ impl Serialize for RoomObject<'_> {
         }
         let Self(it) = self;
         let stream = StreamKey::Room(it.room.clone());
-        let room = Fields {
+        let room = Listed {
             room: it.room.as_str(),
             rights: name_of(it.rights),
             unread: it.unread,
