@@ -206,7 +206,7 @@ impl Node {
             Asked::Rooms { id, query } => self.router.rooms(session, &id, query),
             Asked::Members { id, room, query } => self.router.members(session, &id, room, query),
             Asked::Read { id, room, position } => {
-                self.router.mark_read(session, &id, room, position)
+                self.router.mark_read(session, &id, room, position);
             }
             Asked::Leave { id, room } => self.router.leave_room(session, &id, &room),
             Asked::Presence {
