@@ -235,6 +235,8 @@ fn the_conversations_are_created_again_when_all_nodes_have_lost_them() {
         });
     };
     wait_for_the_desk();
+    // Another demo would take the range of ports while all of it is free. This is the port of a second node.
+    let _taken = std::net::TcpListener::bind((admin.ip(), admin.port() + 1)).unwrap();
     assert_eq!(demo.order("n1", "kill").status, 200);
     assert_eq!(demo.order("n1", "start").status, 200);
     wait_for_the_desk();

@@ -2,30 +2,23 @@
 
 use std::sync::mpsc;
 
-use super::counting::{link, message};
-use super::{doubtful, session, user_of, written};
+use super::counting::link;
+use super::doubtful;
 use crate::id::RoomName;
-use crate::protocol::{Qos, SendKind};
+use crate::protocol::SendKind;
 
 #[test]
 fn conversations_and_changes_are_refused_while_an_older_node_lives() {
     let (router, _) = doubtful();
-    let user = user_of(&router);
-    let session = session(&router, &user);
-    let is_held_back = |id, kind| {
-        let mut send = message(id, (&user).into(), Qos::AtLeastOnce);
-        send.meta.kind = kind;
-        router.send(&session, &send);
-        written(&session).contains("until node n2 is upgraded")
-    };
-    let edit = || SendKind::Edit { target: "m".into() };
-    assert!(!is_held_back("e1", edit()));
+    let edit = SendKind::Edit { target: "m".into() };
+    assert!(router.check_kind(&edit).is_ok());
 
     router.note_older_peer(&link(&router).member);
-    assert!(is_held_back("e2", edit()));
-    assert!(!is_held_back("m", SendKind::Message));
+    assert!(router.check_kind(&edit).is_err());
+    assert!(router.check_kind(&SendKind::Message).is_ok());
     let (done, result) = mpsc::channel();
     let room = RoomName::new("r").unwrap();
     router.erase_room(room, move |result| done.send(result).unwrap());
-    assert!(result.try_recv().unwrap().is_err());
+    let refusal = result.try_recv().unwrap().unwrap_err();
+    assert!(refusal.message.contains("until node n2 is upgraded"));
 }

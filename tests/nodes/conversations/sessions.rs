@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::calls::{ask, bare, ok, send};
 use crate::support::client::outcome;
 use crate::support::{Client, Cluster, Node, PATIENCE, Signal, wait_until};
+use crate::tokens::issuer::{Issuer, KeyFile};
 
 fn session_at(node: &Node, user: &str) -> Client {
     Client::welcomed(&format!("{}&redirect=never", node.url(user))).0
@@ -85,13 +86,18 @@ fn no_message_falls_between_a_welcome_or_an_addition_and_the_subscription() {
 #[test]
 fn a_membership_is_a_right_and_its_changes_are_events() {
     let rules = "[[room]]\nname = \"closed\"\njoin = \"nobody\"\n[[room]]\nname = \"*\"\njoin = \"token\"\nsend = \"members\"\n";
-    let cluster = Cluster::reserve(2).with_rules(rules).started();
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = Cluster::reserve(2).with(&["--jwt-keys", keys.name()]);
+    let cluster = cluster.with_rules(rules).started();
     cluster.wait_settled(4 * PATIENCE);
-    let (node, room) = (&cluster.nodes[0], cluster.user_of(0, "room"));
-    let (mut ann, mut bob) = (
-        session_at(&cluster.nodes[1], "ann"),
-        session_at(node, "bob"),
-    );
+    let (node, room) = (&cluster.nodes[0], "room".to_owned());
+    let without_claims = |node: &Node, user| {
+        let (address, token) = (node.listen, issuer.token(user, 600));
+        Client::welcomed(&format!("ws://{address}/ws?token={token}&redirect=never")).0
+    };
+    let mut ann = without_claims(&cluster.nodes[1], "ann");
+    let mut bob = without_claims(node, "bob");
     let say = |id| json!({"type": "send", "id": id, "to": {"room": room}, "body": 1, "qos": 1});
     let join = json!({"type": "join", "room": room, "since": {"epoch": "0", "offset": 0}});
     let member = |user, is| json!({"type": "member", "room": room, "user": user, "member": is});
