@@ -46,7 +46,7 @@ fn errors_are_json() {
     }
     for (method, target, allow) in [
         ("GET", "/v1/send", "POST"),
-        ("PUT", "/v1/users/bob", "GET, HEAD"),
+        ("PUT", "/v1/users/bob", "GET, HEAD, DELETE"),
         ("GET", "/v1/users/bob/sessions", "DELETE"),
         ("POST", "/v1/cluster", "GET, HEAD"),
     ] {
