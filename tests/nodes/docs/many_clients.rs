@@ -297,6 +297,7 @@ fn member(user: usize, size: usize) -> Value {
 fn open_page(sandbox: &Sandbox, url: &str, users: &str) -> Page {
     let source = root().join("clients/js/src");
     let modules = fs::read_dir(&source).expect("a directory").flatten();
+    let modules = modules.filter(|module| module.path().is_file());
     let modules = modules.map(|module| {
         let name = module.file_name().into_string().expect("UTF-8");
         (format!("src/{name}"), module.path())

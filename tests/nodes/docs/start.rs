@@ -23,6 +23,7 @@ fn the_page_of_the_start_guide_connects_and_gets_messages() {
     sandbox.write("index.html", &page.expect("a page").text);
     let client = fs::read_dir(root().join("clients/js/src")).expect("a directory");
     let client = client.map(|entry| entry.expect("an entry").path());
+    let client = client.filter(|path| path.is_file());
     let mut files: Vec<_> = client
         .map(|path| {
             let name = path.file_name().expect("a file").to_string_lossy();
