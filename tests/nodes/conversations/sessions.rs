@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::calls::{ask, bare, ok, send};
 use crate::support::client::outcome;
 use crate::support::{Client, Cluster, Node, PATIENCE, Signal, wait_until};
-use crate::tokens::issuer::{Issuer, KeyFile};
+use crate::tokens::issuer::{Issuer, KeyFile, now};
 
 fn session_at(node: &Node, user: &str) -> Client {
     Client::welcomed(&format!("{}&redirect=never", node.url(user))).0
@@ -93,7 +93,8 @@ fn a_membership_is_a_right_and_its_changes_are_events() {
     cluster.wait_settled(4 * PATIENCE);
     let (node, room) = (&cluster.nodes[0], "room".to_owned());
     let without_claims = |node: &Node, user| {
-        let (address, token) = (node.listen, issuer.token(user, 600));
+        let token = issuer.sign(&json!({"sub": user, "exp": now() + 600}));
+        let address = node.listen;
         Client::welcomed(&format!("ws://{address}/ws?token={token}&redirect=never")).0
     };
     let mut ann = without_claims(&cluster.nodes[1], "ann");
