@@ -79,7 +79,7 @@ fn no_message_falls_between_a_welcome_or_an_addition_and_the_subscription() {
         let ids = ids_until_end(&mut session);
         let ids: Vec<u64> = ids.iter().map(|id| id.parse().unwrap()).collect();
         let first = ids.first().map_or(needed, |first| needed.min(*first));
-        assert_eq!(ids, Vec::from_iter(first..end));
+        assert_eq!(ids, (first..end).collect::<Vec<_>>());
     }
 }
 
