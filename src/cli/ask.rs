@@ -186,6 +186,7 @@ async fn deliver(args: SendArgs, body: &RawValue) -> Outcome {
     options.connect_timeout = args.timeout.saturating_mul(2);
     // Messages to the sender stay unread: its next connection gets them. They must not keep the client from reading.
     options.auto_ack = false;
+    options.catch_up = false;
     options.events_ahead = usize::MAX;
     let connected = Client::connect(&args.server.node.to_string(), options).await;
     let client = connected.map_err(|error| sentence(&error, args.server.token.is_some()))?;

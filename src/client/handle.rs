@@ -6,17 +6,19 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use serde::Serialize;
+use serde_json::value::RawValue;
 use tokio::sync::oneshot;
 use tokio_util::sync::DropGuard;
 
 use super::address::Target;
+use super::conversations::{Conversations, Members};
 use super::driver::{Shared, now};
 use super::error::{Error, Failure, SendError};
 use super::machine::{Caller, Kind, Machine, Outcome};
-use super::messages::{Event, History, Joined, Position, Receipt};
+use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
-use super::options::{Options, Qos, SendOptions};
-use super::requests::{ID_BYTES, Request};
+use super::options::{ChangeOptions, Options, Qos, SendOptions};
+use super::requests::{ChangeHead, ID_BYTES, Request, id_from};
 
 /// A client of a cluster: a connection for one user, which moves between nodes as needed.
 ///
@@ -90,12 +92,8 @@ impl Client {
         body: &(impl Serialize + ?Sized),
         options: SendOptions,
     ) -> Result<PendingReceipt, SendError> {
-        let body = serde_json::value::to_raw_value(body)
-            .map_err(|error| SendError::Body(error.to_string()))?;
-        let id = options.id.unwrap_or_else(random_id);
-        if !ID_BYTES.contains(&id.len()) {
-            return Err(SendError::InvalidId);
-        }
+        let body = json_of(body)?;
+        let id = checked_id(options.id)?;
         let stored = options.qos == Qos::AtLeastOnce && *to != Recipient::Everyone;
         let kind = if stored {
             Kind::AtLeastOnce
@@ -109,6 +107,7 @@ impl Client {
             qos: stored.into(),
             notify: options.notify.then_some(true),
             echo: (!options.echo).then_some(false),
+            open: options.open.then_some(true),
         };
         let text = request.encode();
         let send = |machine: &mut Machine, caller| {
@@ -120,6 +119,141 @@ impl Client {
         };
         let reply = self.request(send).await?;
         Ok(PendingReceipt { id, reply })
+    }
+
+    /// Replaces the body of the user's own message `target`, which was sent to `to`.
+    ///
+    /// # Errors
+    /// See [`Client::change`].
+    pub async fn edit(
+        &self,
+        to: &Recipient,
+        target: &str,
+        body: &(impl Serialize + ?Sized),
+    ) -> Result<Receipt, SendError> {
+        let body = &*json_of(body)?;
+        self.change(to, target, Change::Edit { body }).await
+    }
+
+    /// Deletes the user's own message `target`, which was sent to `to`.
+    ///
+    /// # Errors
+    /// See [`Client::change`].
+    pub async fn delete(&self, to: &Recipient, target: &str) -> Result<Receipt, SendError> {
+        self.change(to, target, Change::Delete).await
+    }
+
+    /// Extends the user's own message `target`, which was sent with [`SendOptions::open`]. `done` closes it. The cluster
+    /// cancels an open message after 60 s without an append.
+    ///
+    /// # Errors
+    /// See [`Client::change`].
+    pub async fn append(
+        &self,
+        to: &Recipient,
+        target: &str,
+        text: &str,
+        done: bool,
+    ) -> Result<Receipt, SendError> {
+        self.change(to, target, Change::Append { text, done }).await
+    }
+
+    /// Stops the open message `target` of `author`. Whoever may send to the room may do so.
+    ///
+    /// # Errors
+    /// See [`Client::change`].
+    pub async fn cancel(
+        &self,
+        to: &Recipient,
+        target: &str,
+        author: &str,
+    ) -> Result<Receipt, SendError> {
+        self.change(to, target, Change::Cancel { author }).await
+    }
+
+    /// Changes the stored message with the id `target`, and waits for the receipt. A change is ordered with the client's
+    /// messages, and is repeated after a reconnect as they are. The advice of [`Client::send`] holds here, too.
+    ///
+    /// # Errors
+    /// [`SendError`]. The code is `not_found` if there is no such message, and `closed` if it had to be open and is not.
+    pub async fn change(
+        &self,
+        to: &Recipient,
+        target: &str,
+        change: Change<'_>,
+    ) -> Result<Receipt, SendError> {
+        let options = ChangeOptions::default();
+        self.start_change(to, target, change, options).await?.await
+    }
+
+    /// Sends a change and returns a future for its receipt, like [`Client::start_send`].
+    ///
+    /// # Errors
+    /// [`SendError`]: nothing was sent.
+    pub async fn start_change(
+        &self,
+        to: &Recipient,
+        target: &str,
+        change: Change<'_>,
+        options: ChangeOptions,
+    ) -> Result<PendingReceipt, SendError> {
+        let id = checked_id(options.id)?;
+        let head = ChangeHead {
+            id: &id,
+            to,
+            target,
+            echo: (!options.echo).then_some(false),
+        };
+        let text = Request::change(head, change).encode();
+        let send =
+            |machine: &mut Machine, caller| machine.request(&id, text, Kind::AtLeastOnce, caller);
+        let reply = self.request(send).await?;
+        Ok(PendingReceipt { id, reply })
+    }
+
+    /// Returns a page of the rooms of which the user is a member: the first, or the one after `after`, the
+    /// [`Conversations::next`] of the previous page. `limit` is 1 to 1,000, and the node may return fewer.
+    ///
+    /// # Errors
+    /// [`SendError`]. The request is repeated after a reconnect.
+    pub async fn rooms(&self, after: Option<&str>, limit: u32) -> Result<Conversations, SendError> {
+        let reply = self.query(Kind::Other, |id| {
+            Request::Rooms { id, after, limit }.encode()
+        });
+        reply.await?.page().ok_or_else(odd)
+    }
+
+    /// Returns a page of the members of a room, like [`Client::rooms`].
+    ///
+    /// # Errors
+    /// [`SendError`]. The request is repeated after a reconnect.
+    pub async fn members(
+        &self,
+        room: &str,
+        after: Option<&str>,
+        limit: u32,
+    ) -> Result<Members, SendError> {
+        let reply = self.query(Kind::Other, |id| {
+            Request::Members {
+                id,
+                room,
+                after,
+                limit,
+            }
+            .encode()
+        });
+        reply.await?.page().ok_or_else(odd)
+    }
+
+    /// Moves the member's read position in a room forward, to the position of a message.
+    ///
+    /// # Errors
+    /// [`SendError`]. The request is repeated after a reconnect.
+    pub async fn read(&self, room: &str, position: &Position) -> Result<(), SendError> {
+        let reply = self.query(Kind::Other, |id| {
+            Request::Read { id, room, position }.encode()
+        });
+        reply.await.map(drop)
     }
 
     /// Asks which of these users are online.
@@ -164,6 +298,9 @@ impl Client {
     /// Leaves a room. Queued messages of the room are dropped, and none arrive after the first poll of this future. If
     /// the request fails, messages may arrive again; repeat it.
     ///
+    /// A member goes on getting the messages of its room, and none are dropped. Without [`Options::catch_up`] the client
+    /// does not know its memberships, and drops them until the reply.
+    ///
     /// # Errors
     /// [`SendError`].
     pub async fn leave(&self, room: &str) -> Result<(), SendError> {
@@ -201,7 +338,7 @@ impl Client {
         let reply = self.query(Kind::Other, |id| {
             Request::RoomPresence { id, room, after }.encode()
         });
-        serde_json::from_str(&reply.await?.json).map_err(|_| odd())
+        reply.await?.page().ok_or_else(odd)
     }
 
     /// Returns stored messages of a stream, `inbox` or `room:NAME`: the last ones before a position, or of all. `limit` is
@@ -220,6 +357,8 @@ impl Client {
                 id,
                 stream,
                 before,
+                since: None,
+                changes: None,
                 limit,
             }
             .encode()
@@ -237,9 +376,7 @@ impl Client {
         method: &str,
         argument: &(impl Serialize + ?Sized),
     ) -> Result<String, SendError> {
-        let argument = serde_json::value::to_raw_value(argument);
-        let argument = argument.map_err(|error| SendError::Body(error.to_string()))?;
-        let body = &*argument;
+        let body = &*json_of(argument)?;
         let reply = self.query(Kind::AtMostOnce, |id| {
             Request::Call { id, method, body }.encode()
         });
@@ -350,5 +487,15 @@ fn odd() -> SendError {
 }
 
 fn random_id() -> String {
-    format!("{:032x}", rand::random::<u128>())
+    id_from(rand::random())
+}
+
+/// Returns the id that the program has chosen, or a random one.
+fn checked_id(id: Option<String>) -> Result<String, SendError> {
+    let id = Some(id.unwrap_or_else(random_id)).filter(|id| ID_BYTES.contains(&id.len()));
+    id.ok_or(SendError::InvalidId)
+}
+
+fn json_of(body: &(impl Serialize + ?Sized)) -> Result<Box<RawValue>, SendError> {
+    serde_json::value::to_raw_value(body).map_err(|error| SendError::Body(error.to_string()))
 }

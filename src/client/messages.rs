@@ -17,6 +17,23 @@ use super::error::{Error, Failure};
 pub enum Event {
     /// A message has arrived. Repeats are dropped.
     Message(Message),
+    /// A message was edited, deleted or closed, or has grown. It may be one that the program has never had.
+    Changed(Changed),
+    /// An open message has grown.
+    Appended(Appended),
+    /// A user has become a member of a room, or is one no longer. Rooms of more than 100 members report only the client's
+    /// own user. What happens during a break is not reported: ask for the list again after [`Event::Connected`].
+    Member {
+        room: String,
+        user: String,
+        is_member: bool,
+    },
+    /// A member has read a room up to this position. It is reported like [`Event::Member`].
+    Read {
+        room: String,
+        user: String,
+        position: Position,
+    },
     /// The recipient has acknowledged a message that was sent with `notify`.
     Delivered {
         /// The id under which it was sent.
@@ -70,6 +87,23 @@ pub enum Event {
     Ended(Error),
 }
 
+impl Event {
+    /// Returns the stream of a message or a change, and its position there.
+    pub(super) fn place(&self) -> Option<(&str, Option<&Position>)> {
+        match self {
+            Self::Message(it) => Some((&it.stream, it.position.as_ref())),
+            Self::Changed(it) => Some((&it.stream, Some(&it.position))),
+            Self::Appended(it) => Some((&it.stream, Some(&it.position))),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the room of a stream, if it is that of a room.
+pub(super) fn room_of(stream: &str) -> Option<&str> {
+    stream.strip_prefix("room:")
+}
+
 /// A message to the user.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Message {
@@ -90,12 +124,122 @@ pub struct Message {
     /// Position in the stream; `None` for transient messages (qos 0).
     #[serde(flatten)]
     pub position: Option<Position>,
+    /// `None` if the message is as it was sent, or has grown to its end.
+    pub state: Option<MessageState>,
+}
+
+/// What has become of a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum MessageState {
+    /// Its text still grows.
+    Open,
+    /// It was stopped while it grew.
+    Cancelled,
+    /// Its sender has replaced the body.
+    Edited,
+    /// Its sender has deleted it. The body is `null`.
+    Deleted,
+    /// A state that this version of the client does not know.
+    #[serde(other)]
+    Unknown,
+}
+
+/// A change to a stored message, for [`Client::start_change`](super::Client::start_change).
+#[derive(Debug, Clone, Copy)]
+#[expect(missing_docs, reason = "the names of the fields say it")]
+pub enum Change<'a> {
+    /// Replaces the body.
+    Edit { body: &'a RawValue },
+    /// Deletes the body for good.
+    Delete,
+    /// Extends the text of an open message. `done` closes the message.
+    Append { text: &'a str, done: bool },
+    /// Closes an open message of `author`, who may be another user.
+    Cancel { author: &'a str },
+}
+
+/// A message in its new state.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Changed {
+    /// `inbox` or `room:NAME`.
+    pub stream: String,
+    /// Position of the change.
+    #[serde(flatten)]
+    pub position: Position,
+    /// The whole message as it is now, with its first position.
+    pub message: Message,
+}
+
+/// More text for an open message. Each comes once and in order, unless an [`Event::Changed`] stands for it.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Appended {
+    /// `inbox` or `room:NAME`.
+    pub stream: String,
+    /// Position of the change.
+    #[serde(flatten)]
+    pub position: Position,
+    /// The sender of the message.
+    pub from: String,
+    /// The id of the message.
+    pub target: String,
+    /// The text itself, not JSON.
+    pub text: String,
+}
+
+/// What a stream consists of.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Entry {
+    Message(Message),
+    Changed(Changed),
+    Appended(Appended),
+}
+
+impl Entry {
+    /// Returns the stream, and the position unless this is a transient message.
+    pub fn place(&self) -> (&str, Option<&Position>) {
+        match self {
+            Self::Message(it) => (&it.stream, it.position.as_ref()),
+            Self::Changed(it) => (&it.stream, Some(&it.position)),
+            Self::Appended(it) => (&it.stream, Some(&it.position)),
+        }
+    }
+
+    fn parse(r#type: &str, text: &str) -> serde_json::Result<Self> {
+        match r#type {
+            "changed" => serde_json::from_str(text).map(Self::Changed),
+            "appended" => serde_json::from_str(text).map(Self::Appended),
+            _ => serde_json::from_str(text).map(Self::Message),
+        }
+    }
+}
+
+// Not derived: an enum with a tag cannot keep the text of a body.
+impl<'de> Deserialize<'de> for Entry {
+    fn deserialize<D: Deserializer<'de>>(entry: D) -> Result<Self, D::Error> {
+        let text = Box::<RawValue>::deserialize(entry)?;
+        let r#type = type_of(text.get()).unwrap_or_default();
+        Self::parse(&r#type, text.get()).map_err(serde::de::Error::custom)
+    }
+}
+
+impl From<Entry> for Event {
+    fn from(entry: Entry) -> Self {
+        match entry {
+            Entry::Message(it) => Self::Message(it),
+            Entry::Changed(it) => Self::Changed(it),
+            Entry::Appended(it) => Self::Appended(it),
+        }
+    }
 }
 
 impl Message {
     /// Returns the room, if the message was sent to a room.
     pub fn room(&self) -> Option<&str> {
-        self.stream.strip_prefix("room:")
+        room_of(&self.stream)
     }
 
     /// Parses the body. Prefer a type of your own: `serde_json::Value` misreads an object whose first key is
@@ -118,7 +262,7 @@ fn unchanged<'de, D: Deserializer<'de>, T: From<String>>(body: D) -> Result<T, D
 pub enum Recipient {
     /// A user, in all sessions.
     User(String),
-    /// All members of a room.
+    /// All members and subscribers of a room.
     Room(String),
     /// All connected users. Nodes accept this from clients only with `--clients-may-broadcast`.
     Everyone,
@@ -164,6 +308,8 @@ pub struct History {
     pub messages: Vec<Message>,
     /// True if there are older ones.
     pub more: bool,
+    /// The page shows all changes up to here, so an [`Appended`] up to here is in it already. `None` from older nodes.
+    pub top: Option<Position>,
 }
 
 /// A position in a stream: after the entry with this offset.
@@ -182,10 +328,14 @@ impl Position {
         Self { epoch, offset }
     }
 
+    /// Returns true if `other` is certainly not after this position. Those of different epochs cannot be compared.
+    pub fn covers(&self, other: &Self) -> bool {
+        self.epoch == other.epoch && self.offset >= other.offset
+    }
+
     /// Moves `place` to this position, unless `place` is already behind it in the same epoch.
     pub(super) fn advance(self, place: &mut Option<Self>) {
-        let is_behind = |at: &Self| at.epoch == self.epoch && at.offset >= self.offset;
-        if !place.as_ref().is_some_and(is_behind) {
+        if !place.as_ref().is_some_and(|at| at.covers(&self)) {
             *place = Some(self);
         }
     }
@@ -221,7 +371,7 @@ pub struct Stats {
 pub(super) enum ServerMessage {
     Welcome(Welcome),
     #[serde(skip)]
-    Message(Message),
+    Entry(Entry),
     #[serde(skip)]
     Reply(Box<Reply>),
     Delivered {
@@ -235,6 +385,21 @@ pub(super) enum ServerMessage {
     Left {
         room: String,
         user: String,
+    },
+    Member {
+        room: String,
+        user: String,
+        member: bool,
+    },
+    Read {
+        room: String,
+        user: String,
+        #[serde(flatten)]
+        position: Position,
+    },
+    /// A backend has added the session to a room.
+    Subscribed {
+        room: String,
     },
     Redirect(Redirect),
     Error {
@@ -280,15 +445,17 @@ pub(super) struct Reply {
     copies: u32,
     duplicate: bool,
     pub error: Option<Failure>,
-    /// The outcome of a join for one room.
+    /// The outcome of a join for one room, or the end of a page of history.
     #[serde(flatten)]
     pub joined: Option<Joined>,
     /// The outcomes of a join for several rooms, each with its `room`.
     pub rooms: Vec<Self>,
     pub room: String,
     pub online: Option<HashMap<String, bool>>,
-    messages: Option<Vec<Message>>,
-    more: bool,
+    /// A page of history. It has changes only if they were asked for.
+    pub messages: Option<Vec<Entry>>,
+    pub more: bool,
+    top: Option<Position>,
     /// The result of a call: a JSON value as text, unchanged.
     #[serde(deserialize_with = "unchanged")]
     pub body: Option<String>,
@@ -300,8 +467,20 @@ pub(super) struct Reply {
 impl Reply {
     /// Returns the page, if this is the reply to `history`.
     pub fn history(self) -> Option<History> {
-        let (messages, more) = (self.messages?, self.more);
-        Some(History { messages, more })
+        let messages = self.messages?.into_iter().filter_map(|entry| match entry {
+            Entry::Message(message) => Some(message),
+            Entry::Changed(_) | Entry::Appended(_) => None,
+        });
+        Some(History {
+            messages: messages.collect(),
+            more: self.more,
+            top: self.top,
+        })
+    }
+
+    /// Parses the reply as a page of a list. `None` if it is something else.
+    pub fn page<T: DeserializeOwned>(&self) -> Option<T> {
+        serde_json::from_str(&self.json).ok()
     }
 
     /// Returns the receipt, if this is the good receipt of a message.
@@ -314,20 +493,35 @@ impl Reply {
     }
 }
 
-/// Parses a text message of a node.
-pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
+fn type_of(text: &str) -> serde_json::Result<String> {
     #[derive(Deserialize)]
     struct Typed {
         r#type: String,
     }
     // Nodes write the type first, so most texts are parsed only once.
     let first = text.strip_prefix(r#"{"type":""#);
-    let r#type = match first.and_then(|rest| rest.split_once('"')) {
-        Some((first, _)) => first.to_owned(),
-        None => serde_json::from_str::<Typed>(text)?.r#type,
-    };
-    match r#type.as_str() {
-        "message" => serde_json::from_str(text).map(ServerMessage::Message),
+    match first.and_then(|rest| rest.split_once('"')) {
+        Some((first, _)) => Ok(first.to_owned()),
+        None => Ok(serde_json::from_str::<Typed>(text)?.r#type),
+    }
+}
+
+/// Parses a text message of a node.
+pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
+    #[derive(Deserialize)]
+    struct List {
+        id: String,
+    }
+    match type_of(text)?.as_str() {
+        r#type @ ("message" | "changed" | "appended") => {
+            Entry::parse(r#type, text).map(ServerMessage::Entry)
+        }
+        // The one who has asked parses the rest, with `Reply::page`.
+        "rooms" | "members" => Ok(ServerMessage::Reply(Box::new(Reply {
+            id: serde_json::from_str::<List>(text)?.id,
+            json: text.into(),
+            ..Reply::default()
+        }))),
         "receipt" | "presence" | "history" | "result" => {
             let mut reply: Box<Reply> = serde_json::from_str(text)?;
             reply.json = text.into();
@@ -336,6 +530,7 @@ pub(super) fn parse(text: &str) -> serde_json::Result<ServerMessage> {
         _ => serde_json::from_str(text),
     }
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -361,7 +556,7 @@ mod tests {
     fn a_body_keeps_the_text_of_the_sender() {
         let text = r#"{"type":"message","stream":"inbox","epoch":"e","offset":3,"id":"m","from":"a",
             "to":{"room":"r"},"body":{"n": 1.0e2,  "x":[]},"ts":5}"#;
-        let Ok(ServerMessage::Message(message)) = parse(text) else {
+        let Ok(ServerMessage::Entry(Entry::Message(message))) = parse(text) else {
             panic!("{text}");
         };
         assert_eq!(message.body, r#"{"n": 1.0e2,  "x":[]}"#);
@@ -370,8 +565,36 @@ mod tests {
         let fleeting = text.replace(r#""epoch":"e","offset":3,"#, "");
         let fleeting = parse(&fleeting);
         assert!(
-            matches!(fleeting, Ok(ServerMessage::Message(message)) if message.position.is_none())
+            matches!(fleeting, Ok(ServerMessage::Entry(Entry::Message(message))) if message.position.is_none())
         );
+    }
+
+    #[test]
+    fn changes_and_lists_keep_the_text_of_a_body() {
+        let message = r#"{"type":"message","stream":"room:r","epoch":"e","offset":3,"id":"m","from":"a",
+            "to":{"room":"r"},"body":1e400,"state":"edited","ts":5}"#;
+        let changed = format!(
+            r#"{{"type":"changed","stream":"room:r","epoch":"e","offset":9,"message":{message}}}"#
+        );
+        let page = reply(&format!(
+            r#"{{"type":"history","id":"h","messages":[{message},{changed}]}}"#
+        ));
+        let Some([Entry::Message(first), Entry::Changed(changed)]) = page.messages.as_deref()
+        else {
+            panic!("{page:?}");
+        };
+        assert_eq!(
+            (&*first.body, first.state),
+            ("1e400", Some(MessageState::Edited))
+        );
+        assert_eq!((&changed.message, changed.position.offset), (first, 9));
+        let at = r#"{"epoch":"e","offset":3}"#;
+        let list = reply(&format!(
+            r#"{{"type":"rooms","id":"l","unread":0,
+            "rooms":[{{"room":"r","rights":"r","unread":0,"read":{at},"top":{at},"last":{message}}}]}}"#
+        ));
+        let list: crate::client::Conversations = list.page().unwrap();
+        assert_eq!(list.rooms[0].last.as_ref(), Some(first));
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! A [`Client`] starts at any node and finds the owner of its user. The client
 //!
 //! - follows redirects, and moves to another node when the cluster asks for it, without losing or repeating a message;
-//! - reconnects with full jitter, and resumes at its last position in the inbox and in each room;
+//! - reconnects with full jitter, and resumes at its last position in the inbox, in each room that it has joined, and in
+//!   each room of which the user is a member;
 //! - then sends requests without a receipt again, in order and under the same ids (qos 1), or reports that their outcome
 //!   is unknown (qos 0);
 //! - drops repeated messages, acknowledges messages, and leaves a server that does not answer.
@@ -29,6 +30,7 @@
 //! ```
 
 mod address;
+mod conversations;
 mod driver;
 mod error;
 mod handle;
@@ -45,9 +47,11 @@ pub use crate::net::tls::{InvalidCertificates, RootCertificates};
 #[doc(hidden)]
 pub use address::encoded;
 pub use address::{InvalidTarget, Target};
+pub use conversations::{Conversation, Conversations, Member, Members, Rights};
 pub use error::{Error, Failure, SendError};
 pub use handle::{Client, PendingReceipt};
 pub use messages::{
-    Event, History, Joined, Message, Position, Receipt, Recipient, RoomPage, Stats,
+    Appended, Change, Changed, Event, History, Joined, Message, MessageState, Position, Receipt,
+    Recipient, RoomPage, Stats,
 };
-pub use options::{Options, Qos, SendOptions, Token};
+pub use options::{ChangeOptions, Options, Qos, SendOptions, Token};

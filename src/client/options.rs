@@ -37,14 +37,18 @@ pub struct Options {
     pub keep_trying: bool,
     /// Acknowledge the messages that the program has taken, with one ack per 100 ms or 64 messages.
     pub auto_ack: bool,
+    /// After a reconnect, fetch what the client has missed in the rooms of which the user is a member. It costs one request
+    /// for each connection, and at least one for each room that has gone on.
+    pub catch_up: bool,
     /// Maximum number of requests without a receipt, at least 1; further ones wait. After a reconnect all of them are
     /// sent again at once, so keep this below the nodes' `--message-burst`.
     pub outstanding_max: usize,
     /// Number of events that may wait for the program, at least 1. Then the client stops reading; it holds one more
-    /// message, and what is in its read buffer (see `message_bytes_max`).
+    /// message or page of [`Self::catch_up`], and what is in its read buffer (see `message_bytes_max`).
     pub events_ahead: usize,
     /// Number of messages that are remembered at least, to drop repeats, for the inbox and for each room. The default is
-    /// a guess: more than can be repeated after a break. With 0 the program gets all repeats.
+    /// a guess: more than can be repeated after a break. With 0 the program gets all repeats. A room that is not
+    /// joined remembers at most 256.
     pub seen_max: usize,
     /// Maximum time from the start of a connection to its welcome.
     pub connect_timeout: Duration,
@@ -102,6 +106,7 @@ impl Default for Options {
             loopback_only: false,
             keep_trying: false,
             auto_ack: true,
+            catch_up: true,
             outstanding_max: 512,
             events_ahead: 256,
             seen_max: 8192,
@@ -158,6 +163,8 @@ pub struct SendOptions {
     pub notify: bool,
     /// Receive the message as well, if it is sent to a room that the client is in.
     pub echo: bool,
+    /// The body is a string that [`Client::append`](super::Client::append) will extend. Needs qos 1.
+    pub open: bool,
     /// Message id of 1 to 64 bytes, unique for ever. `None`: 128 random bits.
     pub id: Option<String>,
 }
@@ -168,6 +175,7 @@ impl Default for SendOptions {
             qos: Qos::AtLeastOnce,
             notify: false,
             echo: true,
+            open: false,
             id: None,
         }
     }
@@ -189,7 +197,49 @@ impl SendOptions {
         self
     }
 
+    /// Turns [`Self::open`] on.
+    #[must_use]
+    pub fn open(mut self) -> Self {
+        self.open = true;
+        self
+    }
+
     /// Sets the message's id.
+    #[must_use]
+    pub fn id(mut self, id: &str) -> Self {
+        self.id = Some(id.to_owned());
+        self
+    }
+}
+
+/// Options of a change. Changes always have qos 1.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct ChangeOptions {
+    /// Receive the change as well, if it is made in a room that the client is in. After a reconnect it may come anyway.
+    pub echo: bool,
+    /// The change's own id, like [`SendOptions::id`].
+    pub id: Option<String>,
+}
+
+impl Default for ChangeOptions {
+    fn default() -> Self {
+        Self {
+            echo: true,
+            id: None,
+        }
+    }
+}
+
+impl ChangeOptions {
+    /// Turns [`Self::echo`] off.
+    #[must_use]
+    pub fn without_echo(mut self) -> Self {
+        self.echo = false;
+        self
+    }
+
+    /// Sets the change's id.
     #[must_use]
     pub fn id(mut self, id: &str) -> Self {
         self.id = Some(id.to_owned());

@@ -5,10 +5,15 @@ use std::ops::RangeInclusive;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
-use super::messages::{Position, Recipient};
+use super::messages::{Change, Position, Recipient};
 
 /// The lengths of an id that nodes accept.
 pub(super) const ID_BYTES: RangeInclusive<usize> = 1..=64;
+
+/// Makes the id of a request from random bits.
+pub(super) fn id_from(bits: u128) -> String {
+    format!("{bits:032x}")
+}
 
 /// A request. The node's reply, if there is one, has the same `id`.
 #[derive(Debug, Serialize)]
@@ -23,6 +28,25 @@ pub(super) enum Request<'a> {
         notify: Option<bool>,
         #[serde(skip_serializing_if = "Option::is_none")]
         echo: Option<bool>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        open: Option<bool>,
+    },
+    Edit {
+        #[serde(flatten)]
+        head: ChangeHead<'a>,
+        body: &'a RawValue,
+    },
+    Delete(ChangeHead<'a>),
+    Append {
+        #[serde(flatten)]
+        head: ChangeHead<'a>,
+        text: &'a str,
+        done: bool,
+    },
+    Cancel {
+        #[serde(flatten)]
+        head: ChangeHead<'a>,
+        author: &'a str,
     },
     Ack {
         stream: &'a str,
@@ -61,7 +85,30 @@ pub(super) enum Request<'a> {
         stream: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         before: Option<&'a Position>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        since: Option<&'a Position>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        changes: Option<bool>,
         limit: u32,
+    },
+    Rooms {
+        id: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        after: Option<&'a str>,
+        limit: u32,
+    },
+    Members {
+        id: &'a str,
+        room: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        after: Option<&'a str>,
+        limit: u32,
+    },
+    Read {
+        id: &'a str,
+        room: &'a str,
+        #[serde(flatten)]
+        position: &'a Position,
     },
     Call {
         id: &'a str,
@@ -79,7 +126,27 @@ pub(super) struct RoomToJoin<'a> {
     pub since: Option<&'a Position>,
 }
 
-impl Request<'_> {
+/// The fields that all changes have.
+#[derive(Debug, Serialize)]
+pub(super) struct ChangeHead<'a> {
+    pub id: &'a str,
+    pub to: &'a Recipient,
+    pub target: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub echo: Option<bool>,
+}
+
+impl<'a> Request<'a> {
+    /// Returns the request that makes a change.
+    pub fn change(head: ChangeHead<'a>, change: Change<'a>) -> Self {
+        match change {
+            Change::Edit { body } => Self::Edit { head, body },
+            Change::Delete => Self::Delete(head),
+            Change::Append { text, done } => Self::Append { head, text, done },
+            Change::Cancel { author } => Self::Cancel { head, author },
+        }
+    }
+
     /// Returns the text of the WebSocket message.
     pub fn encode(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a request is valid JSON")
@@ -99,6 +166,36 @@ impl RoomToJoin<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn changes_are_encoded_as_the_protocol_defines() {
+        let body = &*RawValue::from_string("1e400".to_owned()).unwrap();
+        let (text, done) = ("a\"b", true);
+        for (change, kind, rest) in [
+            (Change::Edit { body }, "edit", r#","body":1e400"#),
+            (Change::Delete, "delete", ""),
+            (
+                Change::Append { text, done },
+                "append",
+                r#","text":"a\"b","done":true"#,
+            ),
+            (
+                Change::Cancel { author: "bot" },
+                "cancel",
+                r#","author":"bot""#,
+            ),
+        ] {
+            let head = ChangeHead {
+                id: "c",
+                to: &Recipient::room("r"),
+                target: "m",
+                echo: None,
+            };
+            let request = String::from_utf8(Request::change(head, change).encode()).unwrap();
+            let head = r#""id":"c","to":{"room":"r"},"target":"m""#;
+            assert_eq!(request, format!(r#"{{"type":"{kind}",{head}{rest}}}"#));
+        }
+    }
 
     #[test]
     fn joins_are_encoded_as_the_protocol_defines() {

@@ -24,6 +24,8 @@ impl BenchArgs {
         options.outstanding_max = 65_536;
         // The test itself looks for repeats.
         options.seen_max = 0;
+        // Its users are members of no room.
+        options.catch_up = false;
         let opening = timeout(self.connect_timeout, Client::connect(&nodes[0], options));
         let client = opening.await.map_err(|_| Error::Timeout {
             node: self.node[turn].clone(),

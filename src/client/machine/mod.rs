@@ -6,12 +6,12 @@
 //! There are up to three connections: the *current* one; a *trial*, an attempt to make a new one; and, after a move, a
 //! *leaving* one that is only read for receipts. The trial becomes the current connection when its `welcome` arrives.
 
+mod catch_up;
 mod progress;
 #[cfg(test)]
 mod tests;
 
-use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -22,13 +22,14 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::address::{Target, encoded};
 use super::error::{Error, Failure, SendError};
-use super::messages::{Event, Message, Position, Stats};
+use super::messages::{Entry, Event, Message, Position, Stats, room_of};
 use super::messages::{Redirect, Reply, ServerMessage, Welcome};
 use super::options::Options;
-use super::requests::{Request, RoomToJoin};
+use super::requests::{Request, RoomToJoin, id_from};
 use crate::error::{CloseCode, close_means_reconnect};
 use crate::id::ANONYMOUS_PREFIX;
 use crate::util::backoff::Backoff;
+use catch_up::CatchUp;
 use progress::{Acks, Seen, Stream};
 
 /// Maximum number of redirects in a row. One is usual: nodes do not redirect a client that comes with `hop`.
@@ -158,7 +159,7 @@ struct Room {
     stage: Stage,
 }
 
-/// Membership on the current connection.
+/// The subscription to a room on the current connection.
 #[derive(Debug, PartialEq, Eq)]
 enum Stage {
     Out,
@@ -202,13 +203,14 @@ pub(super) struct Machine {
     /// Events for the program. Connections are not read beyond [`Options::events_ahead`].
     events: VecDeque<Event>,
     pub inbox: Stream,
-    /// Messages to everyone, and of rooms that only a backend has put the client into.
+    /// Messages to everyone, and of rooms that are neither joined nor followed by `catch_up`. Its positions mean nothing.
     elsewhere: Stream,
     pub acks: Acks,
 
     rooms: BTreeMap<String, Room>,
     /// Time of the next attempt to rejoin rooms.
     rejoin_at: Option<Instant>,
+    catch_up: CatchUp,
     /// Messages that the program sent without echo, by [`echo_name`]. The next node does not know them, and sends them back.
     silent: Seen,
 }
@@ -252,6 +254,7 @@ impl Machine {
             acks: Acks::default(),
             rooms: BTreeMap::new(),
             rejoin_at: None,
+            catch_up: CatchUp::new(now, options.seen_max),
             silent: Seen::new(options.seen_max),
             options,
         }
@@ -269,7 +272,7 @@ impl Machine {
         if let Some(error) = self.end.clone().or(closed) {
             return Err(SendError::NotSent(error));
         }
-        let Entry::Vacant(entry) = self.requests.entry(id.to_owned()) else {
+        let hash_map::Entry::Vacant(entry) = self.requests.entry(id.to_owned()) else {
             return Err(SendError::IdInUse);
         };
         self.last_number += 1;
@@ -288,10 +291,10 @@ impl Machine {
     /// Gives the next event to the program. From then on its message may be acknowledged.
     pub fn take_event(&mut self, now: Instant) -> Option<Event> {
         let event = self.events.pop_front()?;
-        if let Event::Message(message) = &event
-            && let Some(position) = &message.position
+        if let Some((stream, Some(position))) = event.place()
+            && let Some(stream) = self.stream_of(stream)
         {
-            self.stream_of(message).take(position);
+            stream.take(position);
             self.ack_taken(now);
         }
         Some(event)
@@ -320,7 +323,7 @@ impl Machine {
         (self.events.len(), self.welcomed, closed, ended)
     }
 
-    fn timers(&self) -> [Timer; 8] {
+    fn timers(&self) -> [Timer; 9] {
         let welcome_by = self.trial.as_ref().and_then(|it| it.answer_by);
         let moving = self.current.as_ref().and_then(|it| it.moving.as_ref());
         [
@@ -331,6 +334,7 @@ impl Machine {
             (self.retry_at, Self::try_next),
             (welcome_by, Self::time_out),
             (self.rejoin_at, |it, _| it.rejoin()),
+            (self.catch_up.due, Self::ask_to_catch_up),
             (self.acks.due, |it, _| it.write_ack()),
         ]
     }
@@ -419,7 +423,7 @@ impl Machine {
             }
         }
         self.stats.reconnects += u64::from(self.welcomed);
-        self.welcomed = true;
+        let resumes = std::mem::replace(&mut self.welcomed, true);
         self.tried = 0;
         self.refusals = 0;
         if let Some(user) = said.user {
@@ -444,6 +448,9 @@ impl Machine {
             room.stage = Stage::Out;
         }
         self.rejoin();
+        if self.catches_up() {
+            self.catch_up.welcomed(now, resumes);
+        }
         let mut waiting: Vec<_> = (self.requests.iter())
             .filter(|(_, request)| request.written.is_none() || request.kind != Kind::AtMostOnce)
             .map(|(id, request)| (request.number, id.clone()))
@@ -458,11 +465,42 @@ impl Machine {
 
     fn said(&mut self, now: Instant, said: ServerMessage, text: String) {
         match said {
-            ServerMessage::Message(message) => self.message(now, message),
+            ServerMessage::Entry(entry) => self.live_entry(now, entry),
             ServerMessage::Reply(reply) => self.reply(now, reply),
             ServerMessage::Delivered { id, user } => self.notice(Event::Delivered { id, user }),
             ServerMessage::Joined { room, user } => self.notice(Event::Joined { room, user }),
             ServerMessage::Left { room, user } => self.notice(Event::Left { room, user }),
+            ServerMessage::Member {
+                room,
+                user,
+                member: is_member,
+            } => {
+                if user == self.user && self.catches_up() {
+                    let is_joined = self.rooms.contains_key(&room);
+                    self.catch_up
+                        .membership_changed(&room, is_member, is_joined);
+                }
+                self.notice(Event::Member {
+                    room,
+                    user,
+                    is_member,
+                });
+            }
+            ServerMessage::Read {
+                room,
+                user,
+                position,
+            } => self.notice(Event::Read {
+                room,
+                user,
+                position,
+            }),
+            ServerMessage::Subscribed { room } => {
+                if self.catches_up() && !self.rooms.contains_key(&room) {
+                    self.catch_up.subscribed(&room);
+                }
+                self.notice(Event::Other(text));
+            }
             ServerMessage::Redirect(redirect) => {
                 let at = after(now, Duration::from_millis(redirect.after_ms));
                 if let Some(current) = &mut self.current {
@@ -475,7 +513,7 @@ impl Machine {
                     if failure.retry {
                         self.fell_out(now, &room);
                     } else {
-                        self.rooms.remove(&room);
+                        self.unsubscribed(&room);
                     }
                     let failure = Failure::new(Some(failure), &text.into());
                     self.events.push_back(Event::NotRejoined { room, failure });
@@ -495,9 +533,9 @@ impl Machine {
         let stage = |room: &str| self.rooms.get(room).map(|room| &room.stage);
         match said {
             // Stored messages also arrive on the current connection, in order. The program may have left the room there.
-            ServerMessage::Message(message) => {
-                let room = message.room();
-                message.position.is_none() && room.is_none_or(|room| stage(room).is_some())
+            ServerMessage::Entry(Entry::Message(message)) => {
+                let is_in = |room| stage(room).is_some() || self.catch_up.is_member(room);
+                message.position.is_none() && message.room().is_none_or(is_in)
             }
             // Other requests were made again on the current connection.
             ServerMessage::Reply(reply) => {
@@ -518,36 +556,74 @@ impl Machine {
         self.silent.insert(echo_name(room, id));
     }
 
-    fn message(&mut self, now: Instant, message: Message) {
-        let room = message.room();
-        // A backend may have put the client into an unknown room: drop its messages only if a leave is pending.
-        let is_left = |room: &str| !self.rooms.contains_key(room) && self.leaves_after(0, room);
+    /// Handles a message or a change that the node has sent by itself.
+    fn live_entry(&mut self, now: Instant, entry: Entry) {
+        let (stream, position) = entry.place();
         // After `close`, stored messages stay in the inbox.
-        if self.close_by.is_some() || room.is_some_and(is_left) {
-            return;
+        if self.close_by.is_none() && room_of(stream).is_none_or(|it| self.admits(it, position)) {
+            self.queue(now, entry);
         }
-        let is_silent = |room| self.silent.contains(&echo_name(room, &message.id));
-        let wanted = message.from != self.user || !room.is_some_and(is_silent);
-        if self.stream_of(&message).arrive(&message, wanted) {
-            self.events.push_back(Event::Message(message));
+    }
+
+    /// Returns whether a live entry of a room is the next one for the program.
+    fn admits(&mut self, name: &str, position: Option<&Position>) -> bool {
+        if let Some(room) = self.rooms.get(name) {
+            // A member gets live entries before the receipt of its join. They come again, after those that it has missed.
+            return position.is_none() || room.stage == Stage::In || !self.catch_up.is_member(name);
+        }
+        // A backend may have put the client into an unknown room: drop its messages only if a leave is pending.
+        if !self.catch_up.is_member(name) && self.leaves_after(0, name) {
+            return false;
+        }
+        position.is_none_or(|at| !self.catches_up() || self.catch_up.admits(name, at))
+    }
+
+    /// Queues a message or a change for the program, unless it is a repeat.
+    fn queue(&mut self, now: Instant, entry: Entry) {
+        let is_new = match (&entry, entry.place()) {
+            (Entry::Message(message), (stream, _)) => {
+                let wanted = !self.is_silent(message);
+                match self.stream_of(stream) {
+                    Some(stream) => stream.arrive(message, wanted),
+                    None => self.elsewhere.arrive(message, wanted),
+                }
+            }
+            (_, (stream, position)) => {
+                let known = self.stream_of(stream).zip(position);
+                known.is_none_or(|(stream, position)| stream.arrive_change(position))
+            }
+        };
+        if is_new {
+            self.events.push_back(entry.into());
         } else {
             self.stats.repeats_dropped += 1;
         }
         self.ack_taken(now);
     }
 
-    fn stream_of(&mut self, message: &Message) -> &mut Stream {
-        if message.stream == "inbox" {
-            return &mut self.inbox;
+    fn is_silent(&self, message: &Message) -> bool {
+        let is_silent = |room| self.silent.contains(&echo_name(room, &message.id));
+        message.from == self.user && message.room().is_some_and(is_silent)
+    }
+
+    /// Returns the progress in a stream, if the client keeps its position.
+    fn stream_of(&mut self, stream: &str) -> Option<&mut Stream> {
+        if stream == "inbox" {
+            return Some(&mut self.inbox);
         }
-        let room = message.room().and_then(|room| self.rooms.get_mut(room));
-        room.map_or(&mut self.elsewhere, |room| &mut room.stream)
+        let name = room_of(stream)?;
+        let joined = self.rooms.get_mut(name).map(|room| &mut room.stream);
+        joined.or_else(|| self.catch_up.stream(name))
     }
 
     /// Queues a notice. A program that takes no events loses notices, never messages.
     fn notice(&mut self, event: Event) {
         let ahead = self.options.events_ahead.max(1);
-        if self.events.len() < ahead.saturating_add(NOTICES_AHEAD) {
+        // A page of history may have filled the queue beyond its limit.
+        let notices = self.events.iter().filter(|it| it.place().is_none());
+        if self.events.len() < ahead.saturating_add(NOTICES_AHEAD)
+            || notices.count() < NOTICES_AHEAD
+        {
             self.events.push_back(event);
         }
     }
@@ -600,10 +676,16 @@ impl Machine {
         }
     }
 
-    /// Completes a request. A reply to no pending request may be that of [`Self::rejoin`].
+    /// Completes a request. A reply to no pending request may be that of a request of the client itself.
     fn reply(&mut self, now: Instant, mut reply: Box<Reply>) {
         let Some(request) = self.requests.remove(&reply.id) else {
-            return self.rejoined(now, &reply);
+            if self.catch_up.awaits_list(&reply.id) {
+                return self.listed(now, &reply);
+            }
+            return match self.catch_up.awaits_page(&reply.id) {
+                Some(room) => self.paged(now, room, *reply),
+                None => self.rejoined(now, &reply),
+            };
         };
         if reply.error.is_some() || reply.status == "failed" {
             let mut failure = Failure::new(reply.error.take(), &reply.json);
@@ -617,6 +699,10 @@ impl Machine {
         if let (Some(joined), Kind::Join { room, rewinds }) = (&reply.joined, &request.kind)
             && !self.leaves_after(request.number, room)
         {
+            // A join without a position skips what a member has not caught up on.
+            if joined.recovered.is_none() && self.catch_up.is_behind(room) {
+                self.events.push_back(Event::RoomGap { room: room.clone() });
+            }
             self.joined(room, joined.position.clone(), *rewinds);
         }
         request.settle(Ok(reply));
@@ -824,9 +910,9 @@ impl Machine {
     }
 }
 
-// Membership ends with the connection, so each new connection rejoins all rooms, each from its last position.
+// A subscription ends with the connection, so each new connection rejoins all rooms, each from its last position.
 impl Machine {
-    /// Joins a room. Without `since`, a room that the program is already in continues at its position.
+    /// Joins a room. Without `since`, a room that the program already gets continues at its position.
     pub fn join(
         &mut self,
         id: &str,
@@ -838,18 +924,22 @@ impl Machine {
         let arrived = joined.and_then(|room| room.stream.arrived.as_ref());
         let to_join = RoomToJoin {
             room,
-            since: since.or(arrived),
+            since: since.or(arrived).or(self.catch_up.position(room)),
         };
         let text = Request::Join { id, room: to_join }.encode();
         let (room, rewinds) = (room.to_owned(), since.is_some());
         self.request(id, text, Kind::Join { room, rewinds }, caller)
     }
 
-    /// Leaves a room. The program gets none of its messages from here on.
+    /// Leaves a room. The program gets none of its messages from here on, unless the user is a member.
     pub fn leave(&mut self, id: &str, room: &str, caller: Caller) -> Result<(), SendError> {
         let text = Request::Leave { id, room }.encode();
         self.request(id, text, Kind::Leave(room.to_owned()), caller)?;
-        self.forget(room);
+        if self.catch_up.is_member(room) {
+            self.unsubscribed(room);
+        } else {
+            self.forget(room);
+        }
         Ok(())
     }
 
@@ -864,11 +954,23 @@ impl Machine {
         later.any(|request| matches!(&request.kind, Kind::Leave(room) if room == left))
     }
 
-    /// Removes a room with its queued messages.
+    /// Removes a room with its queued messages and changes.
     fn forget(&mut self, left: &str) {
-        if self.rooms.remove(left).is_some() {
-            let events = &mut self.events;
-            events.retain(|it| !matches!(it, Event::Message(m) if m.room() == Some(left)));
+        if self.rooms.remove(left).is_some() || self.catch_up.take(left).is_some() {
+            self.events.retain(|it| {
+                it.place()
+                    .is_none_or(|(stream, _)| room_of(stream) != Some(left))
+            });
+        }
+    }
+
+    /// Ends the subscription to a room. A member goes on from its position.
+    fn unsubscribed(&mut self, name: &str) {
+        let joined = self.rooms.remove(name);
+        if !self.catch_up.is_member(name) {
+            self.catch_up.take(name);
+        } else if let Some(room) = joined {
+            self.catch_up.resume(name, room.stream);
         }
     }
 
@@ -877,9 +979,13 @@ impl Machine {
         if rewinds {
             self.forget(name);
         }
-        let room = self.rooms.entry(name.to_owned()).or_insert_with(|| Room {
-            stream: Stream::new(self.options.seen_max, None),
-            stage: Stage::In,
+        let room = self.rooms.entry(name.to_owned()).or_insert_with(|| {
+            let mut stream = self.catch_up.take(name).unwrap_or_default();
+            stream.remember(self.options.seen_max);
+            Room {
+                stream,
+                stage: Stage::In,
+            }
         });
         room.stage = Stage::In;
         room.stream.reach(position);
@@ -902,7 +1008,7 @@ impl Machine {
         };
         let bytes_max = current.message_bytes_max;
         loop {
-            let id = format!("{:032x}", self.random.random::<u128>());
+            let id = id_from(self.random.random());
             let (mut list, mut bytes) = (Vec::new(), LIST_BYTES);
             let rooms = self.rooms.iter_mut();
             for (name, room) in rooms.filter(|(_, room)| room.stage == Stage::Out) {
@@ -911,11 +1017,16 @@ impl Machine {
                     since: room.stream.arrived.as_ref(),
                 };
                 bytes += item.size();
-                if bytes > bytes_max && !list.is_empty() {
+                // A room's replay may precede the receipt of a longer list, and a member could not tell it from live entries.
+                let is_alone = self.catch_up.is_member(name);
+                if (is_alone || bytes > bytes_max) && !list.is_empty() {
                     break;
                 }
                 list.push(item);
                 room.stage = Stage::Asked(id.clone());
+                if is_alone {
+                    break;
+                }
             }
             if list.is_empty() {
                 return;
@@ -948,10 +1059,59 @@ impl Machine {
             if failure.retry {
                 self.fell_out(now, &room);
             } else {
-                self.rooms.remove(&room);
+                self.unsubscribed(&room);
             }
             self.events.push_back(Event::NotRejoined { room, failure });
         }
+    }
+}
+
+// A member gets its rooms without a join, and fetches what it has missed.
+impl Machine {
+    /// Anonymous users cannot be members.
+    fn catches_up(&self) -> bool {
+        self.options.catch_up && !self.user.starts_with(ANONYMOUS_PREFIX)
+    }
+
+    /// Writes the requests that are due. Without a connection they are lost, and the next welcome starts over.
+    fn ask_to_catch_up(&mut self, now: Instant) {
+        let texts = self.catch_up.requests(now, &mut self.random);
+        if self.close_by.is_none() {
+            for text in texts {
+                self.write(text);
+            }
+        }
+    }
+
+    /// Handles the reply to the client's own request for the user's rooms.
+    fn listed(&mut self, now: Instant, reply: &Reply) {
+        if reply.error.as_ref().is_some_and(|error| error.retry) {
+            return self.catch_up.repeat(now, None, &mut self.random);
+        }
+        let is_joined = |room: &str| self.rooms.contains_key(room);
+        self.catch_up
+            .listed(now, reply.page(), is_joined, &mut self.random);
+    }
+
+    /// Handles the reply to the client's own request for the history of a room.
+    fn paged(&mut self, now: Instant, room: String, reply: Reply) {
+        if self.close_by.is_some() {
+            return;
+        }
+        if reply.error.is_some_and(|error| error.retry) {
+            return self.catch_up.repeat(now, Some(&room), &mut self.random);
+        }
+        let (Some(entries), Some(end)) = (reply.messages, reply.joined) else {
+            self.catch_up.give_up(&room);
+            return self.events.push_back(Event::RoomGap { room });
+        };
+        if end.recovered == Some(false) {
+            self.events.push_back(Event::RoomGap { room: room.clone() });
+        }
+        for entry in entries {
+            self.queue(now, entry);
+        }
+        self.catch_up.paged(&room, end.position, reply.more);
     }
 }
 

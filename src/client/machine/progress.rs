@@ -51,11 +51,30 @@ impl Stream {
         let name = format!("{}:{}:{stream}{from}{id}", stream.len(), from.len());
         let new = wanted && self.seen.insert(name);
         if let Some(position) = &message.position {
-            self.waiting += usize::from(new);
-            self.reach(position.clone());
-            self.to_ack |= self.waiting == 0;
+            self.count(position, new);
         }
         new
+    }
+
+    /// Records a change. Returns true if it is no repeat. Changes come without their ids, so their positions decide.
+    pub fn arrive_change(&mut self, position: &Position) -> bool {
+        let new = !self.arrived.as_ref().is_some_and(|at| at.covers(position));
+        self.count(position, new);
+        new
+    }
+
+    fn count(&mut self, position: &Position, is_queued: bool) {
+        self.waiting += usize::from(is_queued);
+        self.reach(position.clone());
+        self.to_ack |= self.waiting == 0;
+    }
+
+    /// Changes the number of messages whose repeats are recognised.
+    pub fn remember(&mut self, seen_max: usize) {
+        let Seen { names, names_max } = &mut self.seen;
+        *names_max = seen_max;
+        names.drain(..names.len().saturating_sub(seen_max.saturating_mul(2)));
+        names.shrink_to_fit();
     }
 
     /// Records that the program has taken a message with this position.
@@ -142,6 +161,7 @@ mod tests {
             to: Recipient::user("b"),
             body: "1".to_owned(),
             ts: 0,
+            state: None,
             position: offset.map(at),
         }
     }

@@ -61,7 +61,9 @@ impl Server {
     }
 
     /// Connects a client and sends its `welcome`. Returns both ends of the connection.
-    pub async fn client(&self, options: Options, fields: Value) -> (Client, Connection) {
+    pub async fn client(&self, mut options: Options, fields: Value) -> (Client, Connection) {
+        // No script answers its requests.
+        options.catch_up = false;
         let url = self.url();
         let (client, connection) =
             tokio::join!(Client::connect(&url, options), self.welcome(fields));

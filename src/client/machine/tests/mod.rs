@@ -1,6 +1,7 @@
 //! Runs the client's state machine against scripted connections.
 
 mod connecting;
+mod conversations;
 mod moving;
 mod random;
 mod rooms;
@@ -48,6 +49,8 @@ impl Script {
     /// Creates a client of these nodes, for the user alice.
     fn of(nodes: &[&str], change: impl FnOnce(&mut Options)) -> Self {
         let mut options = Options::for_user("alice");
+        // Its requests would be in the outputs of every test.
+        options.catch_up = false;
         change(&mut options);
         let nodes = nodes.iter().map(|node| node.parse().unwrap()).collect();
         let now = Instant::now();

@@ -9,7 +9,7 @@ impl Script {
         self.ask(join).unwrap()
     }
 
-    fn leave(&mut self, id: &str, room: &str) -> u64 {
+    pub(super) fn leave(&mut self, id: &str, room: &str) -> u64 {
         self.ask(|machine, caller| machine.leave(id, room, caller))
             .unwrap()
     }
@@ -29,7 +29,7 @@ impl Script {
         self.text(connection, &text);
     }
 
-    fn refused(&mut self, connection: ConnectionId, id: &str, retry: bool) {
+    pub(super) fn refused(&mut self, connection: ConnectionId, id: &str, retry: bool) {
         let text = format!(
             r#"{{"type":"receipt","id":"{id}","status":"failed","error":{{"code":"x","message":"x","retry":{retry}}}}}"#
         );

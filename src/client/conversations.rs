@@ -1,0 +1,73 @@
+//! The lists of a user's conversations and of a room's members.
+
+use serde::Deserialize;
+
+use super::messages::{Message, Position};
+
+/// A page of the rooms of which the user is a member.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Conversations {
+    /// Number of unread messages in all rooms that have answered, not only in those of this page.
+    pub unread: u64,
+    /// The rooms, the newest last message first.
+    pub rooms: Vec<Conversation>,
+    /// Names the next page; `None` on the last one.
+    pub next: Option<String>,
+    /// Rooms whose owner has not answered. Ask again later.
+    #[serde(default)]
+    pub unavailable: Vec<String>,
+}
+
+/// A room, as one of its members sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Conversation {
+    /// The room's name.
+    pub room: String,
+    /// What the member may do.
+    pub rights: Rights,
+    /// Number of messages after `read`.
+    pub unread: u64,
+    /// The member's read position.
+    pub read: Position,
+    /// The position that `unread` and `last` are true for.
+    pub top: Position,
+    /// The last message, unless the member may see none.
+    pub last: Option<Message>,
+}
+
+/// A page of the members of a room.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Members {
+    /// Total number of members.
+    pub count: u64,
+    /// The members of this page, in a stable order.
+    pub members: Vec<Member>,
+    /// Names the next page; `None` on the last one.
+    pub next: Option<String>,
+}
+
+/// A lasting member of a room.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[non_exhaustive]
+pub struct Member {
+    /// The user's id.
+    pub user: String,
+    /// What the member may do.
+    pub rights: Rights,
+    /// The member's read position.
+    pub read: Position,
+}
+
+/// What a member may do in its room.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Deserialize)]
+pub enum Rights {
+    /// `r`: the member gets the messages, the history and the presence.
+    #[serde(rename = "r")]
+    Read,
+    /// `rw`: the member may send, too.
+    #[serde(rename = "rw")]
+    ReadWrite,
+}

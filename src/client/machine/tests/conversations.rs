@@ -1,0 +1,299 @@
+//! Conversations and changes: a member gets each entry once and in order, across reconnects.
+
+use serde_json::{Value, json};
+
+use super::*;
+
+/// Longer than the pause between two rounds of requests.
+const MOMENT: Duration = Duration::from_millis(200);
+
+fn at(offset: u64) -> Value {
+    json!({"epoch": "e", "offset": offset})
+}
+
+fn message(room: &str, offset: u64) -> Value {
+    json!({"type": "message", "stream": format!("room:{room}"), "epoch": "e", "offset": offset,
+        "id": offset.to_string(), "from": "bob", "to": {"room": room}, "body": ""})
+}
+
+fn changed(offset: u64) -> Value {
+    json!({"type": "changed", "stream": "room:r", "epoch": "e", "offset": offset, "message": message("r", 1)})
+}
+
+fn appended(offset: u64) -> Value {
+    json!({"type": "appended", "stream": "room:r", "epoch": "e", "offset": offset, "from": "bob", "target": "1", "text": "x"})
+}
+
+fn listed(room: &str, read: u64, top: u64) -> Value {
+    json!({"room": room, "rights": "rw", "unread": 0, "read": at(read), "top": at(top)})
+}
+
+/// A client that catches up, and its current connection.
+struct Member {
+    script: Script,
+    connection: ConnectionId,
+}
+
+impl Member {
+    /// Creates a member of room `r`, which is at offset 4.
+    fn new() -> Self {
+        let (script, connection) = Script::welcomed(|options| options.catch_up = true);
+        let mut member = Self { script, connection };
+        member.list(json!({"rooms": [listed("r", 0, 4)]}));
+        assert!(member.requests().is_empty() && member.entries().is_empty());
+        member
+    }
+
+    fn reconnect(&mut self) {
+        self.script.broken(self.connection);
+        self.connection = self.script.connects_again();
+        self.script.welcome(self.connection, "n1");
+    }
+
+    fn gets(&mut self, said: &Value) {
+        self.script.text(self.connection, &said.to_string());
+    }
+
+    fn requests(&mut self) -> Vec<Value> {
+        self.script.pass(MOMENT);
+        let writes = self.script.writes().into_iter();
+        writes.map(|(_, text)| text.parse().unwrap()).collect()
+    }
+
+    /// Takes the only request, which must have this type.
+    fn request(&mut self, kind: &str) -> Value {
+        let mut requests = self.requests();
+        assert!(
+            matches!(&requests[..], [it] if it["type"] == kind),
+            "{requests:?}"
+        );
+        requests.remove(0)
+    }
+
+    fn answer(&mut self, request: &Value, mut reply: Value) {
+        reply["type"] = request["type"].clone();
+        reply["id"] = request["id"].clone();
+        reply["unread"] = 0.into();
+        self.gets(&reply);
+    }
+
+    fn refuse(&mut self, request: &Value, retry: bool) {
+        let id = request["id"].as_str().unwrap();
+        self.script.refused(self.connection, id, retry);
+    }
+
+    /// Answers the request for the list, and returns it.
+    fn list(&mut self, reply: Value) -> Value {
+        let request = self.request("rooms");
+        self.answer(&request, reply);
+        request
+    }
+
+    /// Takes the request for the history after this offset.
+    fn asks_since(&mut self, offset: u64) -> Value {
+        let request = self.request("history");
+        assert_eq!(request["since"], at(offset));
+        assert_eq!(request["changes"], true);
+        request
+    }
+
+    fn page(&mut self, request: &Value, entries: &[Value], end: u64, more: bool) {
+        let page = json!({"epoch": "e", "offset": end, "messages": entries, "more": more, "recovered": true});
+        self.answer(request, page);
+    }
+
+    /// Takes the events. Returns the messages, changes and gaps among them, in short.
+    fn entries(&mut self) -> String {
+        let short = |event| match event {
+            Event::Message(it) => Some(format!("m{}", it.id)),
+            Event::Changed(it) => Some(format!("c{}", it.position.offset)),
+            Event::Appended(it) => Some(format!("a{}", it.position.offset)),
+            Event::RoomGap { .. } => Some("gap".to_owned()),
+            Event::Error { message, .. } => panic!("{message}"),
+            _ => None,
+        };
+        let entries: Vec<_> = self.script.events().into_iter().filter_map(short).collect();
+        entries.join(" ")
+    }
+}
+
+#[test]
+fn what_a_member_has_missed_comes_once_and_before_the_live_entries() {
+    let mut member = Member::new();
+    member.gets(&message("r", 5));
+    member.reconnect();
+    let list = member.request("rooms");
+    member.gets(&message("r", 8));
+    member.answer(&list, json!({"rooms": [listed("r", 0, 8)]}));
+    let request = member.asks_since(5);
+    member.page(&request, &[message("r", 6)], 6, true);
+    let request = member.asks_since(6);
+    member.gets(&appended(9));
+    member.page(&request, &[message("r", 8), changed(10)], 10, false);
+    member.gets(&appended(10));
+    member.gets(&appended(11));
+    assert_eq!(member.entries(), "m5 m6 m8 c10 a11");
+    assert!(member.requests().is_empty());
+}
+
+#[test]
+fn a_live_entry_that_overtakes_the_last_page_comes_with_another_one() {
+    let mut member = Member::new();
+    member.reconnect();
+    member.list(json!({"rooms": [listed("r", 0, 5)]}));
+    let request = member.asks_since(4);
+    member.gets(&appended(6));
+    member.page(&request, &[message("r", 5)], 5, false);
+    member.gets(&appended(7));
+    let request = member.asks_since(5);
+    member.page(&request, &[changed(7)], 7, false);
+    member.gets(&appended(8));
+    assert_eq!(member.entries(), "m5 c7 a8");
+}
+
+#[test]
+fn a_quiet_room_costs_no_request_until_its_epoch_changes() {
+    let mut member = Member::new();
+    member.reconnect();
+    member.list(json!({"rooms": [listed("r", 0, 4)]}));
+    assert!(member.requests().is_empty());
+    let mut entry = appended(4);
+    entry["epoch"] = "f".into();
+    member.gets(&entry);
+    member.asks_since(4);
+    assert_eq!(member.entries(), "");
+}
+
+#[test]
+fn a_room_that_was_added_during_a_break_begins_with_what_is_unread_or_was_skipped() {
+    for (read, since) in [(2, 2), (9, 6)] {
+        let mut member = Member::new();
+        member.reconnect();
+        member.gets(&message("new", 7));
+        member.list(json!({"rooms": [listed("new", read, 9), listed("r", 0, 4)]}));
+        assert_eq!(member.asks_since(since)["stream"], "room:new");
+        assert_eq!(member.entries(), "");
+    }
+}
+
+#[test]
+fn the_list_is_read_to_its_end_and_again_while_rooms_are_unavailable() {
+    let mut member = Member::new();
+    member.reconnect();
+    let request = member.request("rooms");
+    member.refuse(&request, true);
+    member.list(json!({"rooms": [], "unavailable": ["r"], "next": "n"}));
+    assert_eq!(member.list(json!({"rooms": []}))["after"], "n");
+    member.script.pass(SECOND);
+    let again = member.list(json!({"rooms": [listed("r", 0, 5)]}));
+    assert_eq!(again["after"], Value::Null);
+    member.asks_since(4);
+}
+
+#[test]
+fn history_that_is_gone_or_refused_is_a_gap() {
+    let mut member = Member::new();
+    member.reconnect();
+    member.list(json!({"rooms": [listed("r", 0, 9)]}));
+    let request = member.asks_since(4);
+    member.refuse(&request, true);
+    let request = member.asks_since(4);
+    let page = json!({"epoch": "e", "offset": 8, "messages": [message("r", 8)], "more": true, "recovered": false});
+    member.answer(&request, page);
+    let request = member.asks_since(8);
+    member.refuse(&request, false);
+    member.gets(&message("r", 10));
+    assert_eq!(member.entries(), "gap m8 gap m10");
+}
+
+#[test]
+fn many_rooms_catch_up_a_few_at_a_time() {
+    let mut member = Member::new();
+    member.reconnect();
+    let rooms: Vec<_> = (0..20).map(|it| listed(&it.to_string(), 0, 1)).collect();
+    member.list(json!({"rooms": rooms}));
+    for expected in [8, 8, 4, 0] {
+        let requests = member.requests();
+        assert_eq!(requests.len(), expected);
+        for request in requests {
+            member.page(&request, &[], 1, false);
+        }
+    }
+}
+
+#[test]
+fn a_room_that_the_user_has_lost_is_not_read_and_is_forgotten() {
+    let mut member = Member::new();
+    for _ in 0..2 {
+        member.reconnect();
+        member.list(json!({"rooms": []}));
+        assert!(member.requests().is_empty());
+    }
+    assert_eq!(member.script.machine.catch_up.position("r"), None);
+}
+
+#[test]
+fn a_new_member_and_a_subscriber_by_a_backend_get_their_messages_at_once() {
+    let mut member = Member::new();
+    member.reconnect();
+    member.gets(&json!({"type": "member", "room": "a", "user": "alice", "member": true}));
+    member.gets(&json!({"type": "subscribed", "room": "b", "epoch": "e", "offset": 1}));
+    member.gets(&message("a", 7));
+    member.gets(&message("b", 2));
+    assert_eq!(member.entries(), "m7 m2");
+}
+
+#[test]
+fn a_member_that_joins_and_leaves_misses_and_repeats_nothing() {
+    let mut member = Member::new();
+    member.gets(&message("r", 5));
+    member.script.join("j", "r", None);
+    assert_eq!(member.request("join")["since"], at(5));
+    member.gets(&message("r", 6));
+    member.gets(&appended(7));
+    member.script.joined(member.connection, "j", 5);
+    for entry in [message("r", 6), changed(7), message("r", 8)] {
+        member.gets(&entry);
+    }
+    member.script.leave("l", "r");
+    member.script.outputs();
+    member.gets(&message("r", 9));
+    let request = member.asks_since(8);
+    member.page(&request, &[message("r", 9)], 9, false);
+    assert_eq!(member.entries(), "m5 m6 a7 m8 m9");
+}
+
+#[test]
+fn a_member_rejoins_its_room_alone_and_skips_live_entries_until_the_receipt() {
+    let mut member = Member::new();
+    for room in ["a", "r", "z"] {
+        member.script.join(room, room, None);
+        member.script.joined(member.connection, room, 4);
+    }
+    member.reconnect();
+    let requests = member.requests();
+    assert_eq!(requests[1]["rooms"], json!([{"room": "r", "since": at(4)}]));
+    member.gets(&message("r", 6));
+    let id = requests[1]["id"].as_str().unwrap();
+    member.script.joined(member.connection, id, 4);
+    member.gets(&changed(5));
+    member.gets(&message("r", 6));
+    assert_eq!(member.entries(), "c5 m6");
+}
+
+#[test]
+fn changes_in_the_inbox_come_once_and_are_acknowledged() {
+    let (mut script, first) = Script::welcomed(|_| {});
+    script.events();
+    let mut entry = appended(3);
+    entry["stream"] = "inbox".into();
+    for _ in 0..2 {
+        script.text(first, &entry.to_string());
+    }
+    script.pass(SECOND);
+    assert_eq!(script.writes(), [], "the change was not taken");
+    assert!(matches!(&script.events()[..], [Event::Appended(it)] if it.text == "x"));
+    script.pass(SECOND);
+    let ack = r#"{"type":"ack","stream":"inbox","epoch":"e","offset":3}"#;
+    assert_eq!(script.writes(), [(first, ack.to_owned())]);
+}
