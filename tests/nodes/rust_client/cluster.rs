@@ -121,6 +121,12 @@ impl Cluster {
         nodes.map(|node| node.ready().url.clone()).collect()
     }
 
+    /// Returns the admin address of a running node.
+    pub fn admin(&self) -> &str {
+        let node = self.nodes.iter().flatten().next();
+        &node.expect("a node runs").ready().admin
+    }
+
     /// Removes a running node from the cluster and returns it.
     pub fn take(&mut self, id: &str) -> Node {
         let mut nodes = self.nodes.iter_mut();

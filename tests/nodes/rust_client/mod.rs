@@ -4,6 +4,7 @@
 mod against_cluster;
 mod against_script;
 mod cluster;
+mod conversations;
 mod load;
 mod proxy;
 mod rooms;
