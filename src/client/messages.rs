@@ -455,7 +455,7 @@ pub(super) struct Reply {
     /// A page of history. It has changes only if they were asked for.
     pub messages: Option<Vec<Entry>>,
     pub more: bool,
-    top: Option<Position>,
+    pub top: Option<Position>,
     /// The result of a call: a JSON value as text, unchanged.
     #[serde(deserialize_with = "unchanged")]
     pub body: Option<String>,

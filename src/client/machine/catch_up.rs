@@ -72,6 +72,9 @@ struct Followed {
 enum State {
     /// Live entries go to the program, except those up to `shown`, which it has.
     Live { shown: Option<Position> },
+    /// Live, but the user has just become a member, and nothing has arrived. An empty page of history will give the
+    /// position. `asked` is the id of its request.
+    Added { asked: Option<String> },
     /// The list will tell whether the client has missed something.
     Unlisted,
     /// Live entries of an unknown room were skipped. The list will tell where the user has stopped reading.
@@ -88,6 +91,15 @@ enum State {
 const LIVE: State = State::Live { shown: None };
 
 impl Followed {
+    /// Returns the id of the request for history that has no reply yet.
+    fn asked(&self) -> Option<&str> {
+        match &self.state {
+            State::Asked { id, .. } => Some(id),
+            State::Added { asked } => asked.as_deref(),
+            State::Live { .. } | State::Unlisted | State::Discovered | State::Behind => None,
+        }
+    }
+
     fn position(&self) -> Option<&Position> {
         self.stream.arrived.as_ref().or(self.start.as_ref())
     }
@@ -114,7 +126,8 @@ impl Followed {
                 }
                 self.state = State::Behind;
             }
-            (State::Live { .. } | State::Behind | State::Asked { .. }, _) => {}
+            (State::Live { .. } | State::Added { .. } | State::Behind | State::Asked { .. }, _) => {
+            }
         }
     }
 }
@@ -158,7 +171,7 @@ impl CatchUp {
     /// Returns whether entries of a room may be missing so far.
     pub fn is_behind(&self, room: &str) -> bool {
         let room = self.rooms.get(room);
-        room.is_some_and(|room| !matches!(room.state, State::Live { .. }))
+        room.is_some_and(|room| !matches!(room.state, State::Live { .. } | State::Added { .. }))
     }
 
     /// Returns the position up to which the client has a room that it has not joined.
@@ -204,6 +217,7 @@ impl CatchUp {
                     return true;
                 }
             },
+            State::Added { .. } => return true,
             State::Unlisted if has_position => room.state = State::Behind,
             State::Unlisted => {
                 room.start = Some(Position::new(&at.epoch, at.offset.saturating_sub(1)));
@@ -231,6 +245,11 @@ impl CatchUp {
         }
         if !is_joined {
             self.subscribed(room);
+            let room = self.follow(room, LIVE);
+            if room.state == LIVE && room.position().is_none() {
+                room.state = State::Added { asked: None };
+                self.ask_soon();
+            }
         }
         self.memberships.insert(room.to_owned(), true);
     }
@@ -246,7 +265,7 @@ impl CatchUp {
     /// Ends the following of a room, and returns its progress.
     pub fn take(&mut self, room: &str) -> Option<Stream> {
         let room = self.rooms.remove(room)?;
-        if matches!(room.state, State::Asked { .. }) {
+        if room.asked().is_some() {
             // Another room may use its place.
             self.ask_soon();
         }
@@ -281,21 +300,25 @@ impl CatchUp {
             };
             texts.push(request.encode());
         }
-        let is_asked = |room: &&Followed| matches!(room.state, State::Asked { .. });
-        let free = REQUESTS_MAX - self.rooms.values().filter(is_asked).count();
-        let behind = (self.rooms.iter_mut()).filter(|(_, room)| room.state == State::Behind);
-        for (name, room) in behind.take(free) {
-            let id = id_from(random.random());
+        let free = REQUESTS_MAX - self.rooms.values().filter_map(Followed::asked).count();
+        let due = (self.rooms.iter_mut())
+            .filter(|(_, room)| matches!(room.state, State::Behind | State::Added { asked: None }));
+        for (name, room) in due.take(free) {
+            let (id, is_behind) = (id_from(random.random()), room.state == State::Behind);
             let request = Request::History {
                 id: &id,
                 stream: &format!("room:{name}"),
                 before: None,
-                since: room.position(),
-                changes: Some(true),
-                limit: PAGE_ENTRIES,
+                since: room.position().filter(|_| is_behind),
+                changes: is_behind.then_some(true),
+                limit: if is_behind { PAGE_ENTRIES } else { 0 },
             };
             texts.push(request.encode());
-            room.state = State::Asked { id, skipped: None };
+            room.state = if is_behind {
+                State::Asked { id, skipped: None }
+            } else {
+                State::Added { asked: Some(id) }
+            };
             self.not_before = now + PACE;
         }
         texts
@@ -309,15 +332,17 @@ impl CatchUp {
 
     /// Returns the room whose history was requested under this id.
     pub fn awaits_page(&self, reply: &str) -> Option<String> {
-        let is_asked = |it: &Followed| matches!(&it.state, State::Asked { id, .. } if id == reply);
-        let found = self.rooms.iter().find(|(_, room)| is_asked(room));
+        let found = self.rooms.iter().find(|(_, it)| it.asked() == Some(reply));
         found.map(|(name, _)| name.clone())
     }
 
     /// Handles a temporary refusal of the request for a room's history, or for the list.
     pub fn repeat(&mut self, now: Instant, room: Option<&str>, random: &mut StdRng) {
         if let Some(room) = room.and_then(|room| self.rooms.get_mut(room)) {
-            room.state = State::Behind;
+            room.state = match room.state {
+                State::Added { .. } => State::Added { asked: None },
+                _ => State::Behind,
+            };
         } else if let Some(listing) = &mut self.listing {
             listing.asked = None;
         }
@@ -387,11 +412,12 @@ impl CatchUp {
         };
     }
 
-    /// Goes on with the live entries of a room whose history the node will not give.
-    pub fn give_up(&mut self, room: &str) {
+    /// Goes on with the live entries of a room, without its history. `top` is its position until one of them arrives.
+    pub fn go_live(&mut self, room: &str, top: Option<Position>) {
         self.ask_soon();
         if let Some(room) = self.rooms.get_mut(room) {
             room.state = LIVE;
+            room.start = room.start.take().or(top);
         }
     }
 }

@@ -1101,8 +1101,11 @@ impl Machine {
         if reply.error.is_some_and(|error| error.retry) {
             return self.catch_up.repeat(now, Some(&room), &mut self.random);
         }
+        if !self.catch_up.is_behind(&room) {
+            return self.catch_up.go_live(&room, reply.top);
+        }
         let (Some(entries), Some(end)) = (reply.messages, reply.joined) else {
-            self.catch_up.give_up(&room);
+            self.catch_up.go_live(&room, None);
             return self.events.push_back(Event::RoomGap { room });
         };
         if end.recovered == Some(false) {

@@ -244,6 +244,23 @@ fn a_new_member_and_a_subscriber_by_a_backend_get_their_messages_at_once() {
 }
 
 #[test]
+fn a_new_member_gets_what_it_has_missed_although_the_user_has_read_it() {
+    let mut member = Member::new();
+    member.gets(&json!({"type": "member", "room": "a", "user": "alice", "member": true}));
+    let request = member.request("history");
+    member.refuse(&request, true);
+    let request = member.request("history");
+    assert_eq!(request["limit"], 0);
+    let page = json!({"epoch": "e", "offset": 3, "messages": [], "top": at(3)});
+    member.answer(&request, page);
+    member.reconnect();
+    member.list(json!({"rooms": [listed("a", 7, 7), listed("r", 0, 4)]}));
+    let request = member.asks_since(3);
+    member.page(&request, &[message("a", 7)], 7, false);
+    assert_eq!(member.entries(), "m7");
+}
+
+#[test]
 fn a_member_that_joins_and_leaves_misses_and_repeats_nothing() {
     let mut member = Member::new();
     member.gets(&message("r", 5));
