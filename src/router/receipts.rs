@@ -173,8 +173,8 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         }
         Outcome::NodeFull => "the recipient's node has no memory left for more messages",
         Outcome::OverNodeShare => {
-            "your unread messages have filled your share of the memory of the recipient's node; it takes more once \
-             some of them are acked or too old"
+            "your unread messages, or your last ones of conversations, have filled your share of the memory of the \
+             recipient's node; it takes more once some of them are acked, answered or too old"
         }
         Outcome::TooLarge => "the change would make its message larger than a message may be",
         _ => code.message(),

@@ -319,7 +319,7 @@ impl PartitionLog {
                 skipped.overtaken += 1;
             } else {
                 promised_bytes += ID_BYTES;
-                if !is_history || other == OtherUnread::Unsure {
+                if !is_history || other == OtherUnread::Unsure || Some(index) == kept {
                     promised_bytes += ENTRY_BYTES + message.size();
                 }
                 // The first message of each part is enough for `Entry::is_restored`.

@@ -3,6 +3,9 @@
 //! Memory is either *history* or *promised*. History is what readers have already got: acknowledged messages of inboxes,
 //! and messages of rooms. It is evicted when memory runs short; see [`super::eviction`]. Everything else is promised, and
 //! only that can make a node refuse a message.
+//!
+//! The last message of a conversation is promised, too. Its sender cannot take it back, and may have the last word in very
+//! many conversations. So it counts in the sender's share only when the node is nearly full.
 
 use std::collections::BTreeSet;
 use std::ops::Add;
@@ -18,6 +21,15 @@ use crate::util::lock::locked;
 const USERS_PERCENT: u8 = 90;
 /// Percentage of a node's memory that the promised data of all anonymous clients may fill, if one user's share is no larger.
 const ANONYMOUS_PERCENT: u8 = 25;
+/// Percentage of a node's memory that promised data may fill before the last messages of conversations count in the shares
+/// of their senders. The rest up to [`USERS_PERCENT`] is left for other users.
+const LAST_PERCENT: u8 = 80;
+/// A message is an *exchange* if it takes no more than the last message that it replaces, both rounded up to a multiple of so
+/// many bytes. With a margin in place of the rounding, a sender could let a last message grow step by step.
+const EXCHANGE_BYTES: usize = 2048;
+/// Exchanges may exceed a node's memory by this fraction of it, because they add little more than their ids. So conversations
+/// go on in a full node.
+const EXCHANGE_RESERVE: usize = 32;
 /// Number of locks for the accounts of users. A guess: more than most machines have processors.
 const LOCKS: usize = 16;
 /// Eviction begins when less than this fraction of a limit is free, and frees twice as much. A larger step wastes more
@@ -102,10 +114,28 @@ pub struct Shortage {
     pub limit: usize,
 }
 
+/// The memory that the messages and ids of one user take.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct UserAccount {
+    usage: Usage,
+    /// Bytes of the user's messages that are the last ones of conversations. They are not in `usage`.
+    last: usize,
+}
+
+impl UserAccount {
+    fn replace(&mut self, before: Usage, after: Usage) {
+        let Usage { promised, history } = self.usage + after;
+        self.usage = Usage {
+            promised: promised.saturating_sub(before.promised),
+            history: history.saturating_sub(before.history),
+        };
+    }
+}
+
 /// The accounts of the users behind one lock. An account is removed when it is empty.
 #[derive(Debug, Default)]
 struct Users {
-    usage: ByAuthor<Usage>,
+    accounts: ByAuthor<UserAccount>,
     /// Users who are short of memory, so that nobody has to search all accounts for them.
     short: BTreeSet<Author>,
 }
@@ -158,9 +188,15 @@ impl Budget {
     }
 
     /// Returns the memory that the messages and ids of one author take.
+    #[cfg(test)]
     pub(crate) fn usage_of(&self, author: Author) -> Usage {
-        let usage = self.users_with(author).usage.get(&author).copied();
-        usage.unwrap_or_default()
+        let account = self.account_of(author);
+        account.usage + Usage::promised(account.last)
+    }
+
+    fn account_of(&self, author: Author) -> UserAccount {
+        let account = self.users_with(author).accounts.get(&author).copied();
+        account.unwrap_or_default()
     }
 
     /// Checks whether a message that takes `bytes` fits.
@@ -168,10 +204,22 @@ impl Budget {
     /// # Errors
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space. [`Outcome::Busy`] if messages
     /// arrive faster than history is evicted; the sender's node then repeats the message.
-    pub(crate) fn takes(&self, (author, bytes): (Author, usize)) -> Result<(), Outcome> {
+    pub(crate) fn takes(&self, charge: (Author, usize)) -> Result<(), Outcome> {
+        self.takes_instead(charge, 0)
+    }
+
+    /// Like [`Self::takes`], for a message that turns the last one of its conversation, of `replaced` bytes, into history.
+    pub(crate) fn takes_instead(
+        &self,
+        (author, bytes): (Author, usize),
+        replaced: usize,
+    ) -> Result<(), Outcome> {
+        let is_exchange = replaced > 0 && bytes <= replaced.next_multiple_of(EXCHANGE_BYTES);
+        let (node, UserAccount { usage: user, last }) = (self.usage(), self.account_of(author));
+        let counts_last = !is_exchange && node.promised > share(self.bytes_max, LAST_PERCENT);
+        let promised = user.promised + if counts_last { last } else { 0 };
         // Backends have no account. Each user may always store one message.
-        let (node, user) = (self.usage(), self.usage_of(author));
-        if user.promised + bytes > self.user_bytes_max.max(bytes) {
+        if promised + bytes > self.user_bytes_max.max(bytes) {
             return Err(Outcome::OverNodeShare);
         }
         if author.is_anonymous() {
@@ -180,18 +228,22 @@ impl Budget {
                 return Err(Outcome::OverNodeShare);
             }
         }
-        let promised_max = if author == Author::BACKEND {
+        let promised_max = if is_exchange {
+            (self.bytes_max).saturating_add(self.bytes_max / EXCHANGE_RESERVE)
+        } else if author == Author::BACKEND {
             self.bytes_max
         } else {
             share(self.bytes_max, USERS_PERCENT)
         };
-        if node.promised + bytes > promised_max {
+        if (node.promised + bytes).saturating_sub(replaced) > promised_max {
             return Err(Outcome::NodeFull);
         }
         // A share can be so small that a few messages fill it between two evictions. Up to twice the share harms nobody.
         let user_waits = user.total() / 2 > self.user_bytes_max;
         let node_waits = node.total() + bytes > self.bytes_max && node.is_short(self.bytes_max);
-        if user_waits || node_waits {
+        // Each exchange makes history. In a full node it would wait for the eviction of that one message.
+        let is_spared = is_exchange && node.history < self.bytes_max / WORTHWHILE;
+        if user_waits || (node_waits && !is_spared) {
             self.waits.fetch_add(1, Ordering::Relaxed);
             return Err(Outcome::Busy);
         }
@@ -209,7 +261,7 @@ impl Budget {
         for users in &self.users {
             let users = locked(users);
             all.extend(users.short.iter().filter_map(|author| {
-                let usage = *users.usage.get(author)?;
+                let usage = users.accounts.get(author)?.usage;
                 Some(shortage(Account::User(*author), usage, self.user_bytes_max))
             }));
         }
@@ -239,27 +291,56 @@ impl Budget {
 
     /// Counts `after` instead of `before` in the account of an author.
     pub(super) fn charge(&self, author: Author, before: Usage, after: Usage) {
+        self.change_account(author, |account| account.replace(before, after));
+    }
+
+    /// Takes the last message of a conversation, if there is one, out of its author's history. Anonymous clients are many,
+    /// so theirs always count in their share.
+    pub(super) fn keep(&self, last: Option<(Author, usize)>) {
+        let Some((author, bytes)) = last else { return };
+        if author.is_anonymous() {
+            return self.charge(author, Usage::history(bytes), Usage::promised(bytes));
+        }
+        self.change_account(author, |account| {
+            account.replace(Usage::history(bytes), Usage::NONE);
+            account.last += bytes;
+        });
+    }
+
+    /// Undoes [`Self::keep`].
+    pub(super) fn unkeep(&self, last: Option<(Author, usize)>) {
+        let Some((author, bytes)) = last else { return };
+        if author.is_anonymous() {
+            return self.charge(author, Usage::promised(bytes), Usage::history(bytes));
+        }
+        self.change_account(author, |account| {
+            account.replace(Usage::NONE, Usage::history(bytes));
+            account.last = account.last.saturating_sub(bytes);
+        });
+    }
+
+    fn change_account(&self, author: Author, change: impl FnOnce(&mut UserAccount)) {
         if !author.has_account() {
             return;
         }
         let users = &mut *self.users_with(author);
-        let usage = users.usage.entry(author).or_default();
-        let was_short = usage.is_short_share(self.user_bytes_max);
-        let promised = (usage.promised + after.promised).saturating_sub(before.promised);
+        let account = users.accounts.entry(author).or_default();
+        let before = account.usage;
+        change(account);
+        let after = account.usage;
         if author.is_anonymous() {
             // As in `replace`, the addition wraps.
-            (self.anonymous).fetch_add(promised.wrapping_sub(usage.promised), Ordering::Relaxed);
+            let difference = after.promised.wrapping_sub(before.promised);
+            self.anonymous.fetch_add(difference, Ordering::Relaxed);
         }
-        usage.promised = promised;
-        usage.history = (usage.history + after.history).saturating_sub(before.history);
-        match (was_short, usage.is_short_share(self.user_bytes_max)) {
-            (false, true) => _ = users.short.insert(author),
-            (true, false) => _ = users.short.remove(&author),
+        match [before, after].map(|it| it.is_short_share(self.user_bytes_max)) {
+            [false, true] => _ = users.short.insert(author),
+            [true, false] => _ = users.short.remove(&author),
             _ => {}
         }
-        if *usage == Usage::NONE {
-            users.usage.remove(&author);
-            shrink(&mut users.usage);
+        if *account == UserAccount::default() {
+            users.accounts.remove(&author);
+            shrink(&mut users.accounts);
         }
     }
 }

@@ -58,7 +58,7 @@ impl Eviction {
         let operation = |(key, stream): (&StreamKey, &Stream)| {
             let first = stream.entries.front()?;
             let is_old = first.offset <= self.through.offset;
-            let is_asked = is_old && copy.is_conversation(key) == self.of_conversations;
+            let is_asked = is_old && stream.keeps_last == self.of_conversations;
             let end = is_asked.then(|| history_end(key, stream))?;
             let end = end.min(self.through.offset);
             let old = stream.entries.iter().take_while(|it| it.offset <= end);
@@ -113,12 +113,8 @@ impl Survey {
     pub fn read(&mut self, partition: PartitionId, copy: &PartitionLog) {
         for (key, stream) in copy.streams() {
             let last = stream.entries.back().map(|entry| entry.offset);
-            let is_of_conversation = copy.is_conversation(key);
-            let stays = last.filter(|_| is_of_conversation);
-            for entry in stream
-                .history(key)
-                .take_while(|it| Some(it.offset) != stays)
-            {
+            let is_of_conversation = stream.keeps_last;
+            for entry in stream.history(key) {
                 let rank = Rank {
                     is_of_conversation,
                     at_ms: entry.at_ms,

@@ -424,8 +424,7 @@ impl PartitionLog {
                 self.horizon = self.horizon.max(*through);
             }
             Operation::ForgetMarks(through) => {
-                if let Some(marks) = self.change_keyed(|keyed| keyed.forget_marks(*through)) {
-                    self.refund_marks(*through);
+                if let Some(marks) = self.forget_marks(*through) {
                     self.adopt_forgotten(marks);
                 }
             }
@@ -526,7 +525,33 @@ impl PartitionLog {
                 bytes,
             });
         }
+        let is_about_members = matches!(entry.key, Key::Tally | Key::Members | Key::Member(_));
+        let room = is_about_members.then(|| entry.stream.clone());
         self.change_keyed(|keyed| keyed.set(entry));
+        if let Some(room) = room {
+            self.update_keeps_last(&room);
+        }
+    }
+
+    /// Counts the last message of a room anew, if the room has become a conversation or has ceased to be one.
+    fn update_keeps_last(&mut self, room: &StreamKey) {
+        if let Some(stream) = self.stream(room)
+            && stream.keeps_last != self.is_conversation(room)
+        {
+            self.change(room, stream.last, |stream, _| stream.keeps_last ^= true);
+        }
+    }
+
+    /// Removes the marks that were set up to an offset. Returns what is forgotten with them, or `None` if there are none.
+    fn forget_marks(&mut self, through: Offset) -> Option<Forgotten> {
+        let forgotten = self.change_keyed(|keyed| keyed.forget_marks(through))?;
+        self.refund_marks(through);
+        // A copy with a gap may have members that only one of these marks has covered.
+        let rooms = self.keyed.streams().filter(|it| it.is_room());
+        for room in rooms.cloned().collect::<Vec<_>>() {
+            self.update_keeps_last(&room);
+        }
+        Some(forgotten)
     }
 
     /// Takes the marks of deleted messages up to an offset out of the accounts of their senders.
@@ -576,7 +601,10 @@ impl PartitionLog {
         };
         let (before, was_changing) = (stream.usage(key), stream.is_changing());
         stream.last = at;
+        // `change` finds all messages of a room in the history of their authors.
+        self.budget.unkeep(stream.kept());
         change(stream, &self.budget);
+        self.budget.keep(stream.kept());
         match (was_changing, stream.is_changing()) {
             (false, true) => _ = self.changing.insert(key.clone()),
             (true, false) => _ = self.changing.remove(key),
@@ -603,7 +631,8 @@ impl PartitionLog {
     }
 
     /// Adds or replaces a stream, and counts its memory.
-    pub(super) fn insert(&mut self, key: StreamKey, stream: Stream) {
+    pub(super) fn insert(&mut self, key: StreamKey, mut stream: Stream) {
+        stream.keeps_last = self.is_conversation(&key);
         if let Some(before) = self.streams.remove(&key) {
             self.release(&key, &before);
         }
@@ -612,6 +641,7 @@ impl PartitionLog {
             let (author, usage) = entry.charge(stream.history_end(&key));
             self.budget.charge(author, Usage::NONE, usage);
         }
+        self.budget.keep(stream.kept());
         if stream.is_changing() {
             self.changing.insert(key.clone());
         } else {
@@ -630,6 +660,7 @@ impl PartitionLog {
 
     fn release(&self, key: &StreamKey, stream: &Stream) {
         self.budget.replace(stream.usage(key), Usage::NONE);
+        self.budget.unkeep(stream.kept());
         refund(&self.budget, &stream.entries, stream.history_end(key));
     }
 
@@ -764,8 +795,7 @@ impl PartitionLog {
         self.clock = self.clock.max(meta.clock);
         self.timeline = meta.timeline;
         if meta.forgotten != self.forgotten {
-            self.change_keyed(|keyed| keyed.forget_marks(meta.forgotten.through));
-            self.refund_marks(meta.forgotten.through);
+            self.forget_marks(meta.forgotten.through);
             self.forgotten = meta.forgotten;
         }
         if !has_all {

@@ -127,6 +127,8 @@ pub struct Stream {
     pub(crate) last: Offset,
     /// True if `floor` is a message of this stream, and not the common floor.
     pub(super) has_dropped: bool,
+    /// The stream is a conversation, so its last message is promised. The copy keeps this in step with its keyed entries.
+    pub(super) keeps_last: bool,
     bytes: u32,
     read_messages: u32,
     read_bytes: u32,
@@ -182,7 +184,7 @@ impl Stream {
     /// Returns the offset up to which the budget counts messages as history.
     ///
     /// That is all of a room, because only its owner knows which messages are delivered. The others are delivered in a
-    /// moment, and the owner does not evict them before.
+    /// moment, and the owner does not evict them before. The exception is the [kept](Self::kept) message.
     pub(super) fn history_end(&self, key: &StreamKey) -> Offset {
         if key.is_room() {
             Offset::MAX
@@ -194,14 +196,23 @@ impl Stream {
     /// Returns the messages that the budget counts as history, the oldest first.
     pub(super) fn history(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
         let end = self.history_end(key);
-        (self.entries.iter()).take_while(move |entry| entry.offset <= end)
+        let count = (self.entries.len()).saturating_sub(usize::from(self.keeps_last));
+        (self.entries.range(..count)).take_while(move |entry| entry.offset <= end)
+    }
+
+    /// Returns the author and the memory of a conversation's last message, which is never evicted.
+    pub(crate) fn kept(&self) -> Option<(Author, usize)> {
+        let last = self.keeps_last.then(|| self.entries.back())??;
+        let (author, usage) = last.charge(Offset::MAX);
+        Some((author, usage.total()))
     }
 
     /// Returns [`Self::taken`], divided into promised data and history.
     pub(super) fn usage(&self, key: &StreamKey) -> Usage {
         let waiting = self.waiting();
         if key.is_room() || waiting.messages == 0 {
-            return Usage::history(self.taken());
+            let kept = self.kept().map_or(0, |(_, bytes)| bytes);
+            return Usage::promised(kept) + Usage::history(self.taken() - kept);
         }
         let promised = STREAM_BYTES + waiting.messages * ENTRY_BYTES + waiting.bytes;
         Usage::promised(promised) + Usage::history(self.taken() - promised)

@@ -1,4 +1,5 @@
 mod changes;
+mod last_messages;
 mod members;
 
 use std::time::Duration;

@@ -11,7 +11,7 @@ use crate::partition::machine::Partition;
 use crate::partition::step::LocalDisk;
 use crate::ring::PartitionId;
 use crate::store::{
-    Eviction, Journal, Message, MessageKey, Offset, Operation, Position, Sweep, Version,
+    Eviction, Journal, Message, MessageKey, Offset, Operation, Position, Stream, Sweep, Version,
 };
 
 impl<T> PartitionSet<T> {
@@ -244,9 +244,11 @@ fn check<T>(
         let target = changes::check(ctx, machine, copy, stream, message, is_next)?;
         Admission::Change { version, target }
     } else {
-        copy.budget.takes(message.charge())?;
+        let there = copy.stream(stream);
+        let replaced = there.and_then(Stream::kept).map_or(0, |(_, bytes)| bytes);
+        copy.budget.takes_instead(message.charge(), replaced)?;
         let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
-        if let Some(there) = copy.stream(stream) {
+        if let Some(there) = there {
             displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;
         }
         let committed = machine.served().map(|(_, committed)| committed);
