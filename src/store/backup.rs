@@ -238,7 +238,7 @@ impl PartitionLog {
         }
         *listing = Listing::default();
         let entries = self.keyed_entries(last_entry.as_ref());
-        for entry in entries.filter_map(members::saved) {
+        for entry in entries.filter_map(|it| self.saved(it)) {
             // The state before an uncommitted change is gone, so the backup waits for the commit.
             if bytes >= SAVED_BYTES || self.must_wait_for(&entry, committed) {
                 return (streams, Some(Bookmark::Keyed(last_entry)));

@@ -19,27 +19,32 @@ fn state_of(version: Version, tally: Tally) -> Versioned {
     Versioned { version, value }
 }
 
-/// Returns an entry without its offsets, or `None` if a backup leaves it out.
-pub(super) fn saved(mut entry: KeyedEntry) -> Option<KeyedEntry> {
-    match (&entry.key, &mut entry.state.value) {
-        (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
-        (_, Value::Member(member)) => member.read = 0,
-        (_, Value::Tally(tally)) => {
-            let tally = Arc::make_mut(tally);
-            (tally.offset, tally.trail) = (0, Vec::new());
-        }
-        _ => {}
-    }
-    Some(entry)
-}
-
 impl PartitionLog {
+    /// Returns an entry without its offsets, or `None` if a backup leaves it out. A tally says whether members follow it.
+    pub(super) fn saved(&self, mut entry: KeyedEntry) -> Option<KeyedEntry> {
+        match (&entry.key, &mut entry.state.value) {
+            (Key::Room(_), _) | (Key::Tally, Value::Removed) => return None,
+            (_, Value::Member(member)) => member.read = 0,
+            (_, Value::Tally(tally)) => {
+                let tally = Arc::make_mut(tally);
+                (tally.offset, tally.trail) = (0, Vec::new());
+                tally.awaits_members = self.is_conversation(&entry.stream);
+            }
+            _ => {}
+        }
+        Some(entry)
+    }
+
     /// Returns the state that goes with the messages of a conversation: an empty tally. The members come later, and without it
     /// a restore would apply the limits of other rooms.
     pub(super) fn announcing(&self, room: &StreamKey) -> Option<Versioned> {
         let state = self.keyed(room, &Key::Tally);
         let version = state.filter(|_| self.is_conversation(room))?.version;
-        Some(state_of(version, Tally::default()))
+        let tally = Tally {
+            awaits_members: true,
+            ..Tally::default()
+        };
+        Some(state_of(version, tally))
     }
 
     /// Returns true if a backup has to wait for a commit before it saves this entry. In a busy room the tally is never
@@ -76,7 +81,7 @@ impl PartitionLog {
             },
             stored_from: 0,
         });
-        tally.awaits_members = self.count_live(room) == 0;
+        tally.awaits_members = theirs.awaits_members && self.count_live(room) == 0;
         let is_new = own.is_none_or(|(own, _)| *own != tally);
         is_new.then(|| Self::putting(room, Key::Tally, state_of(version, tally)))
     }
@@ -100,11 +105,13 @@ impl PartitionLog {
                 member.read = member.read.max(self.offset_of(room, count));
             }
         }
+        // Removals may precede the first member. The room has to stay a conversation until that has come.
+        let is_member = record(Some(&state), self.erased(room)).is_some();
         if own != Some(&state) {
             operations.push(Self::putting(room, key, state));
         }
         let tally = self.tally(room).zip(self.keyed(room, &Key::Tally));
-        if let Some((tally, state)) = tally.filter(|(tally, _)| tally.awaits_members) {
+        if let Some((tally, state)) = tally.filter(|(tally, _)| is_member && tally.awaits_members) {
             let mut tally = tally.clone();
             tally.awaits_members = false;
             operations.push(Self::putting(

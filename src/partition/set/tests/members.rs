@@ -302,3 +302,28 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes() {
         "{each}"
     );
 }
+
+#[test]
+fn a_room_is_restored_as_a_conversation_only_if_members_follow_its_removals() {
+    for (removed, left) in [(&["ann"][..], 3), (&["ann", "bob"], 0)] {
+        let mut old = Node::new();
+        old.update(&["ann", "bob"], &[]).unwrap();
+        old.send(&stream(), "carl", 3);
+        old.update(&[], removed).unwrap();
+        let cursor = Cursor {
+            backup: 1,
+            partition: old.partition(),
+            place: Bookmark::Start,
+        };
+        let part = old.set.save(&old.world.context(), &cursor).unwrap();
+        let mut new = Node::new();
+        // That is beyond the age of other rooms.
+        new.wait(30);
+        for saved in part.streams {
+            (new.set).restore(&new.world.context(), cursor.partition, vec![saved], |_| ());
+            new.wait(3);
+        }
+        assert_eq!(new.copy().messages(&stream()).count(), left);
+        assert_eq!(new.copy().is_conversation(&stream()), left > 0);
+    }
+}
