@@ -80,6 +80,27 @@ struct Rank {
     at_ms: Millis,
 }
 
+/// A time for the history of conversations, and one for all other history.
+#[derive(Debug, Clone, Copy, Default)]
+struct Times([Option<Millis>; 2]);
+
+impl Times {
+    /// Raises the time of a rank's class to that of the rank.
+    fn include(&mut self, rank: Rank) {
+        let time = &mut self.0[usize::from(rank.is_of_conversation)];
+        *time = (*time).max(Some(rank.at_ms));
+    }
+
+    /// Raises both times to those of `other`.
+    fn include_all(&mut self, other: Self) {
+        self.0 = [0, 1].map(|class| self.0[class].max(other.0[class]));
+    }
+
+    fn covers(self, rank: Rank) -> bool {
+        Some(rank.at_ms) <= self.0[usize::from(rank.is_of_conversation)]
+    }
+}
+
 /// A message that may be evicted. Victims are ordered by their rank, the first to go first.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Victim {
@@ -94,8 +115,8 @@ struct Victim {
 #[derive(Debug)]
 pub struct Survey {
     shortage: Shortage,
-    /// Messages up to this rank were chosen before, and have not gone; see [`OVERDUE_MS`].
-    overdue: Option<Rank>,
+    /// Messages up to these times were chosen before, and have not gone; see [`OVERDUE_MS`].
+    overdue: Times,
     /// The oldest messages so far, and no more than end the shortage. The youngest of them is on top.
     oldest: BinaryHeap<Victim>,
     /// Sum of the bytes in `oldest`.
@@ -150,7 +171,7 @@ impl Survey {
     }
 
     fn add(&mut self, victim: Victim) {
-        if Some(victim.rank) <= self.overdue {
+        if self.overdue.covers(victim.rank) {
             return self.choose(&victim);
         }
         self.bytes += victim.bytes;
@@ -191,15 +212,15 @@ struct ShortageState {
     /// No survey begins before this time.
     next_ms: Millis,
     /// See [`Survey::overdue`].
-    overdue: Option<Rank>,
+    overdue: Times,
     /// The survey whose messages are the next to become overdue.
     awaited: Option<Awaited>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Awaited {
-    /// Rank of the last chosen message.
-    youngest: Rank,
+    /// Times of the last chosen messages.
+    youngest: Times,
     /// Time by which the chosen messages should be gone.
     due_ms: Millis,
 }
@@ -219,7 +240,7 @@ impl Evictor {
         let survey = |shortage: &Shortage| {
             let state = self.0.entry(shortage.account).or_default();
             if let Some(late) = state.awaited.take_if(|it| it.due_ms <= now) {
-                state.overdue = Some(late.youngest);
+                state.overdue.include_all(late.youngest);
             }
             (now >= state.next_ms).then(|| Survey {
                 shortage: *shortage,
@@ -240,9 +261,11 @@ impl Evictor {
         if survey.bytes < survey.shortage.limit / WORTHWHILE {
             state.next_ms = now + PAUSE_MS;
         }
-        if let Some(youngest) = survey.oldest.peek() {
+        if !survey.oldest.is_empty() {
+            let mut youngest = Times::default();
+            (survey.oldest.iter()).for_each(|victim| youngest.include(victim.rank));
             state.awaited.get_or_insert(Awaited {
-                youngest: youngest.rank,
+                youngest,
                 due_ms: now + OVERDUE_MS,
             });
         }

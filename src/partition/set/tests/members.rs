@@ -327,3 +327,37 @@ fn a_room_is_restored_as_a_conversation_only_if_members_follow_its_removals() {
         assert_eq!(new.copy().is_conversation(&stream()), left > 0);
     }
 }
+
+#[test]
+fn other_history_goes_first_also_after_that_of_conversations_had_to_go() {
+    let mut node = Node::new();
+    node.update(&["ann"], &[]).unwrap();
+    for _ in 0..9 {
+        node.send(&stream(), "bob", 1);
+        node.wait(1);
+    }
+    let mut evictor = Evictor::default();
+    let mut plan_for = |node: &Node| {
+        let shortage = Shortage {
+            account: Account::Node,
+            bytes: 300,
+            limit: 0,
+        };
+        let now = millis(node.world.now);
+        let mut survey = evictor.begin(now, &[shortage]).remove(0);
+        (node.set.copies()).for_each(|(id, copy)| survey.read(id, copy));
+        evictor.finish(now, survey)
+    };
+    let through = plan_for(&node).conversations[&node.partition()];
+    let eviction = Eviction {
+        partition: node.partition(),
+        through: node.copy().history().position(through),
+        user: None,
+        of_conversations: true,
+    };
+    node.set.evict(&node.world.context(), &eviction, |_| true);
+    node.send(&StreamKey::Room(RoomName::new("plain").unwrap()), "bob", 3);
+    node.wait(2);
+    let plan = plan_for(&node);
+    assert_eq!((plan.through.len(), plan.conversations.len()), (1, 0));
+}
