@@ -88,9 +88,8 @@ impl Conversation<'_> {
         let state = self.state(&Key::Member(user.clone()));
         let (record, _) = record(state, self.erased())?;
         let visible_from = membership(state, None)?.visible_from();
-        let entries = self.copy.stream(&self.room).into_iter();
-        let mut entries = entries.flat_map(|stream| stream.through(self.committed));
-        let last = entries.rfind(|it| it.version >= visible_from);
+        let stream = self.copy.stream(&self.room);
+        let last = stream.and_then(|it| it.visible(visible_from, self.committed).next_back());
         Some(Summary {
             rights: record.rights,
             unread: self.copy.unread(&self.room, record.count, self.committed),

@@ -331,12 +331,6 @@ impl Stream {
         self.entries.get(self.place_of(offset)?)
     }
 
-    /// Returns the last message with this sender and id. The search begins at the end, where nearly all targets are.
-    pub(crate) fn named(&self, from: &str, id: &str) -> Option<&Entry> {
-        let mut newest_first = self.entries.iter().rev();
-        newest_first.find(|entry| entry.message.id() == id && entry.message.from() == from)
-    }
-
     /// Returns true if a message is open, or has changes that are not folded.
     pub(super) fn is_changing(&self) -> bool {
         (self.changes.as_ref()).is_some_and(|index| !index.active.is_empty())
@@ -382,7 +376,7 @@ impl Stream {
     /// [`Outcome::NotFound`], [`Outcome::Closed`] or [`Outcome::TooLarge`].
     pub(crate) fn target_of(&self, change: &Message, bytes_max: usize) -> Result<&Entry, Outcome> {
         let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
-        let entry = self.named(author, id).ok_or(Outcome::NotFound)?;
+        let entry = self.named(author, id).next().ok_or(Outcome::NotFound)?;
         let needs_open = !matches!(kind, ChangeKind::Edit | ChangeKind::Delete);
         if needs_open && !entry.is_open() {
             return Err(Outcome::Closed);
@@ -526,7 +520,10 @@ impl PartitionLog {
         let Key::Message(name) = key else {
             return None;
         };
-        let entry = self.stream(stream)?.named(name.sender(), name.id())?;
+        let entry = self
+            .stream(stream)?
+            .named(name.sender(), name.id())
+            .next()?;
         let is_deleted = entry.state_as_of(Offset::MAX) == Some(MessageState::Deleted);
         (entry.version <= mark && !is_deleted)
             .then(|| entry.replacing(stream, &entry.message.deleted(), mark))

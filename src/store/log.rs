@@ -506,6 +506,7 @@ impl PartitionLog {
             for entry in stream.entries.iter_mut().filter(|it| is_covered(it)) {
                 entry.version = version.next();
             }
+            stream.lookup.take();
         });
     }
 

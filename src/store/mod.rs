@@ -7,6 +7,7 @@
 //! | | |
 //! | --- | --- |
 //! | `message`, `meta`, `stream`, `operation`, `log` | the data, and how it changes |
+//! | `lookup` | finds the messages of a stream by name and by version |
 //! | `keyed`, `keyed_entries`, `version`, `sent` | what streams store beside messages, such as marks of removal |
 //! | `member`, `members`, `tally` | the members of rooms, the index of a user's rooms, and the counts of unread messages |
 //! | `revision`, `changes` | edits, deletes, appends and cancels of messages: what is stored, and the rules |
@@ -29,6 +30,7 @@ mod keyed;
 mod keyed_entries;
 mod limits;
 mod log;
+mod lookup;
 mod member;
 mod members;
 mod merge;

@@ -86,7 +86,8 @@ pub(crate) fn next_messages(
 ) -> (Vec<(Offset, Message)>, Offset) {
     let (mut messages, mut bytes) = (Vec::new(), 0);
     let stream = served.stream.into_iter();
-    for (offset, entry) in stream.flat_map(|stream| stream.events_after(cursor)) {
+    let start = |stream: &Stream| cursor.max(stream.hidden_through(served.visible_from));
+    for (offset, entry) in stream.flat_map(|stream| stream.events_after(start(stream))) {
         if offset > served.committed {
             break;
         }

@@ -1,5 +1,6 @@
 //! A stream: the messages of one inbox or room in their order, with its read position and the checks of its limits.
 
+use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -11,6 +12,7 @@ use super::limits::{
     Amount, Author, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits, USER_MESSAGES_MIN,
     WhenFull,
 };
+use super::lookup::Lookup;
 use super::message::Message;
 use super::revision::{ChangeIndex, Revision};
 use super::tally::Number;
@@ -136,6 +138,8 @@ pub struct Stream {
     pub(super) recent: Option<Box<Recent>>,
     /// `None` while no message is open or has changes.
     pub(super) changes: Option<Box<ChangeIndex>>,
+    /// Empty until the stream is searched. Whoever changes the version of a message empties it.
+    pub(super) lookup: OnceCell<Box<Lookup>>,
 }
 
 impl Stream {
@@ -156,6 +160,53 @@ impl Stream {
     /// Returns the messages up to an offset, the oldest first.
     pub fn through(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &Entry> {
         self.entries.range(..self.index_after(offset))
+    }
+
+    /// Returns the messages up to an offset whose version is `visible_from` or later, the oldest first.
+    pub(crate) fn visible(
+        &self,
+        visible_from: Version,
+        through: Offset,
+    ) -> impl DoubleEndedIterator<Item = &Entry> {
+        let (start, end) = (
+            self.index_after(self.hidden_through(visible_from)),
+            self.index_after(through),
+        );
+        (self.entries.range(start.min(end)..end)).filter(move |it| it.version >= visible_from)
+    }
+
+    fn lookup(&self) -> &Lookup {
+        self.lookup.get_or_init(|| {
+            let mut lookup = Box::<Lookup>::default();
+            for entry in &self.entries {
+                lookup.push(entry.offset, &entry.message, entry.version);
+            }
+            lookup
+        })
+    }
+
+    /// Returns the messages with this sender and id, the last one first. There are several if the sender has used the id
+    /// again after the dedupe window.
+    pub(crate) fn named(&self, from: &str, id: &str) -> impl Iterator<Item = &Entry> {
+        let entries = self.lookup().places(from, id).map(|it| &self.entries[it]);
+        entries.filter(move |it| it.message.id() == id && it.message.from() == from)
+    }
+
+    /// Returns the offset up to which all messages have a version before `visible_from`. A merge may have put more such
+    /// messages after it.
+    pub(super) fn hidden_through(&self, visible_from: Version) -> Offset {
+        if (self.entries.front()).is_none_or(|first| first.version >= visible_from) {
+            return 0;
+        }
+        let ends_visible = |end: &Offset| {
+            let last = self.through(end - 1).next_back();
+            last.is_some_and(|it| it.version >= visible_from)
+        };
+        let Some(end) = self.lookup().run_ends().find(ends_visible) else {
+            return Offset::MAX;
+        };
+        let is_hidden = |it: &Entry| it.offset < end && it.version < visible_from;
+        self.entries[self.entries.partition_point(is_hidden)].offset - 1
     }
 
     fn index_after(&self, offset: Offset) -> usize {
@@ -397,6 +448,9 @@ impl Stream {
             self.read_bytes += bytes;
         }
         Self::index(&mut self.changes, &entry);
+        if let Some(lookup) = self.lookup.get_mut() {
+            lookup.push(entry.offset, &entry.message, entry.version);
+        }
         self.entries.push_back(entry);
     }
 
@@ -447,6 +501,10 @@ impl Stream {
         let end = self.index_after(through);
         if end < self.entries.len() || !self.entries.iter().all(&goes) {
             self.count_recent();
+        }
+        if let Some(lookup) = self.lookup.get_mut() {
+            let first = self.entries.front().map_or(0, |it| it.offset);
+            lookup.remove(self.entries.range(..end).map(&goes), first);
         }
         let (removed, left): (Vec<_>, Vec<_>) = self.entries.drain(..end).partition(goes);
         for entry in left.into_iter().rev() {

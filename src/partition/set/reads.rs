@@ -91,9 +91,8 @@ impl<T> PartitionSet<T> {
         let before = wanted.filter(|at| is_ahead(at) || served.copy.history().knows(*at));
         let end = before.map_or(served.committed, |at| at.offset.saturating_sub(1));
         let end = end.min(served.committed);
-        let entries = served.stream.into_iter().flat_map(|stream| stream.after(0));
-        let entries = entries.filter(|entry| entry.version >= visible_from);
-        let mut older = entries.rev().skip_while(|entry| entry.offset > end);
+        let stream = served.stream.into_iter();
+        let mut older = stream.flat_map(|it| it.visible(visible_from, end)).rev();
         let (mut messages, mut bytes) = (Vec::new(), 0);
         let next = older.find(|entry| {
             let is_full = messages.len() >= count || bytes >= bytes_max;

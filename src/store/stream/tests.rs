@@ -118,3 +118,44 @@ fn the_messages_of_one_sender_can_be_removed() {
     assert_eq!(stream.floor, 3);
     assert_eq!(stream.waiting().messages, 2);
 }
+
+fn entry_of(offset: Offset, id: &str, version: u64) -> Entry {
+    let message = Message::new(&crate::id::UserId::new("ann").unwrap(), id, "1", 0, false);
+    Entry::new(offset, 0, message, Version(version), &[])
+}
+
+#[test]
+fn a_search_in_a_long_stream_looks_at_few_messages() {
+    let mut stream = Stream::default();
+    (1..=10_000).for_each(|it| stream.push(entry_of(it, &it.to_string(), it)));
+    for id in ["unknown", "1"] {
+        assert!(stream.lookup().places("ann", id).count() < 10);
+    }
+    let hidden = [9_000, 10_001].map(|it| stream.hidden_through(Version(it)));
+    assert_eq!(hidden, [8_999, Offset::MAX]);
+}
+
+proptest::proptest! {
+    #[test]
+    fn a_search_finds_what_a_scan_finds(
+        steps in proptest::collection::vec((0..8_u8, 0..12_u64), 1..400),
+    ) {
+        let mut stream = Stream::default();
+        for (offset, (kind, number)) in (1..).zip(steps) {
+            let (id, version) = (number.to_string(), Version(offset / 2 + number));
+            let all = || stream.after(0);
+            match kind {
+                0 => _ = stream.remove(offset / 2, |it| it.offset % 12 <= number),
+                1 => assert!(stream.named("ann", &id).eq(all().rev().filter(|it| it.message.id() == id))),
+                2 => {
+                    let visible = || all().filter(|it| it.version >= version);
+                    assert!(stream.visible(version, Offset::MAX).eq(visible()));
+                    let first = visible().next().map(|it| it.offset);
+                    let after = stream.after(stream.hidden_through(version)).next();
+                    assert_eq!(after.map(|it| it.offset), first);
+                }
+                _ => stream.push(entry_of(offset, &id, version.0)),
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Finds the messages of a stream by name and by version, without a look at each of them.
+//!
+//! A stream gets its [`Lookup`] with the first search, so plain messages and replicas pay nothing for it.
+
+use std::hash::BuildHasher as _;
+use std::sync::LazyLock;
+
+use foldhash::quality::RandomState;
+
+use super::history::Offset;
+use super::message::Message;
+use super::version::Version;
+
+/// Number of hashes that are compared together, by a few vector instructions.
+const BLOCK: usize = 256;
+
+fn hash(from: &str, id: &str) -> u16 {
+    static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::default);
+    let [low, high, ..] = KEY.hash_one((from, id)).to_le_bytes();
+    u16::from_le_bytes([low, high])
+}
+
+/// An index of one stream's messages. It follows from them, so it is neither sent nor written.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Lookup {
+    /// A hash of the sender and the id of each message, in their order. Those of 10,000 messages take 20 KB, and are
+    /// compared in about a microsecond. A hash table would take ten times the memory.
+    names: Vec<u16>,
+    /// Versions rise with offsets, except at these. Only merges and restores add any.
+    descents: Vec<Offset>,
+    /// The version of the message that was added last.
+    last: Version,
+}
+
+impl Lookup {
+    /// Adds the next message.
+    pub fn push(&mut self, offset: Offset, message: &Message, version: Version) {
+        self.names.push(hash(message.from(), message.id()));
+        if version < std::mem::replace(&mut self.last, version) {
+            self.descents.push(offset);
+        }
+    }
+
+    /// Removes those of the first messages for which `goes` is true. No message has an offset before `first`.
+    pub fn remove(&mut self, goes: impl IntoIterator<Item = bool>, first: Offset) {
+        let (mut end, mut left) = (0, Vec::new());
+        for (place, goes) in goes.into_iter().enumerate() {
+            end = place + 1;
+            left.extend((!goes).then(|| self.names[place]));
+        }
+        self.names.splice(..end, left);
+        if self.names.len() < self.names.capacity() / 4 {
+            self.names.shrink_to_fit();
+        }
+        self.descents.retain(|offset| *offset > first);
+    }
+
+    /// Returns the places of the messages that may have this sender and id, the last one first.
+    pub fn places(&self, from: &str, id: &str) -> impl Iterator<Item = usize> + use<'_> {
+        let wanted = hash(from, id);
+        let blocks = self.names.chunks(BLOCK).enumerate().rev();
+        let blocks = blocks.filter(move |(_, block)| block.contains(&wanted));
+        blocks.flat_map(move |(number, block)| {
+            let places = (0..block.len())
+                .rev()
+                .filter(move |it| block[*it] == wanted);
+            places.map(move |place| number * BLOCK + place)
+        })
+    }
+
+    /// Returns the offsets before which a run of rising versions ends, the last run included.
+    pub fn run_ends(&self) -> impl Iterator<Item = Offset> {
+        self.descents.iter().copied().chain([Offset::MAX])
+    }
+}
