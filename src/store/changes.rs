@@ -6,8 +6,6 @@
 //!
 //! *Invariant:* [`Entry::message`] lacks the steps. Whoever shows a message takes it from [`Entry::as_of`].
 
-use std::collections::HashMap;
-
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
 use super::log::PartitionLog;
@@ -109,6 +107,10 @@ impl Entry {
     /// Returns true if the message takes appends.
     pub fn is_open(&self) -> bool {
         self.state_as_of(Offset::MAX) == Some(MessageState::Open)
+    }
+
+    fn is_deleted(&self) -> bool {
+        self.state_as_of(Offset::MAX) == Some(MessageState::Deleted)
     }
 
     /// Returns true if a change up to this offset is not folded yet.
@@ -271,6 +273,11 @@ impl Entry {
         self.changing(stream, self.replacement("", message), version)
     }
 
+    /// Returns the operation by which the owner deletes the message, because a delete or a mark has its name.
+    pub(crate) fn deleting(&self, stream: &StreamKey, version: Version) -> Operation {
+        self.replacing(stream, &self.message.deleted(), version)
+    }
+
     /// Returns the operation that cancels an open message whose sender has fallen silent. It has the lowest possible
     /// version, so that it loses against any later append on the other side of a split.
     pub(crate) fn cancelling(&self, stream: &StreamKey) -> Operation {
@@ -376,14 +383,15 @@ impl Stream {
     /// [`Outcome::NotFound`], [`Outcome::Closed`] or [`Outcome::TooLarge`].
     pub(crate) fn target_of(&self, change: &Message, bytes_max: usize) -> Result<&Entry, Outcome> {
         let (kind, author, id) = change.target().ok_or(Outcome::NotFound)?;
-        let entry = self.named(author, id).next().ok_or(Outcome::NotFound)?;
+        let mut named = self.named(author, id);
+        let entry = named.find(|it| kind != ChangeKind::Delete || !it.is_deleted());
+        let entry = entry.ok_or(Outcome::NotFound)?;
         let needs_open = !matches!(kind, ChangeKind::Edit | ChangeKind::Delete);
         if needs_open && !entry.is_open() {
             return Err(Outcome::Closed);
         }
         // Only an owner replaces a message, and never by this way.
-        let is_deleted = entry.state_as_of(Offset::MAX) == Some(MessageState::Deleted);
-        if is_deleted || kind == ChangeKind::Replace {
+        if entry.is_deleted() || kind == ChangeKind::Replace {
             return Err(Outcome::NotFound);
         }
         let (growth, meta) = (entry.growth_by(change), entry.message.meta_and_body().0);
@@ -391,6 +399,12 @@ impl Stream {
             return Err(Outcome::TooLarge);
         }
         Ok(entry)
+    }
+
+    /// Returns the older messages that a delete of `target` takes with it, because they have the same sender and id.
+    pub(crate) fn namesakes<'a>(&'a self, target: &'a Entry) -> impl Iterator<Item = &'a Entry> {
+        let named = self.named(target.message.from(), target.message.id());
+        named.filter(|it| it.offset < target.offset && !it.is_deleted())
     }
 
     /// Adds a step to the message at this place.
@@ -510,23 +524,14 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the operation that deletes the message which a keyed entry marks as deleted, if its text is still here.
-    pub(super) fn deleting(
-        &self,
-        stream: &StreamKey,
-        key: &Key,
-        mark: Version,
-    ) -> Option<Operation> {
-        let Key::Message(name) = key else {
-            return None;
+    /// Returns the operations that delete the messages which a keyed entry marks as deleted, if their text is still here.
+    pub(super) fn deleting(&self, stream: &StreamKey, key: &Key, mark: Version) -> Vec<Operation> {
+        let (Key::Message(name), Some(there)) = (key, self.stream(stream)) else {
+            return Vec::new();
         };
-        let entry = self
-            .stream(stream)?
-            .named(name.sender(), name.id())
-            .next()?;
-        let is_deleted = entry.state_as_of(Offset::MAX) == Some(MessageState::Deleted);
-        (entry.version <= mark && !is_deleted)
-            .then(|| entry.replacing(stream, &entry.message.deleted(), mark))
+        let named = there.named(name.sender(), name.id());
+        let covered = named.filter(|it| it.version <= mark && !it.is_deleted());
+        covered.map(|it| it.deleting(stream, mark)).collect()
     }
 
     /// Returns the operations that merge the changes of another copy into this one, which has its messages and keyed
@@ -542,19 +547,17 @@ impl PartitionLog {
     ) -> Vec<Operation> {
         let mut operations = Vec::new();
         for key in other.changed_after(since) {
-            let has_changes = other.stream(&key).is_some_and(|it| it.changes.is_some());
-            if !has_changes && self.marks() == 0 {
+            let (Some(here), Some(there)) = (self.stream(&key), other.stream(&key)) else {
+                continue;
+            };
+            if there.changes.is_none() && self.marks() == 0 {
                 continue;
             }
-            let own = self.messages(&key);
-            let own: HashMap<_, _> =
-                (own.map(|it| ((it.message.from(), it.message.id()), it))).collect();
             for theirs in other.messages(&key).filter(|it| is_new(it.last_change())) {
-                let Some(own) = own.get(&(theirs.message.from(), theirs.message.id())) else {
+                let Some(own) = counterpart(here, there, theirs) else {
                     continue;
                 };
-                let is_deleted = own.state_as_of(Offset::MAX) == Some(MessageState::Deleted);
-                if theirs.revision().is_some() || is_deleted {
+                if theirs.revision().is_some() || own.is_deleted() {
                     let version = own.change_version().max(theirs.change_version());
                     let message = self.unless_deleted(&key, merged(own, theirs), own.version);
                     operations.push(own.replacing(&key, &message, version));
@@ -564,9 +567,20 @@ impl PartitionLog {
         // The other copy may have dropped what it has deleted.
         let marks = other.keyed_entries(None).filter(|it| it.offset > since);
         operations
-            .extend(marks.filter_map(|it| self.deleting(&it.stream, &it.key, it.state.version)));
+            .extend(marks.flat_map(|it| self.deleting(&it.stream, &it.key, it.state.version)));
         operations
     }
+}
+
+/// Returns the message of `here` that is the same as `theirs` of `there`. Versions tell the messages of a reused id apart.
+/// They differ only if both sides of a split have accepted the message, and then it is the last one with its id.
+fn counterpart<'a>(here: &'a Stream, there: &Stream, theirs: &'a Entry) -> Option<&'a Entry> {
+    let (from, id) = (theirs.message.from(), theirs.message.id());
+    let same = here.named(from, id).find(|it| it.version == theirs.version);
+    same.or_else(|| {
+        let is_last = there.named(from, id).next()?.offset == theirs.offset;
+        here.named(from, id).next().filter(|_| is_last)
+    })
 }
 
 /// Returns the state that a message gets if two copies have changed it independently.

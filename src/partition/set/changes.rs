@@ -9,20 +9,22 @@ use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::partition::machine::Partition;
 use crate::ring::PartitionId;
-use crate::store::{ChangeKind, Message, Offset, Operation, PartitionLog};
+use crate::store::{ChangeKind, Message, Offset, Operation, PartitionLog, Version};
 
 /// Maximum memory of a stream's unfolded changes, in bytes. From half of it on, changes are folded as soon as they are
 /// committed. Beyond it their senders wait.
 const STEP_BYTES_MAX: usize = 1024 * 1024;
 
 /// The message that an accepted change is about.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(super) struct Target {
     pub offset: Offset,
     /// Offset of its last change so far.
     pub after: Offset,
     /// The change is folded as soon as it is committed: it takes text away, or memory is short.
     pub is_urgent: bool,
+    /// The operations that delete older messages with the same id, each with the offset of its message.
+    pub namesakes: Vec<(Offset, Operation)>,
 }
 
 impl<T> PartitionSet<T> {
@@ -88,7 +90,7 @@ pub(super) fn check<T>(
     machine: &Partition<T>,
     copy: &PartitionLog,
     key: &StreamKey,
-    change: &Message,
+    (change, version): (&Message, Version),
     is_next: bool,
 ) -> Result<Target, Outcome> {
     let found = copy
@@ -104,13 +106,17 @@ pub(super) fn check<T>(
         Outcome::NotFound if !machine.has_heard_all() => Outcome::Busy,
         outcome => outcome,
     })?;
+    let kind = change.change().map(|it| it.kind);
+    let mut namesakes = Vec::new();
+    if kind == Some(ChangeKind::Delete) {
+        let older = stream.namesakes(entry);
+        namesakes.extend(older.map(|it| (it.offset, it.deleting(key, version))));
+    }
+    let oldest = namesakes.last().map_or(entry.offset, |(offset, _)| *offset);
     // A replica that is still fetching the target would acknowledge a change that it cannot keep.
-    if machine.copies_since(entry.offset) < ctx.min_copies()
-        || stream.step_bytes() >= STEP_BYTES_MAX
-    {
+    if machine.copies_since(oldest) < ctx.min_copies() || stream.step_bytes() >= STEP_BYTES_MAX {
         return Err(Outcome::Busy);
     }
-    let kind = change.change().map(|it| it.kind);
     // A message is deleted or cancelled only once, so these need no limit, and a full node must not keep a text readable.
     if !matches!(kind, Some(ChangeKind::Delete | ChangeKind::Cancel)) {
         copy.budget.takes(change.charge())?;
@@ -121,5 +127,6 @@ pub(super) fn check<T>(
         after: entry.last_change(),
         is_urgent: matches!(kind, Some(ChangeKind::Edit | ChangeKind::Delete))
             || stream.step_bytes() >= STEP_BYTES_MAX / 2,
+        namesakes,
     })
 }

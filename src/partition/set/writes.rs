@@ -76,12 +76,22 @@ impl<T> PartitionSet<T> {
                             change: message,
                             version,
                         };
-                        let offset = machine.append(step, &operation);
-                        urgent.extend(offset.filter(|_| target.is_urgent).map(|offset| Urgent {
-                            offset,
-                            target: target.offset,
-                            stream: stream.clone(),
-                        }));
+                        // The change with the id is the last one, so its repeat is recognised only when all is done.
+                        let all = target
+                            .namesakes
+                            .into_iter()
+                            .chain([(target.offset, operation)]);
+                        let mut offset = None;
+                        for (changed, operation) in all {
+                            offset = machine.append(step, &operation);
+                            urgent.extend(offset.filter(|_| target.is_urgent).map(|offset| {
+                                Urgent {
+                                    offset,
+                                    target: changed,
+                                    stream: stream.clone(),
+                                }
+                            }));
+                        }
                         offset.map_or((0, Outcome::Unknown), |offset| (offset, Outcome::Done))
                     }
                     // The sender does not repeat these, so later messages need not wait.
@@ -241,7 +251,7 @@ fn check<T>(
     let is_next = previous.is_none_or(|previous| copy.accepted(&previous).is_some());
     let version = copy.next_version(ctx.clock());
     let admission = if message.is_change() {
-        let target = changes::check(ctx, machine, copy, stream, message, is_next)?;
+        let target = changes::check(ctx, machine, copy, stream, (message, version), is_next)?;
         Admission::Change { version, target }
     } else {
         let there = copy.stream(stream);

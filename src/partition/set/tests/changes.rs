@@ -278,3 +278,55 @@ fn changes_are_not_unread_and_a_deleted_message_stops_counting() {
         (1, "null".into())
     );
 }
+
+/// Returns a node with two messages that have the id `m`.
+fn with_reused_id() -> Node {
+    let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
+    for body in [r#""first secret""#, r#""second secret""#] {
+        let message = Message::new(&ann, "m", body, 0, false);
+        assert_eq!(node.send(&room(), &[message]), [Outcome::Done]);
+        node.pass(60);
+    }
+    node
+}
+
+#[test]
+fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
+    let mut node = with_reused_id();
+    let mut other = node.copy().before_gap();
+    let deletes = ["1", "2"].map(|id| change(id, Delete, "m", "null"));
+    assert_eq!(
+        node.send(&room(), &deletes),
+        [Outcome::Done, Outcome::NotFound]
+    );
+    assert_eq!(node.copy().messages(&room()).count(), 2);
+    assert!(!format!("{:?}", node.copy()).contains("secret"));
+    let mark = node.copy().keyed_entries(None).next().unwrap();
+    let saved = SavedStream::of_entry(mark.stream, mark.key, mark.state);
+    let (operations, _) = other.restoring(saved, 0, 1, &SentMarks::default()).unwrap();
+    for operation in &operations {
+        other.apply(1, operation);
+    }
+    assert!((other.messages(&room())).all(|it| it.as_of(Offset::MAX).is_deleted()));
+}
+
+#[test]
+fn a_merge_gives_a_change_to_its_own_message_of_a_reused_id() {
+    let node = with_reused_id();
+    let [mut own, mut other] = [0, 1].map(|_| node.copy().before_gap());
+    own.open(Ballot::after(8, Process::default()), false);
+    other.open(Ballot::after(9, Process::default()), false);
+    other.apply(1, &node.first().cancelling(&room()));
+    let others = [other];
+    let mut merge = Merge::new(&own, &others, 1, Millis::MAX);
+    while let Some(operations) = merge.next_stage(&own) {
+        for operation in &operations {
+            own.apply(1, operation);
+        }
+    }
+    let states = own.messages(&room()).map(|it| it.state_as_of(Offset::MAX));
+    assert_eq!(
+        states.collect::<Vec<_>>(),
+        [Some(MessageState::Cancelled), None]
+    );
+}
