@@ -3,12 +3,11 @@
 use super::member_log::{MemberChange, MemberLog};
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Offset, PartitionLog, Position, Summary, Version, Versioned, membership,
-    record,
+    Key, Membership, Number, Offset, PartitionLog, Position, Summary, Value, Version, Versioned,
+    membership, record,
 };
 
-/// A room that this node serves. It may have no members. Nothing that it returns depends on uncommitted operations, except
-/// that a message stops counting a moment before its removal is committed.
+/// A room that this node serves. It may have no members. Nothing that it returns depends on uncommitted operations.
 #[derive(Debug, Clone)]
 pub struct Conversation<'a> {
     pub(super) room: StreamKey,
@@ -83,6 +82,19 @@ impl Conversation<'_> {
         })
     }
 
+    /// Returns the number of committed messages that a member with this count has not read.
+    fn unread(&self, count: Number) -> u64 {
+        // Each message changes the tally, so the log has only the states before deletes and removals.
+        let tally = match self.state(&Key::Tally).map(|state| &state.value) {
+            Some(Value::Tally(tally)) => Some(&**tally),
+            _ => self.copy.tally(&self.room),
+        };
+        tally.map_or(0, |tally| {
+            self.copy
+                .unread_by(tally, &self.room, count, self.committed)
+        })
+    }
+
     /// Returns what a member's list shows of this room, or `None` if the user is no member. It copies no text, unless the last message is changing.
     pub fn summary(&self, user: &UserId) -> Option<Summary> {
         let state = self.state(&Key::Member(user.clone()));
@@ -92,7 +104,7 @@ impl Conversation<'_> {
         let last = stream.and_then(|it| it.visible(visible_from, self.committed).next_back());
         Some(Summary {
             rights: record.rights,
-            unread: self.copy.unread(&self.room, record.count, self.committed),
+            unread: self.unread(record.count),
             read: self.position(record.read),
             last: last.map(|entry| (self.position(entry.offset), entry.as_of(self.committed))),
             top: self.position(self.committed),

@@ -57,7 +57,7 @@ struct ActiveRoom {
 /// The recent changes of the members of one partition. Only its owner has them.
 #[derive(Debug)]
 pub(super) struct MemberLog {
-    /// One for each uncommitted operation that changes a member, the oldest first.
+    /// One for each uncommitted operation that changes a member or lets messages stop counting, the oldest first.
     replaced: VecDeque<Replaced>,
     /// At most [`CHANGES_MAX`], the oldest first.
     changes: VecDeque<(Millis, StreamKey, MemberChange)>,
@@ -102,6 +102,9 @@ impl MemberLog {
             } => {
                 self.note_put(now, copy, stream, key, state);
                 (stream, key.clone())
+            }
+            Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {
+                (stream, Key::Tally)
             }
             _ => return,
         };

@@ -367,14 +367,26 @@ impl PartitionLog {
         (record != before).then(|| Self::putting(room, key, record.at(version)))
     }
 
-    /// Returns the number of messages up to `committed` that a member with this count has not read.
+    /// Like [`Self::unread_by`], with the room's present tally.
+    #[cfg(test)]
     pub(crate) fn unread(&self, room: &StreamKey, count: Number, committed: Offset) -> u64 {
+        (self.tally(room)).map_or(0, |tally| self.unread_by(tally, room, count, committed))
+    }
+
+    /// Returns the number of messages up to `committed` that a member with this count has not read. `tally` is the room's,
+    /// from any time since then.
+    pub(crate) fn unread_by(
+        &self,
+        tally: &Tally,
+        room: &StreamKey,
+        count: Number,
+        committed: Offset,
+    ) -> u64 {
         let later = self.stream(room).into_iter();
         let mut later = later.flat_map(|stream| stream.after(committed));
         let next = later.find(|entry| entry.number > 0);
-        self.tally(room).map_or(0, |tally| {
-            tally.unread(count, next.map_or(tally.number, |entry| entry.number - 1))
-        })
+        let last = next.map_or(tally.number, |entry| entry.number - 1);
+        tally.unread(count, last.min(tally.number))
     }
 
     /// Returns the state of a membership for the user's index, or `None` if the room does not know the user.

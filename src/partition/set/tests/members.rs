@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::id::RoomName;
-use crate::partition::{MemberChangeKind, MemberUpdate, ReadError};
+use crate::partition::member_log::MemberLog;
+use crate::partition::{Conversation, MemberChangeKind, MemberUpdate, ReadError};
 use crate::store::{Account, Eviction, Evictor, IndexChange, Shortage, Summary, Value};
 
 fn user(name: &str) -> UserId {
@@ -360,4 +361,30 @@ fn other_history_goes_first_also_after_that_of_conversations_had_to_go() {
     node.wait(2);
     let plan = plan_for(&node);
     assert_eq!((plan.through.len(), plan.conversations.len()), (1, 0));
+}
+
+#[test]
+fn a_message_counts_until_its_delete_is_committed() {
+    let mut node = Node::new();
+    node.update(&["ann"], &[]).unwrap();
+    node.send(&stream(), "bob", 3);
+    let mut copy = node.copy().before_gap();
+    let (mut log, before) = (MemberLog::new(copy.end()), copy.end());
+    let first = copy.messages(&stream()).next().unwrap();
+    let delete = first.deleting(&stream(), first.version);
+    let recount = copy.recounting(&delete).unwrap();
+    for operation in [delete, recount] {
+        log.note(0, &copy, &operation);
+        copy.apply(0, &operation);
+    }
+    for (committed, unread) in [(before, 3), (copy.end(), 2)] {
+        log.commit(committed);
+        let conversation = Conversation {
+            room: stream(),
+            copy: &copy,
+            log: &log,
+            committed,
+        };
+        assert_eq!(conversation.summary(&user("ann")).unwrap().unread, unread);
+    }
 }
