@@ -133,6 +133,12 @@ impl MemberLog {
             self.rooms
                 .insert(room.clone(), ActiveRoom { from, last_ms });
         }
+        if *key == Key::Members && copy.count_live(room) > CHANGES_MAX {
+            // So many removals would push each other out, and the changes of all other rooms.
+            self.from = offset;
+            (self.rooms.entry(room.clone())).and_modify(|known| known.from = offset);
+            return;
+        }
         let mut add = |user: &UserId, kind| {
             if self.changes.len() >= CHANGES_MAX {
                 self.forget(1);
@@ -186,7 +192,7 @@ impl MemberLog {
 
     fn forget(&mut self, count: usize) {
         for (_, room, change) in self.changes.drain(..count) {
-            self.from = change.offset;
+            self.from = self.from.max(change.offset);
             if let Some(known) = self.rooms.get_mut(&room) {
                 known.from = known.from.max(change.offset);
             }

@@ -57,14 +57,21 @@ fn is_live(state: &Versioned, erased: Option<Version>) -> bool {
     matches!(state.value, Value::Member(_) | Value::Indexed) && Some(state.version) > erased
 }
 
-/// Returns true for an entry that another partition still has to hear of.
-fn is_unsettled(state: &Versioned, erased: Option<Version>) -> bool {
+/// Returns true for a change of a membership that the user's index is not known to have.
+fn is_pending(state: &Versioned) -> bool {
     match state.value {
-        Value::Member(record) => record.is_pending || !is_live(state, erased),
-        Value::Indexed => !is_live(state, erased),
+        Value::Member(record) => record.is_pending,
         Value::Leaving => true,
         _ => false,
     }
+}
+
+/// Returns true for an entry that the mark "all members" or "all rooms" has ended, and that is no mark of its own yet.
+fn is_covered(state: &Versioned, erased: Option<Version>) -> bool {
+    matches!(
+        state.value,
+        Value::Member(_) | Value::Leaving | Value::Indexed
+    ) && Some(state.version) <= erased
 }
 
 /// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their streams.
@@ -77,8 +84,11 @@ pub(super) struct KeyedEntries {
     marks: usize,
     /// Number of marks at each offset.
     mark_offsets: BTreeMap<Offset, usize>,
-    /// Pending memberships, and what the marks "all members" and "all rooms" cover.
-    unsettled: BTreeSet<(StreamKey, Key)>,
+    /// The memberships whose own state is pending.
+    pending: BTreeSet<(StreamKey, Key)>,
+    /// The streams whose mark "all members" or "all rooms" covers entries, each with the first of them. They are found when
+    /// they are asked for, so erasing a large room takes neither memory nor much time.
+    covering: BTreeMap<StreamKey, Key>,
     /// Rooms that have a tally, and neither members nor marks of members.
     idle: BTreeSet<StreamKey>,
     /// Number of rooms that have a tally.
@@ -102,7 +112,7 @@ impl KeyedEntries {
 
     /// Returns the memory that the entries take, in bytes.
     pub fn bytes(&self) -> usize {
-        self.bytes + self.unsettled.len() * UNSETTLED_BYTES
+        self.bytes + self.pending.len() * UNSETTLED_BYTES
     }
 
     fn slot(&self, stream: &StreamKey, key: &Key) -> Option<&Slot> {
@@ -133,9 +143,29 @@ impl KeyedEntries {
         self.groups.get(room).map_or(0, |it| it.members_changed)
     }
 
-    /// Returns the pending memberships, and the entries that the marks "all members" and "all rooms" cover.
-    pub fn unsettled(&self) -> impl Iterator<Item = &(StreamKey, Key)> {
-        self.unsettled.iter()
+    /// Returns the memberships whose own state is pending. A mark "all members" may cover them, too.
+    pub fn pending(&self) -> impl Iterator<Item = &(StreamKey, Key)> {
+        self.pending.iter()
+    }
+
+    /// Returns the streams that have [covered](Self::covered) entries.
+    pub fn covering(&self) -> impl Iterator<Item = &StreamKey> {
+        self.covering.keys()
+    }
+
+    /// Returns the entries that a stream's mark "all members" or "all rooms" covers, without the [pending](Self::pending) ones.
+    pub fn covered<'a>(&'a self, stream: &StreamKey) -> impl Iterator<Item = &'a Key> + use<'a> {
+        let erased = self.erased(stream);
+        let found = self.covering.get(stream).zip(self.groups.get(stream));
+        let entries = found.into_iter().flat_map(|(first, group)| {
+            let state = group.entries.get(first).map(|slot| (first, slot));
+            let later = group.entries.after(Some(first));
+            state
+                .into_iter()
+                .chain(later.map(|(key, slot)| (key, slot)))
+        });
+        let covered = entries.filter(move |(_, (it, _))| is_covered(it, erased) && !is_pending(it));
+        covered.map(|(key, _)| key)
     }
 
     /// Returns the rooms that have a tally, and neither members nor marks of members.
@@ -191,7 +221,8 @@ impl KeyedEntries {
         } = entry;
         let group = self.groups.entry(stream.clone()).or_default();
         let (erased, overhead) = (group.erased(&stream), group.overhead());
-        let (is_mark, is_unsettled_now) = (state.value.is_mark(), is_unsettled(&state, erased));
+        let is_mark = state.value.is_mark();
+        let (is_pending, is_covered) = (is_pending(&state), is_covered(&state, erased));
         group.live += usize::from(is_live(&state, erased));
         group.marks += usize::from(is_mark);
         self.tallies += usize::from(matches!(state.value, Value::Tally(_)));
@@ -221,29 +252,36 @@ impl KeyedEntries {
             return self.recount(&stream);
         }
         self.update_idle(&stream);
-        if is_unsettled_now {
-            self.unsettled.insert((stream, key));
-        } else {
-            self.unsettled.remove(&(stream, key));
+        let first = self.covering.get(&stream);
+        if is_covered && first.is_none_or(|first| key < *first) {
+            self.covering.insert(stream.clone(), key.clone());
+        } else if !is_covered && first == Some(&key) {
+            self.find_covered(&stream, Some(&key));
         }
+        if is_pending {
+            self.pending.insert((stream, key));
+        } else {
+            self.pending.remove(&(stream, key));
+        }
+    }
+
+    /// Finds the first covered entry of a stream, which has none up to `after`.
+    fn find_covered(&mut self, stream: &StreamKey, after: Option<&Key>) {
+        let erased = self.erased(stream);
+        let first = (self.of(stream, after)).find(|(_, state, _)| is_covered(state, erased));
+        match first.map(|(key, ..)| key.clone()) {
+            Some(first) => self.covering.insert(stream.clone(), first),
+            None => self.covering.remove(stream),
+        };
     }
 
     /// Looks at all entries of a stream, because the mark that covers them has changed.
     fn recount(&mut self, stream: &StreamKey) {
-        let Some(group) = self.groups.get_mut(stream) else {
-            return;
-        };
-        let erased = group.erased(stream);
-        group.live = 0;
-        for (key, (state, _)) in group.entries.after(None) {
-            group.live += usize::from(is_live(state, erased));
-            let place = (stream.clone(), key.clone());
-            if is_unsettled(state, erased) {
-                self.unsettled.insert(place);
-            } else {
-                self.unsettled.remove(&place);
-            }
+        if let Some(group) = self.groups.get_mut(stream) {
+            let (erased, entries) = (group.erased(stream), group.entries.after(None));
+            group.live = entries.filter(|(_, (it, _))| is_live(it, erased)).count();
         }
+        self.find_covered(stream, None);
     }
 
     fn update_idle(&mut self, stream: &StreamKey) {
@@ -281,10 +319,7 @@ impl KeyedEntries {
 
     /// Returns true if a mark "all members" or "all rooms" still covers an entry, which would come back without it.
     pub fn has_covered(&self) -> bool {
-        self.unsettled.iter().any(|(stream, key)| {
-            let version = self.get(stream, key).map(|state| state.version);
-            version <= self.erased(stream)
-        })
+        !self.covering.is_empty()
     }
 
     /// Returns the offset of the last mark that was set up to an offset.

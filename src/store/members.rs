@@ -404,12 +404,17 @@ impl PartitionLog {
 
     /// Returns the changes of memberships up to `committed` that their users' indexes are not known to have.
     pub fn pending(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
-        self.keyed.unsettled().filter_map(move |place| {
+        let is_committed =
+            move |room: &StreamKey, key: &Key| self.keyed.offset(room, key) <= committed;
+        let erased = self.keyed.covering();
+        let erased = erased.filter(move |it| it.is_room() && is_committed(it, &Key::Members));
+        let covered = erased.flat_map(|room| self.keyed.covered(room).map(move |key| (room, key)));
+        let pending = self.keyed.pending().map(|(room, key)| (room, key));
+        pending.chain(covered).filter_map(move |place| {
             let (stream @ StreamKey::Room(room), key @ Key::Member(user)) = place else {
                 return None;
             };
-            let is_committed = |key| self.keyed.offset(stream, key) <= committed;
-            let is_committed = is_committed(key) && is_committed(&Key::Members);
+            let is_committed = is_committed(stream, key) && is_committed(stream, &Key::Members);
             self.index_change(room, user).filter(|_| is_committed)
         })
     }
@@ -457,7 +462,9 @@ impl PartitionLog {
 
     /// Returns the removals that the committed marks "all rooms" still ask for, each with the version of its mark.
     pub fn covered(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
-        self.keyed.unsettled().filter_map(move |place| {
+        let inboxes = self.keyed.covering().filter(|it| !it.is_room());
+        let covered = inboxes.flat_map(|it| self.keyed.covered(it).map(move |key| (it, key)));
+        covered.filter_map(move |place| {
             let (inbox @ StreamKey::Inbox(user), Key::Room(room)) = place else {
                 return None;
             };

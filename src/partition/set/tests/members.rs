@@ -388,3 +388,40 @@ fn a_message_counts_until_its_delete_is_committed() {
         assert_eq!(conversation.summary(&user("ann")).unwrap().unread, unread);
     }
 }
+
+#[test]
+fn erasing_a_large_room_takes_no_memory_for_its_members_and_removes_them_in_parts() {
+    const MEMBERS: usize = 5000;
+    let mut node = Node::new();
+    node.world.config.room_members_max = MEMBERS;
+    let names: Vec<String> = (0..MEMBERS).map(|it| format!("user-{it}")).collect();
+    for some in names.chunks(1000) {
+        let some: Vec<&str> = some.iter().map(String::as_str).collect();
+        node.update(&some, &[]).unwrap();
+        node.settle();
+    }
+    // One member is pending already.
+    node.update(&["user-7"], &[]).unwrap();
+    let (before, end) = (node.world.budget.usage().promised, node.copy().end());
+    let ctx = node.world.context();
+    node.set.erase_room(&ctx, &room(), |_, _| ()).unwrap();
+    assert!(node.world.budget.usage().promised < before + 1000);
+    let conversation = node.set.conversation(&ctx, &room()).unwrap();
+    assert_eq!(
+        (conversation.count(), conversation.changes(end, Offset::MAX)),
+        (0, None)
+    );
+    let mut removed = Vec::new();
+    // The first ones fail, and are left for the end.
+    for skipped in [3, 3, 3, 0, 0] {
+        let some: Vec<_> = (node.set.pending_changes().skip(skipped).take(1000)).collect();
+        node.set.clear_pending(&ctx, &some);
+        removed.extend(
+            some.into_iter()
+                .filter(|it| !it.is_member)
+                .map(|it| it.user),
+        );
+    }
+    assert_eq!(node.pending(), []);
+    assert_eq!(removed.into_iter().collect::<BTreeSet<_>>().len(), MEMBERS);
+}
