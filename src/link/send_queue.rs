@@ -1,12 +1,17 @@
 //! The stored messages of this node's senders, from the `send` until they have an outcome: their order and their retries.
 
+mod gaps;
+mod source;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
+use self::gaps::Gaps;
+pub use self::source::Source;
 use super::messages::{Answer, Append};
 use crate::error::Outcome;
-use crate::id::{SessionId, StreamKey, UserId};
+use crate::id::StreamKey;
 use crate::store::{Message, Position};
 use crate::util::map::Map;
 use crate::util::trace::TraceContext;
@@ -18,14 +23,6 @@ const RETRY_MAX: Duration = Duration::from_millis(500);
 /// No message joins an attempt with so many bytes.
 const ATTEMPT_BYTES: usize = 16 * 1024;
 
-/// A sender whose messages to one recipient keep their order.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum Source {
-    Session(SessionId),
-    /// All backends at this node that send in the name of this user.
-    Backends(UserId),
-}
-
 /// The messages of this node's senders to some recipients, until they have an outcome. `S` is the handle of a sender.
 ///
 /// A send queue has the messages from one [`Source`] to one recipient, in order. Messages that wait are sent together. They
@@ -35,6 +32,8 @@ pub enum Source {
 /// After a refusal that is not final, the send queue waits and then sends its first message again, with the same id, as
 /// another *attempt*. The others follow in order once the first one has an outcome. So an owner that is busy for some
 /// seconds gets one message at a time from each send queue. Repeats are safe, because the owner recognises the id.
+///
+/// An append behind one that has failed names that one instead, and is sent only as the first of its queue; see [`Gaps`].
 #[derive(Debug)]
 pub(crate) struct SendQueues<S> {
     by_key: Map<(StreamKey, Source), SendQueue<S>>,
@@ -42,6 +41,7 @@ pub(crate) struct SendQueues<S> {
     begun: u64,
     /// Send queues that may have a message to send.
     ready: VecDeque<(StreamKey, Source)>,
+    gaps: Gaps,
 }
 
 #[derive(Debug)]
@@ -79,6 +79,8 @@ pub struct Ticket {
     /// Numbers of the messages. Their ids are not enough, because the same id may come again.
     numbers: Range<u64>,
     attempt: u32,
+    /// Set if the first message is an append behind a failed one: its outcome if the owner lacks that.
+    refusal: Option<Outcome>,
 }
 
 impl Ticket {
@@ -98,6 +100,7 @@ impl<S> Default for SendQueues<S> {
             by_key: Map::default(),
             begun: 0,
             ready: VecDeque::new(),
+            gaps: Gaps::default(),
         }
     }
 }
@@ -138,6 +141,24 @@ impl<S> SendQueues<S> {
         self.ready.push_back(key);
     }
 
+    /// Notes that this node has refused a message instead of queueing it.
+    pub fn refused(
+        &mut self,
+        now: Duration,
+        key: &(StreamKey, Source),
+        message: &Message,
+        outcome: Outcome,
+    ) {
+        let number = if let Some(send_queue) = self.by_key.get_mut(key) {
+            send_queue.next += 1;
+            send_queue.next - 1
+        } else {
+            self.begun += 1;
+            self.begun << 32
+        };
+        self.gaps.settle(now, key, (number, message), outcome);
+    }
+
     /// Returns the next messages to send, with the ticket for [`Self::outcome`].
     pub fn next_attempt(&mut self) -> Option<(Append, Ticket)> {
         while let Some(key) = self.ready.pop_front() {
@@ -147,17 +168,24 @@ impl<S> SendQueues<S> {
             let Some(index) = send_queue.next() else {
                 continue;
             };
+            let condition_of =
+                |item: &Item<S>| self.gaps.condition(&key, item.number, &item.message);
+            let condition = condition_of(&send_queue.items[index]);
+            if condition.is_some() && index > 0 {
+                continue;
+            }
             let previous = index
                 .checked_sub(1)
                 .map(|index| &send_queue.items[index].message);
             let previous = previous.map(|message| message.key(&key.0));
+            let previous = previous.or(condition.map(|it| it.previous));
             let trace = send_queue.items[index].trace.clone();
             let (mut messages, mut bytes) = (Vec::new(), 0);
             for item in send_queue.items.range_mut(index..) {
                 let begins_anew = send_queue.refused_since.is_some() || item.trace.is_some();
                 let fits =
                     !begins_anew && bytes < ATTEMPT_BYTES && item.number == send_queue.sent + 1;
-                if !messages.is_empty() && !fits {
+                if !messages.is_empty() && (!fits || condition_of(item).is_some()) {
                     break;
                 }
                 item.in_flight += 1;
@@ -171,6 +199,7 @@ impl<S> SendQueues<S> {
             let ticket = Ticket {
                 numbers: send_queue.sent + 1 - messages.len() as u64..send_queue.sent + 1,
                 attempt: send_queue.attempt,
+                refusal: condition.map(|it| it.refusal),
                 send_queue: key,
             };
             let append = Append {
@@ -210,6 +239,9 @@ impl<S> SendQueues<S> {
             let item = &mut send_queue.items[index];
             item.in_flight = item.in_flight.saturating_sub(1);
             item.maybe |= outcome == Outcome::Unknown;
+            let refusal =
+                (ticket.refusal).filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
+            let is_lasting = refusal.is_some() || outcome.refuses_change();
             let is_final = match outcome {
                 Outcome::Done | Outcome::Repeated => true,
                 // A refusal is final only if no owner can have the message from another attempt.
@@ -219,13 +251,15 @@ impl<S> SendQueues<S> {
                 | Outcome::OverNodeShare
                 | Outcome::RateLimited
                 | Outcome::Unreachable => is_current && !item.maybe && item.in_flight == 0,
-                _ => outcome.refuses_change() && is_current && item.in_flight == 0,
+                _ => is_lasting && is_current && item.in_flight == 0,
             };
             // An owner that is cut off may have accepted the change. But waiting for it would hold up the whole queue.
-            let is_unsure = item.maybe && outcome.refuses_change();
+            let is_unsure = item.maybe && is_lasting;
             if is_final {
                 send_queue.refused_since = None;
                 if let Some(item) = send_queue.items.remove(index) {
+                    let outcome = refusal.unwrap_or(outcome);
+                    (self.gaps).settle(now, &ticket.send_queue, (number, &item.message), outcome);
                     settle(item, if is_unsure { Outcome::Unknown } else { outcome });
                 }
             } else if is_current
@@ -255,6 +289,7 @@ impl<S> SendQueues<S> {
         news: bool,
         is_gone: impl Fn(&S) -> bool,
     ) -> Vec<(Item<S>, Outcome)> {
+        self.gaps.expire(now);
         let (mut expired, ready) = (Vec::new(), &mut self.ready);
         self.by_key.retain(|key, send_queue| {
             // All messages of a send queue are of the same session, or of backends, which are never gone.
@@ -276,6 +311,7 @@ impl<S> SendQueues<S> {
                 } else {
                     Outcome::Unreachable
                 };
+                (self.gaps).settle(now, key, (item.number, &item.message), outcome);
                 expired.push((item, outcome));
             }
             if send_queue.retry_at.is_some_and(|at| at <= now || news) {

@@ -7,10 +7,10 @@ use super::batch::{Batches, random_id};
 use super::session::Session;
 use super::state::Router;
 use super::state::senders::{PendingReceipt, Sender, TransientSender};
-use crate::error::{ErrorCode, Refusal};
+use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{StreamKey, UserId};
 use crate::link::Source;
-use crate::protocol::{Byline, Qos, Receipt, Recipient, SendRequest, check_promise};
+use crate::protocol::{Byline, Qos, Receipt, Recipient, SendKind, SendRequest, check_promise};
 use crate::util::trace::TraceContext;
 
 impl Router {
@@ -67,6 +67,20 @@ impl Router {
                     session.send_receipt(&send.id, Receipt::Sent);
                 }
             }
+        }
+    }
+
+    /// Notes that a message was refused because its sender is too fast. If it is an append, the next ones fail, too, until
+    /// it is repeated. The sender's earlier messages must be queued already.
+    pub(crate) fn note_over_rate(&self, from: &UserId, source: Source, send: &SendRequest<'_>) {
+        if let (Some(to), SendKind::Append { .. }) = (send.to.key(), &send.meta.kind) {
+            let (queue, message) = (
+                (to.clone(), source),
+                self.stored_message(from, send, send.meta.view()),
+            );
+            self.with_shard(to, |shard, ctx, _| {
+                (shard.send_queues).refused(ctx.now, &queue, &message, Outcome::RateLimited);
+            });
         }
     }
 

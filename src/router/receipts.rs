@@ -176,7 +176,9 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
             "your unread messages, or your last ones of conversations, have filled your share of the memory of the \
              recipient's node; it takes more once some of them are acked, answered or too old"
         }
-        Outcome::TooLarge => "the change would make its message larger than a message may be",
+        Outcome::TooLarge => {
+            "the change, or an append before it, would make its message larger than a message may be"
+        }
         _ => code.message(),
     }
 }

@@ -15,6 +15,7 @@ use crate::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subjec
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
+use crate::link::Source;
 use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
     SendRequest,
@@ -59,6 +60,11 @@ impl ClientSession<'_> {
                 return Some(self.pass_raw(message).boxed());
             }
             // These are over the rate.
+            Input::Request(Request::Send(send)) if send.meta.kind.is_change() => {
+                self.flush();
+                let source = Source::Session(self.session.id());
+                (self.router()).note_over_rate(self.session.user(), source, &send);
+            }
             Input::Request(_) | Input::Raw(_) => {}
             Input::Fatal(close) => {
                 self.flush();

@@ -54,6 +54,11 @@ impl Message {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
 
+    /// Returns true for a change that adds text to its target.
+    pub(crate) fn is_append(&self) -> bool {
+        (self.change()).is_some_and(|it| matches!(it.kind, ChangeKind::Append | ChangeKind::Finish))
+    }
+
     /// Returns true for a change that leaves its target deleted.
     pub(super) fn deletes(&self) -> bool {
         (self.change()).is_some_and(|it| it.kind == ChangeKind::Delete || self.is_deleted())
@@ -474,7 +479,7 @@ impl PartitionLog {
     ) -> bool {
         self.clock = self.clock.max(step.version);
         let entry = self.stream(key).and_then(|stream| stream.entry(target));
-        let is_append = matches!(step.kind(), Some(ChangeKind::Append | ChangeKind::Finish));
+        let is_append = step.change.is_append();
         let fits = entry.is_some_and(|entry| !is_append || entry.last_change() == after);
         if step.change.deletes()
             && let Some((_, author, id)) = step.change.target()

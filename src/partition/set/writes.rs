@@ -94,8 +94,13 @@ impl<T> PartitionSet<T> {
                         }
                         offset.map_or((0, Outcome::Unknown), |offset| (offset, Outcome::Done))
                     }
-                    // The sender does not repeat these, so later messages need not wait.
-                    Err(outcome) if outcome.refuses_change() => (0, outcome),
+                    // The sender does not repeat these, so later messages need not wait. But a shorter append must.
+                    Err(outcome)
+                        if outcome.refuses_change()
+                            && !(outcome == Outcome::TooLarge && message.is_append()) =>
+                    {
+                        (0, outcome)
+                    }
                     Err(outcome) => {
                         // No new message may overtake this one, which the sender may repeat.
                         previous = Some(key);

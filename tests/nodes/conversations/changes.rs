@@ -1,10 +1,12 @@
 //! Edits, deletes, appends and cancels, from clients and from backends.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::support::client::outcome;
 use crate::support::stored::{Position, RECEIPT};
-use crate::support::{Client, Cluster, PATIENCE, Signal, http};
+use crate::support::{Client, Cluster, PATIENCE, Signal, holds_for, http, wait_until};
 
 fn connect(cluster: &Cluster, index: usize, user: &str, query: &str) -> Client {
     Client::welcomed(&format!(
@@ -216,4 +218,43 @@ fn a_member_gets_changes_without_a_join_but_none_of_hidden_messages_or_of_its_ow
     assert_eq!(next(&mut bob)["id"], "new");
     backend(json!({"type": "append", "id": "b", "target": "new", "text": "b"}));
     assert_eq!(next(&mut bob)["text"], "b");
+}
+
+#[test]
+fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
+    let flags = "--message-rate 100 --message-burst 20 --max-message-bytes 1024";
+    let cluster = Cluster::of(1, &flags.split(' ').collect::<Vec<_>>());
+    let (to, mut ann) = (json!({"room": "r"}), connect(&cluster, 0, "ann", ""));
+    let append = |id: usize, text: &str| {
+        let id = id.to_string();
+        json!({"type": "append", "to": to, "id": id, "target": "m", "text": text})
+    };
+    let open = json!({"type": "send", "id": "m", "body": "", "open": true});
+    assert_eq!(ask(&mut ann, &to, open), "accepted");
+    let refused = (0..300).step_by(30).find_map(|first| {
+        (first..first + 30).for_each(|id| ann.send_json(&append(id, "w")));
+        let receipts: Vec<_> = (0..30).flat_map(|_| ann.find(PATIENCE, |_| true)).collect();
+        let refused = receipts.iter().filter(|it| outcome(it) != "accepted");
+        refused
+            .filter_map(|it| it["id"].as_str()?.parse().ok())
+            .min()
+    });
+    let refused: usize = refused.expect("an append over the rate");
+    let mut word = |id| ask(&mut ann, &to, append(id, "w"));
+    // The rate allows ten more in this time.
+    holds_for(Duration::from_millis(100), "a later append fails", || {
+        word(999) == "rate_limited"
+    });
+    wait_until(PATIENCE, "the repeat is accepted", || {
+        word(refused) == "accepted"
+    });
+
+    let long = "x".repeat(600);
+    let texts = [(1000, &*long), (1001, &long), (1002, "y"), (1003, "")];
+    let statuses = texts.map(|(id, text)| {
+        let mut request = append(id, text);
+        (request["from"], request["done"]) = (json!("ann"), json!(text.is_empty()));
+        post(&cluster, 0, &request)
+    });
+    assert_eq!(statuses, [200, 413, 413, 200]);
 }

@@ -87,24 +87,29 @@ impl Node {
 }
 
 #[test]
-fn a_refused_change_changes_nothing_and_stops_nothing_behind_it() {
-    use Outcome::{Closed, Done, NotFound, Repeated, TooLarge};
+fn a_refused_change_changes_nothing_and_only_an_append_stops_those_behind_it() {
+    use Outcome::{Closed, Done, NotFound, OutOfOrder, Repeated, TooLarge};
     let mut node = Node::new();
     node.world.config.message_bytes_max = 6;
-    let (messages, outcomes): (Vec<_>, Vec<_>) = [
+    let first = [
         (change("1", Edit, "m", "1"), NotFound),
         (open("m", r#""a""#), Done),
         (change("2", Append, "m", r#""b""#), Done),
         (change("2", Append, "m", r#""b""#), Repeated),
+        (change("e", Edit, "m", "1234567"), TooLarge),
         (change("3", Append, "m", r#""cde""#), TooLarge),
+        (change("4", Finish, "m", r#""cd""#), OutOfOrder),
+    ];
+    let second = [
         (change("4", Finish, "m", r#""cd""#), Done),
         (change("5", Append, "m", r#""""#), Closed),
         (change("6", Cancel, "m", "null"), Closed),
         (change("7", Delete, "2", "null"), NotFound),
-    ]
-    .into_iter()
-    .unzip();
-    assert_eq!(node.send(&room(), &messages), outcomes);
+    ];
+    for batch in [&first[..], &second] {
+        let (messages, outcomes): (Vec<_>, Vec<_>) = batch.iter().cloned().unzip();
+        assert_eq!(node.send(&room(), &messages), outcomes);
+    }
     node.pass(3);
     let message = &node.first().message;
     assert_eq!((message.body(), message.state()), (r#""abcd""#, None));
