@@ -1,17 +1,23 @@
-//! Counts the allocations of two nodes for a message from one to the other. This is a program of its own, because the
-//! allocator counts for all threads.
+//! Counts the allocations of two nodes for a message from one to the other, and the memory of memberships. This is a
+//! program of its own, because the allocator counts for all threads.
 
 use std::alloc::System;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringpost::id::NodeId;
+use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
+use ringpost::partition::{LocalDisk, Members, Partition, Step};
+use ringpost::store::{Budget, Grant, Operation, PartitionLog, Process, Version};
 use ringpost::{Config, Node};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+/// The tests must not run at the same time.
+static ALONE: Mutex<()> = Mutex::new(());
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const ROUNDS: usize = 40;
@@ -98,6 +104,7 @@ fn count([sender, receiver]: [&mut Client; 2], to: &str, qos: u8, together: usiz
 
 #[test]
 fn a_message_between_two_nodes_needs_few_allocations() {
+    let _alone = ALONE.lock();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let start = |id, seeds| {
         let mut config = Config::new(NodeId::new(id).expect("a valid id"));
@@ -130,4 +137,82 @@ fn a_message_between_two_nodes_needs_few_allocations() {
         count <= most
     });
     assert_eq!(within, [true; 4]);
+}
+
+/// Returns the memory that the program has allocated, with the 16 bytes that an allocator adds to a block at most.
+fn allocated() -> usize {
+    let stats = ALLOCATOR.stats();
+    stats.bytes_allocated - stats.bytes_deallocated + 16 * (stats.allocations - stats.deallocations)
+}
+
+/// This is a hundredth of 1,000,000 memberships in 4,096 partitions, at their owner.
+#[test]
+fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_budget_counts() {
+    const PARTITIONS: usize = 41;
+    const ROOMS: usize = 100;
+    const USERS: usize = 1000;
+    const MEMBERS: usize = 100;
+    let _alone = ALONE.lock();
+    let (live, version) = ([Process::default()], Version(1));
+    let members = Members {
+        now: 1000,
+        clock: version,
+        age_max_ms: 1000,
+        conversation_age_ms: 1000,
+        live: &live,
+        preference: &live,
+        zones: &[],
+        replicas: 1,
+        min_copies: 1,
+        absent: 0,
+        may_lack: false,
+        disk: LocalDisk::Usual,
+        chunk_bytes: 1,
+        delays: &[],
+    };
+    let budget = Arc::new(Budget::default());
+    let open = |_| {
+        let mut partition = Partition::<()>::new(live[0], Arc::clone(&budget));
+        partition.tick(&mut Step::new(members));
+        partition
+    };
+    let mut all: Vec<_> = (0..PARTITIONS).map(open).collect();
+    let mut apply = |name: usize, plan: &mut dyn FnMut(&PartitionLog) -> Vec<Operation>| {
+        let partition = &mut all[name % PARTITIONS];
+        let operations = plan(partition.copy().expect("the partition is open"));
+        partition.append_all(&mut Step::new(members), &operations);
+    };
+    let before = allocated();
+    for number in 0..ROOMS {
+        let name = RoomName::new(&format!("room-{}", 1000 + number)).expect("a valid name");
+        let room = StreamKey::Room(name);
+        let places = (0..MEMBERS).map(|it| (number * MEMBERS + it) % USERS);
+        let user = |place| UserId::new(&format!("user-{}", 10_000 + place)).expect("a valid id");
+        let users: Vec<_> = places.map(user).collect();
+        apply(number, &mut |copy| {
+            Vec::from_iter(copy.starting_tally(&room, version))
+        });
+        apply(number, &mut |copy| {
+            let add = |user| copy.adding(&room, user, Grant::default(), version);
+            users.iter().map(add).collect()
+        });
+        let mut changes = Vec::new();
+        apply(number, &mut |copy| {
+            changes.extend(copy.pending(copy.end()));
+            changes.iter().filter_map(|it| copy.settling(it)).collect()
+        });
+        for change in &changes {
+            let place = change.user.as_str()["user-".len()..].parse();
+            apply(place.expect("a number"), &mut |copy| {
+                Vec::from_iter(copy.indexing(change))
+            });
+        }
+    }
+    for partition in &mut all {
+        partition.expire_member_log(members.now + 60_000);
+    }
+    let [real, counted] =
+        [allocated() - before, budget.usage().total()].map(|it| it / (ROOMS * MEMBERS));
+    println!("a membership takes {real} bytes, and counts as {counted}");
+    assert!(real <= 250 && real.abs_diff(counted) <= counted / 20);
 }

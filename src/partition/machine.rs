@@ -352,7 +352,7 @@ impl<T> Partition<T> {
     }
 
     /// Forgets old changes of members. Returns true if some are left.
-    pub(super) fn expire_member_log(&mut self, now: Millis) -> bool {
+    pub fn expire_member_log(&mut self, now: Millis) -> bool {
         self.as_owner_mut().is_some_and(|owner| {
             owner.member_log.expire(now);
             !owner.member_log.is_empty()

@@ -32,6 +32,8 @@ const APPEND_OPERATIONS_MAX: usize = 64;
 const OWN_APPEND_BYTES: usize = 4096;
 /// A replica that lacks no more than this, in bytes, fetches it without waiting for the transfers of other partitions.
 const AT_ONCE_BYTES: usize = 8 * 1024;
+/// Number of places for uncommitted operations that an owner keeps when all are committed.
+const CHANGED_IDLE_MAX: usize = 32;
 
 /// Another member, as the owner knows it.
 #[derive(Debug)]
@@ -649,6 +651,10 @@ impl<T> Owner<T> {
         let done = self.changed.drain(..done.count());
         let mut streams: Vec<StreamKey> = done.map(|(_, stream)| stream).collect();
         streams.dedup();
+        if self.changed.is_empty() {
+            // One call can change 1,000 members, and a node owns thousands of partitions.
+            self.changed.shrink_to(CHANGED_IDLE_MAX);
+        }
         step.out.extend(streams.into_iter().map(Output::Committed));
         let is_done = |waiter: &Waiter<T>| waiter.last <= committed;
         while self.waiters.front().is_some_and(is_done) {
