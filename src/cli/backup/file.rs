@@ -37,7 +37,7 @@ pub enum FileError {
 pub struct Totals {
     pub blocks: u64,
     pub messages: u64,
-    /// Keyed entries, such as marks of removal.
+    /// Keyed entries of all kinds.
     pub keyed: u64,
     /// Those of them that are marks of removal.
     pub marks: u64,

@@ -2,4 +2,5 @@
 
 mod calls;
 mod changes;
+mod lasting;
 mod sessions;
