@@ -7,7 +7,8 @@
 //! | --- | --- |
 //! | `endpoint` | the paths: a WebSocket, two kinds of response without an end, and `/emulation` for their commands |
 //! | `connect` | the first command, which authenticates the client |
-//! | `protocol` | the [`ClientProtocol`](crate::protocol::ClientProtocol): `commands` become requests, and `replies` the answers |
+//! | `protocol` | the [`ClientProtocol`](crate::protocol::ClientProtocol): `commands` become requests, and the `encoder` words what the node has for the client |
+//! | `welcome`, `replies`, `subscriptions`, `publications` | the encoder's subjects: the answer to `connect`, those to other commands, the beginning and end of subscriptions, and what happens in a channel |
 //! | `history` | the command `history`, which may take several requests |
 //! | `client`, `inbox`, `positions` | what has to be remembered of a client: its commands, what it has confirmed, and where it is |
 //! | `tag` | the ids of requests |
@@ -16,6 +17,7 @@
 mod client;
 mod commands;
 mod connect;
+mod encoder;
 mod endpoint;
 mod format;
 mod history;
@@ -25,9 +27,12 @@ mod messages;
 mod positions;
 mod proto;
 mod protocol;
+mod publications;
 mod replies;
+mod subscriptions;
 mod tag;
 #[cfg(test)]
 mod tests;
+mod welcome;
 
 pub(super) use self::endpoint::Centrifugo;

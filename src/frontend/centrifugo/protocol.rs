@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 
 use super::client::{Client, Phase};
-use super::replies::Encoder;
+use super::encoder::Encoder;
 use crate::protocol::{
     Abort, ClientProtocol, Decoded, Input, Outgoing, RawMessage, Request, RequestLimits,
 };

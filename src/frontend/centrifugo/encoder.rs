@@ -1,0 +1,158 @@
+//! Turns what the node has for a client into replies and pushes. Further modules add to [`Encoder`], each for one subject.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::client::{Client, Phase};
+use super::messages::{
+    CONNECTION_EXPIRED, RECONNECT, UNSUBSCRIBED, refreshed, refused, token_expired,
+};
+use super::proto;
+use crate::error::CloseCode;
+use crate::id::StreamKey;
+use crate::protocol::{Abort, Close, Event, Outgoing, Shared};
+use crate::websocket::frame;
+
+/// The version of the server, as clients are told.
+pub(super) const VERSION: &str = concat!("ringpost ", env!("CARGO_PKG_VERSION"));
+/// Time for clients to get another token, in seconds.
+const RENEWAL_SECONDS: u32 = 10;
+/// Ends the session of a client that has been told to connect again.
+pub(super) const MUST_RECONNECT: Abort = Abort {
+    code: CloseCode::Restart,
+    reason: "reconnect with your positions",
+};
+
+/// Encodes one [`Outgoing`] for a client.
+pub(super) struct Encoder<'a> {
+    pub client: &'a mut Client,
+    pub out: &'a mut VecDeque<Bytes>,
+}
+
+impl Encoder<'_> {
+    /// See [`ClientProtocol::encode`](crate::protocol::ClientProtocol::encode).
+    pub fn encode(&mut self, outgoing: &Outgoing) -> Result<(), Abort> {
+        match outgoing {
+            Outgoing::Stored(messages) => self.stored(messages),
+            Outgoing::Transient(messages) => self.transient(messages),
+            Outgoing::Reply(reply) => {
+                self.reply(reply)?;
+                return self.begin_deferred(reply);
+            }
+            Outgoing::Event(event) => self.event(event),
+            Outgoing::Raw(_) => {}
+            Outgoing::Ping => self.ping(),
+            Outgoing::Pong(payload) => self.out.push_back(frame::pong(payload)),
+            Outgoing::Close(close) => self.close(close),
+        }
+        match self.client.phase {
+            Phase::Failed => Err(MUST_RECONNECT),
+            _ => Ok(()),
+        }
+    }
+
+    /// Passes on encoded replies, unless they have to wait for the answer to `connect`.
+    pub fn write(&mut self, bytes: Bytes) {
+        match &mut self.client.phase {
+            Phase::Connecting { .. } | Phase::Connected => self.out.push_back(bytes),
+            Phase::Joining { held, .. } => held.push(bytes),
+            Phase::Failed | Phase::Outdated => {}
+        }
+    }
+
+    /// Encodes a reply and passes it on.
+    pub fn send(&mut self, reply: proto::Reply) {
+        self.write(self.client.format.encode([reply]));
+    }
+
+    /// Pings the client. Its answer confirms the inbox so far.
+    pub fn ping(&mut self) {
+        self.client.inbox.on_ping();
+        self.send(proto::Reply::default());
+    }
+
+    fn event(&mut self, event: &Shared<Event>) {
+        match &**event {
+            Event::Welcome(welcome) => self.welcome(welcome),
+            Event::Clients(changes) => self.client_changes(changes),
+            Event::Subscribed(it) => self.subscribed_by_backend(it),
+            Event::Unsubscribed { room, .. } => {
+                self.client.cancel_deferred(room);
+                if self.client.rooms.contains_key(room) {
+                    self.unsubscribe(room, UNSUBSCRIBED, "server unsubscribe");
+                }
+            }
+            Event::ExpiryChanged { expires_at } => {
+                let (expires, ttl) = self.time_to_live(*expires_at);
+                self.send(refreshed(expires, ttl));
+            }
+            Event::RoomError { room, refusal } => self.room_error(room, refusal),
+            Event::Position {
+                stream,
+                position,
+                valid_ms,
+            } => self.position(stream, *position, *valid_ms),
+            Event::EventsDropped => {
+                let Client {
+                    rooms, inbox, user, ..
+                } = &*self.client;
+                let rooms = rooms.iter().filter(|(_, it)| it.follows_members);
+                let rooms = rooms.map(|(room, _)| StreamKey::Room(room.clone()));
+                let inbox = inbox.follows_sessions.then(|| StreamKey::from(user));
+                for stream in rooms.chain(inbox).collect::<Vec<_>>() {
+                    self.report_gap(&stream);
+                }
+            }
+            // The protocol has no form for these. Its clients renew their tokens by themselves.
+            Event::Member { .. }
+            | Event::Membership { .. }
+            | Event::Read { .. }
+            | Event::UserChanged { .. }
+            | Event::RoomChanged { .. }
+            | Event::Delivered { .. }
+            | Event::TokenExpiring { .. }
+            | Event::Redirect { .. }
+            | Event::Error(_)
+            | Event::PresenceError { .. } => {}
+        }
+    }
+
+    fn close(&mut self, close: &Close) {
+        let (format, id) = (self.client.format, self.client.connect_id);
+        let has_expired = close.code == Some(CloseCode::Unauthorized.number());
+        let last = match (&self.client.phase, close.error) {
+            (Phase::Outdated, _) if close.code == Some(CloseCode::TryLater.number()) => {
+                format.close(Some(RECONNECT), "insufficient state")
+            }
+            _ if close.other_code.is_some() => format.close(close.other_code, &close.reason),
+            _ if close.code == Some(CloseCode::LoginExpired.number()) => {
+                format.close(Some(CONNECTION_EXPIRED), "connection expired")
+            }
+            (Phase::Joining { .. } | Phase::Connected, _) if has_expired => {
+                format.close(Some(CONNECTION_EXPIRED), "connection expired")
+            }
+            (Phase::Connecting { .. }, Some(code)) => {
+                self.send(if has_expired {
+                    token_expired(id, &close.reason)
+                } else {
+                    refused(id, code, &close.reason)
+                });
+                format.close(close.code, &close.reason)
+            }
+            _ => format.close(close.code, &close.reason),
+        };
+        self.out.push_back(last);
+    }
+
+    /// Returns whether a token expires, and after how many seconds the client should have another one.
+    pub fn time_to_live(&self, expires_at: Option<u64>) -> (bool, u32) {
+        let Some(expires_at) = expires_at else {
+            return (false, 0);
+        };
+        let left_ms = expires_at.saturating_sub(self.client.clock.unix_ms());
+        let left = u32::try_from(left_ms / 1000).unwrap_or(u32::MAX);
+        // Clients get another token when this time is over, and that takes a while. They take 0 for no expiry.
+        (true, (left - (left / 2).min(RENEWAL_SECONDS)).max(1))
+    }
+}

@@ -1,0 +1,182 @@
+//! The beginning and the end of a subscription to a room, after `connect`.
+
+use super::client::{Deferred, MadeBy, Phase, Subscription};
+use super::encoder::{Encoder, MUST_RECONNECT};
+use super::messages::{
+    INSUFFICIENT_STATE, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED, UNSUBSCRIBED,
+    answer, disconnected, publication, refused, subscribed, subscribed_by_backend, unrecoverable,
+    unsubscribed,
+};
+use super::positions::Place;
+use super::proto;
+use crate::error::Refusal;
+use crate::id::{RoomName, StreamKey};
+use crate::protocol::room::Start;
+use crate::protocol::{Abort, Event, JoinedRoom, Outgoing, Reply, StoredMessage, Subscribed};
+
+/// Maximum bytes of the messages that wait for the [`Deferred`] subscriptions of a client.
+const DEFERRED_BYTES_MAX: usize = 256 * 1024;
+
+impl Encoder<'_> {
+    /// Answers a `subscribe`. `joining` is the pending subscription with its id, unless the client has unsubscribed.
+    pub fn subscribed(
+        &mut self,
+        id: u32,
+        (joined, missed): (&JoinedRoom, &[StoredMessage]),
+        expires_at: Option<u64>,
+        joining: Option<(RoomName, Subscription)>,
+    ) -> proto::Reply {
+        let start = match &joined.outcome {
+            Ok(start) => *start,
+            Err(refusal) => return refused(id, refusal.code, &refusal.message),
+        };
+        let mut result = subscribed(start);
+        if let Some((room, mut subscription)) = joining.filter(|(room, _)| *room == joined.room) {
+            if subscription.needs_recovery && start.1 == Some(false) {
+                self.client.leave(room);
+                return unrecoverable(id);
+            }
+            (subscription.place, result) =
+                self.begin(&room, start, missed, subscription.is_recovering);
+            (result.expires, result.ttl) = self.time_to_live(expires_at);
+            subscription.expires_at = expires_at;
+            self.client.rooms.insert(room, subscription);
+        }
+        answer(id, |it| it.subscribe = Some(Box::new(result)))
+    }
+
+    /// Returns the client's position in a room that it has joined, and the result that tells it so.
+    pub fn begin(
+        &mut self,
+        room: &RoomName,
+        start: Start,
+        missed: &[StoredMessage],
+        is_recovering: bool,
+    ) -> (Place, proto::SubscribeResult) {
+        let mut all = self.client.deferred.iter_mut();
+        let (start, missed) = match all.find(|it| it.subscribed.terms.room == *room) {
+            Some(deferred) => deferred.hand_over(start, missed, is_recovering),
+            None => (start, missed),
+        };
+        let stream = StreamKey::Room(room.clone());
+        let publications = missed.iter().map(|it| publication(it.view(&stream)));
+        let result = proto::SubscribeResult {
+            publications: publications.collect(),
+            ..subscribed(start)
+        };
+        let place = missed.last().map(Place::from);
+        (place.unwrap_or_else(|| self.client.place(start.0)), result)
+    }
+
+    /// Begins a server-side subscription, unless the client has subscribed by itself meanwhile. While the outcome of that is
+    /// open, the subscription is deferred.
+    pub fn subscribed_by_backend(&mut self, it: &Subscribed) {
+        if self.client.rooms.contains_key(&it.terms.room) {
+            return;
+        }
+        if self.client.wants(&it.terms.room) {
+            self.client.cancel_deferred(&it.terms.room);
+            return self.client.deferred.push(Deferred {
+                subscribed: it.clone(),
+                held: Vec::new(),
+                bytes: 0,
+            });
+        }
+        let subscription = Subscription {
+            place: self.client.place(it.start.0),
+            is_recovering: false,
+            needs_recovery: false,
+            follows_members: false,
+            expires_at: it.terms.expires_at,
+            made_by: MadeBy::Backend,
+        };
+        self.client
+            .rooms
+            .insert(it.terms.room.clone(), subscription);
+        self.send(subscribed_by_backend(it));
+    }
+
+    /// Keeps messages or an error of a room in which the client has no subscription, if one is deferred.
+    pub fn defer(&mut self, room: &RoomName, messages: Outgoing) {
+        let all = &mut self.client.deferred;
+        let Some(deferred) = all.iter_mut().find(|it| it.subscribed.terms.room == *room) else {
+            return;
+        };
+        deferred.bytes += messages.size();
+        deferred.held.push(messages);
+        if all.iter().map(|it| it.bytes).sum::<usize>() > DEFERRED_BYTES_MAX {
+            all.clear();
+            self.send(disconnected(RECONNECT.into(), "insufficient state"));
+            self.client.phase = Phase::Failed;
+        }
+    }
+
+    /// Begins the deferred subscriptions to rooms that were refused to the client, and passes on what was held for those and
+    /// for the rooms that it has got. `reply` has just been sent.
+    pub fn begin_deferred(&mut self, reply: &Reply) -> Result<(), Abort> {
+        for deferred in std::mem::take(&mut self.client.deferred) {
+            let room = &deferred.subscribed.terms.room;
+            if !self.client.rooms.contains_key(room) {
+                if self.client.wants(room) {
+                    self.client.deferred.push(deferred);
+                    continue;
+                }
+                // A join that has timed out has taken the session out of the room.
+                if fails_for_now(reply, room) {
+                    self.send(disconnected(RECONNECT.into(), "insufficient state"));
+                    self.client.phase = Phase::Failed;
+                    return Err(MUST_RECONNECT);
+                }
+                self.subscribed_by_backend(&deferred.subscribed);
+            }
+            deferred.held.iter().try_for_each(|it| self.encode(it))?;
+        }
+        Ok(())
+    }
+
+    /// Ends a subscription or the connection, because the session has lost a room or some of its messages.
+    pub fn room_error(&mut self, room: &RoomName, refusal: &Refusal) {
+        let Some(subscription) = self.client.rooms.get(room) else {
+            let error = Event::RoomError {
+                room: room.clone(),
+                refusal: refusal.clone(),
+            };
+            return self.defer(room, error.into());
+        };
+        // Messages are missing, or the backend has not confirmed the right in time.
+        let is_temporary = refusal.code.retry();
+        let code = match (is_temporary, subscription.expires_at) {
+            (true, _) if subscription.is_server_side() => {
+                return self.send(disconnected(RECONNECT.into(), &refusal.message));
+            }
+            (false, Some(_)) if subscription.is_server_side() => {
+                return self.send(disconnected(
+                    SERVER_SUBSCRIPTION_EXPIRED,
+                    "subscription expired",
+                ));
+            }
+            (true, _) => INSUFFICIENT_STATE,
+            (false, Some(_)) => SUBSCRIPTION_EXPIRED,
+            (false, None) => UNSUBSCRIBED,
+        };
+        self.unsubscribe(room, code, &refusal.message);
+    }
+
+    /// Ends a subscription, and tells the client with this code.
+    pub fn unsubscribe(&mut self, room: &RoomName, code: u32, reason: &str) {
+        let ended = self.client.rooms.remove(room);
+        if code == INSUFFICIENT_STATE && ended.is_some_and(|it| it.follows_members) {
+            self.client.keep_followed(room);
+        }
+        self.send(unsubscribed(room.as_str(), code, reason));
+    }
+}
+
+/// Returns whether a reply has a temporary error for the join of a room.
+fn fails_for_now(reply: &Reply, room: &RoomName) -> bool {
+    let Reply::JoinedAll { rooms, .. } = reply else {
+        return false;
+    };
+    let mut outcomes = rooms.iter().filter(|it| it.room == *room);
+    outcomes.any(|it| it.outcome.as_ref().is_err_and(|it| it.code.retry()))
+}

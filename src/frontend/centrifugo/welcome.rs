@@ -1,0 +1,118 @@
+//! The answer to `connect`, with the subscriptions that a client has from the start.
+
+use super::client::{MadeBy, Phase, Subscription};
+use super::encoder::{Encoder, VERSION};
+use super::messages::{answer, data, refused, subscribed};
+use super::proto;
+use crate::error::CloseCode;
+use crate::id::StreamKey;
+use crate::protocol::centrifugo::channel_of;
+use crate::protocol::{Abort, JoinedRoom, Reply, Welcome};
+
+impl Encoder<'_> {
+    /// Answers the `connect` command. If the token names rooms, the answer waits until they are joined.
+    pub fn welcome(&mut self, welcome: &Welcome) {
+        let phase = std::mem::replace(&mut self.client.phase, Phase::Connected);
+        let Phase::Connecting {
+            session,
+            has_rooms,
+            data: of_backend,
+        } = phase
+        else {
+            unreachable!("an outbox has one welcome, before all else");
+        };
+        self.client.id = welcome.session;
+        self.client.inbox.sent = (welcome.start).map(|(position, _)| self.client.place(position));
+        // After a gap the inbox starts as for a client without a position.
+        let is_recovering = self.client.inbox.is_recovering;
+        let start = (welcome.start).map(|(position, recovered)| {
+            (position, is_recovering.then(|| recovered == Some(true)))
+        });
+        let inbox = channel_of(&StreamKey::from(&welcome.user));
+        let (expires, ttl) = self.time_to_live(welcome.expires_at);
+        let result = proto::ConnectResult {
+            client: welcome.session.to_string(),
+            version: VERSION.to_owned(),
+            expires,
+            ttl,
+            subs: start
+                .map(|start| (inbox, subscribed(start)))
+                .into_iter()
+                .collect(),
+            // The interval varies by a tenth.
+            ping: ((welcome.heartbeat_ms / 10 * 11).div_ceil(1000).try_into()).unwrap_or(u32::MAX),
+            pong: true,
+            data: of_backend.as_deref().map(data).unwrap_or_default(),
+            session,
+            node: welcome.node.to_string(),
+        };
+        if has_rooms {
+            let (result, held) = (Box::new(result), Vec::new());
+            self.client.phase = Phase::Joining { result, held };
+        } else {
+            self.send(answer(self.client.connect_id, |it| {
+                it.connect = Some(Box::new(result));
+            }));
+        }
+        if matches!(start, Some((_, Some(false)))) {
+            // The answer acknowledges the messages that were skipped, or the next page would get them.
+            self.ping();
+        }
+    }
+
+    /// Adds the rooms of the token to the answer to `connect`, and sends it. A room that is refused for good is left out.
+    /// After a temporary error `connect` fails, because only a new connection asks for these rooms again.
+    pub fn finish_connect(&mut self, reply: &Reply) -> Result<(), Abort> {
+        let Phase::Joining { mut result, held } =
+            std::mem::replace(&mut self.client.phase, Phase::Failed)
+        else {
+            // The client has been told to connect again.
+            return Ok(());
+        };
+        self.client.phase = Phase::Connected;
+        self.client.claimed = Box::default();
+        let (outcome, missed) = match reply {
+            Reply::JoinedAll { rooms, missed, .. } => (Ok(&rooms[..]), &missed[..]),
+            Reply::Failed { refusal, .. } | Reply::OverLimit { refusal, .. } => {
+                (Err(refusal), &[][..])
+            }
+            _ => unreachable!("a join of a list has no other reply"),
+        };
+        let rooms = outcome.unwrap_or_default();
+        let mut refusals =
+            (rooms.iter().filter_map(|it| it.outcome.as_ref().err())).chain(outcome.err());
+        if let Some(refusal) = refusals.find(|it| it.code.retry()) {
+            self.send(refused(
+                self.client.connect_id,
+                refusal.code,
+                &refusal.message,
+            ));
+            self.client.phase = Phase::Failed;
+            return Err(Abort {
+                code: CloseCode::TryLater,
+                reason: "a channel of the token cannot be joined now",
+            });
+        }
+        for JoinedRoom { room, outcome } in rooms {
+            let Ok(start) = *outcome else { continue };
+            let (place, begun) = self.begin(room, start, missed, start.1.is_some());
+            let subscription = Subscription {
+                place,
+                made_by: MadeBy::Token,
+                ..Subscription::default()
+            };
+            self.client.rooms.insert(room.clone(), subscription);
+            result.subs.insert(room.to_string(), begun);
+        }
+        for (channel, options) in std::mem::take(&mut self.client.first_options) {
+            if let (Some(result), Some(json)) = (result.subs.get_mut(&*channel), options.data) {
+                result.data = data(&json);
+            }
+        }
+        self.send(answer(self.client.connect_id, |it| {
+            it.connect = Some(result);
+        }));
+        self.out.extend(held);
+        Ok(())
+    }
+}
