@@ -1,8 +1,9 @@
-//! What Centrifugo's client protocol and its server API have in common: the names of channels, the numbers of errors, and
-//! the reading of history.
+//! What Centrifugo's client protocol and its server API have in common: the names of channels, the numbers of errors, the
+//! tags of publications, and the reading of history.
 
 mod history;
 mod position;
+mod tags;
 
 use super::request::{checked_room, checked_user};
 use crate::error::{ErrorCode, Refusal};
@@ -10,6 +11,7 @@ use crate::id::StreamKey;
 
 pub use history::{HistoryError, HistoryReader};
 pub(crate) use position::position_of;
+pub use tags::tags_of;
 
 /// Begins the name of the channel that is a user's inbox.
 pub const INBOX: char = '#';

@@ -8,6 +8,9 @@ use crate::error::{ErrorCode, Refusal};
 /// Maximum size of a message's tags as a JSON object, in bytes. A guess: they name and classify, and the body has the data.
 pub const TAGS_BYTES_MAX: usize = 8 * 1024;
 
+/// Begins the names of the tags that the node adds to describe a change.
+pub(super) const RESERVED_PREFIX: &str = "ringpost.";
+
 /// The tags of a message: texts by name. The default has none. A clone copies no text.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tags(Option<Arc<str>>);
@@ -16,10 +19,14 @@ impl Tags {
     /// Checks tags against their limit.
     ///
     /// # Errors
-    /// [`ErrorCode::TooLarge`] above [`TAGS_BYTES_MAX`].
+    /// [`ErrorCode::TooLarge`] above [`TAGS_BYTES_MAX`]. [`ErrorCode::BadRequest`] for a name that begins with `ringpost.`.
     pub fn new(tags: &BTreeMap<String, String>) -> Result<Self, Refusal> {
         if tags.is_empty() {
             return Ok(Self::default());
+        }
+        if tags.keys().any(|name| name.starts_with(RESERVED_PREFIX)) {
+            let message = format!("names of tags that begin with `{RESERVED_PREFIX}` are reserved");
+            return Err(Refusal::new(ErrorCode::BadRequest, message));
         }
         let json = serde_json::to_string(tags).expect("a map of strings has a JSON form");
         if json.len() > TAGS_BYTES_MAX {
@@ -47,5 +54,11 @@ mod tests {
         let refusal = tags(TAGS_BYTES_MAX - 7).unwrap_err();
         assert_eq!(refusal.code, ErrorCode::TooLarge);
         assert_eq!(Tags::new(&BTreeMap::new()), Ok(Tags::default()));
+    }
+
+    #[test]
+    fn the_names_of_the_nodes_own_tags_are_refused() {
+        let tags = Tags::new(&[("ringpost.type".to_owned(), "changed".to_owned())].into());
+        assert_eq!(tags.unwrap_err().code, ErrorCode::BadRequest);
     }
 }

@@ -10,6 +10,7 @@ use super::error::ApiError;
 use crate::id::{NodeId, SessionId};
 use crate::protocol::Message;
 use crate::protocol::api::sessions::NodeReport;
+use crate::protocol::centrifugo::tags_of;
 use crate::protocol::presence::ClientEntry;
 use crate::store::Position;
 
@@ -104,8 +105,8 @@ pub(super) struct Publication<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     info: Option<ClientInfo<'a>>,
     offset: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    tags: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tags: BTreeMap<String, String>,
 }
 
 impl<'a> From<Message<'a>> for Publication<'a> {
@@ -116,7 +117,12 @@ impl<'a> From<Message<'a>> for Publication<'a> {
             data: raw(message.body),
             info: (!meta.is_unsigned).then(sender),
             offset: message.position.map_or(0, |at| at.offset),
-            tags: raw(meta.tags),
+            // Only what changes needs the id of a message.
+            tags: if meta.tags.is_empty() && meta.state.is_none() && meta.change.is_none() {
+                BTreeMap::new()
+            } else {
+                tags_of(&message)
+            },
         }
     }
 }

@@ -1,13 +1,11 @@
 //! The codes of the protocol, and the replies that depend on no client.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use super::proto::{self, Push, Reply};
 use crate::error::ErrorCode;
 use crate::id::{SessionId, StreamKey};
-use crate::protocol::centrifugo::{UNRECOVERABLE_POSITION, channel_of, number_of};
+use crate::protocol::centrifugo::{UNRECOVERABLE_POSITION, channel_of, number_of, tags_of};
 use crate::protocol::presence::{ClientChanges, ClientEntry, Clients};
 use crate::protocol::room::Start;
 use crate::protocol::{Message, Subscribed};
@@ -105,25 +103,15 @@ pub(super) fn delivered(message: Message<'_>) -> Reply {
     })
 }
 
-/// Returns a message as a part of a channel.
+/// Returns a message or a change as a part of a channel.
 pub(super) fn publication(message: Message<'_>) -> proto::Publication {
     let Message { from, meta, .. } = message;
-    let tags = match meta.tags {
-        // What Centrifugo's API has published has only the tags that were given.
-        "" if meta.is_unsigned => BTreeMap::new(),
-        "" => {
-            let mut tags = BTreeMap::new();
-            tags.insert("id".to_owned(), message.id.to_owned());
-            tags
-        }
-        tags => serde_json::from_str(tags).unwrap_or_default(),
-    };
     let sender = || client_info(from, meta.session, meta.session_info, meta.room_info);
     proto::Publication {
         data: data(message.body),
         info: (!meta.is_unsigned).then(sender),
         offset: message.position.map_or(0, |at| at.offset),
-        tags,
+        tags: tags_of(&message),
         time: message.ts_ms.try_into().unwrap_or(i64::MAX),
     }
 }

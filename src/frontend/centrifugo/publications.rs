@@ -12,7 +12,7 @@ use crate::protocol::{EVENTS_DROPPED, Outgoing, Shared, StoredMessages, Transien
 use crate::store::Position;
 
 impl Encoder<'_> {
-    /// Delivers stored messages, and moves the client if they are of another epoch.
+    /// Delivers stored messages and changes, and moves the client if they are of another epoch.
     pub fn stored(&mut self, stored: &Shared<StoredMessages>) {
         let (Some(first), Some(last)) = (stored.messages.first(), stored.messages.last()) else {
             return;
@@ -41,13 +41,9 @@ impl Encoder<'_> {
             start.offset = start.offset.saturating_sub(1);
             self.move_to(&stored.stream, start);
         }
-        // This protocol has no form for changes.
-        if !stored.messages.iter().all(|it| it.message.is_change()) {
-            self.write(stored.encoded(format.name(), |it| {
-                let messages = it.messages().filter(|it| it.meta.change.is_none());
-                format.encode(messages.map(delivered))
-            }));
-        }
+        self.write(stored.encoded(format.name(), |it| {
+            format.encode(it.messages().map(delivered))
+        }));
         let Client { inbox, clock, .. } = self.client;
         if !stored.stream.is_room() && inbox.wants_ping(|| clock.now()) {
             self.ping();

@@ -23,6 +23,8 @@ pub struct HistoryReader {
     left: u32,
     /// The caller must learn of a gap. Offsets cannot show it, because they have gaps anyway.
     is_strict: bool,
+    /// The caller goes on from a position, so it may have messages that have changed since.
+    with_changes: bool,
     messages: Vec<StoredMessage>,
     bytes: usize,
 }
@@ -47,6 +49,7 @@ impl HistoryReader {
             left: limit,
             // From the offset 0 the caller wants whatever is still stored.
             is_strict: is_reversed || since.is_some_and(|(_, offset)| offset > 0),
+            with_changes: !is_reversed && since.is_some_and(|(_, offset)| offset > 0),
             messages: Vec::new(),
             bytes: 0,
         })
@@ -58,7 +61,7 @@ impl HistoryReader {
             at: self.at,
             // With the limit 0 the caller only wants the position of the last message.
             is_latest: self.is_reversed || self.left == 0,
-            with_changes: false,
+            with_changes: self.with_changes,
             limit: self.left.min(PAGE_MESSAGES_MAX),
         }
     }

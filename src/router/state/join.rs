@@ -212,8 +212,7 @@ impl JoinTicket {
                 position: Position { epoch, offset },
                 message,
             };
-            let messages = page.messages.iter().filter(|(_, it)| !it.is_change());
-            outcomes.missed = messages.cloned().map(stored).collect();
+            outcomes.missed = page.messages.iter().cloned().map(stored).collect();
         }
         fits
     }

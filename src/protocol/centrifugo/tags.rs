@@ -1,0 +1,93 @@
+//! The tags of a publication: those that a backend has given, and those with which the node describes a change.
+
+use std::collections::BTreeMap;
+
+use crate::protocol::Message;
+use crate::protocol::tags::RESERVED_PREFIX;
+use crate::store::ChangeKind;
+
+/// Returns the tags of a message or a change. docs/centrifugo.md lists them.
+///
+/// A message of a user has its `id`. What Centrifugo's API has published has only the tags that were given, as long as it
+/// does not change.
+pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
+    let Message { id, from, meta, .. } = *message;
+    let is_append = meta.change.is_some_and(|it| it.kind == ChangeKind::Append);
+    let mut tags = BTreeMap::<String, String>::new();
+    if !meta.tags.is_empty() {
+        tags = serde_json::from_str(meta.tags).unwrap_or_default();
+        // An older node or a backup may have let such names in.
+        tags.retain(|name, _| !name.starts_with(RESERVED_PREFIX));
+    } else if !meta.is_unsigned && !is_append {
+        let id = meta.change.map_or(id, |change| change.target);
+        tags.insert("id".to_owned(), id.to_owned());
+    }
+    let mut own = |name, value: &str| {
+        tags.insert([RESERVED_PREFIX, name].concat(), value.to_owned());
+    };
+    if let Some(change) = meta.change {
+        own("type", if is_append { "appended" } else { "changed" });
+        own("from", from);
+        own("target", change.target);
+        own("offset", itoa::Buffer::new().format(change.offset));
+    }
+    if let Some(state) = meta.state.filter(|_| !is_append) {
+        own("state", state.as_str());
+    }
+    tags
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::store::{MessageChange, MessageState, Meta};
+
+    fn tags(meta: Meta<'_>) -> Value {
+        json!(tags_of(&Message {
+            position: None,
+            id: "own",
+            from: "bob",
+            to: None,
+            body: "1",
+            meta,
+            ts_ms: 0,
+        }))
+    }
+
+    #[test]
+    fn a_change_names_its_kind_and_its_target() {
+        let change = |kind, state| Meta {
+            state,
+            change: Some(MessageChange {
+                offset: 7,
+                ..MessageChange::new(kind, "m1")
+            }),
+            ..Meta::default()
+        };
+        assert_eq!(
+            tags(change(ChangeKind::Replace, Some(MessageState::Deleted))),
+            json!({"id": "m1", "ringpost.type": "changed", "ringpost.from": "bob", "ringpost.target": "m1",
+                "ringpost.offset": "7", "ringpost.state": "deleted"})
+        );
+        assert_eq!(
+            tags(change(ChangeKind::Append, None)),
+            json!({"ringpost.type": "appended", "ringpost.from": "bob", "ringpost.target": "m1", "ringpost.offset": "7"})
+        );
+    }
+
+    #[test]
+    fn the_tags_of_a_backend_cannot_pass_for_those_of_the_node() {
+        let meta = Meta {
+            tags: r#"{"type":"changed","ringpost.type":"changed","ringpost.state":"deleted"}"#,
+            is_unsigned: true,
+            state: Some(MessageState::Edited),
+            ..Meta::default()
+        };
+        assert_eq!(
+            tags(meta),
+            json!({"type": "changed", "ringpost.state": "edited"})
+        );
+    }
+}
