@@ -16,6 +16,7 @@ use super::tag::{Kind, Rejected, Tag, bad, tag};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::StreamKey;
 use crate::protocol::centrifugo::stream_of;
+use crate::protocol::json::{parse_read, parse_rooms};
 use crate::protocol::{
     BodyError, Byline, Call, Close, Input, InvalidRequest, JOIN_DATA_BYTES_MAX, Join, JoinRoom,
     Qos, REQUEST_ID_BYTES_MAX, Recipient, Request, SendMeta, SendRequest, check_body,
@@ -51,7 +52,7 @@ impl Client {
         } else if let Some(it) = command.publish {
             self.publish(id, it)
         } else if let Some(it) = command.rpc {
-            call(other(), it)
+            call(id, it)
         } else if let Some(it) = command.presence {
             presence(other(), &it.channel, true)
         } else if let Some(it) = command.presence_stats {
@@ -201,15 +202,24 @@ fn channel_to_use(command: &Command) -> Option<&str> {
         .or(of_presence.map(|it| &*it.channel))
 }
 
-fn call(id: Cow<'static, str>, it: RpcRequest) -> Translated {
+/// Turns an `rpc` into the request of that name, or else into a call of the handler or the backend.
+fn call(id: u32, it: RpcRequest) -> Translated {
     // Clients may call a method without data.
     let body = body(if it.data.is_empty() {
         b"null"
     } else {
         &it.data
     })?;
-    let method = checked_method(it.method.into())?;
-    Ok(Request::Call(Call { id, method, body }))
+    let fields = if body == "null" { "{}" } else { &body };
+    Ok(match it.method.as_str() {
+        "ringpost.rooms" => parse_rooms(tag(Kind::Other, id), fields)?,
+        "ringpost.read" => parse_read(tag(Kind::Read, id), fields)?,
+        _ => Request::Call(Call {
+            id: tag(Kind::Other, id),
+            method: checked_method(it.method.into())?,
+            body,
+        }),
+    })
 }
 
 fn presence(id: Cow<'static, str>, channel: &str, lists: bool) -> Translated {

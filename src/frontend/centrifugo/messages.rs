@@ -1,11 +1,13 @@
 //! The codes of the protocol, and the replies that depend on no client.
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use super::proto::{self, Push, Reply};
 use crate::error::ErrorCode;
 use crate::id::{SessionId, StreamKey};
 use crate::protocol::centrifugo::{UNRECOVERABLE_POSITION, channel_of, number_of, tags_of};
+use crate::protocol::json::objects;
 use crate::protocol::presence::{ClientChanges, ClientEntry, Clients};
 use crate::protocol::room::Start;
 use crate::protocol::{Message, Subscribed};
@@ -119,6 +121,19 @@ pub(super) fn publication(message: Message<'_>) -> proto::Publication {
 /// Returns a JSON value as the `data` of a reply.
 pub(super) fn data(body: &str) -> Bytes {
     Bytes::copy_from_slice(body.as_bytes())
+}
+
+/// Returns an object of Ringpost's own protocol as the `data` of a reply.
+fn data_of(object: &impl Serialize) -> Bytes {
+    let mut json = Vec::new();
+    objects::write(&mut json, object);
+    json.into()
+}
+
+/// Answers an `rpc` of a method that the node has itself.
+pub(super) fn result(id: u32, object: &impl Serialize) -> Reply {
+    let data = data_of(object);
+    answer(id, |it| it.rpc = Some(proto::RpcResult { data }))
 }
 
 /// Describes a connection with what its tokens say about it. The user stands in for a session that is not known.

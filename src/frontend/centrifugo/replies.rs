@@ -5,12 +5,15 @@ use super::encoder::{Encoder, VERSION};
 use super::history::AfterPage;
 use super::messages::{
     ALREADY_SUBSCRIBED, TOKEN_EXPIRED, answer, data, failed, presence, presence_stats, refused,
-    unrecoverable,
+    result, unrecoverable,
 };
 use super::proto;
 use super::tag::{Kind, Tag};
 use crate::error::{CloseCode, ErrorCode};
+use crate::id::RoomName;
 use crate::protocol::centrifugo::{UNKNOWN_CHANNEL, number_of};
+use crate::protocol::json::conversations::RoomList;
+use crate::protocol::json::objects::Status;
 use crate::protocol::{Abort, Receipt, Reply};
 
 impl Encoder<'_> {
@@ -71,6 +74,9 @@ impl Encoder<'_> {
                 receipt: Receipt::Failed { code, message },
                 ..
             } => refused(id, *code, message),
+            Reply::Receipts { receipt, .. } if kind == Kind::Read => {
+                result(id, &Status::from(receipt))
+            }
             Reply::Receipts { .. } => answer(id, |it| it.publish = empty),
             Reply::Failed { refusal, .. } => match (kind, refusal.code) {
                 (Kind::Subscribed, ErrorCode::BadRequest) => {
@@ -117,10 +123,10 @@ impl Encoder<'_> {
                 presence_stats(id, clients)
             }
             Reply::Clients { clients, .. } => presence(id, clients),
-            Reply::Presence { .. }
-            | Reply::RoomPresence { .. }
-            | Reply::Rooms { .. }
-            | Reply::Members { .. } => unreachable!("this protocol does not ask for these"),
+            Reply::Rooms { page, .. } => result(id, &RoomList::from(page)),
+            Reply::Presence { .. } | Reply::RoomPresence { .. } | Reply::Members { .. } => {
+                unreachable!("this protocol does not ask for these")
+            }
             Reply::History { stream, page, .. } => {
                 match self.client.readings.on_page(reading??, stream, page) {
                     AfterPage::Reply(reply) => *reply,
@@ -135,30 +141,35 @@ impl Encoder<'_> {
             }),
             Reply::Renewed {
                 room, expires_at, ..
-            } => {
-                // A pending subscription may be newer than this reply. Its own reply has its expiry.
-                if let Some(subscription) =
-                    room.as_ref().and_then(|it| self.client.rooms.get_mut(it))
-                {
-                    subscription.expires_at = *expires_at;
-                }
-                let ((expires, ttl), version) =
-                    (self.time_to_live(*expires_at), VERSION.to_owned());
-                answer(id, |it| match kind {
-                    Kind::SubRefresh => {
-                        it.sub_refresh = Some(proto::SubRefreshResult { expires, ttl });
-                    }
-                    _ => {
-                        it.refresh = Some(proto::RefreshResult {
-                            client: self.client.id.to_string(),
-                            version,
-                            expires,
-                            ttl,
-                        });
-                    }
-                })
-            }
+            } => self.renewed(Tag { kind, id }, room.as_ref(), *expires_at),
             Reply::Pong { .. } => answer(id, |it| it.ping = empty),
+        })
+    }
+
+    /// Answers the refresh of the connection's token, or of that for a `room`.
+    fn renewed(
+        &mut self,
+        Tag { kind, id }: Tag,
+        room: Option<&RoomName>,
+        expires_at: Option<u64>,
+    ) -> proto::Reply {
+        // A pending subscription may be newer than this reply. Its own reply has its expiry.
+        if let Some(subscription) = room.and_then(|it| self.client.rooms.get_mut(it)) {
+            subscription.expires_at = expires_at;
+        }
+        let ((expires, ttl), version) = (self.time_to_live(expires_at), VERSION.to_owned());
+        answer(id, |it| match kind {
+            Kind::SubRefresh => {
+                it.sub_refresh = Some(proto::SubRefreshResult { expires, ttl });
+            }
+            _ => {
+                it.refresh = Some(proto::RefreshResult {
+                    client: self.client.id.to_string(),
+                    version,
+                    expires,
+                    ttl,
+                });
+            }
         })
     }
 }

@@ -24,6 +24,8 @@ pub(super) enum Kind {
     Publish = b'm',
     PresenceStats = b's',
     History = b'h',
+    /// The method `ringpost.read`, whose reply is a receipt like that of `publish`.
+    Read = b'd',
     Refresh = b'r',
     /// A command that is refused with [`Rejected::Subscribed`].
     Subscribed = b'a',
@@ -38,12 +40,13 @@ pub(super) enum Kind {
 impl Tag {
     /// Reads what [`Self::append_to`] has written, up to a dot.
     pub fn parse(text: &str) -> Option<Self> {
-        const KINDS: [Kind; 11] = [
+        const KINDS: [Kind; 12] = [
             Kind::Connect,
             Kind::Subscribe,
             Kind::Publish,
             Kind::PresenceStats,
             Kind::History,
+            Kind::Read,
             Kind::Refresh,
             Kind::Subscribed,
             Kind::Unrecoverable,

@@ -31,6 +31,17 @@ pub fn parse<'a>(text: &'a str, limits: &RequestLimits) -> Result<Request<'a>, I
     request(&kind, &fields, limits).map_err(|refusal| refuse(&fields, refusal))
 }
 
+/// Parses the fields of `rooms`, for another protocol that carries them and has an `id` of its own.
+pub(crate) fn parse_rooms<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+    let query = rooms_query(&fields_of(text).map_err(|invalid| invalid.refusal)?)?;
+    Ok(Request::Rooms { id, query })
+}
+
+/// Like [`parse_rooms`], for `read`.
+pub(crate) fn parse_read<'a>(id: Cow<'a, str>, text: &str) -> Result<Request<'a>, Refusal> {
+    read(id, &fields_of(text).map_err(|invalid| invalid.refusal)?)
+}
+
 /// Returns the fields of a backend's message with this `type`. `echo` concerns the sending session, and a backend has none.
 fn backend_fields(kind: &str) -> Result<&'static [&'static str], Refusal> {
     Ok(match kind {
@@ -118,13 +129,12 @@ fn request<'a>(
         },
         "ack" => ack(fields)?,
         "history" => history(fields)?,
-        "rooms" => rooms(fields)?,
-        "members" => members(fields)?,
-        "read" => Request::Read {
+        "rooms" => Request::Rooms {
+            query: rooms_query(fields)?,
             id: id(fields)?,
-            room: checked_room(&fields.string("room")?)?,
-            position: position(fields)?.position(),
         },
+        "members" => members(fields)?,
+        "read" => read(id(fields)?, fields)?,
         "call" => call(fields)?,
         "auth" => Request::Auth {
             id: id(fields)?,
@@ -313,15 +323,22 @@ fn history<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
     Ok(Request::History { id, room, page })
 }
 
-fn rooms<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
+fn rooms_query(fields: &Fields<'_>) -> Result<RoomsQuery, Refusal> {
     let mut query = RoomsQuery::default();
     if fields.get("after")?.is_some() {
         let after = RoomCursor::parse(&fields.string("after")?);
         query.after = Some(after.ok_or_else(|| bad(NOT_A_CURSOR))?);
     }
     query.limit = entries(fields)?.unwrap_or(query.limit);
-    let id = id(fields)?;
-    Ok(Request::Rooms { id, query })
+    Ok(query)
+}
+
+fn read<'a>(id: Cow<'a, str>, fields: &Fields<'_>) -> Result<Request<'a>, Refusal> {
+    Ok(Request::Read {
+        id,
+        room: checked_room(&fields.string("room")?)?,
+        position: position(fields)?.position(),
+    })
 }
 
 fn members<'a>(fields: &Fields<'a>) -> Result<Request<'a>, Refusal> {
