@@ -11,7 +11,7 @@ use super::driver::{self, NewSession};
 use super::socket::{self, Stream, WebSocket};
 use super::unfinished::{EVICTED, REFUSED_FRAMES, Unfinished};
 use crate::error::CloseCode;
-use crate::websocket::frame::{Decoder, Deflate, Event};
+use crate::websocket::frame::{Decoder, Deflate, Event, FrameLimits};
 
 /// A protocol's part in the login of one client.
 #[async_trait::async_trait]
@@ -19,6 +19,9 @@ pub(super) trait Login: Send + Sync {
     /// Authenticates the client by its first message. The session reads that message again, because requests may follow
     /// in it. An error is the last bytes for the client.
     async fn accept(&self, client: &Admitted, first: Bytes) -> Result<NewSession, Bytes>;
+
+    /// Returns the limits of the first message, given those of all `others`.
+    fn first_limits(&self, others: &FrameLimits) -> FrameLimits;
 
     /// Returns the last bytes for a client from which there is no first message.
     fn refuse(&self, failure: NoLogin) -> Bytes;
@@ -47,15 +50,26 @@ pub(super) async fn serve<S: Stream>(
     let mut received = Vec::from(received);
     let mut decoder = Decoder::of_client(deflate.is_some());
     let limit = client.server.config.limits.handshake_timeout;
-    let first = first_message(&client, &mut stream, &mut decoder, &mut received);
+    let limits = login.first_limits(&client.server.frames);
+    let first = first_message(&client, &limits, &mut stream, &mut decoder, &mut received);
     let accepted = match (timeout(limit, first).await).unwrap_or(Some(Err(NoLogin::TimedOut))) {
         None => return,
-        Some(Ok(first)) => login.accept(&client, first).await,
+        Some(Ok(first)) => (login.accept(&client, first.clone()).await).map(|it| (it, first)),
         Some(Err(failure)) => Err(login.refuse(failure)),
     };
     let last = match accepted {
-        Ok(session) => {
-            let socket = WebSocket::new(stream, received.into(), deflate);
+        Ok((session, first)) => {
+            // Only now, because a stranger could make the node keep thousands of events.
+            decoder = Decoder::of_client(deflate.is_some());
+            let mut events =
+                decoder.decode_with_first(&limits, &client.server.frames, &mut received);
+            // The session would inflate it within the limits of other messages.
+            if let Some(event @ Event::Deflated(_)) =
+                events.iter_mut().flatten().find(|it| it.is_message())
+            {
+                *event = Event::Binary(first);
+            }
+            let socket = WebSocket::with_events(stream, decoder, events);
             return driver::spawn(client, session, socket, deflate);
         }
         Err(last) => last,
@@ -74,15 +88,15 @@ pub(super) async fn serve<S: Stream>(
 /// Reads to the end of the first message. All bytes are kept in `received`. `None`: the connection has ended before.
 async fn first_message<S: Stream>(
     client: &Admitted,
+    limits: &FrameLimits,
     stream: &mut S,
     decoder: &mut Decoder,
     received: &mut Vec<u8>,
 ) -> Option<Result<Bytes, NoLogin>> {
-    let limits = &client.server.frames;
     let mut events = decoder.decode(limits, &mut received.clone());
     let mut unfinished = Unfinished::new(client);
     // Pings before the message count, too.
-    while received.len() <= 2 * limits.message_bytes_max {
+    while received.len() <= limits.message_bytes_max + client.server.frames.message_bytes_max {
         for event in events {
             let event = match event {
                 // A stranger gets no extra time for a message of very many blocks, which no usual library makes.

@@ -34,9 +34,14 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin + 'static> Stream for S {}
 /// A WebSocket after its handshake.
 pub(super) struct WebSocket<S> {
     stream: S,
-    /// The bytes that were read before the session began.
-    already_read: Bytes,
+    already_read: AlreadyRead,
     decoder: Decoder,
+}
+
+/// What has arrived before the session began.
+enum AlreadyRead {
+    Bytes(Bytes),
+    Events(Events),
 }
 
 impl<S> WebSocket<S> {
@@ -44,8 +49,17 @@ impl<S> WebSocket<S> {
     pub fn new(stream: S, already_read: Bytes, deflate: Option<Deflate>) -> Self {
         Self {
             stream,
-            already_read,
+            already_read: AlreadyRead::Bytes(already_read),
             decoder: Decoder::of_client(deflate.is_some()),
+        }
+    }
+
+    /// Takes over a socket of which `decoder` has decoded these events.
+    pub fn with_events(stream: S, decoder: Decoder, events: Events) -> Self {
+        Self {
+            stream,
+            already_read: AlreadyRead::Events(events),
+            decoder,
         }
     }
 }
@@ -63,10 +77,10 @@ impl<S: Stream> Transport for WebSocket<S> {
         limits: &FrameLimits,
     ) -> Poll<io::Result<Received>> {
         let mut decode = |read: &mut [u8]| self.decoder.decode(limits, read);
-        let events = if self.already_read.is_empty() {
-            ready!(poll_read(&mut self.stream, cx, decode))?
-        } else {
-            decode(&mut Vec::from(std::mem::take(&mut self.already_read)))
+        let events = match &mut self.already_read {
+            AlreadyRead::Bytes(it) if !it.is_empty() => decode(&mut Vec::from(std::mem::take(it))),
+            AlreadyRead::Events(it) if !it.is_empty() => std::mem::take(it),
+            _ => ready!(poll_read(&mut self.stream, cx, decode))?,
         };
         let frames = std::mem::take(&mut self.decoder.frames);
         Poll::Ready(Ok(Received { events, frames }))

@@ -62,9 +62,12 @@ impl<'a> Unfinished<'a> {
     }
 }
 
-/// Reads a body that is not much larger than a message may be. JSON text in JSON text takes up to twice the space.
-pub(super) async fn read_body(client: &Admitted, mut body: Incoming) -> Result<Bytes, Rejection> {
-    let bytes_max = 2 * client.server.frames.message_bytes_max;
+/// Reads a body of at most `bytes_max` bytes.
+pub(super) async fn read_body(
+    client: &Admitted,
+    mut body: Incoming,
+    bytes_max: usize,
+) -> Result<Bytes, Rejection> {
     let reading = async {
         let (mut read, mut unfinished) = (Vec::new(), Unfinished::new(client));
         while !body.is_end_stream() {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::format::Format;
 use super::history::Readings;
 use super::inbox::Inbox;
-use super::positions::{Moves, Place};
+use super::positions::{Moves, Place, PositionSpace};
 use super::proto::ConnectResult;
 use crate::auth::access::Access;
 use crate::auth::login::SubscriptionOptions;
@@ -56,6 +56,7 @@ pub(super) struct Client {
     /// The library takes a new position in a server-side subscription from a push; see [`takes_positions`](super::positions::takes_positions).
     pub takes_positions: bool,
     pub moves: Moves,
+    pub position_space: PositionSpace,
     /// The rooms whose members the client followed when it was told to subscribe again. Its session stays in them, so no join of
     /// its own will show that it is a follower.
     pub followed: Vec<RoomName>,
@@ -78,6 +79,20 @@ impl Client {
     pub fn wants(&self, room: &RoomName) -> bool {
         let mut pending = self.joining.values().map(|(it, _)| it).chain(&self.claimed);
         self.rooms.contains_key(room) || pending.any(|it| it == room)
+    }
+
+    /// Ends the subscription to a room, and returns it.
+    pub fn end_subscription(&mut self, room: &RoomName) -> Option<Subscription> {
+        let ended = self.rooms.remove(room)?;
+        if matches!(
+            ended.made_by,
+            MadeBy::Node {
+                is_recoverable: true
+            }
+        ) {
+            self.position_space.release(room);
+        }
+        Some(ended)
     }
 
     /// Removes the pending subscription of the command `id`. An idle client keeps no memory for these.
@@ -170,8 +185,9 @@ impl Subscription {
 pub(super) enum MadeBy {
     #[default]
     Client,
-    /// The connection's token names the room.
-    Token,
+    /// The node subscribes each connection: its token names the room, or its user is a member. The client recovers from its
+    /// position if that has got [`PositionSpace`].
+    Node { is_recoverable: bool },
     /// The subscription ends with the session, so the client never recovers from its position.
     Backend,
 }

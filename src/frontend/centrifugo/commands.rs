@@ -135,7 +135,7 @@ impl Client {
         let StreamKey::Room(room) = stream_of(channel)? else {
             return Err(not_allowed("a client is always subscribed to its own user"));
         };
-        self.rooms.remove(&room);
+        self.end_subscription(&room);
         self.joining.retain(|_, (joining, _)| *joining != room);
         self.moves.take(&room, None);
         self.take_followed(&room);

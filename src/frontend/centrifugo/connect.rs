@@ -12,8 +12,8 @@ use super::inbox::Inbox;
 use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, refused, token_expired,
 };
-use super::positions::{Moves, recovers_from, takes_positions};
-use super::proto::ConnectRequest;
+use super::positions::{Moves, POSITIONS_BYTES_MAX, PositionSpace, recovers_from, takes_positions};
+use super::proto::{ConnectRequest, SubscribeRequest};
 use super::tag::{Kind, tag};
 use crate::auth::login::{Introduction, LoginHeaders, OptionError, Principal, TokenError};
 use crate::error::{CloseCode, ErrorCode};
@@ -28,6 +28,7 @@ use crate::protocol::{Join, JoinRoom, Request};
 use crate::router::{Recovery, SessionConfig};
 use crate::runtime::clock::NodeClock;
 use crate::store::Resume;
+use crate::websocket::frame::FrameLimits;
 
 /// What the handshake has told of a client that has not sent `connect` yet.
 pub(super) struct Opening {
@@ -67,17 +68,18 @@ impl ClaimError {
 #[async_trait::async_trait]
 impl Login for Opening {
     async fn accept(&self, admitted: &Admitted, mut first: Bytes) -> Result<NewSession, Bytes> {
-        // The node holds the message as it was read and as it was parsed, and the question to the backend.
-        let held = 4 * first.len();
+        let (server, bytes) = (&admitted.server, first.len());
         let command = self.format.next_command(&mut first).and_then(Result::ok);
         let Some((id, connect)) = command.and_then(|it| Some((it.id, it.connect?))) else {
             return Err(self.close(BAD_REQUEST, "the first command must be connect"));
         };
+        if bytes_without_subs(&connect) + first.len() > server.frames.message_bytes_max {
+            return Err(self.close(CloseCode::TooBig.number(), "message too large"));
+        }
+        // The node holds the message as it was read and as it was parsed, and the question to the backend.
+        let held = 4 * bytes + connect.subs.len() * size_of::<SubscribeRequest>();
         let mut headers = self.headers.clone();
-        headers.emulate(
-            &admitted.server.config.users.login_client_headers,
-            &connect.headers,
-        );
+        headers.emulate(&server.config.users.login_client_headers, &connect.headers);
         let credentials = Credentials {
             user: self.user.as_ref(),
             ticket: None,
@@ -95,7 +97,6 @@ impl Login for Opening {
         let authenticated = authenticated.unwrap_or(Err(AuthError::Unavailable(EVICTED)));
         let Authenticated { principal, data } =
             authenticated.map_err(|error| self.refusal(id, &error))?;
-        let server = &admitted.server;
         let resume = match inbox_position(&connect, &principal.user) {
             None => Resume::Unread,
             // The client comes from another server, which has delivered what the backends sent to both.
@@ -106,6 +107,8 @@ impl Login for Opening {
             .map_err(|error| self.close(error.code(), &error.to_string()))?;
         let clock = server.router.clock().clone();
         let mut client = self.client(id, &connect, &principal, rooms, clock);
+        client.position_space =
+            PositionSpace::new(self.format, server.config.limits.header_bytes_max);
         client.access = Arc::clone(&server.router.config.access);
         if let Phase::Connecting {
             data: for_client, ..
@@ -125,6 +128,10 @@ impl Login for Opening {
         };
         let protocol = Box::new(client);
         Ok(NewSession { config, protocol })
+    }
+
+    fn first_limits(&self, others: &FrameLimits) -> FrameLimits {
+        connect_limits(others)
     }
 
     fn refuse(&self, failure: NoLogin) -> Bytes {
@@ -198,6 +205,7 @@ impl Opening {
             claimed,
             takes_positions: takes_positions(&connect.name),
             moves: Moves::default(),
+            position_space: PositionSpace::new(self.format, usize::MAX),
             followed: Vec::new(),
             deferred: Vec::new(),
             readings: Readings::default(),
@@ -212,6 +220,23 @@ impl Opening {
         tracing::debug!(code, reason, "refused");
         self.format.close(Some(code), reason)
     }
+}
+
+/// Returns the limits of the message with the `connect` command. Only its `subs` may exceed those of all `others`.
+pub(super) fn connect_limits(others: &FrameLimits) -> FrameLimits {
+    FrameLimits {
+        message_bytes_max: others.message_bytes_max + POSITIONS_BYTES_MAX,
+        ..*others
+    }
+}
+
+/// Returns the size of the texts in a `connect` command other than `subs`, in bytes.
+fn bytes_without_subs(it: &ConnectRequest) -> usize {
+    let headers = it
+        .headers
+        .iter()
+        .map(|(name, value)| name.len() + value.len());
+    it.token.len() + it.data.len() + it.name.len() + it.version.len() + headers.sum::<usize>()
 }
 
 /// Returns the rooms in the claims `channels` and `subs`. They may also name the user's own inbox, which it has anyway.

@@ -8,7 +8,7 @@ use hyper::header::CONTENT_TYPE;
 use hyper::http::request::Parts;
 use prost::Message as _;
 
-use super::connect::Opening;
+use super::connect::{Opening, connect_limits};
 use super::format::Format;
 use super::proto::EmulationRequest;
 use crate::frontend::admitted::Admitted;
@@ -125,9 +125,10 @@ async fn open_stream(client: &Arc<Admitted>, path: &str, head: &Parts, body: Inc
         _ => (Format::JsonLines, "application/json"),
     };
     let raw_query = head.uri.query().unwrap_or_default();
+    let limits = connect_limits(&client.server.frames);
     let first = match head.method.as_str() {
         "GET" => connect_in_url(raw_query)?,
-        _ => read_body(client, body).await?,
+        _ => read_body(client, body, limits.message_bytes_max).await?,
     };
     let (server, user) = (&client.server, Query::parse(raw_query)?.user);
     let commands = server.relay.register();
@@ -137,7 +138,7 @@ async fn open_stream(client: &Arc<Admitted>, path: &str, head: &Parts, body: Inc
         session: commands.name(),
         headers: client.login_headers(&head.headers),
     };
-    let accepted = match Event::message(format.is_json(), first.clone(), &server.frames) {
+    let accepted = match Event::message(format.is_json(), first.clone(), &limits) {
         Ok(message) => (opening.accept(client, first).await).map(|session| (session, message)),
         Err(violation) => Err(opening.refuse(NoLogin::Closed(violation.code, violation.reason))),
     };
@@ -173,7 +174,9 @@ fn connect_in_url(raw_query: &str) -> Result<Bytes, Rejection> {
 
 /// Passes a client's command on to its session.
 async fn pass_command(client: &Admitted, head: &Parts, body: Incoming) -> Result<(), Rejection> {
-    let request = parse(is_protobuf(head), &read_body(client, body).await?);
+    // JSON text in JSON text takes up to twice the space.
+    let posted = read_body(client, body, 2 * client.server.frames.message_bytes_max).await?;
+    let request = parse(is_protobuf(head), &posted);
     let bad = || Rejection::new(400, "this is no request with session, node and data");
     let EmulationRequest {
         node,

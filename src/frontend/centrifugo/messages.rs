@@ -219,9 +219,9 @@ pub(super) fn unsubscribed(channel: &str, code: u32, reason: &str) -> Reply {
 
 /// Gives the client another position in a channel that the server has subscribed it to. The old subscription ends first,
 /// because the client for Go would keep its position.
-pub(super) fn moved(stream: &StreamKey, position: Position) -> [Reply; 2] {
+pub(super) fn moved(stream: &StreamKey, position: Position, recoverable: bool) -> [Reply; 2] {
     let subscribe = proto::Subscribe {
-        recoverable: true,
+        recoverable,
         epoch: position.epoch.to_string(),
         offset: position.offset,
         positioned: true,

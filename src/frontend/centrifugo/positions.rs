@@ -3,12 +3,58 @@
 //! A library keeps the position of the last message, or else that of the subscription. In a quiet channel that position gets
 //! too old to recover from. The protocol can replace it only by a new subscription.
 
+use super::format::Format;
 use super::proto::SubscribeRequest;
 use crate::id::RoomName;
 use crate::protocol::StoredMessage;
 use crate::protocol::centrifugo::position_of;
 use crate::store::{Position, Resume};
 use crate::util::map::Map;
+
+/// Bytes by which a `connect` command may exceed other messages, for the positions in its `subs`. That is enough for 2,000
+/// channels with names of 35 bytes.
+pub(super) const POSITIONS_BYTES_MAX: usize = 256 * 1024;
+/// About the size of such a position in JSON without its name, in bytes.
+const POSITION_BYTES: usize = 96;
+
+/// The space for positions that is left in a client's next `connect` command. The libraries send one for each server-side
+/// subscription that is recoverable, and would never get in again with too many.
+#[derive(Debug)]
+pub(super) struct PositionSpace(usize);
+
+impl PositionSpace {
+    /// Returns the space of a client. For server-sent events the command is in the URL, where it grows by half, and shares
+    /// `header_bytes_max` with the token and the headers.
+    pub fn new(format: Format, header_bytes_max: usize) -> Self {
+        Self(match format {
+            Format::EventStream => POSITIONS_BYTES_MAX.min(header_bytes_max / 3),
+            _ => POSITIONS_BYTES_MAX,
+        })
+    }
+
+    /// Takes the space for the position in a room. Returns false if there is none.
+    pub fn take(&mut self, room: &RoomName) -> bool {
+        let left = self.0.checked_sub(Self::of(room));
+        self.0 = left.unwrap_or(self.0);
+        left.is_some()
+    }
+
+    /// Frees what [`Self::take`] has taken.
+    pub fn release(&mut self, room: &RoomName) {
+        self.0 += Self::of(room);
+    }
+
+    fn of(room: &RoomName) -> usize {
+        let escaped = |byte: u8| {
+            if byte.is_ascii_alphanumeric() || byte == b'-' {
+                1
+            } else {
+                3
+            }
+        };
+        POSITION_BYTES + room.as_str().bytes().map(escaped).sum::<usize>()
+    }
+}
 
 /// A client's position in a channel.
 #[derive(Debug, Clone, Copy, Default)]

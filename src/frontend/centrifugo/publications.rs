@@ -130,16 +130,24 @@ impl Encoder<'_> {
 
     /// Gives the client another position in a server-side subscription.
     fn move_to(&mut self, stream: &StreamKey, position: Position) {
+        let made_by = match stream {
+            StreamKey::Room(room) => self.client.rooms.get(room).map(|it| it.made_by),
+            StreamKey::Inbox(_) => None,
+        };
         if self.client.takes_positions {
-            return self.write(self.client.format.encode(moved(stream, position)));
+            let recoverable = !matches!(
+                made_by,
+                Some(MadeBy::Node {
+                    is_recoverable: false
+                })
+            );
+            return self.write(
+                self.client
+                    .format
+                    .encode(moved(stream, position, recoverable)),
+            );
         }
-        if let StreamKey::Room(room) = stream
-            && self
-                .client
-                .rooms
-                .get(room)
-                .is_some_and(|it| it.made_by == MadeBy::Backend)
-        {
+        if made_by == Some(MadeBy::Backend) {
             return;
         }
         // The reply to its next `connect` has the position. Until then it must get no message, and confirm none.

@@ -164,7 +164,7 @@ impl Encoder<'_> {
 
     /// Ends a subscription, and tells the client with this code.
     pub fn unsubscribe(&mut self, room: &RoomName, code: u32, reason: &str) {
-        let ended = self.client.rooms.remove(room);
+        let ended = self.client.end_subscription(room);
         if code == INSUFFICIENT_STATE && ended.is_some_and(|it| it.follows_members) {
             self.client.keep_followed(room);
         }

@@ -95,10 +95,12 @@ impl Encoder<'_> {
         }
         for JoinedRoom { room, outcome } in rooms {
             let Ok(start) = *outcome else { continue };
-            let (place, begun) = self.begin(room, start, missed, start.1.is_some());
+            let (place, mut begun) = self.begin(room, start, missed, start.1.is_some());
+            let is_recoverable = self.client.position_space.take(room);
+            begun.recoverable = is_recoverable;
             let subscription = Subscription {
                 place,
-                made_by: MadeBy::Token,
+                made_by: MadeBy::Node { is_recoverable },
                 ..Subscription::default()
             };
             self.client.rooms.insert(room.clone(), subscription);

@@ -46,6 +46,11 @@ pub struct Violation {
 pub type Events = Vec<Result<Event, Violation>>;
 
 impl Event {
+    /// Returns whether this is a message, not a control frame.
+    pub fn is_message(&self) -> bool {
+        matches!(self, Self::Text(_) | Self::Binary(_) | Self::Deflated(_))
+    }
+
     /// Checks a whole message that has arrived without frames, as the decoder would.
     pub fn message(is_text: bool, payload: Bytes, limits: &FrameLimits) -> Result<Self, Violation> {
         if payload.len() > limits.message_bytes_max {

@@ -85,8 +85,18 @@ impl Decoder {
     /// Decodes `input`, and unmasks payloads in place. An [`Event::Close`] or a [`Violation`] is the last event, and ends
     /// the use of the decoder. Violations are found at the first wrong header and the first byte that cannot be UTF-8.
     pub fn decode(&mut self, limits: &FrameLimits, input: &mut [u8]) -> Events {
+        self.decode_with_first(limits, limits, input)
+    }
+
+    /// Like [`Self::decode`], with other limits up to the end of the first message in `input`.
+    pub fn decode_with_first(
+        &mut self,
+        first: &FrameLimits,
+        later: &FrameLimits,
+        input: &mut [u8],
+    ) -> Events {
         let mut events = Vec::new();
-        if let Err(violation) = self.read(limits, input, &mut events) {
+        if let Err(violation) = self.read(first, later, input, &mut events) {
             events.push(Err(violation));
         }
         events
@@ -94,10 +104,12 @@ impl Decoder {
 
     fn read(
         &mut self,
-        limits: &FrameLimits,
+        first: &FrameLimits,
+        later: &FrameLimits,
         mut input: &mut [u8],
         events: &mut Events,
     ) -> Result<(), Violation> {
+        let mut limits = first;
         while !matches!(events.last(), Some(Ok(Event::Close(_)))) {
             if self.frame.is_none() {
                 let consumed = self.read_head(limits, input)?;
@@ -114,7 +126,11 @@ impl Decoder {
             input = rest;
             (frame.message).append(chunk, is_last, limits.message_bytes_max)?;
             if is_last {
-                events.push(Ok(frame.message.event()?));
+                let event = frame.message.event()?;
+                if event.is_message() {
+                    limits = later;
+                }
+                events.push(Ok(event));
             } else if frame.remaining == 0 {
                 self.data = Some(frame.message);
             } else {

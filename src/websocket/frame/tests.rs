@@ -448,3 +448,17 @@ fn masking_an_encoded_frame_gives_a_frame_of_a_client() {
         assert_eq!(masked[..], frame(0x82, &payload)[..]);
     }
 }
+
+#[test]
+fn only_the_first_message_may_have_other_limits() {
+    let later = FrameLimits {
+        message_bytes_max: 2,
+        ..LIMITS
+    };
+    let mut stream = [frame(0x89, b""), frame(0x81, b"abc"), frame(0x81, b"abc")].concat();
+    // The header of the second message is enough.
+    stream.pop();
+    let events = Decoder::of_client(false).decode_with_first(&LIMITS, &later, &mut stream);
+    assert_eq!(events[1], Ok(text("abc")));
+    assert!(matches!(events[2..], [Err(_)]), "{events:?}");
+}
