@@ -102,6 +102,7 @@ fn main() {
                 sees_clients: false,
                 resume: Resume::Unread,
                 may_move: true,
+                room_positions: Vec::new(),
                 recovery: Recovery::Partial,
             });
             let send = SendRequest {

@@ -185,6 +185,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     async fn open(&mut self) {
         let (server, session) = (self.wire.server, self.wire.session);
         self.session.open();
+        (self.wire.protocol).add_conversations(server.router.first_conversations(session));
         self.take_own_request().await;
         // The handler is not told about a session that was refused.
         if let Some(program) = &server.program

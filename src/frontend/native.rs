@@ -167,6 +167,7 @@ impl Admitted {
             is_raw: self.server.is_raw(),
             sees_clients: false,
             may_move,
+            room_positions: Vec::new(),
             recovery: Recovery::Partial,
         }))
     }

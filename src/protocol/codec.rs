@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::message::RawMessage;
 use super::outgoing::{Close, Outgoing};
-use super::request::{InvalidRequest, Request, RequestLimits};
+use super::request::{InvalidRequest, JoinRoom, Request, RequestLimits};
 use crate::error::CloseCode;
 use crate::store::Position;
 
@@ -26,6 +26,10 @@ pub trait ClientProtocol: Send {
     /// # Errors
     /// [`Abort`] if the protocol cannot go on. What is in `out` is still written.
     fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort>;
+
+    /// Takes the rooms of which the user is a member, if the protocol shows these as subscriptions. It is called once, before
+    /// anything is encoded, and the protocol joins them by a request of its own. Later ones come as events.
+    fn add_conversations(&mut self, _rooms: Vec<JoinRoom>) {}
 
     /// Returns whether [`Self::take_own_request`] may have a request.
     fn has_own_request(&self) -> bool {

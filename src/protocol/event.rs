@@ -53,11 +53,13 @@ pub struct Welcome {
     pub expires_at: Option<u64>,
 }
 
-/// A backend has added a session to a room. The room's messages follow.
+/// A backend or a membership has added a session to a room. The room's messages follow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscribed {
     pub terms: Arc<Subscription>,
     pub start: Start,
+    /// The user is a member, so its next sessions get the room, too.
+    pub is_conversation: bool,
 }
 
 /// A change that clients are told of. docs/protocol.md describes the fields.
@@ -94,7 +96,7 @@ pub enum Event {
         /// The user who has joined (`true`) or left, if known.
         who: Option<(UserId, bool)>,
     },
-    /// A backend has added the session to a room.
+    /// A backend or a membership has added the session to a room.
     Subscribed(Box<Subscribed>),
     /// A backend has removed the session, whose user is `user`, from a room.
     Unsubscribed { room: RoomName, user: UserId },

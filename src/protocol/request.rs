@@ -30,7 +30,7 @@ pub enum Request<'a> {
     Send(SendRequest<'a>),
     /// Joins rooms, by the session's rights.
     Join(Join<'a>),
-    /// Joins rooms that the claims `channels` or `subs` of the session's token name.
+    /// Joins rooms that the claims `channels` or `subs` of the session's token name, and the user's conversations.
     JoinClaimed(Join<'a>),
     /// Joins a room, by the right of a token for that room. The answer is that for a list.
     JoinWithToken {
@@ -332,6 +332,8 @@ pub struct JoinRoom {
     /// Why the client may not join the room. The access check sets it.
     pub refused: Option<Refusal>,
     pub presence: JoinPresence,
+    /// The client has not asked for the room, but gets it because its user is a member.
+    pub is_conversation: bool,
 }
 
 impl JoinRoom {
@@ -343,6 +345,15 @@ impl JoinRoom {
             data: None,
             refused: None,
             presence: JoinPresence::default(),
+            is_conversation: false,
+        }
+    }
+
+    /// Creates an entry for a room of which the user is a member.
+    pub fn conversation(room: RoomName, since: Option<Resume>) -> Self {
+        Self {
+            is_conversation: true,
+            ..Self::new(room, since)
         }
     }
 }

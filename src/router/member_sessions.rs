@@ -236,7 +236,7 @@ impl Router {
     }
 
     /// Returns whether a membership brings a session no messages: a rule lets nobody into the room, or the session's
-    /// protocol knows only subscriptions.
+    /// protocol knows only subscriptions, and it [gets one](Self::subscribe_member).
     fn is_muted(&self, session: &Session, room: &RoomName) -> bool {
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
@@ -281,6 +281,7 @@ impl Router {
                     self.recheck(&session, &room);
                 }
             }
+            MemberStep::Subscribe(it) => self.subscribe_member(&it),
             MemberStep::Revoke(session, room) => {
                 if let Some(rights) = self.rights() {
                     rights.unsubscribed(&session, &room);

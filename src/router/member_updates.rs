@@ -10,7 +10,7 @@ use super::memberships::MemberStatus;
 use super::session::Session;
 use super::state::Router;
 use super::state::join::JoinTicket;
-use super::state::member_work::MemberStep;
+use super::state::member_work::{MemberStep, NewConversation};
 use super::state::shard::Shard;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, SessionId, StreamKey};
@@ -200,6 +200,23 @@ impl Router {
         }
         if checked.has_begun {
             tell(true);
+        }
+        if checked.grant.is_none() {
+            // The membership on which a `join` rests may have ended before this listener came.
+            self.end_join_of_member(shard, ctx, session, room);
+        } else if session.offer_membership(room, checked.has_ended) {
+            let start = match answer {
+                Some(MemberCheck::Member { start, .. }) => Some(start),
+                _ => None,
+            };
+            shard
+                .member_steps
+                .push(MemberStep::Subscribe(NewConversation {
+                    session: Arc::clone(session),
+                    room: room.clone(),
+                    start,
+                    has_begun: checked.has_begun,
+                }));
         }
         shard
             .member_steps

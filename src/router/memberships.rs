@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::id::RoomName;
 use crate::link::MemberGrant;
+use crate::store::Resume;
 use crate::util::lock::locked;
 use crate::util::map::Map;
 
@@ -40,6 +41,24 @@ pub struct Attachment {
     pub status: MemberStatus,
     /// These wait for the answer to the next check.
     pub gates: Vec<Arc<Gate>>,
+    /// The session has been given its subscription for this membership. It gets no second one if that ends.
+    pub is_offered: bool,
+}
+
+impl Attachment {
+    /// Returns whether the membership is certain and was not offered before. It is offered from now on.
+    pub fn offer(&mut self) -> bool {
+        self.status.grant().is_some() && !std::mem::replace(&mut self.is_offered, true)
+    }
+}
+
+/// The subscriptions that a session has for its user's memberships, if its protocol needs such.
+#[derive(Debug, Default)]
+pub struct Conversations {
+    /// The number of rooms that the session is in on [`Basis::Conversation`](crate::auth::access::Basis::Conversation).
+    pub count: usize,
+    /// The positions that the client has come with, until they are used. The size of its first message bounds them.
+    pub positions: Map<RoomName, Resume>,
 }
 
 /// Holds something back until sessions have their memberships. It opens when the last of them drops it, or when its time is

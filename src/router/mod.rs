@@ -16,7 +16,7 @@
 //! | `backup`, `removal`, `orders` | this node's part in the calls of operators and backends |
 //! | `replication`, `eviction`, `journal` | the copies of streams: their number, their memory, the disk |
 //! | `rebalance`, `lifecycle` | sessions move, open and close |
-//! | `member_sessions`, `member_updates` | the sessions of members find their rooms, and follow the changes there |
+//! | `member_sessions`, `member_updates`, `member_subscriptions` | the sessions of members find their rooms, follow the changes there, and join them if their protocol needs that |
 //! | `positions`, `rooms`, `readers`, `roster`, `catch_up`, `presence`, `followers` | subscribing |
 //! | `publish`, `batch` | a message begins its way |
 //! | `shard_lock` | work under a shard's lock, and its effects |
@@ -45,6 +45,7 @@ mod followers;
 mod journal;
 mod lifecycle;
 mod member_sessions;
+mod member_subscriptions;
 mod member_updates;
 mod memberships;
 mod orders;

@@ -75,22 +75,48 @@ impl Router {
     }
 
     /// Adds all rooms that are not refused to the session, or none if the session or its user would be in too many.
+    /// Conversations do not count in that, and are added in any case.
     pub(super) fn enter_all(
         &self,
         session: &Arc<Session>,
-        joins: Vec<JoinRoom>,
+        mut joins: Vec<JoinRoom>,
         answer: JoinAnswer,
     ) -> Result<Joining, Refusal> {
+        let is_counted = |join: &JoinRoom| join.refused.is_none() && !join.is_conversation;
+        let counted = joins.iter().filter(|join| is_counted(join));
+        let counted: Vec<_> = counted.map(|join| join.room.clone()).collect();
+        if let Err(refusal) = self.enter(session, &counted) {
+            self.counters.rooms_over_limit.add();
+            if !joins.iter().any(|join| join.is_conversation) {
+                return Err(refusal);
+            }
+            for join in joins.iter_mut().filter(|join| is_counted(join)) {
+                join.refused = Some(refusal.clone());
+            }
+        }
+        for join in joins
+            .iter()
+            .filter(|it| it.is_conversation && it.refused.is_none())
+        {
+            session.enter_conversation(&join.room);
+        }
+        Ok(self.join_request(Arc::clone(session), joins, answer))
+    }
+
+    /// Begins the `join` of rooms that the session has entered, or that are refused.
+    pub(super) fn join_request(
+        &self,
+        session: Arc<Session>,
+        joins: Vec<JoinRoom>,
+        answer: JoinAnswer,
+    ) -> Joining {
         let rooms = joins.iter().map(|join| join.room.clone()).collect();
         let by_room = joins.iter().map(|join| join.refused.clone().map(Err));
         let by_room = by_room.collect();
         let joins = joins.into_iter().enumerate();
         let joins: Vec<_> = joins.filter(|(_, join)| join.refused.is_none()).collect();
-        let allowed: Vec<_> = joins.iter().map(|(_, join)| join.room.clone()).collect();
-        self.enter(session, &allowed)
-            .inspect_err(|_| self.counters.rooms_over_limit.add())?;
         let request = JoinRequest {
-            session: Arc::clone(session),
+            session,
             rooms,
             deadline: self.deadline(),
             outcomes: Mutex::new(Outcomes {
@@ -103,10 +129,10 @@ impl Router {
         };
         // All rooms may be refused.
         request.answer_if_done(&mut locked(&request.outcomes));
-        Ok(Joining {
+        Joining {
             request: Arc::new(request),
             rooms: joins.into_iter(),
-        })
+        }
     }
 
     /// Adds the names of rooms to a session: all, or none if the session or its user would be in too many.

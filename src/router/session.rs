@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Instant;
 
 use super::backlog::Kind;
-use super::memberships::{Attachment, MemberStatus, Memberships};
+use super::memberships::{Attachment, Conversations, MemberStatus, Memberships};
 use super::outbox::{Outbox, Queued};
 use super::room_turns::RoomTurns;
 use crate::auth::access::{Action, Basis, Lease, Leased, Question, Subject};
@@ -47,6 +47,8 @@ pub struct Session {
     pub(super) may_move: bool,
     pub(super) recovery: Recovery,
     pub(super) gone: AtomicBool,
+    /// See [`Self::offer_memberships`]. Changed and read under the lock of the rooms.
+    has_first_conversations: AtomicBool,
     /// The webhooks have got a `connected` event.
     pub(super) event_sent: AtomicBool,
     /// The inbox or a room waits until the client has read more.
@@ -77,6 +79,8 @@ pub struct Session {
 struct SessionRooms {
     names: Set<RoomName>,
     memberships: Memberships,
+    /// `None` until first used, to save memory.
+    conversations: Option<Box<Conversations>>,
     watched: Set<StreamKey>,
     /// What tokens for some of `names` say about the session.
     infos: Map<RoomName, Arc<str>>,
@@ -91,9 +95,29 @@ struct SessionRooms {
 }
 
 impl SessionRooms {
+    /// Replaces a lease, and keeps the count of conversations.
+    fn set_lease(&mut self, leased: &Leased, lease: Lease) {
+        let before = if lease == Lease::default() {
+            self.leases.swap_remove(leased)
+        } else {
+            self.leases.insert(leased.clone(), lease)
+        };
+        let was_one = before.is_some_and(|it| it.basis == Basis::Conversation);
+        match (was_one, lease.basis == Basis::Conversation) {
+            (false, true) => self.conversations.get_or_insert_default().count += 1,
+            (true, false) => self.conversations.get_or_insert_default().count -= 1,
+            _ => {}
+        }
+    }
+
+    /// Returns the number of `names` that count in no limit.
+    fn uncounted(&self) -> usize {
+        self.conversations.as_ref().map_or(0, |it| it.count)
+    }
+
     /// Removes a room or a presence subscription with its lease. Returns whether it was there.
     fn remove(&mut self, leased: &Leased) -> bool {
-        self.leases.swap_remove(leased);
+        self.set_lease(leased, Lease::default());
         match leased {
             Leased::Room(room) => {
                 if let Some(turns) = &mut self.turns
@@ -110,7 +134,7 @@ impl SessionRooms {
     }
 }
 
-/// Numbers of joined rooms and of presence subscriptions.
+/// Numbers of joined rooms, without conversations, and of presence subscriptions.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Subscriptions {
     pub rooms: usize,
@@ -126,10 +150,13 @@ pub struct SessionConfig {
     pub onward: Box<str>,
     /// The program's handler has a protocol of its own, so the session has no inbox and gets no messages of others.
     pub is_raw: bool,
-    /// The session is told which clients join and leave, not which users; see [`crate::protocol::presence`].
+    /// The session is told which clients join and leave, not which users; see [`crate::protocol::presence`]. Its protocol
+    /// knows only subscriptions, so it gets one for each room of which its user is a member.
     pub sees_clients: bool,
     /// Start position in the user's inbox.
     pub resume: Resume,
+    /// Start positions in such rooms.
+    pub room_positions: Vec<(RoomName, Resume)>,
     /// The session may be told to move to the user's owner. Clients forbid it with `redirect=never`.
     pub may_move: bool,
     pub recovery: Recovery,
@@ -153,6 +180,16 @@ impl Session {
         outbound_bytes_max: usize,
         budget: UserBudget,
     ) -> Self {
+        let rooms = (!config.room_positions.is_empty()).then(|| {
+            let positions = config.room_positions.into_iter().collect();
+            Box::new(SessionRooms {
+                conversations: Some(Box::new(Conversations {
+                    count: 0,
+                    positions,
+                })),
+                ..SessionRooms::default()
+            })
+        });
         Self {
             id,
             inbox: StreamKey::from(&config.principal.user),
@@ -165,6 +202,7 @@ impl Session {
             may_move: config.may_move,
             recovery: config.recovery,
             gone: AtomicBool::new(false),
+            has_first_conversations: AtomicBool::new(false),
             event_sent: AtomicBool::new(false),
             delivery_paused: AtomicBool::new(false),
             is_inbox_next: AtomicBool::new(false),
@@ -174,7 +212,7 @@ impl Session {
             recheck: AtomicBool::new(false),
             rights_due_at: Mutex::default(),
             awaited: Mutex::default(),
-            rooms: Mutex::default(),
+            rooms: Mutex::new(rooms),
             outbox: Outbox::default(),
             outbound_bytes_max,
             budget,
@@ -368,14 +406,62 @@ impl Session {
     /// Adds rooms to the session. Adds none and returns `false` if the session would have more than `max`.
     pub(super) fn enter(&self, rooms: &[RoomName], max: usize) -> bool {
         let mut all = locked(&self.rooms);
-        extend(&mut all.get_or_insert_default().names, rooms, max)
+        let all = all.get_or_insert_default();
+        let max = max.saturating_add(all.uncounted());
+        extend(&mut all.names, rooms, max)
+    }
+
+    /// Adds a room of which the user is a member, whatever the limits. Returns false if the session is in it already.
+    pub(super) fn enter_conversation(&self, room: &RoomName) -> bool {
+        let mut all = locked(&self.rooms);
+        let all = all.get_or_insert_default();
+        let is_new = all.names.insert(room.clone());
+        if is_new {
+            all.set_lease(
+                &Leased::Room(room.clone()),
+                Lease::new(Basis::Conversation, None),
+            );
+        }
+        is_new
+    }
+
+    /// Returns the rooms of which the user is known to be a member. [`Self::offer_membership`] has all others.
+    pub(super) fn offer_memberships(&self) -> Vec<RoomName> {
+        let mut all = locked(&self.rooms);
+        self.has_first_conversations.store(true, Ordering::Relaxed);
+        let known = all.iter_mut().flat_map(|it| &mut it.memberships);
+        known
+            .filter_map(|(room, it)| it.offer().then(|| room.clone()))
+            .collect()
+    }
+
+    /// Returns whether the session needs a subscription for a membership that was just checked. That is true once for each
+    /// membership, and never before [`Self::offer_memberships`]. `is_another` if an earlier one has ended.
+    pub(super) fn offer_membership(&self, room: &RoomName, is_another: bool) -> bool {
+        let mut all = locked(&self.rooms);
+        let known = all.as_mut().and_then(|it| it.memberships.get_mut(room));
+        known.is_some_and(|it| {
+            it.is_offered &= !is_another;
+            self.has_first_conversations.load(Ordering::Relaxed) && it.offer()
+        })
+    }
+
+    /// Takes the position in a room that the client has come with.
+    pub(super) fn take_position(&self, room: &RoomName) -> Option<Resume> {
+        let mut all = locked(&self.rooms);
+        let positions = &mut all.as_mut()?.conversations.as_mut()?.positions;
+        let position = positions.swap_remove(room);
+        if positions.is_empty() {
+            positions.shrink_to_fit();
+        }
+        position
     }
 
     pub(super) fn subscriptions(&self) -> Subscriptions {
         let all = locked(&self.rooms);
         all.as_ref()
             .map_or_else(Subscriptions::default, |all| Subscriptions {
-                rooms: all.names.len(),
+                rooms: all.names.len() - all.uncounted(),
                 watched: all.watched.len(),
             })
     }
@@ -398,7 +484,7 @@ impl Session {
     pub(crate) fn has_joined_as_member(&self, room: &RoomName) -> bool {
         let all = locked(&self.rooms);
         let lease = (all.as_ref()).and_then(|it| it.leases.get(&Leased::Room(room.clone())));
-        lease.is_some_and(|lease| lease.basis == Basis::Membership)
+        lease.is_some_and(|lease| matches!(lease.basis, Basis::Membership | Basis::Conversation))
     }
 
     /// Returns whether the session has joined a room by another right than a membership.
@@ -540,8 +626,7 @@ impl Session {
         })?;
         let changed = change(rooms.leases.get(leased).copied().unwrap_or_default());
         match changed {
-            Ok(lease) if lease == Lease::default() => _ = rooms.leases.swap_remove(leased),
-            Ok(lease) => _ = rooms.leases.insert(leased.clone(), lease),
+            Ok(lease) => rooms.set_lease(leased, lease),
             Err(_) => _ = rooms.remove(leased),
         }
         Some(changed)

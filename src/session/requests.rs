@@ -304,11 +304,11 @@ impl ClientSession<'_> {
         let rules = self.rules();
         let mut wanted = Vec::new();
         for pending in &joins {
-            for JoinRoom { room, data, .. } in &pending.join.rooms {
+            for entry @ JoinRoom { room, data, .. } in &pending.join.rooms {
                 if data.is_some() {
                     self.session.set_room_data(room, data.clone());
                 }
-                let (basis, action) = (pending.basis(), Action::Join(room));
+                let (basis, action) = (pending.basis_of(entry), Action::Join(room));
                 wanted.push(Wanted { basis, action });
             }
         }
@@ -370,6 +370,8 @@ impl ClientSession<'_> {
                 }
             };
             match permission.map(|given| given.map(on_basis).or(granted)) {
+                // The router gives these their lease.
+                Ok(_) if entry.is_conversation => {}
                 Ok(Some(lease)) => leases.push((Leased::Room(entry.room.clone()), lease)),
                 Ok(None) => {}
                 Err(refusal) => entry.refused = Some(refusal),

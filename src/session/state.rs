@@ -18,7 +18,7 @@ use crate::error::CloseCode;
 use crate::id::Shown;
 use crate::limits::rate::Used;
 use crate::limits::work::Work;
-use crate::protocol::{Event, Join};
+use crate::protocol::{Event, Join, JoinRoom};
 use crate::router::{Batches, Router, Session};
 use crate::store::Position;
 use crate::util::span;
@@ -39,7 +39,16 @@ impl PendingJoin {
         Self { join, granted }
     }
 
-    /// Returns the basis on which the session asks for the rooms.
+    /// Returns the basis on which the session asks for one of the rooms.
+    pub fn basis_of(&self, room: &JoinRoom) -> Basis {
+        if room.is_conversation {
+            Basis::Conversation
+        } else {
+            self.basis()
+        }
+    }
+
+    /// Returns the basis on which the session asks for the rooms, other than conversations.
     pub fn basis(&self) -> Basis {
         self.granted.map_or(Basis::Request, |lease| lease.basis)
     }

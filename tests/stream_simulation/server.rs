@@ -154,6 +154,7 @@ impl World {
                 Resume::given(epoch, *offset)
             }),
             may_move: client.moves,
+            room_positions: Vec::new(),
             recovery: Recovery::Partial,
         };
         let session = router.open(config);

@@ -34,6 +34,9 @@ pub enum Basis {
     Request,
     /// The client has asked, and may only because its user is a member. The subscription ends with the membership.
     Membership,
+    /// The node has added the session because its user is a member, and its protocol knows only subscriptions. The
+    /// subscription ends with the membership, and counts in no limit of rooms.
+    Conversation,
     /// The claim `channels` or `subs` of the connection's token names the room.
     ChannelClaim,
     /// The client has shown a subscription token for the room.

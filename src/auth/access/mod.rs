@@ -215,7 +215,7 @@ impl Access {
                 decision.is_unnamed = !subject.claims.is_some_and(|it| it.names_channel(room));
                 decision.source == Source::Token && !decision.is_anonymous
             }
-            Basis::SubscriptionToken => decision.source != Source::Nobody,
+            Basis::SubscriptionToken | Basis::Conversation => decision.source != Source::Nobody,
             Basis::Program | Basis::Backend => true,
         };
         if decision.is_unnamed {

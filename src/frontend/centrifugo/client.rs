@@ -1,6 +1,6 @@
 //! What has to be remembered of a client to word its replies. None of it decides about rights.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -11,12 +11,13 @@ use super::history::Readings;
 use super::inbox::Inbox;
 use super::positions::{Moves, Place, PositionSpace};
 use super::proto::ConnectResult;
+use super::tag::{Kind, tag};
 use crate::auth::access::Access;
 use crate::auth::login::SubscriptionOptions;
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::room::Start;
 use crate::protocol::{
-    Event, Outgoing, Request, Shared, StoredMessage, StoredMessages, Subscribed,
+    Event, Join, JoinRoom, Outgoing, Request, Shared, StoredMessage, StoredMessages, Subscribed,
 };
 use crate::runtime::clock::NodeClock;
 use crate::store::Position;
@@ -40,10 +41,10 @@ pub(super) struct Client {
     pub phase: Phase,
     /// The id that the answer to `connect` has told the client.
     pub id: SessionId,
-    /// Requests that no command of the client makes, until the session takes them: the join of the token's rooms, and at most
+    /// Requests that no command of the client makes, until the session takes them: the join of `claimed`, and at most
     /// one for each command that has no reply yet or has just failed.
     pub own_requests: VecDeque<Request<'static>>,
-    /// The rooms that the token names, until `connect` is answered.
+    /// The rooms that the token names and the conversations of the user, until `connect` is answered.
     pub claimed: Box<[RoomName]>,
     /// The options of the token's rooms in the claim `subs`, until `connect` is answered.
     pub first_options: Box<[(Box<str>, SubscriptionOptions)]>,
@@ -51,7 +52,7 @@ pub(super) struct Client {
     pub rooms: HashMap<RoomName, Subscription>,
     /// The rooms that it is joining, by the id of the command.
     pub joining: HashMap<u32, (RoomName, Subscription)>,
-    /// Subscriptions by a backend to rooms that the client is joining, at most one for each room.
+    /// Server-side subscriptions to rooms that the client is joining, at most one for each room.
     pub deferred: Vec<Deferred>,
     /// The library takes a new position in a server-side subscription from a push; see [`takes_positions`](super::positions::takes_positions).
     pub takes_positions: bool,
@@ -79,6 +80,24 @@ impl Client {
     pub fn wants(&self, room: &RoomName) -> bool {
         let mut pending = self.joining.values().map(|(it, _)| it).chain(&self.claimed);
         self.rooms.contains_key(room) || pending.any(|it| it == room)
+    }
+
+    /// Adds rooms to the one join that the answer to `connect` waits for, unless it has them.
+    pub fn join_at_connect(&mut self, mut rooms: Vec<JoinRoom>) {
+        let known: HashSet<_> = self.claimed.iter().collect();
+        rooms.retain(|it| !known.contains(&it.room));
+        if rooms.is_empty() {
+            return;
+        }
+        // No command has been read yet, so there is no other request.
+        let mut all = match self.own_requests.pop_back() {
+            Some(Request::JoinClaimed(join)) => join.rooms,
+            _ => Vec::new(),
+        };
+        all.append(&mut rooms);
+        self.claimed = all.iter().map(|it| it.room.clone()).collect();
+        let join = Join::list(tag(Kind::Connect, self.connect_id), all);
+        self.own_requests.push_back(Request::JoinClaimed(join));
     }
 
     /// Ends the subscription to a room, and returns it.
@@ -141,12 +160,10 @@ pub(super) enum Phase {
     Connecting {
         /// Names the session for commands that come in other requests. Empty on a WebSocket.
         session: String,
-        /// The token names rooms.
-        has_rooms: bool,
         /// JSON from the backend that has logged the client in.
         data: Option<Box<str>>,
     },
-    /// The answer to `connect`, and all that follows it, waits until the rooms of the token are joined.
+    /// The answer to `connect`, and all that follows it, waits until [`Client::claimed`] are joined.
     Joining {
         result: Box<ConnectResult>,
         held: Vec<Bytes>,
@@ -192,7 +209,7 @@ pub(super) enum MadeBy {
     Backend,
 }
 
-/// A backend's subscription that waits for the outcome of the client's own. It begins if that is refused.
+/// A subscription by a backend or a membership that waits for the outcome of the client's own. It begins if that is refused.
 #[derive(Debug)]
 pub(super) struct Deferred {
     pub subscribed: Subscribed,

@@ -1,6 +1,6 @@
 //! The `connect` command, which is the first one of a client and authenticates it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,7 +14,6 @@ use super::messages::{
 };
 use super::positions::{Moves, POSITIONS_BYTES_MAX, PositionSpace, recovers_from, takes_positions};
 use super::proto::{ConnectRequest, SubscribeRequest};
-use super::tag::{Kind, tag};
 use crate::auth::login::{Introduction, LoginHeaders, OptionError, Principal, TokenError};
 use crate::error::{CloseCode, ErrorCode};
 use crate::frontend::admitted::Admitted;
@@ -23,8 +22,8 @@ use crate::frontend::driver::NewSession;
 use crate::frontend::login::{Login, NoLogin};
 use crate::frontend::unfinished::{EVICTED, Unfinished};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
+use crate::protocol::JoinRoom;
 use crate::protocol::centrifugo::{channel_of, stream_of};
-use crate::protocol::{Join, JoinRoom, Request};
 use crate::router::{Recovery, SessionConfig};
 use crate::runtime::clock::NodeClock;
 use crate::store::Resume;
@@ -105,6 +104,7 @@ impl Login for Opening {
         };
         let rooms = claimed_rooms(&principal, server.config.room.per_session_max)
             .map_err(|error| self.close(error.code(), &error.to_string()))?;
+        let room_positions = room_positions(&connect, &rooms);
         let clock = server.router.clock().clone();
         let mut client = self.client(id, &connect, &principal, rooms, clock);
         client.position_space =
@@ -124,6 +124,7 @@ impl Login for Opening {
             sees_clients: true,
             // These clients do not follow redirects.
             may_move: false,
+            room_positions,
             recovery: Recovery::AllOrNothing,
         };
         let protocol = Box::new(client);
@@ -182,10 +183,7 @@ impl Opening {
             JoinRoom::new(room, since)
         });
         let rooms: Vec<_> = rooms.collect();
-        let has_rooms = !rooms.is_empty();
-        let claimed = rooms.iter().map(|it| it.room.clone()).collect();
-        let join = has_rooms.then(|| Join::list(tag(Kind::Connect, id), rooms));
-        Client {
+        let mut client = Client {
             format: self.format,
             user: principal.user.clone(),
             clock,
@@ -194,15 +192,14 @@ impl Opening {
             has_read_connect: false,
             phase: Phase::Connecting {
                 session: self.session.clone(),
-                has_rooms,
                 data: None,
             },
             id: SessionId(0),
-            own_requests: join.map(Request::JoinClaimed).into_iter().collect(),
+            own_requests: VecDeque::new(),
             first_options: (principal.claims.iter().flat_map(|it| it.subs())).collect(),
             rooms: HashMap::new(),
             joining: HashMap::new(),
-            claimed,
+            claimed: Box::default(),
             takes_positions: takes_positions(&connect.name),
             moves: Moves::default(),
             position_space: PositionSpace::new(self.format, usize::MAX),
@@ -212,7 +209,9 @@ impl Opening {
             inbox: Inbox::new(inbox_position(connect, &principal.user).is_some()),
             nonce: rand::random(),
             unnumbered: 0,
-        }
+        };
+        client.join_at_connect(rooms);
+        client
     }
 
     /// Logs a refusal, and returns its last bytes.
@@ -266,6 +265,21 @@ pub(super) fn claimed_rooms(
         return Err(ClaimError::TooMany(rooms_max));
     }
     Ok(rooms)
+}
+
+/// Returns the positions of a client in rooms that its token does not name. These may be conversations.
+fn room_positions(connect: &ConnectRequest, claimed: &[RoomName]) -> Vec<(RoomName, Resume)> {
+    let claimed: HashSet<_> = claimed.iter().collect();
+    let all = connect
+        .subs
+        .iter()
+        .filter_map(|(channel, it)| match stream_of(channel) {
+            Ok(StreamKey::Room(room)) if !claimed.contains(&room) => {
+                Some((room, recovers_from(it)?))
+            }
+            _ => None,
+        });
+    all.collect()
 }
 
 /// Returns where a client continues in the inbox of its user, if it has a position.

@@ -6,11 +6,12 @@ use bytes::Bytes;
 
 use super::client::{Client, Phase};
 use super::messages::{
-    CONNECTION_EXPIRED, RECONNECT, UNSUBSCRIBED, refreshed, refused, token_expired,
+    CONNECTION_EXPIRED, RECONNECT, UNSUBSCRIBED, noticed, refreshed, refused, token_expired,
 };
 use super::proto;
 use crate::error::CloseCode;
-use crate::id::StreamKey;
+use crate::id::{RoomName, StreamKey};
+use crate::protocol::json::objects::Object;
 use crate::protocol::{Abort, Close, Event, Outgoing, Shared};
 use crate::websocket::frame;
 
@@ -76,7 +77,7 @@ impl Encoder<'_> {
         match &**event {
             Event::Welcome(welcome) => self.welcome(welcome),
             Event::Clients(changes) => self.client_changes(changes),
-            Event::Subscribed(it) => self.subscribed_by_backend(it),
+            Event::Subscribed(it) => self.subscribed_by_server(it),
             Event::Unsubscribed { room, .. } => {
                 self.client.cancel_deferred(room);
                 if self.client.rooms.contains_key(room) {
@@ -104,10 +105,42 @@ impl Encoder<'_> {
                     self.report_gap(&stream);
                 }
             }
-            // The protocol has no form for these. Its clients renew their tokens by themselves.
+            Event::Membership {
+                room,
+                user,
+                is_member,
+            } if *user != self.client.user => {
+                let (name, user, member) = (room.as_str(), user.as_str(), *is_member);
+                self.notify(
+                    room,
+                    event,
+                    &Object::Member {
+                        room: name,
+                        user,
+                        member,
+                    },
+                );
+            }
+            Event::Read {
+                room,
+                user,
+                position,
+            } => {
+                let (name, user, position) = (room.as_str(), user.as_str(), (*position).into());
+                self.notify(
+                    room,
+                    event,
+                    &Object::Read {
+                        room: name,
+                        user,
+                        position,
+                    },
+                );
+            }
+            // The protocol has no form for these. Its clients renew their tokens by themselves, and learn of their own
+            // memberships from their subscriptions.
             Event::Member { .. }
             | Event::Membership { .. }
-            | Event::Read { .. }
             | Event::UserChanged { .. }
             | Event::RoomChanged { .. }
             | Event::Delivered { .. }
@@ -115,6 +148,14 @@ impl Encoder<'_> {
             | Event::Redirect { .. }
             | Event::Error(_)
             | Event::PresenceError { .. } => {}
+        }
+    }
+
+    /// Passes on an event of a room as this object, if the client is subscribed to the room.
+    fn notify(&mut self, room: &RoomName, event: &Shared<Event>, object: &Object<'_>) {
+        if self.client.rooms.contains_key(room) {
+            let format = self.client.format;
+            self.write(event.encoded(format.name(), |_| format.encode([noticed(object)])));
         }
     }
 

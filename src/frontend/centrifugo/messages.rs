@@ -7,7 +7,7 @@ use super::proto::{self, Push, Reply};
 use crate::error::ErrorCode;
 use crate::id::{SessionId, StreamKey};
 use crate::protocol::centrifugo::{UNRECOVERABLE_POSITION, channel_of, number_of, tags_of};
-use crate::protocol::json::objects;
+use crate::protocol::json::objects::{self, Object};
 use crate::protocol::presence::{ClientChanges, ClientEntry, Clients};
 use crate::protocol::room::Start;
 use crate::protocol::{Message, Subscribed};
@@ -234,10 +234,22 @@ pub(super) fn moved(stream: &StreamKey, position: Position, recoverable: bool) -
     ]
 }
 
-/// Tells the client that a backend has subscribed it.
-pub(super) fn subscribed_by_backend(Subscribed { terms, start }: &Subscribed) -> Reply {
+/// Tells the client of an event in a conversation, in the JSON of Ringpost's own protocol. It is no publication, because it has
+/// no place in the channel's history.
+pub(super) fn noticed(event: &Object<'_>) -> Reply {
+    let data = data_of(event);
+    pushed(String::new(), |push| {
+        push.message = Some(proto::Message { data });
+    })
+}
+
+/// Tells the client that a backend or a membership has subscribed it.
+pub(super) fn subscribed_by_server(
+    Subscribed { terms, start, .. }: &Subscribed,
+    recoverable: bool,
+) -> Reply {
     let subscribe = proto::Subscribe {
-        recoverable: terms.is_recoverable,
+        recoverable,
         epoch: start.0.epoch.to_string(),
         offset: start.0.offset,
         positioned: terms.is_positioned,

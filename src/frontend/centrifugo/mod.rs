@@ -1,7 +1,8 @@
 //! Centrifugo's client protocol, version 2, for the client libraries that speak it. [`crate::protocol::centrifugo`] has
 //! what it shares with the server API.
 //!
-//! A channel is a room, and `#USER` is the inbox of a user.
+//! A channel is a room, and `#USER` is the inbox of a user. A conversation is a server-side subscription, which the router
+//! makes for each session of a member.
 //!
 //! | | |
 //! | --- | --- |

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::client::{Client, Phase};
 use super::encoder::Encoder;
 use crate::protocol::{
-    Abort, ClientProtocol, Decoded, Input, Outgoing, RawMessage, Request, RequestLimits,
+    Abort, ClientProtocol, Decoded, Input, JoinRoom, Outgoing, RawMessage, Request, RequestLimits,
 };
 
 impl ClientProtocol for Client {
@@ -24,6 +24,10 @@ impl ClientProtocol for Client {
     fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
         let client = self;
         Encoder { client, out }.encode(outgoing)
+    }
+
+    fn add_conversations(&mut self, rooms: Vec<JoinRoom>) {
+        self.join_at_connect(rooms);
     }
 
     fn has_own_request(&self) -> bool {

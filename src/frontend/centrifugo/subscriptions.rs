@@ -4,7 +4,7 @@ use super::client::{Deferred, MadeBy, Phase, Subscription};
 use super::encoder::{Encoder, MUST_RECONNECT};
 use super::messages::{
     INSUFFICIENT_STATE, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED, UNSUBSCRIBED,
-    answer, disconnected, publication, refused, subscribed, subscribed_by_backend, unrecoverable,
+    answer, disconnected, publication, refused, subscribed, subscribed_by_server, unrecoverable,
     unsubscribed,
 };
 use super::positions::Place;
@@ -70,7 +70,7 @@ impl Encoder<'_> {
 
     /// Begins a server-side subscription, unless the client has subscribed by itself meanwhile. While the outcome of that is
     /// open, the subscription is deferred.
-    pub fn subscribed_by_backend(&mut self, it: &Subscribed) {
+    pub fn subscribed_by_server(&mut self, it: &Subscribed) {
         if self.client.rooms.contains_key(&it.terms.room) {
             return;
         }
@@ -82,18 +82,24 @@ impl Encoder<'_> {
                 bytes: 0,
             });
         }
+        let (made_by, is_recoverable) = if it.is_conversation {
+            let is_recoverable = self.client.position_space.take(&it.terms.room);
+            (MadeBy::Node { is_recoverable }, is_recoverable)
+        } else {
+            (MadeBy::Backend, it.terms.is_recoverable)
+        };
         let subscription = Subscription {
             place: self.client.place(it.start.0),
             is_recovering: false,
             needs_recovery: false,
             follows_members: false,
             expires_at: it.terms.expires_at,
-            made_by: MadeBy::Backend,
+            made_by,
         };
         self.client
             .rooms
             .insert(it.terms.room.clone(), subscription);
-        self.send(subscribed_by_backend(it));
+        self.send(subscribed_by_server(it, is_recoverable));
     }
 
     /// Keeps messages or an error of a room in which the client has no subscription, if one is deferred.
@@ -127,7 +133,7 @@ impl Encoder<'_> {
                     self.client.phase = Phase::Failed;
                     return Err(MUST_RECONNECT);
                 }
-                self.subscribed_by_backend(&deferred.subscribed);
+                self.subscribed_by_server(&deferred.subscribed);
             }
             deferred.held.iter().try_for_each(|it| self.encode(it))?;
         }

@@ -938,7 +938,11 @@ fn subscribed_by_backend(name: &str) -> Event {
         is_positioned: true,
     });
     let start = (at(1, 7), None);
-    Event::Subscribed(Box::new(Subscribed { terms, start }))
+    Event::Subscribed(Box::new(Subscribed {
+        terms,
+        start,
+        is_conversation: false,
+    }))
 }
 
 #[test]

@@ -10,12 +10,12 @@ use crate::protocol::centrifugo::channel_of;
 use crate::protocol::{Abort, JoinedRoom, Reply, Welcome};
 
 impl Encoder<'_> {
-    /// Answers the `connect` command. If the token names rooms, the answer waits until they are joined.
+    /// Answers the `connect` command. If the token names rooms or the user has conversations, the answer waits until they are
+    /// joined.
     pub fn welcome(&mut self, welcome: &Welcome) {
         let phase = std::mem::replace(&mut self.client.phase, Phase::Connected);
         let Phase::Connecting {
             session,
-            has_rooms,
             data: of_backend,
         } = phase
         else {
@@ -46,13 +46,13 @@ impl Encoder<'_> {
             session,
             node: welcome.node.to_string(),
         };
-        if has_rooms {
-            let (result, held) = (Box::new(result), Vec::new());
-            self.client.phase = Phase::Joining { result, held };
-        } else {
+        if self.client.claimed.is_empty() {
             self.send(answer(self.client.connect_id, |it| {
                 it.connect = Some(Box::new(result));
             }));
+        } else {
+            let (result, held) = (Box::new(result), Vec::new());
+            self.client.phase = Phase::Joining { result, held };
         }
         if matches!(start, Some((_, Some(false)))) {
             // The answer acknowledges the messages that were skipped, or the next page would get them.
@@ -60,7 +60,7 @@ impl Encoder<'_> {
         }
     }
 
-    /// Adds the rooms of the token to the answer to `connect`, and sends it. A room that is refused for good is left out.
+    /// Adds these rooms to the answer to `connect`, and sends it. A room that is refused for good is left out.
     /// After a temporary error `connect` fails, because only a new connection asks for these rooms again.
     pub fn finish_connect(&mut self, reply: &Reply) -> Result<(), Abort> {
         let Phase::Joining { mut result, held } =
@@ -90,7 +90,7 @@ impl Encoder<'_> {
             self.client.phase = Phase::Failed;
             return Err(Abort {
                 code: CloseCode::TryLater,
-                reason: "a channel of the token cannot be joined now",
+                reason: "a channel of the connection cannot be joined now",
             });
         }
         for JoinedRoom { room, outcome } in rooms {

@@ -7,11 +7,11 @@ use std::vec;
 use tokio::sync::oneshot;
 
 use super::orders::OrderAnswer;
-use crate::error::{ErrorCode, Outcome, Refusal};
+use crate::error::{CloseCode, ErrorCode, Outcome, Refusal};
 use crate::id::RoomName;
 use crate::protocol::JoinedRoom;
 use crate::protocol::api::sessions::Subscription;
-use crate::protocol::presence::ClientChanges;
+use crate::protocol::presence::{ClientChanges, JoinPresence};
 use crate::protocol::room::Start;
 use crate::protocol::{Event, JoinRoom, Reply, Shared, StoredMessage, Subscribed};
 use crate::router::session::Session;
@@ -82,10 +82,15 @@ impl JoinRequest {
                 let Some(&Ok(start)) = done.next() else {
                     return answer.fail(Outcome::Unreachable);
                 };
-                let subscribed = Box::new(Subscribed { terms, start });
+                let subscribed = Box::new(Subscribed {
+                    terms,
+                    start,
+                    is_conversation: false,
+                });
                 self.session.push(Event::Subscribed(subscribed));
                 return;
             }
+            JoinAnswer::Member => return self.answer_member(done.next()),
         };
         let rooms = self.rooms.iter().cloned().zip(done.cloned());
         let rooms: Vec<_> = rooms
@@ -112,6 +117,35 @@ impl JoinRequest {
             self.session.push_paced(reply.into());
         } else {
             self.session.send_reply(reply);
+        }
+    }
+
+    /// Tells the client of a new conversation. Only its next session would join that again after a timeout. Any other failure
+    /// means that the session has left the room, or has joined it anew.
+    fn answer_member(&self, outcome: Option<&Joined>) {
+        match outcome {
+            Some(&Ok(start)) => {
+                let terms = Arc::new(Subscription {
+                    room: self.rooms[0].clone(),
+                    since: None,
+                    expires_at: None,
+                    data: None,
+                    presence: JoinPresence::default(),
+                    is_recoverable: true,
+                    is_positioned: true,
+                });
+                let subscribed = Subscribed {
+                    terms,
+                    start,
+                    is_conversation: true,
+                };
+                self.session.push(Event::Subscribed(Box::new(subscribed)));
+            }
+            Some(Err(refusal)) if refusal.code == ErrorCode::Unreachable => {
+                let reason = "a conversation cannot be joined now";
+                self.session.outbox().finish(CloseCode::TryLater, reason);
+            }
+            _ => {}
         }
     }
 }
@@ -149,6 +183,8 @@ pub enum JoinAnswer {
         terms: Arc<Subscription>,
         answer: Arc<OrderAnswer>,
     },
+    /// The client, by an event: the node joins one room of which its user is a member.
+    Member,
 }
 
 impl JoinAnswer {

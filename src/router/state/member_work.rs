@@ -7,7 +7,7 @@ use std::time::Instant;
 use crate::id::RoomName;
 use crate::router::memberships::Gate;
 use crate::router::session::Session;
-use crate::store::Version;
+use crate::store::{Position, Version};
 use crate::util::lock::locked;
 
 /// A step that runs without a lock.
@@ -22,6 +22,18 @@ pub enum MemberStep {
     Recheck(Weak<Session>, RoomName),
     /// Ends the rights that a session had by a membership.
     Revoke(Arc<Session>, RoomName),
+    Subscribe(NewConversation),
+}
+
+/// A membership for which an open session needs a subscription.
+#[derive(Debug)]
+pub struct NewConversation {
+    pub session: Arc<Session>,
+    pub room: RoomName,
+    /// The position before the first message for the session, if the owner has named one.
+    pub start: Option<Position>,
+    /// The membership has begun while the session was open.
+    pub has_begun: bool,
 }
 
 /// The reading of a user's index for one session.

@@ -93,6 +93,7 @@ fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
         sees_clients: true,
         resume: Resume::Unread,
         may_move: false,
+        room_positions: Vec::new(),
         recovery: Recovery::AllOrNothing,
     });
     let room = RoomName::new("lobby").unwrap();

@@ -162,6 +162,7 @@ pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
         sees_clients: false,
         resume: Resume::Unread,
         may_move: true,
+        room_positions: Vec::new(),
         recovery: Recovery::Partial,
     })
 }

@@ -33,6 +33,7 @@ fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
         sees_clients: true,
         resume,
         may_move: false,
+        room_positions: Vec::new(),
         recovery: Recovery::AllOrNothing,
     })
 }

@@ -171,6 +171,7 @@ impl Node {
                 sees_clients: false,
                 resume: Resume::Unread,
                 may_move: true,
+                room_positions: Vec::new(),
                 recovery: Recovery::Partial,
             }));
         }
