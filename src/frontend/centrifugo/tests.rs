@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::client::Client;
 use super::connect::{ClaimError, Opening, claimed_rooms};
 use super::format::Format;
+use super::positions::PositionSpace;
 use super::proto::{self, Command, ConnectRequest, PublishRequest};
 use crate::auth::login::{OptionError, Principal, SessionClaims};
 use crate::error::{CloseCode, ErrorCode, Refusal};
@@ -15,8 +16,8 @@ use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::api::sessions::Subscription;
 use crate::protocol::presence::{ClientChanges, ClientEntry, JoinPresence, Profile};
 use crate::protocol::{
-    ClientProtocol as _, Close, Event, Input, JoinedRoom, Outgoing, RawMessage, Receipt, Reply,
-    Request, RequestLimits, Shared, StoredMessages, Subscribed, Welcome,
+    ClientProtocol as _, Close, Event, Input, JoinRoom, JoinedRoom, Outgoing, RawMessage, Receipt,
+    Reply, Request, RequestLimits, Shared, StoredMessages, Subscribed, Welcome,
 };
 use crate::runtime::clock::{Clock, NodeClock, SystemClock};
 use crate::store::{self, Ballot, Position, Process, Resume};
@@ -1032,4 +1033,70 @@ fn the_messages_for_a_deferred_subscription_are_bounded() {
     let mut messages = (9..100_000).map(|offset| message("a", 1, offset));
     assert!(messages.any(|it| client.encode(&it, &mut out).is_err()));
     assert!(client.deferred.is_empty());
+}
+
+fn conversations(names: impl IntoIterator<Item = String>) -> Vec<JoinRoom> {
+    let entry = |name: String| JoinRoom::conversation(room(&name), None);
+    names.into_iter().map(entry).collect()
+}
+
+#[test]
+fn conversations_are_joined_with_the_channels_of_the_token_and_each_only_once() {
+    let mut client = client(&json!({"channels": ["both"]}));
+    client.add_conversations(conversations(["both", "chat"].map(String::from)));
+    let Some(Request::JoinClaimed(join)) = client.take_own_request() else {
+        panic!("no join");
+    };
+    let rooms = join
+        .rooms
+        .iter()
+        .map(|it| (it.room.as_str(), it.is_conversation));
+    assert_eq!(rooms.collect::<Vec<_>>(), [("both", false), ("chat", true)]);
+    assert!(!client.has_own_request() && heard(&mut client, welcome()).is_empty());
+}
+
+#[test]
+fn only_as_many_conversations_are_recoverable_as_the_next_connect_command_can_name() {
+    let mut client = client(&json!({}));
+    client.position_space = PositionSpace::new(Format::EventStream, 600);
+    client.add_conversations(conversations(["a", "b", "c"].map(String::from)));
+    heard(&mut client, welcome());
+    let replies = heard(
+        &mut client,
+        joined("c1", &[("a", None), ("b", None), ("c", None)]),
+    );
+    let is_recoverable = |name: &str| replies[0]["connect"]["subs"][name]["recoverable"] == true;
+    assert_eq!(["a", "b", "c"].map(is_recoverable), [true, true, false]);
+    let added = |client: &mut Client, name| {
+        let Event::Subscribed(mut it) = subscribed_by_backend(name) else {
+            unreachable!()
+        };
+        it.is_conversation = true;
+        heard(client, Event::Subscribed(it))[0]["push"]["subscribe"]["recoverable"] == true
+    };
+    assert!(!added(&mut client, "d"));
+    heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+    assert!(added(&mut client, "e"));
+    let moved = heard(&mut client, message("c", 2, 9));
+    let subscribe = &moved[1]["push"]["subscribe"];
+    assert!(subscribe["epoch"] == epoch(2) && subscribe["recoverable"].is_null());
+}
+
+#[test]
+fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
+    let mut client = welcomed();
+    let rpc = |method: &str, data: Value| {
+        json!({"id": 5, "rpc": {"method": method, "data": data}}).to_string()
+    };
+    let rooms = request(&mut client, rpc("ringpost.rooms", json!({"limit": 3})));
+    assert!(matches!(rooms, Request::Rooms { query, .. } if query.limit == 3));
+    let read = json!({"room": "a", "epoch": epoch(1), "offset": 8});
+    let read = request(&mut client, rpc("ringpost.read", read));
+    assert!(matches!(read, Request::Read { position, .. } if position == Some(at(1, 8))));
+    let wrong = inputs(&mut client, rpc("ringpost.read", json!(1)));
+    assert_eq!(refusal(&wrong[0]), (Some("o5"), ErrorCode::BadRequest));
+    assert!(matches!(
+        request(&mut client, rpc("rooms", json!(1))),
+        Request::Call(_)
+    ));
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use serde_json::Value;
@@ -11,13 +12,14 @@ use super::counting::message;
 use super::session;
 use super::slow_readers::read;
 use super::two_nodes::Pair;
+use crate::auth::login::Principal;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::partition::MemberUpdate;
-use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient};
-use crate::router::Session;
+use crate::protocol::{Event, Join, JoinRoom, Outgoing, Page, Qos, Recipient};
 use crate::router::state::origin::Waiter;
 use crate::router::state::replies::ReplyTo;
-use crate::store::{Grant, IndexChange, Rights};
+use crate::router::{Recovery, Session, SessionConfig};
+use crate::store::{Grant, IndexChange, Position, Resume, Rights};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(10);
@@ -297,4 +299,108 @@ fn a_quiet_room_tells_of_new_members_after_the_owner_has_forgotten_the_changes_o
     chat.pair.run(6 * SECOND);
     chat.write(&update);
     assert_eq!(chat.heard(&session).1, [true]);
+}
+
+/// What a session whose protocol knows only subscriptions has got.
+#[derive(Debug, PartialEq, Eq)]
+enum Told {
+    Subscribed,
+    Message(u32),
+    Ended,
+}
+
+impl Chat {
+    /// Opens such a session, which has no conversation by its `welcome`.
+    fn subscribe_late(&mut self, position: Option<Position>) -> Arc<Session> {
+        let node = &self.pair.nodes[1];
+        let position = position.map(|at| (self.room.clone(), Resume::After(at)));
+        let session = node.open(SessionConfig {
+            principal: Principal::believed(self.user.clone()),
+            onward: "".into(),
+            is_raw: false,
+            sees_clients: true,
+            resume: Resume::Unread,
+            room_positions: position.into_iter().collect(),
+            may_move: false,
+            recovery: Recovery::AllOrNothing,
+        });
+        assert!(node.first_conversations(&session).is_empty());
+        self.pair.run(SECOND);
+        session
+    }
+
+    /// Lets a second pass, and returns what such a session has got, and its last position.
+    fn told(&mut self, session: &Session) -> (Vec<Told>, Option<Position>) {
+        self.pair.run(SECOND);
+        let (mut told, mut position) = (Vec::new(), None);
+        while let Poll::Ready(taken) = session
+            .outbox()
+            .poll_take(&Context::from_waker(Waker::noop()))
+        {
+            session.outbox().written(taken.bytes);
+            for outgoing in taken.into_outgoing() {
+                match outgoing {
+                    Outgoing::Stored(stored) => {
+                        told.extend(
+                            stored
+                                .messages()
+                                .map(|it| Told::Message(it.id.parse().unwrap())),
+                        );
+                        position = stored.messages.last().map(|it| it.position);
+                    }
+                    Outgoing::Event(event) => match *event {
+                        Event::Subscribed(_) => told.push(Told::Subscribed),
+                        Event::RoomError { .. } => told.push(Told::Ended),
+                        _ => {}
+                    },
+                    _ => {}
+                }
+            }
+        }
+        (told, position)
+    }
+}
+
+fn subscribed_with(ids: std::ops::RangeInclusive<u32>) -> Vec<Told> {
+    std::iter::once(Told::Subscribed)
+        .chain(ids.map(Told::Message))
+        .collect()
+}
+
+#[test]
+fn each_membership_brings_one_subscription_with_all_messages_after_the_addition() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.talk(5);
+    chat.add(false);
+    chat.talk(5);
+    assert_eq!(chat.told(&session).0, subscribed_with(6..=chat.sent));
+    assert_eq!(session.subscriptions().rooms, 0);
+
+    chat.remove();
+    chat.talk(2);
+    let last = chat.sent;
+    chat.add(false);
+    let (told, _) = chat.told(&session);
+    assert_eq!(told[0], Told::Ended);
+    assert_eq!(told[1..], subscribed_with(last + 1..=chat.sent));
+
+    // A change of the terms does not bring back a subscription that the client has ended.
+    chat.pair.nodes[1].leave_room(&session, "l", &chat.room);
+    chat.add(true);
+    assert_eq!(chat.told(&session).0, []);
+}
+
+#[test]
+fn a_conversation_that_is_found_late_goes_on_from_the_position_of_the_client() {
+    let mut chat = Chat::new();
+    let first = chat.subscribe_late(None);
+    chat.add(false);
+    let (had, (_, position)) = (chat.sent, chat.told(&first));
+    chat.pair.nodes[1].close(&first);
+    chat.talk(3);
+    chat.pair.run(3 * SECOND);
+    let second = chat.subscribe_late(position);
+    chat.talk(2);
+    assert_eq!(chat.told(&second).0, subscribed_with(had + 1..=chat.sent));
 }

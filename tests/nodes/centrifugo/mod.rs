@@ -1,6 +1,7 @@
 //! Centrifugo's client libraries, unchanged, connect to Ringpost.
 
 mod claims;
+mod conversations;
 mod login;
 mod presence;
 mod recovery;

@@ -240,6 +240,11 @@ fn the_commands_of_the_guide_to_conversations_work() {
 }
 
 #[test]
+fn the_commands_of_the_guide_to_conversations_in_centrifugos_clients_work() {
+    run_at_three_nodes("docs/centrifugo.md");
+}
+
+#[test]
 fn the_commands_of_the_other_documents_work() {
     for name in [
         "docs/migrating.md",

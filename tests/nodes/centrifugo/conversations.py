@@ -1,0 +1,53 @@
+"""Becomes a member with Centrifugo's Python client, in protobuf, and prints what a program would see."""
+
+import asyncio
+import json
+import signal
+import sys
+from urllib.request import Request, urlopen
+
+from centrifuge import Client, ClientEventHandler
+
+# Ends this process if the test has died.
+signal.alarm(120)
+listen, admin = sys.argv[1:]
+
+
+def call(method, path, **body):
+    data = json.dumps(body).encode() if body else None
+    urlopen(Request(f"http://{admin}/v1/{path}", data, {"Content-Type": "application/json"}, method=method)).close()
+
+
+async def main():
+    lines, position = asyncio.Queue(), {}
+
+    class Events(ClientEventHandler):
+        async def on_subscribed(self, ctx):
+            position["epoch"] = ctx.stream_position.epoch
+            lines.put_nowait(f"+ {ctx.channel}")
+
+        async def on_unsubscribed(self, ctx):
+            lines.put_nowait(f"- {ctx.channel}")
+
+        async def on_publication(self, ctx):
+            position["offset"] = ctx.pub.offset
+            lines.put_nowait(f"{json.loads(ctx.pub.data)} {ctx.pub.tags.get('ringpost.state')}")
+
+    client = Client(f"ws://{listen}/connection/websocket?user=alice", events=Events(), use_protobuf=True)
+    await client.connect()
+    print(await lines.get())
+    call("PUT", "rooms/chat/members/alice")
+    print(await lines.get())
+    of_bob = {"from": "bob", "to": {"room": "chat"}}
+    call("POST", "send", id="m", body="hello", **of_bob)
+    print(await lines.get())
+    call("POST", "send", id="d", type="delete", target="m", **of_bob)
+    print(await lines.get())
+    result = await client.rpc("ringpost.read", json.dumps({"room": "chat", **position}).encode())
+    print("read", json.loads(result.data)["status"])
+    call("DELETE", "rooms/chat/members/alice")
+    print(await lines.get())
+    await client.disconnect()
+
+
+asyncio.run(main())
