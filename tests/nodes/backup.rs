@@ -108,14 +108,6 @@ impl Drop for Shelf {
     }
 }
 
-#[track_caller]
-fn call(node: &Node, method: &str, path: &str, body: &str) -> Value {
-    let answer = http::call(node.admin, (method, path), &[], body.as_bytes());
-    let answer = answer.expect("the node answers");
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    answer.json()
-}
-
 /// Sends the messages `m0`, `m1`, … to each recipient. Returns their receipts.
 #[track_caller]
 fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usize) -> Vec<Value> {
@@ -127,7 +119,7 @@ fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usiz
         .map(|(to, id)| json!({"from": from, "to": to, "id": id, "body": body}))
         .collect();
     let receipts = all.chunks(100).flat_map(|some| {
-        let receipts = call(node, "POST", "/v1/send", &json!(some).to_string());
+        let receipts = node.call_admin("POST", "/v1/send", &json!(some).to_string());
         receipts.as_array().expect("a list").clone()
     });
     let receipts: Vec<_> = receipts.collect();
@@ -142,8 +134,7 @@ fn send(node: &Node, from: &str, recipients: &[Value], count: usize, bytes: usiz
 fn stored(node: &Node, stream: &str) -> Vec<Value> {
     let (mut all, mut before) = (Vec::new(), String::new());
     loop {
-        let page = call(
-            node,
+        let page = node.call_admin(
             "GET",
             &format!("/v1/{stream}/messages?limit=1000{before}"),
             "",
@@ -189,13 +180,13 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
     ];
     send(node, "spammer", &[bob.clone(), lobby.clone()], 2, 1);
     send(node, "ann", &[bob.clone(), cy, lobby], 4, 1);
-    call(node, "DELETE", "/v1/users/spammer/sent", "");
-    call(node, "DELETE", "/v1/users/cy/messages", "");
+    node.call_admin("DELETE", "/v1/users/spammer/sent", "");
+    node.call_admin("DELETE", "/v1/users/cy/messages", "");
     let (mut client, _) = Client::welcomed(&node.url("bob"));
     let messages = client.expect_messages(&["m0", "m1", "m2", "m3"]);
     client.ack(&messages[1]);
     wait_until(PATIENCE, "the ack has arrived", || {
-        call(node, "GET", "/v1/users/bob", "")["inbox"]["waiting"] == 2
+        node.call_admin("GET", "/v1/users/bob", "")["inbox"]["waiting"] == 2
     });
     let streams = ["users/bob", "users/cy", "rooms/lobby"];
     let all = |node: &Node| (content(node), streams.map(|it| stored(node, it)));
@@ -230,7 +221,7 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
         client.assert_quiet_and_alive();
         let ahead = node.url("bob") + &Position::of(&messages[3]).query();
         assert_eq!(Client::welcomed(&ahead).1["recovered"], false);
-        let page = call(node, "GET", "/v1/rooms/lobby/messages?since=0:0", "");
+        let page = node.call_admin("GET", "/v1/rooms/lobby/messages?since=0:0", "");
         assert_eq!(page["recovered"], false, "{page}");
         let repeat = send(node, "ann", std::slice::from_ref(&bob), 1, 1);
         assert_eq!(repeat[0]["duplicate"], true);
@@ -416,7 +407,7 @@ fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart(
         .map(|n| json!({"user": format!("u{n}")}))
         .collect();
     send(&old.nodes[0], "shop", &users, 2, 1);
-    call(&old.nodes[0], "DELETE", "/v1/users/u0/messages", "");
+    old.nodes[0].call_admin("DELETE", "/v1/users/u0/messages", "");
     old.wait_settled(promised(3 * PATIENCE));
     let before = content(&old.nodes[0]);
     old.nodes[1].signal(Signal::Kill);

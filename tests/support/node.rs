@@ -207,6 +207,15 @@ impl Node {
         response.unwrap_or_else(|e| panic!("{} {target}: {e}", self.id))
     }
 
+    /// Calls the admin address, and returns the JSON of the answer, which must have the status 200.
+    #[track_caller]
+    pub fn call_admin(&self, method: &str, target: &str, body: &str) -> serde_json::Value {
+        let answer = http::call(self.admin, (method, target), &[], body.as_bytes());
+        let answer = answer.expect("the node answers");
+        assert_eq!(answer.status, 200, "{}", answer.text());
+        answer.json()
+    }
+
     /// Returns the user's owner, as this node sees it. The user must be URL-encoded.
     #[track_caller]
     pub fn locate(&self, query_user: &str) -> String {

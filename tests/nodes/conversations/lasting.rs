@@ -6,32 +6,24 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::support::node::BINARY;
-use crate::support::{Cluster, Node, PATIENCE, Signal, http, wait_until};
-
-#[track_caller]
-fn call(node: &Node, method: &str, path: &str, body: &str) -> Value {
-    let answer = http::call(node.admin, (method, path), &[], body.as_bytes());
-    let answer = answer.expect("the node answers");
-    assert_eq!(answer.status, 200, "{}", answer.text());
-    answer.json()
-}
+use crate::support::{Cluster, Node, PATIENCE, Signal, wait_until};
 
 #[track_caller]
 fn send(node: &Node, mut message: Value) -> Value {
     (message["from"], message["to"]) = (json!("ann"), json!({"room": "r"}));
-    call(node, "POST", "/v1/send", &message.to_string())
+    node.call_admin("POST", "/v1/send", &message.to_string())
 }
 
 /// Returns the bodies and states of the room's messages, and how many of them bob has not read.
 fn content(node: &Node) -> Value {
-    let page = call(node, "GET", "/v1/rooms/r/messages", "");
+    let page = node.call_admin("GET", "/v1/rooms/r/messages", "");
     let messages = page["messages"].as_array().expect("a list").iter();
     let messages: Vec<_> = messages
         .map(|it| json!([it["body"], it["state"]]))
         .collect();
     let mut list = Value::Null;
     wait_until(PATIENCE, "bob's index has the room", || {
-        list = call(node, "GET", "/v1/users/bob/rooms", "");
+        list = node.call_admin("GET", "/v1/users/bob/rooms", "");
         list["rooms"][0]["room"] == "r"
     });
     json!([messages, list["unread"]])
@@ -60,8 +52,7 @@ fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
         contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(text))
     };
     let node = &mut old.nodes[0];
-    call(
-        node,
+    node.call_admin(
         "PATCH",
         "/v1/rooms/r/members",
         r#"{"add":["bob","cy"],"remove":["al"]}"#,
@@ -90,7 +81,7 @@ fn changes_survive_crashes_and_a_backup_and_old_texts_leave_the_files() {
         assert_eq!(content(node), with(before));
         assert_eq!(send(node, append("b", "b"))["duplicate"], true);
         send(node, append(id, id));
-        call(node, "POST", "/v1/compact", "");
+        node.call_admin("POST", "/v1/compact", "");
         assert!(!has_text("secret") && has_text("final"));
     }
     let saved = run(node, ["backup", "--to"], &file);
