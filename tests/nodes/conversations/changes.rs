@@ -233,7 +233,9 @@ fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
     assert_eq!(ask(&mut ann, &to, open), "accepted");
     let refused = (0..300).step_by(30).find_map(|first| {
         (first..first + 30).for_each(|id| ann.send_json(&append(id, "w")));
-        let receipts: Vec<_> = (0..30).flat_map(|_| ann.find(PATIENCE, |_| true)).collect();
+        let receipts: Vec<_> = (0..30)
+            .filter_map(|_| ann.find(PATIENCE, |_| true))
+            .collect();
         let refused = receipts.iter().filter(|it| outcome(it) != "accepted");
         refused
             .filter_map(|it| it["id"].as_str()?.parse().ok())

@@ -98,9 +98,9 @@ async fn a_member_catches_up_on_messages_and_changes_and_reads_them() {
         ("null", Some(MessageState::Deleted))
     );
 
-    let list = soon("her rooms", alice.rooms(None, 50)).await.unwrap();
-    let last = list.rooms[0].last.clone().unwrap();
-    assert_eq!((list.unread, &*last.id), (1, "2"));
+    let listing = soon("her rooms", alice.rooms(None, 50)).await.unwrap();
+    let last = listing.rooms[0].last.clone().unwrap();
+    assert_eq!((listing.unread, &*last.id), (1, "2"));
     let position = last.position.unwrap();
     soon("the read", alice.read("ticket", &position))
         .await
