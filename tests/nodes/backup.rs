@@ -444,7 +444,7 @@ fn a_node_whose_disk_has_failed_is_saved_from_its_memory() {
     let node = &old.nodes[0];
     let (mut alice, _) = Client::welcomed(&node.url("alice"));
     alice.store_accepted("bob", "before", "1");
-    fs::remove_dir_all(old.directory.join(&node.id)).expect("the directory exists");
+    crate::support::node::remove_in_use(&old.directory.join(&node.id));
     alice.send_stored("bob", "during", "2");
     wait_until(PATIENCE, "the node is not ready", || {
         node.get_admin("/readyz").status == 503

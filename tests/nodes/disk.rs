@@ -146,7 +146,7 @@ fn a_deleted_directory_is_reported_and_written_again_once_it_exists() {
     let node = &mut cluster.nodes[0];
     let mut alice = connect(node, "alice");
     alice.store_accepted("bob", "before", "1");
-    fs::remove_dir_all(&directory).expect("the directory exists");
+    crate::support::node::remove_in_use(&directory);
     alice.send_stored("bob", "during", "2");
     wait_until(PATIENCE, "the node reports the error", || {
         node.get_admin("/readyz").status == 503 && node.metric("ringpost_disk_errors_total") > 0

@@ -304,3 +304,11 @@ fn address(value: &Value) -> SocketAddr {
     let address = authority.trim_end_matches('/').parse();
     address.unwrap_or_else(|e| panic!("no address in the ready line ({e}): {value}"))
 }
+
+/// Removes the data directory of a running node. An attempt fails if the node creates a file meanwhile.
+#[track_caller]
+pub fn remove_in_use(directory: &Path) {
+    super::wait_until(super::PATIENCE, "the directory is removed", || {
+        fs::remove_dir_all(directory).is_ok()
+    });
+}
