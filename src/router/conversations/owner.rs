@@ -164,7 +164,7 @@ impl Router {
                 Some(shard.streams.live_conversation(ctx, &room)?.count())
             });
             router.send_to_indexes(changes, router.round_deadline(), move |_, failed| {
-                if let Some(count) = count.filter(|_| failed == 0) {
+                if let Some(count) = count.filter(|_| failed.is_empty()) {
                     reply.send(Ok(StepAnswer::Count(count as u64)));
                 }
             });
@@ -190,7 +190,7 @@ impl Router {
     fn expel_all(&self, covered: Vec<IndexChange>, reply: &StepReply) -> Waiter {
         self.once_committed(reply, move |router, reply, _| {
             router.expel(covered, router.round_deadline(), |_, failed| {
-                if failed == 0 {
+                if failed.is_empty() {
                     reply.send(Ok(StepAnswer::Done));
                 }
             });
@@ -198,12 +198,12 @@ impl Router {
     }
 
     /// Sends committed changes of members to the owners of their users, and clears *pending* for those that are answered.
-    /// `then` gets the number of the others.
+    /// `then` gets the others.
     pub(super) fn send_to_indexes(
         &self,
         changes: Vec<IndexChange>,
         deadline: Duration,
-        then: impl FnOnce(&Self, usize) + Send + 'static,
+        then: impl FnOnce(&Self, Vec<IndexChange>) + Send + 'static,
     ) {
         let mut steps = Vec::with_capacity(changes.len());
         for some in changes.chunk_by(|one, next| one.room == next.room) {
@@ -235,12 +235,12 @@ impl Router {
         });
     }
 
-    /// Asks the owners of rooms to remove erased users. `then` gets the number of those that have not answered.
+    /// Asks the owners of rooms to remove erased users. `then` gets the removals without an answer.
     pub(super) fn expel(
         &self,
         covered: Vec<IndexChange>,
         deadline: Duration,
-        then: impl FnOnce(&Self, usize) + Send + 'static,
+        then: impl FnOnce(&Self, Vec<IndexChange>) + Send + 'static,
     ) {
         let steps = covered.iter().map(|it| Step::Expel {
             room: it.room.clone(),
@@ -254,19 +254,23 @@ impl Router {
     }
 
     /// Runs a round with one step for each change, and keeps the repair from sending them meanwhile. `then` gets the changes
-    /// whose steps were carried out, and the number of the others.
+    /// whose steps were carried out, and the others.
     fn track(
         &self,
         changes: Vec<IndexChange>,
         steps: Vec<Step>,
         deadline: Duration,
-        then: impl FnOnce(&Self, Vec<IndexChange>, usize) + Send + 'static,
+        then: impl FnOnce(&Self, Vec<IndexChange>, Vec<IndexChange>) + Send + 'static,
     ) {
         locked(&self.conversations.under_way).extend(changes.iter().cloned());
         self.begin_round(steps, deadline, move |router, results| {
-            let done = changes.iter().zip(&results).filter(|(_, it)| it.is_ok());
-            let done: Vec<_> = done.map(|(change, _)| change.clone()).collect();
-            let failed = changes.len() - done.len();
+            let (mut done, mut failed) = (Vec::new(), Vec::new());
+            for (change, result) in changes.iter().cloned().zip(&results) {
+                match result {
+                    Ok(_) => done.push(change),
+                    Err(_) => failed.push(change),
+                }
+            }
             then(router, done, failed);
             let mut under_way = locked(&router.conversations.under_way);
             for change in &changes {

@@ -50,6 +50,7 @@ impl Router {
     /// Takes the next steps of the walk, if there is one.
     fn walk(&self) {
         let (view, mut seen) = (Arc::clone(&self.topology.load().view), 0);
+        locked(&self.conversations.walk).repeat_failed(self.since_start(), self.partitions());
         while seen < WALK_STEP {
             let Some(step) = locked(&self.conversations.walk).step() else {
                 return;
@@ -69,13 +70,10 @@ impl Router {
             let walk = locked(&self.conversations.walk);
             changes.retain(|it| walk.wants(view.partition(it.user.as_str())));
             drop(walk);
+            let view = Arc::clone(&view);
             self.send_to_indexes(changes, self.short_deadline(), move |router, failed| {
-                locked(&router.conversations.walk).stepped(
-                    router.since_start(),
-                    &step,
-                    last,
-                    failed > 0,
-                );
+                let failed = failed.iter().map(|it| view.partition(it.user.as_str()));
+                locked(&router.conversations.walk).stepped(&step, last, failed);
             });
         }
     }
@@ -99,7 +97,8 @@ impl Router {
             if count == 0 {
                 continue;
             }
-            let ended = move |router: &Self, failed: usize| {
+            let ended = move |router: &Self, failed: Vec<IndexChange>| {
+                let failed = failed.len();
                 (router.counters.index_repairs).add_many((count - failed) as u64);
                 locked(router.conversations.sweep(task)).ended(sweep.shard, count, failed);
             };

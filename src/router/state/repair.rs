@@ -52,14 +52,19 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// The last membership that a walk has passed in a partition.
 pub type Bookmark = (RoomName, UserId);
 
-/// A walk through all memberships of this node, which sends them again to indexes that may have lost them.
+/// A walk through all memberships of this node, which sends them again to indexes that may have lost them. It passes over
+/// the users of a partition that has failed, and makes another *pass* for them. So an owner that is stuck starves no other.
 #[derive(Debug, Default)]
 pub struct Walk {
     /// The partitions of the users whose memberships are sent.
     wanted: BTreeSet<PartitionId>,
+    /// Those of them that this pass is for, if it repeats what has failed.
+    repeated: Option<BTreeSet<PartitionId>>,
+    /// Those of them that have failed in this pass.
+    failed: BTreeSet<PartitionId>,
     /// The partitions of rooms that are still to be walked, each with the place to go on from.
     remaining: BTreeMap<PartitionId, Option<Bookmark>>,
-    /// Until then, opened partitions are added and failed steps are repeated.
+    /// Until then, opened partitions are added and further passes begin.
     until: Duration,
     /// Counts the beginnings, so that a step of an earlier walk does not move this one.
     number: u64,
@@ -90,6 +95,7 @@ impl Walk {
             self.wanted.clear();
         }
         self.wanted.extend(wanted);
+        (self.repeated, self.failed) = (None, BTreeSet::new());
         self.remaining = all.map(|it| (it, None)).collect();
         (self.until, self.number) = (now + WALK_TIME, self.number + 1);
     }
@@ -98,6 +104,20 @@ impl Walk {
     pub fn opened(&mut self, now: Duration, partition: PartitionId) {
         if now < self.until {
             self.remaining.insert(partition, None);
+            // No pass has sent the memberships of this partition.
+            self.repeated = None;
+        }
+    }
+
+    /// Begins another pass through `all` partitions, if the last one has ended and has passed over some users.
+    pub fn repeat_failed(&mut self, now: Duration, all: impl Iterator<Item = PartitionId>) {
+        if !self.remaining.is_empty() || self.failed.is_empty() {
+            return;
+        }
+        self.repeated = Some(std::mem::take(&mut self.failed));
+        // Later the daily walk makes up for it.
+        if now < self.until {
+            self.remaining = all.map(|it| (it, None)).collect();
         }
     }
 
@@ -107,9 +127,10 @@ impl Walk {
         self.day.replace(today).is_some_and(|it| it != today)
     }
 
-    /// Returns true if the users of a partition get their memberships again.
+    /// Returns true if the users of a partition get their memberships in this pass.
     pub fn wants(&self, partition: PartitionId) -> bool {
-        self.wanted.contains(&partition)
+        let wanted = self.repeated.as_ref().unwrap_or(&self.wanted);
+        wanted.contains(&partition) && !self.failed.contains(&partition)
     }
 
     /// Begins the next step, unless one is under way or the walk has ended.
@@ -127,24 +148,59 @@ impl Walk {
         })
     }
 
-    /// Ends a step that went up to `last`, or to the end of its partition. One that `has_failed` is repeated for a while.
+    /// Ends a step that went up to `last`, or to the end of its partition. The users in `failed` have not got all of it.
     pub fn stepped(
         &mut self,
-        now: Duration,
         step: &WalkStep,
         last: Option<Bookmark>,
-        has_failed: bool,
+        failed: impl IntoIterator<Item = PartitionId>,
     ) {
         self.is_under_way = false;
-        let is_current =
-            step.number == self.number && self.remaining.get(&step.partition) == Some(&step.after);
-        if !is_current || (has_failed && now < self.until) {
+        if step.number != self.number || self.remaining.get(&step.partition) != Some(&step.after) {
             return;
         }
+        self.failed.extend(failed);
         if last.is_some() {
             self.remaining.insert(step.partition, last);
         } else {
             self.remaining.remove(&step.partition);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn all() -> impl Iterator<Item = PartitionId> {
+        (0..3).map(PartitionId)
+    }
+
+    /// Makes the next pass, in which the users of `stuck` fail. Each partition of rooms has members in all partitions.
+    /// Returns the partitions of the users that each step was for.
+    fn pass(walk: &mut Walk, now: Duration, stuck: Option<u16>) -> Vec<Vec<u16>> {
+        walk.repeat_failed(now, all());
+        let step = || {
+            let step = walk.step()?;
+            let sent: Vec<_> = all().filter(|it| walk.wants(*it)).map(|it| it.0).collect();
+            let failed = stuck.filter(|it| sent.contains(it));
+            walk.stepped(&step, None, failed.map(PartitionId));
+            Some(sent)
+        };
+        std::iter::from_fn(step).take(10).collect()
+    }
+
+    #[test]
+    fn a_walk_passes_over_a_partition_that_fails_and_returns_to_it() {
+        let (mut walk, now) = (Walk::default(), Duration::ZERO);
+        walk.begin(now, all(), all());
+        let first = pass(&mut walk, now, Some(1));
+        assert_eq!(first, [&[0, 1, 2][..], &[0, 2], &[0, 2]]);
+        assert_eq!(pass(&mut walk, now, Some(1)), [&[1][..], &[], &[]]);
+        assert_eq!(pass(&mut walk, now, None), [[1]; 3]);
+        assert!(pass(&mut walk, now, None).is_empty());
+        walk.opened(now, PartitionId(2));
+        assert_eq!(pass(&mut walk, now, Some(1)), [[0, 1, 2]]);
+        assert!(pass(&mut walk, WALK_TIME, None).is_empty());
     }
 }
