@@ -10,10 +10,11 @@ use super::state::Router;
 use super::state::join::JoinTicket;
 use super::state::senders::TransientSender;
 use super::state::shard::{LocalRoom, LocalRooms, room_at};
+use crate::auth::access::Subject;
 use crate::error::Outcome;
-use crate::id::{SessionId, StreamKey};
+use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::link::Envelope;
-use crate::protocol::{Outgoing, Shared, StoredMessages};
+use crate::protocol::{Event, Outgoing, Shared, StoredMessages};
 use crate::subscriptions::rooms::{Content, Posted};
 
 /// The messages that listeners have taken, and the size of their bodies in bytes.
@@ -137,8 +138,8 @@ impl Router {
                 it.body_bytes(),
             ),
             Content::Event(user, event) => {
-                if session.user() != user {
-                    session.offer_event(event.clone(), &self.counters);
+                if let StreamKey::Room(room) = key {
+                    self.offer_member_event(session, room, user, event);
                 }
                 return;
             }
@@ -146,6 +147,21 @@ impl Router {
         if is_taken {
             given.messages += messages;
             given.bytes += body_bytes as u64;
+        }
+    }
+
+    /// Gives a listener an event about another `user`, unless a rule hides the users of the room from it.
+    pub(super) fn offer_member_event(
+        &self,
+        session: &Session,
+        room: &RoomName,
+        user: &UserId,
+        event: &Shared<Event>,
+    ) {
+        let claims = session.claims();
+        let subject = Subject::new(session.user(), claims.as_deref());
+        if session.user() != user && !self.config.access.load().hides_users(&subject, room) {
+            session.offer_event(event.clone(), &self.counters);
         }
     }
 

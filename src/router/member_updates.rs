@@ -144,9 +144,8 @@ impl Router {
         // The user's own sessions hear of their membership from the check, so they hear of it once.
         if let Some(event) = event.filter(|_| is_for_all) {
             self.post(&mut shard.rooms, &key, |known| {
-                let behind = known.behind(JoinTicket::let_in);
-                for session in behind.filter(|it| *it.user() != change.user) {
-                    session.offer_event(event.clone(), &self.counters);
+                for session in known.behind(JoinTicket::let_in) {
+                    self.offer_member_event(session, room, &change.user, &event);
                 }
                 known.post(Content::Event(change.user.clone(), event), None, None);
             });

@@ -139,6 +139,19 @@ impl Access {
         self.decide_by_rules(subject, Action::Join(room)).source == Source::Nobody
     }
 
+    /// Returns whether a rule lets nobody see who is in a room, not even its members.
+    pub fn hides_users(&self, subject: &Subject<'_>, room: &RoomName) -> bool {
+        let may_hide = |rule: &RoomRule| rule.presence.unwrap_or(rule.join) == Source::Nobody;
+        let is_subscriber = true;
+        let presence = Action::RoomPresence {
+            room,
+            is_subscriber,
+        };
+        // Each recipient of an event asks, so no pattern is matched without need.
+        self.rules.room.iter().any(may_hide)
+            && self.decide_by_rules(subject, presence).is_for_nobody()
+    }
+
     fn decide_by_rules<'a>(&'a self, subject: &Subject<'_>, action: Action<'a>) -> Decision<'a> {
         let (grant, is_anonymous) = (action.grant(), subject.user.is_anonymous());
         let is_open = self.is_open && !is_anonymous;

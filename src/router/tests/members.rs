@@ -12,6 +12,7 @@ use super::counting::message;
 use super::session;
 use super::slow_readers::read;
 use super::two_nodes::Pair;
+use crate::auth::access::{Access, Rules};
 use crate::auth::login::Principal;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::partition::MemberUpdate;
@@ -142,6 +143,14 @@ impl Chat {
         let members = of("member").map(|it| it["member"] == true);
         (of("message").map(number).collect(), members.collect())
     }
+}
+
+/// Returns the access by one rule for all rooms, which has these `keys`.
+fn rule(keys: &str) -> Arc<Access> {
+    Arc::new(Access {
+        rules: Rules::parse(&format!("[[room]]\nname = '*'\n{keys}")).unwrap(),
+        ..Access::default()
+    })
 }
 
 fn number(message: &Value) -> u32 {
@@ -403,4 +412,20 @@ fn a_conversation_that_is_found_late_goes_on_from_the_position_of_the_client() {
     let second = chat.subscribe_late(position);
     chat.talk(2);
     assert_eq!(chat.told(&second).0, subscribed_with(had + 1..=chat.sent));
+}
+#[test]
+fn no_event_names_another_user_if_a_rule_gives_presence_to_nobody() {
+    for (presence, events) in [("members", &[true, false][..]), ("nobody", &[false])] {
+        let mut chat = Chat::new();
+        let rules = rule(&format!("presence = '{presence}'"));
+        chat.pair.nodes[1].config.access.store(rules);
+        chat.add(false);
+        let session = chat.connect();
+        chat.write(&MemberUpdate {
+            add: vec![chat.pair.users[2].clone()],
+            ..MemberUpdate::default()
+        });
+        chat.remove();
+        assert_eq!(chat.heard(&session).1, events, "{presence}");
+    }
 }
