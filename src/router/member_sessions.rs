@@ -18,6 +18,7 @@ use crate::error::Outcome;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::link::{Announcement, Answer, Question, Request};
+use crate::partition::Context;
 use crate::protocol::Outgoing;
 use crate::store::{Rights, Version};
 use crate::subscriptions::rooms::members::Terms;
@@ -116,7 +117,6 @@ impl Router {
         gate: &Arc<Gate>,
     ) {
         let (room, id) = (&announcement.room, session.id());
-        let terms = self.terms(session, room, not_before);
         self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
             let known = shard.rooms.by_name.get(room);
             let is_listed = known.is_some_and(|it| it.not_before(id).is_some());
@@ -131,8 +131,7 @@ impl Router {
                 }
                 (None, None) if !is_listed => {}
                 (_, rights) => {
-                    if hold(session, room, Some(gate)) {
-                        self.add_member(shard, ctx, (session, room), terms);
+                    if self.attach(shard, ctx, (session, room), not_before, Some(gate)) {
                         let meanwhile = match (session.member_status(room), rights) {
                             (MemberStatus::Member(_), Some(_)) | (MemberStatus::Unknown, _) => None,
                             (_, Some(Rights::Read)) => Some(MemberStatus::Unknown),
@@ -207,15 +206,13 @@ impl Router {
             let at = self.now() + INDEX_RETRY;
             return self.member_timers.add(at, MemberStep::ReadIndex(read));
         };
-        let (session, mut cost) = (&read.session, 0);
+        let (session, gate, mut cost) = (&read.session, read.gate.as_ref(), 0);
         for room in &page.rooms {
-            let terms = self.terms(session, room, read.not_before);
             self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
                 // The room itself tells a member of each change.
                 let is_member = session.member_status(room).grant().is_some();
-                if !is_member && hold(session, room, read.gate.as_ref()) {
+                if !is_member && self.attach(shard, ctx, (session, room), read.not_before, gate) {
                     cost += work::ROOM;
-                    self.add_member(shard, ctx, (session, room), terms);
                     self.doubt(shard, room, session.id(), Some(MemberStatus::Unknown));
                     self.settle_room(shard, ctx, room, Some(session.id()));
                 }
@@ -228,15 +225,36 @@ impl Router {
         }
     }
 
-    fn terms(&self, session: &Session, room: &RoomName, not_before: Version) -> Terms {
-        Terms {
+    /// Makes a session a listener whose user may be a member, and lets a gate wait for its next check. The caller then
+    /// doubts it. Returns false if the session has ended.
+    fn attach(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        (session, room): (&Arc<Session>, &RoomName),
+        not_before: Version,
+        gate: Option<&Arc<Gate>>,
+    ) -> bool {
+        if !hold(session, room, gate) {
+            return false;
+        }
+        // Not before `hold`: from then on `review_memberships` finds the room, and waits for this lock.
+        let terms = Terms {
             not_before,
             is_muted: self.is_muted(session, room),
+        };
+        let is_first = !shard.rooms.by_name.contains_key(room);
+        let listener = (session.id(), Arc::clone(session), session.user());
+        shard.rooms.add_member(room, listener, terms);
+        if is_first {
+            self.open_room(shard, ctx, room);
         }
+        true
     }
 
     /// Returns whether a membership brings a session no messages: a rule lets nobody into the room, or the session's
     /// protocol knows only subscriptions, and it [gets one](Self::subscribe_member).
+    /// The caller holds the lock of the room's shard, so the last answer is the newest.
     fn is_muted(&self, session: &Session, room: &RoomName) -> bool {
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
@@ -247,10 +265,9 @@ impl Router {
     pub(crate) fn review_memberships(&self, session: &Session) -> usize {
         let rooms = session.attached();
         for room in &rooms {
-            let is_muted = self.is_muted(session, room);
             let mut shard = self.shard(&StreamKey::Room(room.clone()));
             if let Some(known) = shard.rooms.by_name.get_mut(room) {
-                known.mute(session.id(), is_muted);
+                known.mute(session.id(), self.is_muted(session, room));
             }
         }
         rooms.len()

@@ -18,26 +18,9 @@ use crate::link::{Delivery, MemberCheck, MemberEvent, MemberNews, Standing, Upda
 use crate::partition::Context;
 use crate::protocol::{Event, Shared};
 use crate::store::{Offset, Position};
-use crate::subscriptions::rooms::members::Terms;
 use crate::subscriptions::rooms::{Content, Fetch};
 
 impl Router {
-    /// Makes a session a listener whose user may be a member. The caller then doubts it.
-    pub(super) fn add_member(
-        &self,
-        shard: &mut Shard,
-        ctx: &Context<'_>,
-        (session, room): (&Arc<Session>, &RoomName),
-        terms: Terms,
-    ) {
-        let is_first = !shard.rooms.by_name.contains_key(room);
-        let listener = (session.id(), Arc::clone(session), session.user());
-        shard.rooms.add_member(room, listener, terms);
-        if is_first {
-            self.open_room(shard, ctx, room);
-        }
-    }
-
     /// Pauses a member until the owner has answered a check, which the caller starts with [`Self::settle_room`]. The
     /// session's status is `meanwhile` until then, if given.
     pub(super) fn doubt(

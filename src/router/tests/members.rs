@@ -9,12 +9,13 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 
 use super::counting::message;
-use super::session;
 use super::slow_readers::read;
 use super::two_nodes::Pair;
+use super::{INTERRUPTION, session};
 use crate::auth::access::{Access, Rules};
 use crate::auth::login::Principal;
 use crate::id::{RoomName, StreamKey, UserId};
+use crate::link::Announcement;
 use crate::partition::MemberUpdate;
 use crate::protocol::{Event, Join, JoinRoom, Outgoing, Page, Qos, Recipient};
 use crate::router::state::origin::Waiter;
@@ -428,4 +429,28 @@ fn no_event_names_another_user_if_a_rule_gives_presence_to_nobody() {
         chat.remove();
         assert_eq!(chat.heard(&session).1, events, "{presence}");
     }
+}
+
+#[test]
+fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
+    let mut chat = Chat::new();
+    let session = chat.connect();
+    let change = chat.write(&MemberUpdate {
+        add: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    });
+    let (node, reviewed) = (Arc::clone(&chat.pair.nodes[1]), Arc::clone(&session));
+    INTERRUPTION.set(Some(Box::new(move || {
+        node.config.access.store(rule("join = 'nobody'"));
+        node.review_memberships(&reviewed);
+    })));
+    let announcement = Announcement {
+        user: change.user,
+        room: change.room,
+        rights: Some(Rights::ReadWrite),
+        version: change.version,
+    };
+    chat.pair.nodes[1].take_announcement(&announcement, ReplyTo::Task(oneshot::channel().0));
+    chat.talk(30);
+    assert_eq!(chat.heard(&session), (vec![], vec![true]));
 }

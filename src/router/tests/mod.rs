@@ -16,6 +16,7 @@ mod slow_readers;
 mod two_nodes;
 mod upgrade;
 
+use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
@@ -72,6 +73,12 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
 #[derive(Debug)]
 pub(crate) struct ManualClock(Instant, Mutex<Duration>);
 
+thread_local! {
+    /// Runs when this thread reads a wall clock next, as the router does when it has taken a shard's lock. It stands for
+    /// another thread that gets its turn just then.
+    static INTERRUPTION: Cell<Option<Box<dyn FnOnce()>>> = const { Cell::new(None) };
+}
+
 impl ManualClock {
     fn new() -> Self {
         Self(SystemClock.now(), Mutex::default())
@@ -84,6 +91,9 @@ impl Clock for ManualClock {
     }
 
     fn unix_ms(&self) -> u64 {
+        if let Some(interruption) = INTERRUPTION.take() {
+            interruption();
+        }
         1_732_350_000_000
     }
 }
