@@ -151,12 +151,17 @@ pub enum Outcome {
     Closed,
     /// A change would make its target larger than a message may be.
     TooLarge,
+    /// A change of the sender's membership has ended its right to send.
+    NotAllowed,
 }
 
 impl Outcome {
-    /// Returns true if a change does not fit its target, so that a repeat would be refused, too.
-    pub fn refuses_change(self) -> bool {
-        matches!(self, Self::NotFound | Self::Closed | Self::TooLarge)
+    /// Returns true if a repeat would be refused, too: a change does not fit its target, or the sender has no right.
+    pub fn is_lasting_refusal(self) -> bool {
+        matches!(
+            self,
+            Self::NotFound | Self::Closed | Self::TooLarge | Self::NotAllowed
+        )
     }
 }
 

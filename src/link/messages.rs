@@ -17,7 +17,7 @@ use crate::ring::view::Member;
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
     Cursor, Eviction, Key, Message, MessageKey, Offset, Part, Position, Resume, SavedStream,
-    SentMark, Skipped, StreamHistory, Version,
+    SendCondition, SentMark, Skipped, StreamHistory, Version,
 };
 use crate::util::trace::TraceContext;
 
@@ -53,6 +53,8 @@ pub struct Envelope {
     pub to_guests: bool,
     /// True if the receiving node may not know yet that a member was removed. Then no membership brings these messages.
     pub skips_members: bool,
+    /// What the right to send the messages depends on.
+    pub condition: SendCondition,
     pub trace: Option<Box<Traced>>,
 }
 
@@ -77,6 +79,7 @@ impl Envelope {
             hops: 0,
             to_guests: false,
             skips_members: false,
+            condition: SendCondition::Always,
             trace: None,
         }
     }
@@ -123,6 +126,8 @@ pub struct Append {
     pub messages: Vec<Message>,
     /// The sender's message before these, if it had no outcome yet.
     pub previous: Option<MessageKey>,
+    /// What the right to send each of the messages depends on.
+    pub condition: SendCondition,
     /// Trace of the first message.
     pub trace: Option<Box<TraceContext>>,
 }

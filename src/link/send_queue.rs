@@ -12,7 +12,7 @@ pub use self::source::Source;
 use super::messages::{Answer, Append};
 use crate::error::Outcome;
 use crate::id::StreamKey;
-use crate::store::{Message, Position};
+use crate::store::{Message, Position, SendCondition};
 use crate::util::map::Map;
 use crate::util::trace::TraceContext;
 
@@ -65,6 +65,7 @@ pub struct Item<S> {
     pub sender: S,
     pub message: Message,
     pub deadline: Duration,
+    condition: SendCondition,
     trace: Option<Box<TraceContext>>,
     number: u64,
     in_flight: u32,
@@ -111,6 +112,7 @@ impl<S> SendQueues<S> {
         &mut self,
         key: (StreamKey, Source),
         messages: impl IntoIterator<Item = (S, Message)>,
+        condition: SendCondition,
         mut trace: Option<Box<TraceContext>>,
         deadline: Duration,
     ) {
@@ -130,6 +132,7 @@ impl<S> SendQueues<S> {
             send_queue.items.push_back(Item {
                 sender,
                 message,
+                condition,
                 trace: trace.take(),
                 deadline,
                 number: send_queue.next,
@@ -168,24 +171,27 @@ impl<S> SendQueues<S> {
             let Some(index) = send_queue.next() else {
                 continue;
             };
-            let condition_of =
-                |item: &Item<S>| self.gaps.condition(&key, item.number, &item.message);
-            let condition = condition_of(&send_queue.items[index]);
-            if condition.is_some() && index > 0 {
+            let gap_before =
+                |item: &Item<S>| self.gaps.predecessor(&key, item.number, &item.message);
+            let gap = gap_before(&send_queue.items[index]);
+            if gap.is_some() && index > 0 {
                 continue;
             }
             let previous = index
                 .checked_sub(1)
                 .map(|index| &send_queue.items[index].message);
             let previous = previous.map(|message| message.key(&key.0));
-            let previous = previous.or(condition.map(|it| it.previous));
-            let trace = send_queue.items[index].trace.clone();
+            let previous = previous.or(gap.map(|it| it.key));
+            let first = &send_queue.items[index];
+            let (trace, condition) = (first.trace.clone(), first.condition);
             let (mut messages, mut bytes) = (Vec::new(), 0);
             for item in send_queue.items.range_mut(index..) {
-                let begins_anew = send_queue.refused_since.is_some() || item.trace.is_some();
+                let begins_anew = send_queue.refused_since.is_some()
+                    || item.trace.is_some()
+                    || item.condition != condition;
                 let fits =
                     !begins_anew && bytes < ATTEMPT_BYTES && item.number == send_queue.sent + 1;
-                if !messages.is_empty() && (!fits || condition_of(item).is_some()) {
+                if !messages.is_empty() && (!fits || gap_before(item).is_some()) {
                     break;
                 }
                 item.in_flight += 1;
@@ -199,13 +205,14 @@ impl<S> SendQueues<S> {
             let ticket = Ticket {
                 numbers: send_queue.sent + 1 - messages.len() as u64..send_queue.sent + 1,
                 attempt: send_queue.attempt,
-                refusal: condition.map(|it| it.refusal),
+                refusal: gap.map(|it| it.refusal),
                 send_queue: key,
             };
             let append = Append {
                 to: ticket.send_queue.0.clone(),
                 messages,
                 previous,
+                condition,
                 trace,
             };
             return Some((append, ticket));
@@ -241,7 +248,7 @@ impl<S> SendQueues<S> {
             item.maybe |= outcome == Outcome::Unknown;
             let refusal =
                 (ticket.refusal).filter(|_| position == 0 && outcome == Outcome::OutOfOrder);
-            let is_lasting = refusal.is_some() || outcome.refuses_change();
+            let is_lasting = refusal.is_some() || outcome.is_lasting_refusal();
             let is_final = match outcome {
                 Outcome::Done | Outcome::Repeated => true,
                 // A refusal is final only if no owner can have the message from another attempt.
@@ -253,7 +260,7 @@ impl<S> SendQueues<S> {
                 | Outcome::Unreachable => is_current && !item.maybe && item.in_flight == 0,
                 _ => is_lasting && is_current && item.in_flight == 0,
             };
-            // An owner that is cut off may have accepted the change. But waiting for it would hold up the whole queue.
+            // An owner that is cut off may have accepted the message. But waiting for it would hold up the whole queue.
             let is_unsure = item.maybe && is_lasting;
             if is_final {
                 send_queue.refused_since = None;

@@ -12,7 +12,8 @@ use super::tags::Tags;
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::store::{
-    ChangeKind, MessageChange, MessageState, Meta, OFFSET_END, Position, Resume, is_epoch,
+    ChangeKind, MessageChange, MessageState, Meta, OFFSET_END, Position, Resume, SendCondition,
+    is_epoch,
 };
 use crate::util::hidden::Hidden;
 
@@ -185,6 +186,8 @@ pub struct SendMeta {
     pub byline: Byline,
     pub tags: Tags,
     pub kind: SendKind,
+    /// What the client's right to send depends on. The session sets it.
+    pub condition: SendCondition,
 }
 
 /// Says whether a request makes a message or changes one. `target` is the id of a message of the same sender.

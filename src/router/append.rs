@@ -48,7 +48,14 @@ impl Router {
             self.log_trace(ctx.partition(&append.to), trace, append.messages[0].id());
         }
         let waiter = self.watched(&append.to, &append.messages, waiter);
-        (shard.streams).append(ctx, &append.to, append.messages, append.previous, waiter);
+        (shard.streams).append(
+            ctx,
+            &append.to,
+            append.messages,
+            append.previous,
+            append.condition,
+            waiter,
+        );
     }
 
     /// Gives the outcome of a stream's operation to its waiter.

@@ -10,7 +10,7 @@ use super::state::senders::{Sender, TransientSender};
 use crate::id::{StreamKey, UserId};
 use crate::link::{Contents, Envelope, Source};
 use crate::protocol::{Recipient, RequestId, SendRequest, Shared, TransientMessages};
-use crate::store::{Message, Meta};
+use crate::store::{Message, Meta, SendCondition};
 use crate::util::trace::TraceContext;
 
 /// Transient messages are sent when they have so many bytes for one recipient. An estimate: about what one write to a
@@ -22,7 +22,15 @@ const FULL_BYTES: usize = 16 * 1024;
 pub struct Batches {
     transient: Vec<TransientBatch>,
     /// Stored messages, by recipient. Empty while `transient` is not, because messages to one recipient stay in order.
-    stored: Vec<(StreamKey, Vec<Message>)>,
+    stored: Vec<StoredBatch>,
+}
+
+/// Messages with `qos` 1 to one recipient.
+#[derive(Debug)]
+struct StoredBatch {
+    to: StreamKey,
+    messages: Vec<Message>,
+    condition: SendCondition,
 }
 
 /// Messages with `qos` 0 to one recipient.
@@ -32,6 +40,7 @@ struct TransientBatch {
     messages: TransientMessages,
     /// The sender wants to get the messages, too.
     echo: bool,
+    condition: SendCondition,
     /// The time at which the first message was read. `None` if the messages have no receipts.
     taken: Option<Instant>,
     /// The id of the first message for the recipient, if it came without one. The next ones count up.
@@ -47,14 +56,20 @@ impl Router {
         (send, meta): (&SendRequest<'_>, Meta<'_>),
         batches: &mut Batches,
     ) {
-        if !batches.transient.is_empty() {
+        let condition = send.meta.condition;
+        let differs = |it: &StoredBatch| it.condition != condition && it.to == *to;
+        if !batches.transient.is_empty() || batches.stored.iter().any(differs) {
             self.flush(session, batches);
         }
         let message = self.stored_message(session.user(), send, meta);
         session.add_pending(message.content_len());
-        match batches.stored.iter_mut().find(|(known, _)| known == to) {
-            Some((_, messages)) => messages.push(message),
-            None => batches.stored.push((to.clone(), vec![message])),
+        match batches.stored.iter_mut().find(|it| it.to == *to) {
+            Some(batch) => batch.messages.push(message),
+            None => batches.stored.push(StoredBatch {
+                to: to.clone(),
+                messages: vec![message],
+                condition,
+            }),
         }
     }
 
@@ -68,7 +83,8 @@ impl Router {
     ) {
         let has_receipt = !send.id.is_empty();
         let differs = |it: &TransientBatch| {
-            it.taken.is_some() != has_receipt || it.to == *to && it.echo != send.echo
+            it.taken.is_some() != has_receipt
+                || it.to == *to && (it.echo, it.condition) != (send.echo, send.meta.condition)
         };
         if !batches.stored.is_empty() || batches.transient.iter().any(differs) {
             // Messages to one recipient stay in order.
@@ -81,6 +97,7 @@ impl Router {
                 to: to.clone(),
                 messages: TransientMessages::new(from, recipient, self.clock.unix_ms()),
                 echo: send.echo,
+                condition: send.meta.condition,
                 taken: has_receipt.then(|| self.clock.now()),
                 first_id: random_id(),
             });
@@ -103,12 +120,13 @@ impl Router {
 
     /// Sends the messages that wait.
     pub fn flush(&self, session: &Arc<Session>, batches: &mut Batches) {
-        for (to, messages) in std::mem::take(&mut batches.stored) {
-            let send_queue = (to, Source::Session(session.id()));
+        for batch in std::mem::take(&mut batches.stored) {
+            let send_queue = (batch.to, Source::Session(session.id()));
             let sender = || Sender::Session(Arc::clone(session));
             self.enqueue_stored(
                 send_queue,
-                messages.into_iter().map(|it| (sender(), it)),
+                batch.messages.into_iter().map(|it| (sender(), it)),
+                batch.condition,
                 None,
             );
         }
@@ -132,6 +150,7 @@ impl Router {
         });
         let envelope = Envelope {
             except: (!batch.echo).then(|| session.id()),
+            condition: batch.condition,
             ..Envelope::new(batch.to, Contents::Messages(Shared::new(messages)))
         };
         self.route(envelope, sender);
@@ -159,11 +178,18 @@ impl Router {
         &self,
         send_queue: (StreamKey, Source),
         messages: impl IntoIterator<Item = (Sender, Message)>,
+        condition: SendCondition,
         trace: Option<TraceContext>,
     ) {
         self.with_shard(&send_queue.0.clone(), |shard, ctx, _| {
             let deadline = ctx.now + self.config.node.limits.request_timeout;
-            (shard.send_queues).push(send_queue, messages, trace.map(Box::new), deadline);
+            (shard.send_queues).push(
+                send_queue,
+                messages,
+                condition,
+                trace.map(Box::new),
+                deadline,
+            );
         });
     }
 

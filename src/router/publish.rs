@@ -112,7 +112,8 @@ impl Router {
                 let mut message = self.stored_message(from, send, send.meta.view());
                 message.mark_of_backend();
                 let send_queue = (to.clone(), Source::Backends(from.clone()));
-                self.enqueue_stored(send_queue, [(Sender::Backend(pending), message)], trace);
+                let messages = [(Sender::Backend(pending), message)];
+                self.enqueue_stored(send_queue, messages, send.meta.condition, trace);
             }
             (Recipient::Stream(to), Qos::AtMostOnce) => {
                 let taken = self.clock.now();

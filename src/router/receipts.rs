@@ -149,6 +149,7 @@ impl Router {
             Outcome::NotFound => (ErrorCode::NotFound, &self.counters.changes_refused),
             Outcome::Closed => (ErrorCode::Closed, &self.counters.changes_refused),
             Outcome::TooLarge => (ErrorCode::TooLarge, &self.counters.changes_refused),
+            Outcome::NotAllowed => (ErrorCode::NotAllowed, &self.counters.not_allowed),
             Outcome::RateLimited => (
                 ErrorCode::RateLimited,
                 &self.counters.messages_over_room_rate,
@@ -179,6 +180,7 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         Outcome::TooLarge => {
             "the change, or an append before it, would make its message larger than a message may be"
         }
+        Outcome::NotAllowed => "you are no longer a member who may send to this room",
         _ => code.message(),
     }
 }

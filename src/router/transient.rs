@@ -123,6 +123,12 @@ impl Router {
         let (mut here, mut unaware) = (Outcome::Offline, Vec::new());
         {
             let shard = &mut *locked(self.mutex_of(partition));
+            if let (false, Contents::Messages(it)) = (to_guests, &envelope.payload)
+                && let Some((copy, _)) = shard.streams.of(partition).served()
+                && !copy.meets(to, || it.from.clone(), envelope.condition)
+            {
+                return self.settle_or_count(messages, sender, Outcome::NotAllowed);
+            }
             for reader in shard.directory.readers(to) {
                 // The listeners of a room may get the message later, so the room takes the sender and answers it then.
                 if let Some(session) = &reader.session {

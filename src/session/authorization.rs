@@ -21,7 +21,7 @@ use crate::error::{ErrorCode, Refusal};
 use crate::limits::work;
 use crate::protocol::{JoinRoom, Reply};
 use crate::router::MemberStatus;
-use crate::store::Rights;
+use crate::store::{Rights, SendCondition};
 
 /// Why an action is not allowed yet.
 #[derive(Debug)]
@@ -50,17 +50,33 @@ impl<'a> From<Action<'a>> for Wanted<'a> {
 pub(super) type Permission = Result<Option<Lease>, Refusal>;
 
 impl ClientSession<'_> {
-    /// Checks an action against the token, the rules and the user's membership. Returns `None` if they allow it.
-    pub(super) fn check(&mut self, basis: Basis, action: Action<'_>) -> Option<Denial> {
-        self.check_for_lease(basis, action).err()
+    /// Checks a send. Returns what the right depends on, for the owner of the room.
+    pub(super) fn check_send(&mut self, action: Action<'_>) -> Result<SendCondition, Denial> {
+        let session = self.session;
+        self.check(Basis::Request, action, |access, decision, status| {
+            let is_joined = || (action.room()).is_some_and(|it| session.has_joined_as_member(it));
+            access.send_condition(decision, status.grant().is_some(), is_joined)
+        })
     }
 
-    /// Like [`Self::check`]. An action that only a membership allows gets a lease.
+    /// Checks an action that may last. One that only a membership allows gets a lease.
     fn check_for_lease(
         &mut self,
         basis: Basis,
         action: Action<'_>,
     ) -> Result<Option<Lease>, Denial> {
+        self.check(basis, action, |_, decision, _| {
+            (decision.rests_on_membership()).then(|| Lease::new(Basis::Membership, None))
+        })
+    }
+
+    /// Checks an action against the token, the rules and the user's membership. If they allow it, `allowed` makes the result.
+    fn check<T>(
+        &mut self,
+        basis: Basis,
+        action: Action<'_>,
+        allowed: impl FnOnce(&Access, &Decision<'_>, MemberStatus) -> T,
+    ) -> Result<T, Denial> {
         let (access, claims) = (self.router().config.access.load(), self.session.claims());
         let subject =
             |rights| Subject::new(self.session.user(), claims.as_deref()).with_membership(rights);
@@ -93,9 +109,7 @@ impl ClientSession<'_> {
             )));
         }
         match decision.verdict {
-            Verdict::Allowed => {
-                Ok((decision.rests_on_membership()).then(|| Lease::new(Basis::Membership, None)))
-            }
+            Verdict::Allowed => Ok(allowed(&access, &decision, status)),
             Verdict::Refused => {
                 let refusal = Refusal::new(ErrorCode::NotAllowed, decision.to_string());
                 Err(Denial::Refused(refusal))

@@ -20,7 +20,7 @@ use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
     SendRequest,
 };
-use crate::store::Position;
+use crate::store::{Position, SendCondition};
 use crate::util::hidden::Hidden;
 
 /// The rest of a request that may have to wait, for the backend, the handler or its next turn. It is boxed, so that an
@@ -155,7 +155,7 @@ impl ClientSession<'_> {
     }
 
     /// Sends a message with the others of this read, unless the backend or the handler has to see it first.
-    fn send<'s>(&'s mut self, send: SendRequest<'s>) -> Option<Waiting<'s>> {
+    fn send<'s>(&'s mut self, mut send: SendRequest<'s>) -> Option<Waiting<'s>> {
         let action = match &send.to {
             Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
             Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
@@ -178,9 +178,12 @@ impl ClientSession<'_> {
                 return None;
             }
         }
-        let denial = needs_right
-            .then(|| self.check(Basis::Request, action))
-            .flatten();
+        let mut denial = None;
+        match needs_right.then(|| self.check_send(action)) {
+            Some(Ok(condition)) => send.meta.condition = condition,
+            Some(Err(why)) => denial = Some(why),
+            None => {}
+        }
         if denial.is_none() && self.hooks.is_none() {
             (self.router()).enqueue(self.session, &send, &mut self.batches);
             return None;
@@ -189,7 +192,7 @@ impl ClientSession<'_> {
         Some(self.send_if_approved(send, denial).boxed())
     }
 
-    async fn send_if_approved(&mut self, send: SendRequest<'_>, denial: Option<Denial>) {
+    async fn send_if_approved(&mut self, mut send: SendRequest<'_>, denial: Option<Denial>) {
         let (router, session) = (self.router(), self.session);
         match self.decide(&send, denial).await {
             None => {}
@@ -198,6 +201,10 @@ impl ClientSession<'_> {
                 session.fail(&send.id, ErrorCode::TooLarge);
             }
             Some(Decision::Rewrite { to, body }) => {
+                if to != send.to {
+                    // The handler needs no right.
+                    send.meta.condition = SendCondition::Always;
+                }
                 let body = String::from(body).into();
                 router.send_rewritten(session, SendRequest { to, body, ..send });
             }

@@ -16,6 +16,18 @@ pub enum Rights {
     ReadWrite,
 }
 
+/// What a client's right to send a message depends on. Its node may not have heard of a change, so the room's owner checks it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SendCondition {
+    /// No change of a membership ends the right.
+    #[default]
+    Always,
+    /// The sender is no member with [`Rights::Read`].
+    NotReader,
+    /// The sender is a member with [`Rights::ReadWrite`].
+    Writer,
+}
+
 /// A user's membership of a room, as the room's owner shows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Membership {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::history::Offset;
 use super::keyed::{Key, Value, Versioned};
 use super::log::PartitionLog;
-use super::member::{Grant, IndexChange, Membership, MembershipRecord, Rights};
+use super::member::{Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition};
 use super::message::Message;
 use super::operation::Operation;
 use super::stream::Entry;
@@ -136,6 +136,24 @@ impl PartitionLog {
     pub fn member(&self, room: &StreamKey, user: &UserId) -> Option<Membership> {
         let state = self.keyed(room, &Key::Member(user.clone()));
         membership(state, self.erased(room))
+    }
+
+    /// Returns whether the `sender` of a message meets its condition, also by uncommitted changes. A copy that has neither
+    /// the membership nor a mark may have begun empty, and refuses nothing.
+    pub(crate) fn meets(
+        &self,
+        room: &StreamKey,
+        sender: impl FnOnce() -> UserId,
+        condition: SendCondition,
+    ) -> bool {
+        if condition == SendCondition::Always {
+            return true;
+        }
+        let (state, erased) = (self.keyed(room, &Key::Member(sender())), self.erased(room));
+        match membership(state, erased) {
+            Some(member) => member.rights == Rights::ReadWrite,
+            None => condition == SendCondition::NotReader || state.is_none() && erased.is_none(),
+        }
     }
 
     fn member_record(&self, room: &StreamKey, key: &Key) -> Option<(MembershipRecord, Version)> {

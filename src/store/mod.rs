@@ -63,7 +63,9 @@ pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned}
 pub(crate) use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
 pub use self::log::PartitionLog;
-pub use self::member::{Grant, IndexChange, Membership, MembershipRecord, Rights, Summary};
+pub use self::member::{
+    Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition, Summary,
+};
 pub(crate) use self::members::{membership, record};
 pub(crate) use self::merge::Merge;
 pub use self::message::{Message, MessageKey, StreamHash};

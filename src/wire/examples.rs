@@ -31,9 +31,9 @@ use crate::store::{
     Ballot, Bookmark, Branch, Change, ChangeKind, Changes, Chunk, Count, Cursor, Entry, Epoch,
     Eviction, Folded, Forgotten, Fork, History, Key, KeyedEntry, MembershipRecord, Message,
     MessageChange, MessageName, MessageState, Meta, Milestone, Offset, Operation, Part, Place,
-    Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage, SavedStream, SentMark,
-    Skipped, SnapshotMeta, StreamHash, StreamHistory, StreamState, Tally, Timeline, Value, Version,
-    Versioned,
+    Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage, SavedStream,
+    SendCondition, SentMark, Skipped, SnapshotMeta, StreamHash, StreamHistory, StreamState, Tally,
+    Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -112,6 +112,7 @@ pub fn envelope() -> Envelope {
         hops: 2,
         to_guests: true,
         skips_members: false,
+        condition: SendCondition::Always,
         trace: None,
     }
 }
@@ -126,6 +127,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
     all.extend(orders());
     all.extend(requests_of_rooms());
     all.extend(requests_of_listeners());
+    all.extend(requests_with_conditions());
     all.extend(requests_of_clients());
     all.extend(removals());
     all.extend([None, Some(3)].map(|number| ("compact", Request::Compact(number))));
@@ -148,6 +150,7 @@ fn messages_with_meta() -> [(&'static str, Request); 2] {
         to: room("lobby"),
         messages: vec![Message::joined("alice", "m1", meta, "1", 300, false)],
         previous: None,
+        condition: SendCondition::Always,
         trace: None,
     };
     let mut transient = TransientMessages::new(user("alice"), Recipient::Everyone, 300);
@@ -483,6 +486,24 @@ const GRANT: MemberGrant = MemberGrant {
     hides_history: true,
 };
 
+fn requests_with_conditions() -> [(&'static str, Request); 2] {
+    let append = Append {
+        to: room("lobby"),
+        messages: vec![message()],
+        previous: None,
+        condition: SendCondition::Writer,
+        trace: None,
+    };
+    let envelope = Envelope {
+        condition: SendCondition::NotReader,
+        ..envelope()
+    };
+    [
+        ("append with a condition", Request::Append(append)),
+        ("envelope with a condition", Request::Envelope(envelope)),
+    ]
+}
+
 fn requests_of_listeners() -> Vec<(&'static str, Request)> {
     let lobby = || RoomName::new("lobby").unwrap();
     let kinds = [
@@ -648,6 +669,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
             to: inbox(),
             messages: vec![message()],
             previous,
+            condition: SendCondition::Always,
             trace: None,
         })
     };
@@ -673,6 +695,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
         to: inbox(),
         messages: vec![message(), message()],
         previous: None,
+        condition: SendCondition::Always,
         trace: trace(),
     };
     let register = |resume| register(resume, false, 0);
@@ -752,6 +775,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         ("not found", bare(Outcome::NotFound)),
         ("closed", bare(Outcome::Closed)),
         ("too large", bare(Outcome::TooLarge)),
+        ("not allowed", bare(Outcome::NotAllowed)),
         ("too many", bare(Outcome::TooMany)),
         ("rate limited", bare(Outcome::RateLimited)),
         ("count", done(Answer::Count(300))),

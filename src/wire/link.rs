@@ -21,7 +21,9 @@ use crate::protocol::is_request_id;
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
-use crate::store::{Eviction, Message, Offset, Position, Resume, SentMark, StreamHistory};
+use crate::store::{
+    Eviction, Message, Offset, Position, Resume, SendCondition, SentMark, StreamHistory,
+};
 use crate::util::trace::TraceContext;
 
 /// Maximum number of items in a received batch. Nodes send at most 256.
@@ -279,6 +281,7 @@ impl Wire for Envelope {
             hops: self.hops.into(),
             to_guests: self.to_guests,
             skips_members: self.skips_members,
+            condition: self.condition.into_proto(),
             trace: self.trace.map(|trace| trace.into_proto()),
         }
     }
@@ -305,6 +308,7 @@ impl Wire for Envelope {
             hops: number(proto.hops)?,
             to_guests: proto.to_guests,
             skips_members: proto.skips_members,
+            condition: Wire::from_proto(proto.condition)?,
             trace: optional(proto.trace)?.map(Box::new),
         })
     }
@@ -391,6 +395,27 @@ impl Wire for TraceContext {
     }
 }
 
+impl Wire for SendCondition {
+    type Proto = i32;
+
+    fn into_proto(self) -> Self::Proto {
+        i32::from(match self {
+            Self::Always => proto::SendCondition::Always,
+            Self::NotReader => proto::SendCondition::NotReader,
+            Self::Writer => proto::SendCondition::Writer,
+        })
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        match proto::SendCondition::try_from(proto) {
+            Ok(proto::SendCondition::Always) => Ok(Self::Always),
+            Ok(proto::SendCondition::NotReader) => Ok(Self::NotReader),
+            Ok(proto::SendCondition::Writer) => Ok(Self::Writer),
+            Err(_) => Err(WireError::UnknownKind("condition")),
+        }
+    }
+}
+
 impl Wire for Append {
     type Proto = proto::Append;
 
@@ -399,6 +424,7 @@ impl Wire for Append {
             to: Some(self.to.into_proto()),
             messages: self.messages.into_proto(),
             previous: self.previous.map(Wire::into_proto),
+            condition: self.condition.into_proto(),
             traceparent: self.trace.map(|trace| trace.into_proto()),
         }
     }
@@ -408,6 +434,7 @@ impl Wire for Append {
             to: required(proto.to)?,
             messages: Vec::from_proto(proto.messages)?,
             previous: optional(proto.previous)?,
+            condition: Wire::from_proto(proto.condition)?,
             trace: optional(proto.traceparent)?.map(Box::new),
         };
         ensure(!append.messages.is_empty(), "append without messages")?;
@@ -810,6 +837,7 @@ impl Wire for Outcome {
             Self::NotFound => proto::Outcome::NotFound,
             Self::Closed => proto::Outcome::Closed,
             Self::TooLarge => proto::Outcome::TooLarge,
+            Self::NotAllowed => proto::Outcome::NotAllowed,
             Self::RateLimited => proto::Outcome::RateLimited,
             Self::TooMany => proto::Outcome::TooMany,
             Self::Repeated => proto::Outcome::Repeated,
@@ -832,6 +860,7 @@ impl Wire for Outcome {
             Ok(proto::Outcome::NotFound) => Ok(Self::NotFound),
             Ok(proto::Outcome::Closed) => Ok(Self::Closed),
             Ok(proto::Outcome::TooLarge) => Ok(Self::TooLarge),
+            Ok(proto::Outcome::NotAllowed) => Ok(Self::NotAllowed),
             Ok(proto::Outcome::RateLimited) => Ok(Self::RateLimited),
             Ok(proto::Outcome::TooMany) => Ok(Self::TooMany),
             Ok(proto::Outcome::Repeated) => Ok(Self::Repeated),

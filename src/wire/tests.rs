@@ -25,7 +25,7 @@ use crate::ring::view::{Disk, DiskState, Member, MemberState};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
     Ballot, Branch, Change, Changes, Count, Entry, Message, MessageKey, Meta, Operation, Process,
-    SnapshotMeta, StreamHash, StreamState, Version,
+    SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
 };
 
 fn encoded(value: &(impl Wire<Proto: prost::Message> + Clone)) -> Bytes {
@@ -331,6 +331,7 @@ fn invalid_requests_are_refused() {
         to: inbox("bob"),
         messages: vec![message()],
         previous: None,
+        condition: SendCondition::Always,
         trace: None,
     };
     assert!(changed(append.clone(), |_| {}).is_ok());

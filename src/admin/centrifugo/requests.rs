@@ -23,8 +23,8 @@ use crate::protocol::api::sessions::{
 use crate::protocol::centrifugo::position_of;
 use crate::protocol::presence::JoinPresence;
 use crate::protocol::{
-    BodyError, Byline, Qos, Recipient, SendKind, SendMeta, SendRequest, Tags, check_body,
-    checked_user, is_request_id,
+    BodyError, Byline, Qos, Recipient, SendMeta, SendRequest, Tags, check_body, checked_user,
+    is_request_id,
 };
 use crate::store::{OFFSET_END, Position, Resume};
 
@@ -290,13 +290,13 @@ impl<'a> Publish<'a> {
             echo: true,
             meta: SendMeta {
                 byline: Byline::Nobody,
-                kind: SendKind::Message,
                 tags: self
                     .tags
                     .as_ref()
                     .map(Tags::new)
                     .transpose()?
                     .unwrap_or_default(),
+                ..SendMeta::default()
             },
         })
     }

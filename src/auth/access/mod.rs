@@ -28,7 +28,7 @@ use crate::config::{InboxConfig, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::json::objects::{self, CheckedJson};
-use crate::store::{self, LimitRules, Millis, StreamLimits, WhenFull};
+use crate::store::{self, LimitRules, Millis, SendCondition, StreamLimits, WhenFull};
 use crate::util::json::Verbatim;
 use crate::util::map::Map;
 
@@ -246,12 +246,35 @@ impl Access {
                     decision.verdict = Verdict::Allowed;
                     decision.by_membership = ByMembership::Allowed;
                 }
-            } else if self.is_open || decision.source == Source::Members {
+            } else if self.refuses_readers(&decision) {
                 decision.verdict = Verdict::Refused;
                 decision.by_membership = ByMembership::Refused;
             }
         }
         decision
+    }
+
+    /// Returns what the right to send depends on, which a decision has given. `is_member` is true if the decision knew of a
+    /// membership. `has_joined_as_member` says whether the session's subscription rests on one.
+    pub fn send_condition(
+        &self,
+        decision: &Decision<'_>,
+        is_member: bool,
+        has_joined_as_member: impl FnOnce() -> bool,
+    ) -> SendCondition {
+        let is_for_members = decision.source == Source::Members;
+        if decision.rests_on_membership() || is_for_members && has_joined_as_member() {
+            SendCondition::Writer
+        } else if is_member && self.refuses_readers(decision) {
+            SendCondition::NotReader
+        } else {
+            SendCondition::Always
+        }
+    }
+
+    /// Returns whether a member who may only read is refused a send, although it may be allowed to a user who is no member.
+    fn refuses_readers(&self, decision: &Decision<'_>) -> bool {
+        self.is_open || decision.source == Source::Members
     }
 
     /// Returns false for a channel `NAMESPACE:…` whose namespace the rules do not list, if they have such a list. Only

@@ -51,11 +51,11 @@ impl Gap {
     }
 }
 
-/// The condition under which the owner may accept an append.
+/// The failed append that has to precede another one.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Condition {
+pub(super) struct Predecessor {
     /// The owner must have this append.
-    pub previous: MessageKey,
+    pub key: MessageKey,
     /// The outcome if it has not.
     pub refusal: Outcome,
 }
@@ -79,13 +79,13 @@ fn target_of((stream, source): &(StreamKey, Source), append: &Message) -> (Messa
 }
 
 impl Gaps {
-    /// Returns the condition for the message with this number in a send queue, if it is an append behind a gap.
-    pub fn condition(
+    /// Returns the predecessor of the message with this number in a send queue, if it is an append behind a gap.
+    pub fn predecessor(
         &self,
         queue: &(StreamKey, Source),
         number: u64,
         message: &Message,
-    ) -> Option<Condition> {
+    ) -> Option<Predecessor> {
         if self.by_target.is_empty() || !message.is_append() {
             return None;
         }
@@ -97,8 +97,8 @@ impl Gaps {
         // The rest of the text cannot come, so its author may end it as it is.
         let is_finish = message.change()?.kind == ChangeKind::Finish;
         let ends = refusal == Outcome::TooLarge && is_finish && message.body() == r#""""#;
-        (!ends).then_some(Condition {
-            previous: gap.failed[place].key,
+        (!ends).then_some(Predecessor {
+            key: gap.failed[place].key,
             refusal,
         })
     }

@@ -40,7 +40,13 @@ fn push_from(
     deadline: Duration,
 ) -> Option<Attempt> {
     let send_queue = (inbox("b"), Source::Session(SessionId(1)));
-    send_queues.push(send_queue, [(sender, message(id))], None, deadline);
+    send_queues.push(
+        send_queue,
+        [(sender, message(id))],
+        SendCondition::Always,
+        None,
+        deadline,
+    );
     send_queues.next_attempt()
 }
 
@@ -102,7 +108,13 @@ fn messages_that_are_queued_together_travel_together() {
     let send_queue = || (inbox("b"), Source::Session(SessionId(1)));
     let mut push = |ids: [&str; 4]| {
         let messages = ids.map(|id| ('s', message(id)));
-        send_queues.push(send_queue(), messages, None, at(1000));
+        send_queues.push(
+            send_queue(),
+            messages,
+            SendCondition::Always,
+            None,
+            at(1000),
+        );
         sent(&mut send_queues)
     };
     let all = push(["1", "2", "3", "4"]);
@@ -152,7 +164,7 @@ fn a_message_behind_a_refused_one_is_sent_again_at_once() {
     let mut send_queues = SendQueues::default();
     let send_queue = (inbox("b"), Source::Session(SessionId(1)));
     let messages = ["1", "2", "3", "4"].map(|id| ('s', message(id)));
-    send_queues.push(send_queue, messages, None, at(1000));
+    send_queues.push(send_queue, messages, SendCondition::Always, None, at(1000));
     let all = sent(&mut send_queues);
     let answer = Answer::Appended {
         copies: 2,
@@ -180,7 +192,13 @@ fn a_large_message_travels_alone() {
         ('s', Message::new(&user("a"), id, &body, 0, false))
     };
     let send_queue = (inbox("b"), Source::Session(SessionId(1)));
-    send_queues.push(send_queue, ["1", "2"].map(large), None, at(1000));
+    send_queues.push(
+        send_queue,
+        ["1", "2"].map(large),
+        SendCondition::Always,
+        None,
+        at(1000),
+    );
     let sent = sent(&mut send_queues);
     assert_eq!((sent.len(), ids(&sent)), (2, vec!["1", "2"]));
 }
@@ -435,7 +453,8 @@ fn append(id: char) -> Message {
 impl Answering {
     fn push(&mut self, ids: &str) {
         let appends = ids.chars().map(|id| ('s', append(id)));
-        self.send_queues.push(queue(), appends, None, at(1000));
+        self.send_queues
+            .push(queue(), appends, SendCondition::Always, None, at(1000));
     }
 
     /// Sends appends without waiting for outcomes, and returns these. The owner refuses an id in capitals as too large.

@@ -17,7 +17,7 @@ use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
 use crate::store::{
     Ballot, Bookmark, Branch, Chunk, Count, Cursor, Key, Message, Offset, Resume, SavedStream,
-    SentMarks, StreamLimits, Version, Versioned, WhenFull,
+    SendCondition, SentMarks, StreamLimits, Version, Versioned, WhenFull,
 };
 
 const LIMITS: StreamLimits = StreamLimits {
@@ -142,7 +142,14 @@ fn a_message_its_id_and_its_floor_are_forgotten_in_time() {
     let inbox = StreamKey::from(&user);
     let message = Message::new(&user, "m", "1", 0, false);
     let key = message.key(&inbox);
-    partitions.append(&world.context(), &inbox, vec![message], None, ());
+    partitions.append(
+        &world.context(),
+        &inbox,
+        vec![message],
+        None,
+        SendCondition::Always,
+        (),
+    );
     let partition = world.context().partition(&inbox);
     // For each second: whether the message is still stored, and whether its id is still known.
     let mut seconds = Vec::new();
@@ -178,7 +185,14 @@ fn a_refused_message_stops_the_new_ones_behind_it() {
         let body = |id: &str| "1".repeat(if id == "large" { 2 << 20 } else { 1 });
         let new = |id: &&str| Message::new(&user, id, &body(id), 0, false);
         let messages = ids.iter().map(new).collect();
-        partitions.append(&world.context(), &inbox, messages, None, ());
+        partitions.append(
+            &world.context(),
+            &inbox,
+            messages,
+            None,
+            SendCondition::Always,
+            (),
+        );
         let answers = effects(&mut partitions)
             .into_iter()
             .filter_map(|it| match it {
@@ -300,14 +314,28 @@ fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the
         StreamKey::Inbox(UserId::new("bob").unwrap()),
     );
     let message = |id| vec![Message::new(&sender, id, "1", 0, false)];
-    partitions.append(&ctx, &inbox, message("earlier"), None, ());
+    partitions.append(
+        &ctx,
+        &inbox,
+        message("earlier"),
+        None,
+        SendCondition::Always,
+        (),
+    );
     let mark = SentMark {
         sender: sender.clone(),
         version: Version::at_ms(ctx.unix_ms + 60_000),
         left_ms: 1000,
     };
     assert!(world.sent.add(0, &mark));
-    partitions.append(&ctx, &inbox, message("later"), None, ());
+    partitions.append(
+        &ctx,
+        &inbox,
+        message("later"),
+        None,
+        SendCondition::Always,
+        (),
+    );
     partitions.remove_sent(&ctx);
     let copy = partitions.of(ctx.partition(&inbox)).copy().unwrap();
     let ids: Vec<&str> = copy.messages(&inbox).map(|it| it.message.id()).collect();
@@ -390,7 +418,14 @@ fn an_owner_whose_disk_is_behind_is_busy_for_a_flood_and_accepts_other_messages(
         let from = UserId::new(from).unwrap();
         let inbox = StreamKey::Inbox(UserId::new(&format!("user{number}")).unwrap());
         let message = Message::new(&from, "m", &"1".repeat(100_000), 0, false);
-        partitions.append(&world.context(), &inbox, vec![message], None, ());
+        partitions.append(
+            &world.context(),
+            &inbox,
+            vec![message],
+            None,
+            SendCondition::Always,
+            (),
+        );
         let copy = partitions.of(world.context().partition(&inbox)).copy();
         copy.unwrap().stream(&inbox).is_some()
     };

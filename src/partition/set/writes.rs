@@ -11,18 +11,20 @@ use crate::partition::machine::Partition;
 use crate::partition::step::LocalDisk;
 use crate::ring::PartitionId;
 use crate::store::{
-    Eviction, Journal, Message, MessageKey, Offset, Operation, Position, Stream, Sweep, Version,
+    Eviction, Journal, Message, MessageKey, Offset, Operation, Position, SendCondition, Stream,
+    Sweep, Version,
 };
 
 impl<T> PartitionSet<T> {
     /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
-    /// `previous` is the sender's message before these, if that had no outcome yet.
+    /// `previous` is the sender's message before these, if that had no outcome yet. `condition` holds for all of them.
     pub fn append(
         &mut self,
         ctx: &Context<'_>,
         stream: &StreamKey,
         messages: Vec<Message>,
         mut previous: Option<MessageKey>,
+        condition: SendCondition,
         sender: T,
     ) {
         let journal = self.journal.clone();
@@ -39,9 +41,9 @@ impl<T> PartitionSet<T> {
                     machine,
                     journal.as_deref(),
                     stream,
-                    key,
-                    &message,
+                    (key, &message),
                     previous,
+                    condition,
                 );
                 outcomes.push(match checked {
                     Ok(Admission::Repeat(offset)) => (offset, Outcome::Repeated),
@@ -96,7 +98,7 @@ impl<T> PartitionSet<T> {
                     }
                     // The sender does not repeat these, so later messages need not wait. But a shorter append must.
                     Err(outcome)
-                        if outcome.refuses_change()
+                        if outcome.is_lasting_refusal()
                             && !(outcome == Outcome::TooLarge && message.is_append()) =>
                     {
                         (0, outcome)
@@ -234,9 +236,9 @@ fn check<T>(
     machine: &Partition<T>,
     journal: Option<&Journal>,
     stream: &StreamKey,
-    key: MessageKey,
-    message: &Message,
+    (key, message): (MessageKey, &Message),
     previous: Option<MessageKey>,
+    condition: SendCondition,
 ) -> Result<Admission, Outcome> {
     let accepting = machine.accepting();
     let (copy, copies) = accepting.ok_or_else(|| refusal(ctx, ctx.partition(stream)))?;
@@ -245,6 +247,9 @@ fn check<T>(
     }
     // These checks precede the check of the order, so that all messages of a burst are refused for the same reason,
     // and not only the first one. A refused message breaks no order.
+    if !copy.meets(stream, || message.sender(), condition) {
+        return Err(Outcome::NotAllowed);
+    }
     let own = usize::from(ctx.disk != LocalDisk::Refusing);
     if own + ctx.placement.others_storing < ctx.min_copies() {
         return Err(Outcome::Unreachable);

@@ -1,11 +1,13 @@
 //! The sessions of members on a node that owns neither their user nor their room.
 
+use std::mem::ManuallyDrop;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use serde_json::Value;
+use futures_util::FutureExt as _;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use super::counting::message;
@@ -17,10 +19,11 @@ use crate::auth::login::Principal;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::link::Announcement;
 use crate::partition::MemberUpdate;
-use crate::protocol::{Event, Join, JoinRoom, Outgoing, Page, Qos, Recipient};
+use crate::protocol::{Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, json};
 use crate::router::state::origin::Waiter;
 use crate::router::state::replies::ReplyTo;
-use crate::router::{Recovery, Session, SessionConfig};
+use crate::router::{MemberStatus, Recovery, Session, SessionConfig};
+use crate::session::{self, ClientSession, SessionContext};
 use crate::store::{Grant, IndexChange, Position, Resume, Rights};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -134,6 +137,56 @@ impl Chat {
         let session = session(&self.pair.nodes[1], &self.user);
         self.pair.run(SECOND);
         session
+    }
+
+    /// Lets a client make a request, with the checks of its rights.
+    fn request(&self, session: &Arc<Session>, mut request: Value) {
+        let node = Arc::clone(&self.pair.nodes[1]);
+        let rights = Arc::new(session::Rights::new(Arc::clone(&node)));
+        let config = Arc::new(node.config.node.clone());
+        let context = SessionContext::new(node, rights, config, None, None);
+        request["id"] = rand::random::<u64>().to_string().into();
+        let text = request.to_string();
+        let request = json::parse(&text, &context.request_limits()).unwrap();
+        // Dropping it would close the session.
+        let mut client = ManuallyDrop::new(ClientSession::new(&context, session));
+        client.begin_read();
+        if let Some(rest) = client.handle(Input::Request(request), text.len()) {
+            rest.now_or_never().unwrap();
+        }
+        client.end_read();
+    }
+
+    /// Lets a client send to the room, and returns the status or the code of the error.
+    fn say(&mut self, session: &Arc<Session>, qos: u8) -> Value {
+        let to = json!({"room": self.room.as_str()});
+        self.request(
+            session,
+            json!({"type": "send", "to": to, "body": 1, "qos": qos}),
+        );
+        self.pair.run(SECOND);
+        let frames = read(session);
+        let receipt = frames.iter().rfind(|it| it["type"] == "receipt");
+        let receipt = receipt.unwrap_or_else(|| panic!("{frames:?}"));
+        let code = receipt.pointer("/error/code");
+        code.unwrap_or(&receipt["status"]).clone()
+    }
+
+    /// Returns a chat with a session of the member, under this `access`.
+    fn with_member(access: Arc<Access>, joins: bool) -> (Self, Arc<Session>) {
+        let mut chat = Self::new();
+        chat.pair.nodes[1].config.access.store(access);
+        chat.add(false);
+        let session = chat.connect();
+        if joins {
+            chat.request(
+                &session,
+                json!({"type": "join", "room": chat.room.as_str()}),
+            );
+        }
+        assert_eq!(chat.say(&session, 1), "accepted");
+        assert_eq!(session.is_in(&chat.room), joins);
+        (chat, session)
     }
 
     /// Lets a second pass, and returns the ids of the messages and the `member` events that a session has got.
@@ -453,4 +506,57 @@ fn rules_that_close_a_room_while_a_session_finds_it_hold_for_that_session() {
     chat.pair.nodes[1].take_announcement(&announcement, ReplyTo::Task(oneshot::channel().0));
     chat.talk(30);
     assert_eq!(chat.heard(&session), (vec![], vec![true]));
+}
+
+#[test]
+fn the_owner_refuses_a_send_whose_right_has_ended_before_the_node_of_the_session_knows() {
+    let open = Arc::new(Access {
+        is_open: true,
+        ..Access::default()
+    });
+    // The access, whether the session joins, and whether a removed user and a reader may still send.
+    let cases = [
+        (Arc::default(), false, [false, false]),
+        (rule("send = 'members'"), true, [false, false]),
+        (
+            rule("join = 'anyone'\nsend = 'members'"),
+            true,
+            [true, false],
+        ),
+        (rule("send = 'anyone'"), false, [true, true]),
+        (open, false, [true, false]),
+    ];
+    for (case, (access, joins, may_send)) in cases.into_iter().enumerate() {
+        for (is_reader, may_send) in [false, true].into_iter().zip(may_send) {
+            for (qos, status) in [(0, "sent"), (1, "accepted")] {
+                let (mut chat, session) = Chat::with_member(Arc::clone(&access), joins);
+                if is_reader {
+                    chat.write(&MemberUpdate {
+                        add: vec![chat.user.clone()],
+                        grant: Grant {
+                            rights: Some(Rights::Read),
+                            hides_history: None,
+                        },
+                        ..MemberUpdate::default()
+                    });
+                } else {
+                    chat.remove();
+                }
+                let expected = if may_send { status } else { "not_allowed" };
+                assert_eq!(chat.say(&session, qos), expected, "{case} {is_reader}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_subscription_gives_no_right_while_the_membership_that_it_rests_on_ends() {
+    let (mut chat, session) = Chat::with_member(rule("send = 'members'"), true);
+    chat.remove();
+    while session.member_status(&chat.room) != MemberStatus::Changing {
+        assert_ne!(session.member_status(&chat.room), MemberStatus::NoMember);
+        chat.pair.run(MOMENT);
+    }
+    assert_eq!(chat.say(&session, 1), "unreachable");
+    assert_eq!(chat.say(&session, 1), "not_allowed");
 }

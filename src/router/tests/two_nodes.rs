@@ -16,6 +16,7 @@ use crate::router::state::origin::Origin;
 use crate::router::{ReplyQueue, Router, Session};
 use crate::runtime::clock::Clock as _;
 use crate::service::Readiness;
+use crate::store::SendCondition;
 use crate::util::lock::locked;
 
 const STEP: Duration = Duration::from_millis(10);
@@ -223,6 +224,7 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
             to: StreamKey::from(pair.sender.user()),
             messages: Vec::new(),
             previous: None,
+            condition: SendCondition::Always,
             trace: None,
         };
         let (origin, deadline) = (Origin::callback(|_, _| ()), pair.clock.now() + wait);

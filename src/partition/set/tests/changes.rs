@@ -56,7 +56,14 @@ impl Node {
     }
 
     fn send(&mut self, to: &StreamKey, messages: &[Message]) -> Vec<Outcome> {
-        (self.partitions).append(&self.world.context(), to, messages.to_vec(), None, ());
+        (self.partitions).append(
+            &self.world.context(),
+            to,
+            messages.to_vec(),
+            None,
+            SendCondition::Always,
+            (),
+        );
         let answers = effects(&mut self.partitions)
             .into_iter()
             .filter_map(|it| match it {

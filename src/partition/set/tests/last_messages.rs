@@ -55,7 +55,8 @@ impl Node {
             message.mark_of_backend();
         }
         let (ctx, to) = (self.world.context(), StreamKey::Room(room(number)));
-        self.set.append(&ctx, &to, vec![message], None, ());
+        self.set
+            .append(&ctx, &to, vec![message], None, SendCondition::Always, ());
         let (_, committed) = self.set.of(ctx.partition(&to)).served().unwrap();
         self.set.delivered(&ctx, &to, committed);
         let outcome = effects(&mut self.set).into_iter().find_map(|it| match it {

@@ -62,7 +62,8 @@ impl Node {
         let send = |_| {
             self.sent += 1;
             let message = Message::new(&user(from), &self.sent.to_string(), "1", 0, false);
-            self.set.append(&ctx, to, vec![message], None, ());
+            self.set
+                .append(&ctx, to, vec![message], None, SendCondition::Always, ());
             let copy = self.set.of(ctx.partition(to)).copy().unwrap();
             let position = copy.history().position(copy.end());
             self.set.delivered(&ctx, to, position.offset);
