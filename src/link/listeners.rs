@@ -114,6 +114,8 @@ pub enum UpdateKind {
     Removed,
     /// A request has moved the read position to this offset.
     Read(Offset),
+    /// No change, but a warning: the message at this offset has a change from after the member's removal.
+    RemovedLater,
 }
 
 /// Tells a node with sessions of a user that the user's index has changed. The answer comes when they have the change.

@@ -75,7 +75,9 @@ impl Router {
         };
         let mut paused = Vec::new();
         for change in news.changes.iter().filter(|it| it.offset > had) {
-            post_until(shard, change.offset.min(delivery.position.offset));
+            // A warning precedes the message that has its offset.
+            let end = change.offset - Offset::from(change.kind == UpdateKind::RemovedLater);
+            post_until(shard, end.min(delivery.position.offset));
             let at = (room, delivery.position);
             self.apply_update(shard, at, change, news.is_for_all, &mut paused);
         }
@@ -118,7 +120,8 @@ impl Router {
                 // The session has had this news from a check. It would have heard of a removal in between.
                 (UpdateKind::Added, ..) if is_member && !known.needs_check(id) => {}
                 (kind, ..) => {
-                    let meanwhile = (kind == UpdateKind::Removed).then_some(MemberStatus::Changing);
+                    let ends = matches!(kind, UpdateKind::Removed | UpdateKind::RemovedLater);
+                    let meanwhile = ends.then_some(MemberStatus::Changing);
                     self.doubt(shard, room, id, meanwhile);
                     paused.push(id);
                 }
@@ -247,7 +250,7 @@ fn event_of(
     let is_member = match change.kind {
         UpdateKind::Added => true,
         UpdateKind::Removed => false,
-        UpdateKind::Terms => return None,
+        UpdateKind::Terms | UpdateKind::RemovedLater => return None,
         UpdateKind::Read(offset) => {
             let position = at(offset);
             return Some(Event::Read {

@@ -6,6 +6,7 @@
 //!
 //! *Invariant:* each reader is a subscriber at the stream's owner, is registering, or in [`Directory::unregistered`].
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::error::Outcome;
@@ -529,6 +530,25 @@ fn member_events(
     (events.iter().map(MemberEvent::size).sum::<usize>() <= MEMBER_EVENTS_BYTES).then_some(events)
 }
 
+/// Returns a warning for each member who was removed after one of these `messages`, and before its last change. A message is
+/// shown as it is now, so it would bring that member a later text. Each range goes from a message to that change, the
+/// earliest message first. Returns `None` as [`member_events`] does.
+fn later_removals(
+    members: Option<&Conversation<'_>>,
+    after: Offset,
+    messages: &[RangeInclusive<Offset>],
+) -> Option<Vec<MemberEvent>> {
+    let through = messages.iter().map(|it| *it.end()).max().unwrap_or(0);
+    let events = member_events(members, after, through)?.into_iter();
+    let removals = events.filter(|it| it.kind == UpdateKind::Removed);
+    let warning = |MemberEvent { offset, user, .. }| {
+        let offset = *messages.iter().find(|it| it.contains(&offset))?.start();
+        let kind = UpdateKind::RemovedLater;
+        Some(MemberEvent { offset, user, kind })
+    };
+    Some(removals.filter_map(warning).collect())
+}
+
 impl Subscriber {
     /// Takes the next delivery, if there is something new and no delivery under way. `members` is `None` unless the stream
     /// is a room that has or had members.
@@ -541,11 +561,19 @@ impl Subscriber {
         let progress = self.progress.as_mut().filter(|it| !it.in_flight)?;
         let (cursor, floor) = (progress.resumed.cursor, served.copy.last_dropped(key));
         progress.is_outdated |= cursor < floor.min(served.committed) && progress.floor < floor;
-        let mut versions = Vec::new();
+        let (mut versions, mut ahead) = (Vec::new(), Vec::new());
         let (messages, upto) = if progress.is_outdated {
             (Vec::new(), cursor)
         } else {
-            let taken = |entry: &store::Entry| versions.extend(members.map(|_| entry.version));
+            let taken = |entry: &store::Entry| {
+                if members.is_some() {
+                    versions.push(entry.version);
+                    // A change comes as it was at its own offset.
+                    let last = entry.changed_at(served.committed);
+                    let is_ahead = cursor < entry.offset && entry.offset < last;
+                    ahead.extend(is_ahead.then_some(entry.offset..=last));
+                }
+            };
             next_messages(
                 served,
                 &progress.resumed,
@@ -558,9 +586,12 @@ impl Subscriber {
         if upto < served.committed {
             progress.exact_after = served.committed;
         }
-        let changes = member_events(members, cursor.max(progress.members_checked), upto);
-        progress.is_outdated |= changes.is_none();
-        let changes = changes.unwrap_or_default();
+        let known = cursor.max(progress.members_checked);
+        let news = member_events(members, known, upto).zip(later_removals(members, known, &ahead));
+        progress.is_outdated |= news.is_none();
+        let (mut changes, warnings) = news.unwrap_or_default();
+        changes.extend(warnings);
+        changes.sort_by_key(|it| it.offset);
         let last_message = messages.last().map(|(offset, _)| *offset);
         let last = last_message.max(changes.last().map(|it| it.offset));
         if last.is_none() && !progress.is_outdated {

@@ -511,6 +511,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
         UpdateKind::Terms,
         UpdateKind::Read(18),
         UpdateKind::Removed,
+        UpdateKind::RemovedLater,
     ];
     let news = MemberNews {
         changes: kinds

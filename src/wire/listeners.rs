@@ -117,6 +117,7 @@ impl Wire for MemberEvent {
             UpdateKind::Terms => member_event::Kind::Terms(proto::Empty {}),
             UpdateKind::Removed => member_event::Kind::Removed(proto::Empty {}),
             UpdateKind::Read(offset) => member_event::Kind::Read(offset),
+            UpdateKind::RemovedLater => member_event::Kind::RemovedLater(proto::Empty {}),
         };
         proto::MemberEvent {
             offset: self.offset,
@@ -131,6 +132,7 @@ impl Wire for MemberEvent {
             member_event::Kind::Terms(_) => UpdateKind::Terms,
             member_event::Kind::Removed(_) => UpdateKind::Removed,
             member_event::Kind::Read(offset) => UpdateKind::Read(number(offset)?),
+            member_event::Kind::RemovedLater(_) => UpdateKind::RemovedLater,
         };
         Ok(Self {
             offset: number(proto.offset)?,

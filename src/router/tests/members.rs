@@ -19,9 +19,12 @@ use crate::auth::login::Principal;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::link::Announcement;
 use crate::partition::MemberUpdate;
-use crate::protocol::{Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, json};
+use crate::protocol::{
+    Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
+};
 use crate::router::state::origin::Waiter;
 use crate::router::state::replies::ReplyTo;
+use crate::router::state::shard::LISTENERS;
 use crate::router::{MemberStatus, Recovery, Session, SessionConfig};
 use crate::session::{self, ClientSession, SessionContext};
 use crate::store::{Grant, IndexChange, Position, Resume, Rights};
@@ -559,4 +562,28 @@ fn a_subscription_gives_no_right_while_the_membership_that_it_rests_on_ends() {
     }
     assert_eq!(chat.say(&session, 1), "unreachable");
     assert_eq!(chat.say(&session, 1), "not_allowed");
+}
+
+#[test]
+fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    // A node that is not registered answers deliveries with `Busy`.
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let set_registered = |key: &StreamKey, is_registered| {
+        let mut shard = node.shard(key);
+        let reader = shard.directory.reader_mut(key, LISTENERS).unwrap();
+        reader.registered = is_registered;
+    };
+    set_registered(&chat.key(), false);
+    chat.talk(2);
+    chat.remove();
+    let mut edit = message("edit", Recipient::Stream(chat.key()), Qos::AtLeastOnce);
+    let target = chat.sent.to_string().as_str().into();
+    edit.meta.kind = SendKind::Edit { target };
+    chat.pair.nodes[0].send(&chat.pair.sender, &edit);
+    chat.pair.run(20 * MOMENT);
+    set_registered(&chat.key(), true);
+    assert_eq!(chat.heard(&session), (vec![chat.sent - 1], vec![false]));
 }
