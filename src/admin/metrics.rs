@@ -34,6 +34,7 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         log_lines_dropped: dropped_lines(),
         sessions,
         guests,
+        member_listeners: router.member_listener_count(),
         streams_held: streams.held,
         streams_owned: streams.owned,
         removal_marks: streams.marks,

@@ -79,6 +79,7 @@ impl Config {
             ("max-rooms-per-session", room.per_session_max, 1),
             ("max-room-members", room.members_max, 1),
             ("max-rooms-per-user", room.per_user_max, 1),
+            ("max-member-listeners", room.member_listeners_max, 1),
             ("max-inbox-messages", inbox.messages_max, 1),
             ("max-presence-users", limits.presence_users_max, 1),
             ("max-pending-sends", limits.pending_sends_max, 1),

@@ -558,6 +558,12 @@ pub struct RoomConfig {
     #[arg(id = "max_rooms_per_user", value_name = "N", value_parser = number::<usize>, default_value_t = 2000)]
     pub per_user_max: usize,
 
+    /// Rooms of members that the sessions of this node may be in, counted once for each session. Default: 4000000
+    ///
+    /// Then a session of a member is refused with 1013. Open sessions may get an eighth more.
+    #[arg(id = "max_member_listeners", value_name = "N", value_parser = number::<usize>, default_value_t = 4_000_000)]
+    pub member_listeners_max: usize,
+
     /// Messages of one room with members that are stored; then the oldest are dropped. Default: 10000
     ///
     /// Up to 1/64 more stay until they are dropped together. The last message always stays.

@@ -93,7 +93,7 @@ counters! {
     disconnected,
     /// Orders of backends that were dropped early from those kept for nodes that are cut off, because there were too many.
     missed_orders_evicted,
-    /// Sessions refused because their user had too many.
+    /// Sessions refused because their user had too many, or the node too many anonymous clients or listening members.
     sessions_over_limit,
     /// Sessions closed because a newer session of the same user replaced them.
     sessions_replaced,

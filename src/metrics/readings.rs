@@ -41,6 +41,8 @@ readings! {
         gauge sessions: u64,
         /// Sessions on other nodes of users that this node owns.
         gauge guests: usize,
+        /// Rooms of members that the sessions of this node are in, once for each session.
+        gauge member_listeners: usize,
         /// Streams with a copy on this node.
         gauge streams_held: usize,
         /// Streams that this node owns.

@@ -3,6 +3,7 @@
 //! [`crate::subscriptions::rooms::members`].
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::memberships::{Gate, MemberStatus};
@@ -14,7 +15,7 @@ use super::state::origin::Origin;
 use super::state::replies::ReplyTo;
 use super::state::shard::Shard;
 use crate::auth::access::Subject;
-use crate::error::Outcome;
+use crate::error::{CloseCode, ErrorCode, Outcome};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
 use crate::link::{Announcement, Answer, Question, Request};
@@ -31,6 +32,8 @@ const REMOVAL_TIME: Duration = Duration::from_millis(500);
 const INDEX_RETRY: Duration = Duration::from_millis(100);
 /// Tolerated difference between the clocks of a session's node and of a room's owner, in milliseconds.
 const CLOCKS_DIFFER_MS: u64 = 1000;
+/// Open sessions may exceed `--max-member-listeners` by this fraction of it, so that a full node turns away new ones first.
+const LISTENERS_RESERVE: usize = 8;
 
 /// Returns the version up to which a session that began at `since_ms` wants no message of a room that it finds after its
 /// `welcome`. A room of its first reading of the index needs no margin, because the `welcome` has waited for it.
@@ -226,7 +229,7 @@ impl Router {
     }
 
     /// Makes a session a listener whose user may be a member, and lets a gate wait for its next check. The caller then
-    /// doubts it. Returns false if the session has ended.
+    /// doubts it. Returns false if the session has ended, or is closed because the node has too many listeners.
     fn attach(
         &self,
         shard: &mut Shard,
@@ -235,21 +238,47 @@ impl Router {
         not_before: Version,
         gate: Option<&Arc<Gate>>,
     ) -> bool {
-        if !hold(session, room, gate) {
+        let known = shard.rooms.by_name.get(room);
+        let is_first = known.is_none();
+        let is_new = known.is_none_or(|it| it.not_before(session.id()).is_none());
+        if is_new && !self.admit_listener(session) || !hold(session, room, gate) {
             return false;
         }
+        (self.member_listeners).fetch_add(is_new.into(), Ordering::Relaxed);
         // Not before `hold`: from then on `review_memberships` finds the room, and waits for this lock.
         let terms = Terms {
             not_before,
             is_muted: self.is_muted(session, room),
         };
-        let is_first = !shard.rooms.by_name.contains_key(room);
         let listener = (session.id(), Arc::clone(session), session.user());
         shard.rooms.add_member(room, listener, terms);
         if is_first {
             self.open_room(shard, ctx, room);
         }
         true
+    }
+
+    /// Returns whether a session may listen in one more room. If not, it is closed, because it would miss the room's messages.
+    fn admit_listener(&self, session: &Session) -> bool {
+        let (outbox, max) = (session.outbox(), self.config.node.room.member_listeners_max);
+        if outbox.is_closing() {
+            return false;
+        }
+        let is_welcomed = !outbox.is_held();
+        let reserve = if is_welcomed {
+            max / LISTENERS_RESERVE
+        } else {
+            0
+        };
+        if self.member_listener_count() < max.saturating_add(reserve) {
+            return true;
+        }
+        self.counters.sessions_over_limit.add();
+        (self.counters.handshakes_refused).add_many((!is_welcomed).into());
+        let message =
+            "the sessions of this node are in as many rooms as --max-member-listeners allows";
+        session.refuse(ErrorCode::RateLimited, message, CloseCode::TryLater);
+        false
     }
 
     /// Returns whether a membership brings a session no messages: a rule lets nobody into the room, or the session's

@@ -1,6 +1,7 @@
 //! Sessions of this node join and leave rooms.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::vec;
 
@@ -275,8 +276,10 @@ impl Router {
         let (rooms, memberships, watched) = session.take_rooms();
         for room in memberships.keys() {
             let shard = &mut *self.shard(&StreamKey::Room(room.clone()));
-            if let Some(known) = shard.rooms.by_name.get_mut(room) {
-                known.remove_member(session.id());
+            if let Some(known) = shard.rooms.by_name.get_mut(room)
+                && known.remove_member(session.id())
+            {
+                self.member_listeners.fetch_sub(1, Ordering::Relaxed);
             }
             self.close_if_empty(shard, room);
         }

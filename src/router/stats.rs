@@ -1,5 +1,7 @@
 //! What the router has at this moment, for metrics, the admin address and a drain.
 
+use std::sync::atomic::Ordering;
+
 use super::state::Router;
 use super::state::shard::{LocalRoom, Shard};
 use crate::id::RoomName;
@@ -21,6 +23,11 @@ impl Router {
     /// Returns the number of sessions on other nodes whose users this node owns.
     pub fn guest_count(&self) -> usize {
         self.sum(|shard| shard.directory.guests)
+    }
+
+    /// Returns the number of rooms in which sessions listen as those of members, once for each session.
+    pub fn member_listener_count(&self) -> usize {
+        self.member_listeners.load(Ordering::Relaxed)
     }
 
     /// Returns the number of stored messages of this node's senders without an outcome.
@@ -61,7 +68,7 @@ impl Router {
                 report.users += u64::from(last.replace(user) != Some(user));
             }
             for room in shard.rooms.by_name.values() {
-                let subscribers = room.sessions().count() as u64;
+                let subscribers = room.subscriber_count() as u64;
                 report.rooms += subscribers.min(1);
                 report.subscriptions += subscribers;
             }
@@ -76,7 +83,7 @@ impl Router {
         };
         let listed = |(room, it): (&RoomName, &LocalRoom)| ListedRoom {
             room: room.clone(),
-            sessions: it.sessions().count() as u64,
+            sessions: it.subscriber_count() as u64,
         };
         let mut rooms: Vec<_> = locked(shard).rooms.by_name.iter().map(listed).collect();
         rooms.retain(|it| it.sessions > 0);

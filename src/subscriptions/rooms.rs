@@ -78,6 +78,8 @@ pub struct Room<H, J, R = ()> {
     waiting: Set<SessionId>,
     /// Listeners that are told which clients join and leave.
     followers: Set<SessionId>,
+    /// Number of the listeners that are subscribers.
+    subscribers: usize,
     /// The users of the subscribers.
     seats: Map<UserId, Seat>,
     /// The listeners that have a [`Member`], by user.
@@ -254,6 +256,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             listeners: Map::with_capacity_and_hasher(1, RandomState::new()),
             waiting: Set::default(),
             followers: Set::default(),
+            subscribers: 0,
             seats: Map::default(),
             members: Map::default(),
             holders: Vec::new(),
@@ -283,6 +286,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
                 room.seats.reserve_exact(1);
             }
             room.seats.entry(user.clone()).or_default().sessions += 1;
+            room.subscribers += 1;
         }
         room.waiting.insert(id);
         if let Stage::Joining { since: wanted } = &mut listener.stage
@@ -313,6 +317,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             room.waiting.swap_remove(&id);
         }
         room.followers.swap_remove(&id);
+        room.subscribers -= 1;
         let seat = room.seats.get_mut(&user)?;
         seat.sessions -= 1;
         let is_last = seat.sessions == 0;
@@ -593,6 +598,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
     /// Returns whether the room has no listeners.
     pub fn is_empty(&self) -> bool {
         self.listeners.is_empty()
+    }
+
+    /// Returns the number of [`Self::sessions`], however many members listen.
+    pub fn subscriber_count(&self) -> usize {
+        self.subscribers
     }
 
     /// Returns the sessions of all subscribers, also those that are still joining.

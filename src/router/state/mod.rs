@@ -98,6 +98,8 @@ pub struct Router {
     // Sessions
     pub(super) next_session: AtomicU64,
     pub(super) user_work: UserWork,
+    /// Number of the listeners in all rooms whose users are members, or may be.
+    pub(super) member_listeners: AtomicUsize,
     /// No other lock is taken under this one.
     pub(super) anonymous: Mutex<AnonymousSessions>,
     pub(super) redirects: Redirects,
@@ -170,6 +172,7 @@ impl Router {
             )),
             user_work: UserWork::new(node, clock.clone()),
             redirects: Redirects::new(node.redirect, config.ticket_key.clone(), clock.clone()),
+            member_listeners: AtomicUsize::new(0),
             rights: OnceLock::new(),
             ticks: AtomicU32::new(0),
             fan_out_queue: FanOutQueue::default(),

@@ -13,9 +13,10 @@ use tokio::sync::oneshot;
 use super::counting::message;
 use super::slow_readers::read;
 use super::two_nodes::Pair;
-use super::{INTERRUPTION, session};
+use super::{INTERRUPTION, session, written};
 use crate::auth::access::{Access, Rules};
 use crate::auth::login::Principal;
+use crate::config::Config;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::link::Announcement;
 use crate::partition::MemberUpdate;
@@ -46,7 +47,11 @@ fn nobody() -> Waiter {
 
 impl Chat {
     fn new() -> Self {
-        let mut pair = Pair::new(1 << 20);
+        Self::with(|_| {})
+    }
+
+    fn with(change: impl Fn(&mut Config)) -> Self {
+        let mut pair = Pair::with(1 << 20, change);
         pair.latency = 2;
         pair.run(3 * SECOND);
         pair.run_until_settled();
@@ -586,4 +591,42 @@ fn a_late_delivery_brings_a_removed_member_no_text_from_after_its_removal() {
     chat.pair.run(20 * MOMENT);
     set_registered(&chat.key(), true);
     assert_eq!(chat.heard(&session), (vec![chat.sent - 1], vec![false]));
+}
+
+#[test]
+fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
+    let mut chat = Chat::with(|config| {
+        config.room.member_listeners_max = 2;
+        config.limits.sessions_per_user_max = 10;
+    });
+    chat.add(false);
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let sessions = [(); 3].map(|()| chat.connect());
+    let codes = sessions.each_ref().map(|it| it.outbox().close_code());
+    assert_eq!(codes, [None, None, Some(1013)]);
+    assert!(!written(&sessions[2]).contains("welcome"));
+    assert_eq!(node.counters().sessions_over_limit.get(), 1);
+    node.close(&sessions[0]);
+    node.close(&sessions[2]);
+    assert_eq!(chat.connect().outbox().close_code(), None);
+    chat.request(
+        &sessions[1],
+        json!({"type": "join", "room": chat.room.as_str()}),
+    );
+    assert_eq!(
+        (
+            node.member_listener_count(),
+            node.node_report().subscriptions
+        ),
+        (2, 1)
+    );
+    chat.remove();
+    chat.pair.run(SECOND);
+    assert_eq!(
+        (
+            node.member_listener_count(),
+            node.node_report().subscriptions
+        ),
+        (0, 0)
+    );
 }

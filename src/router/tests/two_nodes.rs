@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::counting::{link, message};
 use super::{ManualClock, node, session, view_of};
+use crate::config::Config;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, UserId};
 use crate::link::{Answer, Append, Reply, Request};
@@ -47,10 +48,16 @@ pub(super) struct Pair {
 impl Pair {
     /// Starts two nodes that have just connected.
     pub fn new(queue_bytes_max: usize) -> Self {
+        Self::with(queue_bytes_max, |_| {})
+    }
+
+    /// Like [`Self::new`], with a change of the settings.
+    pub fn with(queue_bytes_max: usize, change: impl Fn(&mut Config)) -> Self {
         let clock = Arc::new(ManualClock::new());
         let nodes = ["n1", "n2"].map(|me| {
             let view = view_of(me, &["n1", "n2"]);
-            let node = node(&view, queue_bytes_max, &clock);
+            let mut node = node(&view, queue_bytes_max, &clock);
+            change(&mut node.config.node);
             node.apply_view(view);
             Arc::new(node)
         });

@@ -204,13 +204,14 @@ impl<H: Clone, J, R> Room<H, J, R> {
         Some(checked)
     }
 
-    /// Forgets that a session is that of a member. It stays a listener only if it is a subscriber.
-    pub fn remove_member(&mut self, id: SessionId) {
+    /// Forgets that a session is that of a member. It stays a listener only if it is a subscriber. Returns false
+    /// if it was not there as such.
+    pub fn remove_member(&mut self, id: SessionId) -> bool {
         let Some(listener) = self.listeners.get_mut(&id) else {
-            return;
+            return false;
         };
         if listener.member.take().is_none() {
-            return;
+            return false;
         }
         if let Some(sessions) = self.members.get_mut(&listener.user) {
             sessions.retain(|it| *it != id);
@@ -222,6 +223,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             self.listeners.swap_remove(&id);
             self.waiting.swap_remove(&id);
         }
+        true
     }
 }
 
