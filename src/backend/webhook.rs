@@ -18,7 +18,7 @@ use super::signed::Receiver;
 use crate::config::{Config, WebhookConfig, WebhookEvent};
 use crate::credentials::Trust;
 use crate::events::{
-    Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, body,
+    Erased, Event, EventQueue, Health, Next, Payload, Pushed, QUEUES, QueueConfig, Response, body,
 };
 use crate::id::{Generation, NodeId, UserId};
 use crate::metrics::counters::Counters;
@@ -138,6 +138,11 @@ impl Webhooks {
         }
     }
 
+    fn slot_of(&self, user: &UserId) -> &Slot {
+        let number = xxh3_64(user.as_str().as_bytes()) % QUEUES as u64;
+        &self.queues[usize::try_from(number).unwrap_or_default()]
+    }
+
     /// Changes a queue under its lock, and keeps the gauge of queued events right.
     fn with_queue<R>(&self, slot: &Slot, change: impl FnOnce(&mut EventQueue) -> R) -> R {
         let mut queue = locked(&slot.queue);
@@ -202,8 +207,7 @@ impl EventSink for Webhooks {
 
     fn emit(&self, user: &UserId, payload: Payload) {
         let (now, ts_ms) = (Instant::now(), SystemClock.unix_ms());
-        let number = xxh3_64(user.as_str().as_bytes()) % QUEUES as u64;
-        let slot = &self.queues[usize::try_from(number).unwrap_or_default()];
+        let slot = self.slot_of(user);
         let pushed = self.with_queue(slot, |queue| {
             let event = Event {
                 // Under the queue's lock, so that the numbers in a queue rise.
@@ -222,6 +226,15 @@ impl EventSink for Webhooks {
             }
             Pushed::Duplicate => {}
             Pushed::Full => self.count_dropped(1, "too many events are queued"),
+        }
+    }
+
+    fn erase(&self, erased: &Erased<'_>) {
+        let one = erased
+            .user()
+            .map(|it| std::slice::from_ref(self.slot_of(it)));
+        for slot in one.unwrap_or(&self.queues) {
+            locked(&slot.queue).erase(erased);
         }
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::config::WebhookEvent;
 use crate::id::{Generation, NodeId, SessionId, UserId};
-use crate::store::Message;
+use crate::store::{Message, MessageState, Version};
 use crate::util::json::{self, AsText, Verbatim};
 
 /// Estimated memory of an event without its texts, in bytes.
@@ -32,6 +32,44 @@ pub enum Payload {
     InboxFull(Box<Message>),
 }
 
+/// Messages that were deleted or removed. Events that still wait must not keep their text.
+#[derive(Debug, Clone, Copy)]
+pub enum Erased<'a> {
+    /// The message of a sender with this id, in the inbox of a user.
+    One {
+        user: &'a UserId,
+        from: &'a str,
+        id: &'a str,
+    },
+    /// All messages in the inbox of a user.
+    Inbox(&'a UserId),
+    /// All messages that a user has sent up to a version.
+    SentBy {
+        sender: &'a UserId,
+        through: Version,
+    },
+}
+
+impl Erased<'_> {
+    /// Returns the user whose inbox had all the messages, if there is one.
+    pub fn user(&self) -> Option<&UserId> {
+        match self {
+            Self::One { user, .. } | Self::Inbox(user) => Some(user),
+            Self::SentBy { .. } => None,
+        }
+    }
+
+    fn covers(&self, to: &UserId, message: &Message) -> bool {
+        match *self {
+            Self::One { user, from, id } => (user, from, id) == (to, message.from(), message.id()),
+            Self::Inbox(user) => user == to,
+            Self::SentBy { sender, through } => {
+                sender.as_str() == message.from() && Version::at_ms(message.ts_ms) <= through
+            }
+        }
+    }
+}
+
 impl Payload {
     /// Returns the kind by which settings and requests name the event.
     pub fn kind(&self) -> WebhookEvent {
@@ -54,6 +92,18 @@ impl Event {
         EVENT_BYTES + self.user.as_str().len() + message
     }
 
+    /// Returns the event with a deleted message, if it has the text of one that is erased.
+    pub(super) fn without(&self, erased: &Erased<'_>) -> Option<Self> {
+        let Payload::OfflineMessage(message) = &self.payload else {
+            return None;
+        };
+        erased.covers(&self.user, message).then(|| Self {
+            user: self.user.clone(),
+            payload: Payload::OfflineMessage(Box::new(message.deleted())),
+            ..*self
+        })
+    }
+
     /// Returns the user who has caused the event, and has chosen its content.
     pub(super) fn sender(&self) -> UserId {
         match &self.payload {
@@ -72,6 +122,7 @@ impl Event {
                 message_id: message.id(),
                 body: matches!(self.payload, Payload::OfflineMessage(_))
                     .then(|| Verbatim(message.body())),
+                state: message.state().map(MessageState::as_str),
             },
         };
         EventJson {
@@ -108,6 +159,8 @@ enum Details<'a> {
         message_id: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         body: Option<Verbatim<'a>>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        state: Option<&'static str>,
     },
 }
 

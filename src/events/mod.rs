@@ -4,5 +4,5 @@ mod event;
 mod queue;
 pub mod signature;
 
-pub use self::event::{Event, Payload, body};
+pub use self::event::{Erased, Event, Payload, body};
 pub use self::queue::{EventQueue, Health, Next, Pushed, QUEUES, QueueConfig, Response};

@@ -15,7 +15,7 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::event::{Event, Payload};
+use super::event::{Erased, Event, Payload};
 use crate::id::UserId;
 use crate::util::backoff::Backoff;
 use crate::util::map::Map;
@@ -312,6 +312,21 @@ impl EventQueue {
             failures: None,
         });
         pushed
+    }
+
+    /// Takes the text of erased messages out of the events. Only a request that is under way still has it.
+    pub fn erase(&mut self, erased: &Erased<'_>) {
+        for queued in &mut self.events {
+            let Some(event) = queued.event.without(erased) else {
+                continue;
+            };
+            let (before, after) = (queued.event.size(), event.size());
+            self.bytes = self.bytes - before + after;
+            if let Some(sender) = self.senders.get_mut(&queued.sender) {
+                sender.bytes = sender.bytes - before + after;
+            }
+            queued.event = Arc::new(event);
+        }
     }
 
     fn bytes_of(&self, sender: Option<&UserId>) -> usize {

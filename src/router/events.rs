@@ -8,10 +8,10 @@ use super::state::origin::{Waiter, Watched};
 use super::state::shard::Shard;
 use crate::config::WebhookEvent;
 use crate::error::Outcome;
-use crate::events::Payload;
+use crate::events::{Erased, Payload};
 use crate::id::{StreamKey, UserId};
 use crate::link::Answer;
-use crate::store::Message;
+use crate::store::{ChangeKind, Message};
 
 impl Router {
     /// Emits `connected`. The caller holds the lock of the user's shard, so `disconnected` comes later.
@@ -55,8 +55,15 @@ impl Router {
             let (directory, messages) = (&shard.directory, watched.messages);
             let is_offline = !directory.is_online(to) && directory.readers(to).is_empty();
             for (message, outcome) in messages.into_iter().zip(outcomes) {
+                if let Some(change) = message.change() {
+                    let may_be_done = matches!(outcome, Outcome::Done | Outcome::Unknown);
+                    if change.kind == ChangeKind::Delete && may_be_done {
+                        let (from, id) = (message.from(), change.target);
+                        self.erase_from_events(&Erased::One { user, from, id });
+                    }
+                    continue;
+                }
                 let payload = match outcome {
-                    _ if message.is_change() => continue,
                     Outcome::InboxFull | Outcome::NodeFull => {
                         Payload::InboxFull(Box::new(message.without_body()))
                     }
@@ -67,6 +74,13 @@ impl Router {
             }
         }
         watched.waiter
+    }
+
+    /// Takes the text of deleted or removed messages out of this node's events that still wait.
+    pub(super) fn erase_from_events(&self, erased: &Erased<'_>) {
+        if let Some(sink) = &self.hooks.events {
+            sink.erase(erased);
+        }
     }
 
     fn emit(&self, user: &UserId, payload: Payload) {

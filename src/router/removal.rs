@@ -12,6 +12,7 @@ use super::state::removal::RemovalPart;
 use super::state::replies::ReplyTo;
 use crate::config::millis;
 use crate::error::Outcome;
+use crate::events::Erased;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Remove, Request};
 use crate::partition::Partition;
@@ -47,6 +48,9 @@ impl Router {
         // From now on, a partition that this node begins to serve loses these messages by itself.
         let now = millis(self.clock.since_start());
         self.sent.add(now, mark);
+        if from == 0 {
+            self.erase_sent_from_events(mark);
+        }
         let key = Key::MessagesFrom(mark.sender.clone());
         let streams = |partition: &Partition<Waiter>| -> Vec<StreamKey> {
             let streams = partition.copy().into_iter().flat_map(PartitionLog::streams);
@@ -84,9 +88,19 @@ impl Router {
     fn remove_from(&self, stream: &StreamKey, key: Key, part: &RemovalPart) -> Outcome {
         let waiter = |messages, version| Waiter::Removal(part.another(messages, version));
         let removed = self.with_shard(stream, |shard, ctx, _| {
-            shard.streams.remove(ctx, stream, key, waiter)
+            let is_all = key == Key::Messages;
+            shard.streams.remove(ctx, stream, key, waiter)?;
+            if let (StreamKey::Inbox(user), true) = (stream, is_all) {
+                self.erase_from_events(&Erased::Inbox(user));
+            }
+            Ok(())
         });
         removed.err().unwrap_or(Outcome::Done)
+    }
+
+    fn erase_sent_from_events(&self, mark: &SentMark) {
+        let (sender, through) = (&mark.sender, mark.version);
+        self.erase_from_events(&Erased::SentBy { sender, through });
     }
 
     /// Returns the mark for all nodes about a sender whose inbox has just stored it under this version.
@@ -127,7 +141,11 @@ impl Router {
         let now = millis(self.clock.since_start());
         let is_due =
             |mark: &&SentMark| self.sent.add(now, mark) || self.sent.is_searching(&mark.sender);
-        if marks.iter().filter(is_due).count() > 0 {
+        let due: Vec<_> = marks.iter().filter(is_due).collect();
+        for mark in &due {
+            self.erase_sent_from_events(mark);
+        }
+        if !due.is_empty() {
             self.with_each_shard(|shard, ctx, _| shard.streams.remove_sent(ctx));
         }
     }

@@ -50,7 +50,8 @@ impl Message {
         self.rebuilt(self.id(), Meta { state, ..meta }, body)
     }
 
-    fn deleted(&self) -> Self {
+    /// Returns what a delete leaves of the message.
+    pub(crate) fn deleted(&self) -> Self {
         self.in_state(Some(MessageState::Deleted), NO_BODY)
     }
 

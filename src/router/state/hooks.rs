@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::config::WebhookEvent;
 use crate::error::Outcome;
-use crate::events::Payload;
+use crate::events::{Erased, Payload};
 use crate::id::{RoomName, UserId};
 use crate::router::session::Session;
 
@@ -29,6 +29,9 @@ pub(crate) trait EventSink: Debug + Send + Sync {
 
     /// Takes an event. The events of one user arrive in their order.
     fn emit(&self, user: &UserId, payload: Payload);
+
+    /// Takes the text of these messages out of the events that still wait.
+    fn erase(&self, erased: &Erased<'_>);
 }
 
 /// Remembers what users may do.

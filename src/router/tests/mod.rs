@@ -3,6 +3,7 @@
 mod batches;
 mod cleanup;
 mod counting;
+mod events;
 mod fan_out;
 mod followers;
 mod members;
