@@ -17,7 +17,8 @@ use crate::protocol::conversation::{
 };
 use crate::protocol::room::RosterPage;
 use crate::protocol::{
-    Messages, Page, Qos, Receipt, Recipient, SendMeta, SendRequest, check_promise, is_request_id,
+    Messages, Page, Qos, Receipt, Recipient, SendKind, SendMeta, SendRequest, check_promise,
+    checked_target, is_request_id,
 };
 use crate::router::{BackendReceipt, Router};
 use crate::service::BackendService;
@@ -45,7 +46,25 @@ pub struct SendOptions {
     pub notify: bool,
 }
 
-/// A sent message. `.await` returns its receipt; the message is sent even without that.
+/// A change of a stored message; see [`Handle::change`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    /// Replaces the body.
+    Edit(Body),
+    /// Takes the body away for good.
+    Delete,
+    /// Adds text to an open message.
+    Append(String),
+    /// Adds the last text to an open message, which completes it.
+    Finish(String),
+    /// Closes an open message as it is.
+    Cancel {
+        /// The sender of the message. `None`: the user who cancels it.
+        author: Option<UserId>,
+    },
+}
+
+/// A sent message or change. `.await` returns its receipt; the message is sent even without that.
 #[derive(Debug)]
 pub struct Sent {
     handle: Handle,
@@ -89,13 +108,67 @@ impl Handle {
         body: impl Into<Body>,
         options: SendOptions,
     ) -> Sent {
-        let receipt = self.try_send(from, to.into(), &body.into(), options);
+        self.sent(self.try_send(SendKind::Message, from, to.into(), &body.into(), options))
+    }
+
+    /// Sends a stored message whose text will grow, such as a model's answer. [`Self::change`] names it by its `id`. Without
+    /// an append for 60 s it is cancelled.
+    pub fn open(&self, from: &UserId, to: impl Into<Recipient>, id: &str, text: &str) -> Sent {
+        let options = SendOptions {
+            id: Some(id.to_owned()),
+            ..SendOptions::default()
+        };
+        self.sent(self.try_send(SendKind::Open, from, to.into(), &text.into(), options))
+    }
+
+    /// Changes the message that `from` has sent to a user or a room with the id `target`. A change is stored, ordered and
+    /// answered like a message. Its receipt has [`ErrorCode::NotFound`] if there is no such message, and
+    /// [`ErrorCode::Closed`] if it has to be open and is not.
+    pub fn change(
+        &self,
+        from: &UserId,
+        to: impl Into<Recipient>,
+        target: &str,
+        change: Change,
+    ) -> Sent {
+        self.change_with(from, to, target, change, SendOptions::default())
+    }
+
+    /// See [`Self::change`]; with options. An append needs an id of its own to be repeated safely.
+    pub fn change_with(
+        &self,
+        from: &UserId,
+        to: impl Into<Recipient>,
+        target: &str,
+        change: Change,
+        options: SendOptions,
+    ) -> Sent {
+        let target = match checked_target(target) {
+            Ok(target) => target,
+            Err(refusal) => return self.sent(Err(refusal)),
+        };
+        let done = matches!(change, Change::Finish(_));
+        let (kind, body) = match change {
+            Change::Edit(body) => (SendKind::Edit { target }, body),
+            Change::Delete => (SendKind::Delete { target }, Body::checked("null")),
+            Change::Append(text) | Change::Finish(text) => {
+                (SendKind::Append { target, done }, text.into())
+            }
+            Change::Cancel { author } => {
+                (SendKind::Cancel { target, author }, Body::checked("null"))
+            }
+        };
+        self.sent(self.try_send(kind, from, to.into(), &body, options))
+    }
+
+    fn sent(&self, receipt: Result<oneshot::Receiver<BackendReceipt>, Refusal>) -> Sent {
         let handle = self.clone();
         Sent { handle, receipt }
     }
 
     fn try_send(
         &self,
+        kind: SendKind,
         from: &UserId,
         to: Recipient,
         body: &Body,
@@ -121,8 +194,12 @@ impl Handle {
             qos,
             notify: options.notify,
             echo: true,
-            meta: SendMeta::default(),
+            meta: SendMeta {
+                kind,
+                ..SendMeta::default()
+            },
         };
+        send.meta.kind.check(&send).map_err(bad)?;
         Ok(self.service.send(from, &send, None))
     }
 

@@ -43,7 +43,7 @@ mod session;
 mod traits;
 mod verdict;
 
-pub use self::handle::{Handle, Room, SendOptions, Sent};
+pub use self::handle::{Change, Handle, Room, SendOptions, Sent};
 pub(crate) use self::hooks::Program;
 pub use self::session::{Claims, Connection, RawSession, Session};
 pub use self::traits::{Handler, RawHandler};
