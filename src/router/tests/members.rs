@@ -644,3 +644,46 @@ async fn erasing_a_user_ends_in_time_although_the_messages_are_not_removed() {
     let result = tokio::time::timeout(20 * SECOND, erasing).await.unwrap();
     assert_eq!(result.unwrap_err().code, ErrorCode::Unknown);
 }
+
+#[test]
+fn an_open_session_finds_a_room_that_only_a_merge_brings_into_the_index() {
+    for side in 0..2 {
+        let mut chat = Chat::new();
+        let session = session(&chat.pair.nodes[side], &chat.user);
+        chat.pair.run(SECOND);
+        // No repair announces a membership that is not pending.
+        let changes = [chat.write(&MemberUpdate {
+            add: vec![chat.user.clone()],
+            ..MemberUpdate::default()
+        })];
+        chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+            shard.streams.clear_pending(ctx, &changes);
+        });
+        chat.pair.run(SECOND);
+        let inbox = StreamKey::from(&chat.user);
+        chat.pair.split(|pair| {
+            assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
+            let written = pair.nodes[1 - side].with_shard(&inbox, |shard, ctx, _| {
+                (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
+            });
+            written.unwrap();
+        });
+        chat.talk(1);
+        assert_eq!(chat.heard(&session), (vec![1], vec![true]), "{side}");
+
+        // Nor does the removal need the index.
+        let key = chat.key();
+        chat.pair.split(|pair| {
+            let update = MemberUpdate {
+                remove: vec![chat.user.clone()],
+                ..MemberUpdate::default()
+            };
+            let written = pair.nodes[1 - side].with_shard(&key, |shard, ctx, _| {
+                (shard.streams).change_members(ctx, &chat.room, &update, |_| nobody())
+            });
+            written.unwrap();
+        });
+        chat.talk(1);
+        assert_eq!(chat.heard(&session), (vec![], vec![false]), "{side}");
+    }
+}

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::counting::{link, message};
-use super::{ManualClock, node, session, view_of};
+use super::{ManualClock, later, node, session, view_of};
 use crate::config::Config;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, UserId};
@@ -118,6 +118,27 @@ impl Pair {
                 }
             }
         }
+    }
+
+    /// Lets each node go on alone for a while, calls `meanwhile`, and lets them meet again.
+    pub fn split(&mut self, meanwhile: impl FnOnce(&Self)) {
+        self.under_way.clear();
+        for node in &self.nodes {
+            let me = node.me().as_str();
+            node.apply_view(view_of(me, &[me]));
+        }
+        for _ in 0..10 {
+            (self.nodes.iter()).for_each(|node| later(node, &self.clock, STEP * 25));
+        }
+        meanwhile(self);
+        self.replies = [(); 2].map(|()| Arc::default());
+        for node in &self.nodes {
+            node.apply_view(view_of(node.me().as_str(), &["n1", "n2"]));
+            node.link_connected(&link(node));
+            node.peer_opened(link(node).node());
+        }
+        self.run(Duration::from_secs(3));
+        self.run_until_settled();
     }
 
     pub fn run_until_settled(&mut self) {
