@@ -33,7 +33,7 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> Outcome {
         Node::check_environment(&config).map_err(refusal)?;
         log_filter(LevelFilter::INFO).map_err(refused)?;
         let rules = (config.access.rules.iter()).filter_map(|file| access::rules(file).ok());
-        let of_rules = rules.flat_map(|rules| rules.warnings());
+        let of_rules = rules.flat_map(|rules| rules.warnings(config.users.anonymous));
         let of_urls = Node::check_key_urls(&config).await.map_err(refusal)?;
         let warnings = config.warnings().into_iter().chain(misspelt).chain(of_urls);
         for warning in warnings.chain(of_rules).chain(foreign_addresses(&config)) {

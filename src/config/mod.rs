@@ -27,6 +27,7 @@ pub use self::values::{DiskSync, MinCopies, WebhookEvent};
 pub(crate) use self::values::{FileError, millis, read_file};
 #[doc(hidden)]
 pub use self::values::{ValueError, parse_duration, parts};
+pub(crate) use self::warnings::NOTHING_PUBLIC;
 
 const MOVES: &str = "Redirects and restarts";
 

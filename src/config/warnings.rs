@@ -6,6 +6,10 @@ use std::path::Path;
 use super::check::is_local;
 use super::{Config, Redirect, RedirectLocation, address};
 
+/// The warning for `--anonymous` without a rule that says `public`.
+pub(crate) const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
+    rooms with subscription tokens; name such a rule in the file of --access";
+
 impl Config {
     /// Sentences about unsafe settings. Looks at the modes of files with secrets, and at the memory of this process.
     pub fn warnings(&self) -> Vec<String> {
@@ -97,7 +101,10 @@ impl Config {
         let has_form = self.redirect_location != RedirectLocation::default();
         let form = (has_form && self.redirect == Redirect::Never)
             .then_some("--redirect-location: it has no effect with --redirect never");
-        let sentences = [everybody, form].into_iter().flatten();
+        let has_no_rules = self.users.anonymous && self.access.rules.is_none();
+        let sentences = [everybody, form, has_no_rules.then_some(NOTHING_PUBLIC)]
+            .into_iter()
+            .flatten();
         sentences.map(str::to_owned).collect()
     }
 }
@@ -201,6 +208,7 @@ mod tests {
             c.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap(), "::/0".parse().unwrap()];
         });
         unwarned(|c| c.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()]);
+        warned("\"public\"", |c| c.users.anonymous = true);
         warned("--redirect-location", |c| {
             c.redirect = Redirect::Never;
             c.redirect_location = RedirectLocation::Absolute;

@@ -75,14 +75,14 @@ impl Trust {
 
 fn access(config: &Config, files: &mut Files) -> Loaded<Access> {
     let (is_open, clients_may_broadcast) = (config.insecure_users, config.clients_may_broadcast);
-    let has_backend = config.access.url.is_some();
+    let (has_backend, has_anonymous) = (config.access.url.is_some(), config.users.anonymous);
     let parse = move |file: &[u8]| {
         let text = std::str::from_utf8(file).map_err(|_| "it is not UTF-8 text")?;
         let rules = Rules::parse(text).map_err(|error| error.to_string())?;
         if rules.ask_the_backend() && !has_backend {
             return Err("a rule says \"backend\": give its URL with --access-url".to_owned());
         }
-        for warning in rules.warnings() {
+        for warning in rules.warnings(has_anonymous) {
             tracing::warn!("--access: {warning}");
         }
         Ok(rules)

@@ -24,7 +24,7 @@ pub use self::lease::{Basis, Change, Lease, Leased};
 
 use self::name::Restriction;
 use super::login::{Claims, Rights, SessionClaims};
-use crate::config::{InboxConfig, millis, parse_duration};
+use crate::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::json::objects::{self, CheckedJson};
@@ -625,8 +625,9 @@ impl Rules {
         Ok(rules)
     }
 
-    /// Explains which options have no effect, since an earlier rule matches all their rooms or users.
-    pub fn warnings(&self) -> Vec<String> {
+    /// Explains which options have no effect, since an earlier rule matches all their rooms or users. If the node
+    /// `has_anonymous` clients, it also warns if these may do nothing.
+    pub fn warnings(&self, has_anonymous: bool) -> Vec<String> {
         let rooms = self.room.iter().map(|rule| {
             let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
             (
@@ -647,6 +648,9 @@ impl Rules {
             &users.collect::<Vec<_>>(),
             pattern::matches,
         ));
+        if has_anonymous && !self.sources().any(|source| source == Source::Public) {
+            warnings.push(NOTHING_PUBLIC.to_owned());
+        }
         warnings
     }
 
@@ -703,6 +707,11 @@ impl Rules {
 
     /// Returns whether the backend decides about some action.
     pub fn ask_the_backend(&self) -> bool {
+        self.sources().any(|source| source == Source::Backend)
+    }
+
+    /// Returns all that the rules name for an action.
+    fn sources(&self) -> impl Iterator<Item = Source> {
         let rooms = self.room.iter();
         let rooms = rooms.flat_map(|rule| {
             [rule.join, rule.send]
@@ -711,7 +720,7 @@ impl Rules {
                 .chain(rule.presence)
         });
         let users = self.user.iter().flat_map(|rule| [rule.send, rule.presence]);
-        rooms.chain(users).any(|source| source == Source::Backend)
+        rooms.chain(users)
     }
 }
 

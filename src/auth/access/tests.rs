@@ -286,7 +286,7 @@ fn a_decision_reads_the_token_at_most_once_and_only_if_needed() {
 fn options_that_an_earlier_rule_hides_are_reported() {
     let rules = |first: &str, second: &str| {
         let text = format!("[[room]]\nname = {first:?}\n[[room]]\nname = {second:?}\nmessages = 5");
-        access(&text).rules.warnings()
+        access(&text).rules.warnings(false)
     };
     for (first, second) in [
         ("{claim:tenant}/*", "ticket/*"),
@@ -301,7 +301,17 @@ fn options_that_an_earlier_rule_hides_are_reported() {
     for (first, second) in [("ticket/*", "{claim:tenant}/*"), ("a", "a*"), ("a*b", "a*")] {
         assert_eq!(rules(first, second), [""; 0], "{first} {second}");
     }
-    assert_eq!(access(RULES).rules.warnings(), [""; 0]);
+    assert_eq!(access(RULES).rules.warnings(false), [""; 0]);
+}
+
+#[test]
+fn rules_that_give_anonymous_clients_nothing_are_reported() {
+    let warnings = |source: &str| {
+        let text = format!("[[room]]\nname = '*'\nhistory = {source:?}");
+        access(&text).rules.warnings(true)
+    };
+    assert_eq!(warnings("anyone"), [NOTHING_PUBLIC]);
+    assert_eq!(warnings("public"), [""; 0]);
 }
 
 #[test]
