@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
-use super::counting::message;
+use super::counting::{message, user_elsewhere};
 use super::slow_readers::read;
 use super::two_nodes::Pair;
 use super::{INTERRUPTION, session, written};
@@ -21,6 +21,7 @@ use crate::error::ErrorCode;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::link::Announcement;
 use crate::partition::MemberUpdate;
+use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
     Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
 };
@@ -686,4 +687,35 @@ fn an_open_session_finds_a_room_that_only_a_merge_brings_into_the_index() {
         chat.talk(1);
         assert_eq!(chat.heard(&session), (vec![], vec![false]), "{side}");
     }
+}
+
+#[test]
+fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() {
+    let mut chat = Chat::new();
+    let node = Arc::clone(&chat.pair.nodes[0]);
+    let far = RoomName::new(user_elsewhere(&node).as_str()).unwrap();
+    let update = MemberUpdate {
+        add: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    };
+    chat.pair.nodes[1].with_shard(&StreamKey::Room(far.clone()), |shard, ctx, _| {
+        (shard
+            .streams
+            .change_members(ctx, &far, &update, |_| nobody()))
+        .unwrap();
+    });
+    chat.add(false);
+    for (is_silent, rooms, unavailable) in [(false, 2, vec![]), (true, 1, vec![far.clone()])] {
+        chat.pair.run(SECOND);
+        chat.pair.is_silent = is_silent;
+        let (done, mut listed) = oneshot::channel();
+        node.list_rooms(chat.user.clone(), RoomsQuery::default(), |it| {
+            _ = done.send(it)
+        });
+        chat.pair.run(3 * SECOND);
+        let page = listed.try_recv().unwrap().unwrap();
+        assert_eq!((page.rooms.len(), page.unavailable), (rooms, unavailable));
+        assert_eq!(page.unread, u64::from(chat.sent));
+    }
+    assert_eq!(node.counters().rooms_unavailable.get(), 1);
 }

@@ -36,7 +36,7 @@ pub(super) struct Pair {
     /// Parcels in transit: the step of arrival, the index of the receiver, and the content.
     under_way: VecDeque<(u64, usize, Parcel)>,
     /// True if the network drops everything.
-    is_silent: bool,
+    pub is_silent: bool,
     /// Latency in each direction, in steps.
     pub latency: u64,
     steps: u64,

@@ -1,6 +1,10 @@
 //! The calls that change members, the index of a user's rooms, the lists, and read positions.
 
+use ringpost::api::api_client::ApiClient;
+use ringpost::api::{self, Rights};
 use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+use tonic::Code;
 
 use crate::support::{Client, Cluster, Node, PATIENCE, Response, Signal, http, wait_until};
 
@@ -245,4 +249,66 @@ fn a_removal_whose_call_has_failed_still_reaches_the_index() {
         let other = format!("rooms/other/members/{user}");
         call(&cluster.nodes[1], "PUT", &other, &Value::Null).status == 200
     });
+}
+
+#[test]
+fn grpc_has_the_calls_about_members() {
+    let cluster = Cluster::of(1, &["--max-room-members", "2"]);
+    let (node, runtime) = (&cluster.nodes[0], Runtime::new().expect("a runtime"));
+    let update = |add: &[&str], remove: &[&str]| api::UpdateMembersRequest {
+        room: "a".to_owned(),
+        add: add.iter().map(ToString::to_string).collect(),
+        remove: remove.iter().map(ToString::to_string).collect(),
+        rights: Rights::Read.into(),
+        history: Some(false),
+    };
+    let members = |after: &str| api::GetMembersRequest {
+        room: "a".to_owned(),
+        after: after.to_owned(),
+        limit: 1,
+    };
+    let rooms = || api::GetUserRoomsRequest {
+        user: "bob".to_owned(),
+        ..api::GetUserRoomsRequest::default()
+    };
+    send(node, "shop", "a", "hidden");
+    runtime.block_on(async {
+        let mut api = ApiClient::connect(format!("http://{}", node.admin))
+            .await
+            .unwrap();
+        let added = api.update_members(update(&["ann", "bob"], &[])).await;
+        assert_eq!(added.unwrap().into_inner().count, 2);
+        let both = api.update_members(update(&["ann"], &["ann"])).await;
+        assert_eq!(both.unwrap_err().code(), Code::InvalidArgument);
+        assert!(api.update_members(update(&["cy"], &[])).await.is_err());
+
+        let first = api.get_members(members("")).await.unwrap().into_inner();
+        assert_eq!((first.count, first.members[0].rights()), (2, Rights::Read));
+        let second = api
+            .get_members(members(&first.next))
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!((&*second.members[0].user, &*second.next), ("bob", ""));
+
+        let list = api.get_user_rooms(rooms()).await.unwrap().into_inner();
+        assert_eq!((list.unread, &list.rooms[0].last), (0, &None));
+        send(node, "cy", "a", "new");
+        let list = api.get_user_rooms(rooms()).await.unwrap().into_inner();
+        let last = list.rooms[0].last.as_ref().expect("a last message");
+        assert_eq!(
+            (list.unread, &*list.rooms[0].room, &*last.id),
+            (1, "a", "new")
+        );
+
+        let removed = api.update_members(update(&[], &["ann"])).await;
+        assert_eq!(removed.unwrap().into_inner().count, 1);
+        let user = "cy".to_owned();
+        let erased = api.erase_user(api::EraseUserRequest { user }).await;
+        assert_eq!(erased.unwrap().into_inner().removed, 1);
+        let room = "a".to_owned();
+        let erased = api.erase_room(api::EraseRoomRequest { room }).await;
+        assert_eq!(erased.unwrap().into_inner().removed, 1);
+    });
+    assert_eq!(rooms_of(node, "bob"), json!([]));
 }

@@ -1,7 +1,10 @@
 //! A handle, which sends messages and reads state from anywhere in a program.
 
 use ringpost::error::ErrorCode;
-use ringpost::handler::{Messages, Page, Qos, Receipt, Recipient, SendOptions};
+use ringpost::handler::{
+    Change, MemberOptions, MembersQuery, Messages, Page, Qos, Receipt, Recipient, Rights,
+    RoomsQuery, SendOptions,
+};
 use ringpost::id::UserId;
 use serde_json::json;
 
@@ -205,5 +208,85 @@ fn a_handle_of_a_stopped_node_returns_an_error() {
     ring.runtime.block_on(async {
         let receipt = handle.send(&user("shop"), &user("bob"), "x").await;
         assert_eq!(code(&receipt), Some(ErrorCode::Unreachable));
+    });
+}
+
+#[test]
+fn a_handle_keeps_a_conversation_and_changes_its_messages() {
+    let ring = Ring::plain(1);
+    let (handle, name) = (ring.handle(0), room("ticket"));
+    let (ticket, [ann, bob, bot]) = (handle.room(&name), ["ann", "bob", "bot"].map(user));
+    let list = async |user| handle.rooms_of(user, RoomsQuery::default()).await.unwrap();
+    ring.runtime.block_on(async {
+        let reader = MemberOptions {
+            rights: Some(Rights::Read),
+            history: None,
+        };
+        assert_eq!(ticket.add_member(&ann, reader).await, Ok(1));
+        assert_eq!(ticket.add_member(&bob, reader).await, Ok(2));
+        let page = ticket.memberships(MembersQuery::default()).await.unwrap();
+        assert_eq!(
+            (&page.members[1].user, page.members[1].rights),
+            (&bob, Rights::Read)
+        );
+
+        for id in ["a", "b"] {
+            assert_eq!(code(&handle.open(&bot, &name, id, "It").await), None);
+        }
+        let author = Some(bot.clone());
+        for (from, target, change, error, body) in [
+            (&ann, "a", Change::Cancel { author }, None, r#""It""#),
+            (
+                &bot,
+                "a",
+                Change::Append("!".into()),
+                Some(ErrorCode::Closed),
+                r#""It""#,
+            ),
+            (&bot, "b", Change::Append(" is".into()), None, r#""It is""#),
+            (
+                &bot,
+                "b",
+                Change::Finish(" so".into()),
+                None,
+                r#""It is so""#,
+            ),
+            (
+                &bot,
+                "b",
+                Change::Append("!".into()),
+                Some(ErrorCode::Closed),
+                r#""It is so""#,
+            ),
+            (&bot, "b", Change::Edit("No".into()), None, r#""No""#),
+            (
+                &ann,
+                "b",
+                Change::Delete,
+                Some(ErrorCode::NotFound),
+                r#""No""#,
+            ),
+            (
+                &bot,
+                "",
+                Change::Delete,
+                Some(ErrorCode::BadRequest),
+                r#""No""#,
+            ),
+            (&bot, "b", Change::Delete, None, "null"),
+        ] {
+            let receipt = handle.change(from, &name, target, change).await;
+            let last = list(&ann).await.rooms.remove(0).last.unwrap();
+            assert_eq!((code(&receipt), last.message.body()), (error, body));
+        }
+        let impossible = handle.open(&bot, Recipient::Everyone, "c", "It").await;
+        assert_eq!(code(&impossible), Some(ErrorCode::BadRequest));
+
+        assert_eq!(list(&ann).await.unread, 1);
+        assert_eq!(ticket.remove_member(&ann).await, Ok(1));
+        assert_eq!(handle.erase_user(&bot).await, Ok(2));
+        assert_eq!(list(&bob).await.rooms.len(), 1);
+        assert_eq!(ticket.erase().await, Ok(0));
+        assert!(list(&ann).await.rooms.is_empty() && list(&bob).await.rooms.is_empty());
     });
 }
