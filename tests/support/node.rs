@@ -261,6 +261,17 @@ impl Node {
         let number = line.and_then(|l| l.split_whitespace().next());
         number.and_then(|n| n.parse().ok()).expect("a number")
     }
+
+    /// Returns the CPU time that the process has used, to 10 ms. Linux only.
+    pub fn cpu_time(&self) -> Duration {
+        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid()));
+        let stat = stat.expect("the process runs");
+        // proc_pid_stat(5): `utime` and `stime` are the 12th and 13th field after the name, in hundredths of a second.
+        let fields = stat.rsplit(')').next().unwrap_or_default();
+        let ticks = fields.split_whitespace().skip(11).take(2);
+        let ticks = ticks.map(|field| field.parse::<u64>().expect("a number"));
+        Duration::from_millis(10 * ticks.sum::<u64>())
+    }
 }
 
 impl Drop for Node {

@@ -1,0 +1,149 @@
+//! 200 answers that each grow by 50 appends a second for a minute, against as many stored messages with the same words.
+//!
+//! Each room has two members that read. A few workers of a backend each send one list of words every 20 ms.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use serde_json::{Value, json};
+
+use crate::support::{Client, Cluster, Node, PATIENCE};
+use crate::{Scale, backend, cpu_time_of};
+
+const WORDS_A_SECOND: u32 = 50;
+const WORKERS: usize = 4;
+const READERS: usize = 2;
+/// Length of each word.
+const WORD_BYTES: usize = 6;
+
+/// How the words are sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Words {
+    Appends,
+    Messages,
+}
+
+/// One of the two loads.
+#[derive(Clone, Copy)]
+struct Load {
+    form: Words,
+    rooms: usize,
+    seconds: u32,
+}
+
+pub fn measure(scale: Scale) -> bool {
+    let (rooms, seconds) = scale.pick((200, 60), (20, 1));
+    let [append, message] = [Words::Appends, Words::Messages].map(|form| {
+        let load = Load {
+            form,
+            rooms,
+            seconds,
+        };
+        load.run()
+    });
+    let ratio = append.div_duration_f64(message);
+    println!("an append costs {ratio:.2} times a stored message (at most 1)");
+    ratio <= 1.0
+}
+
+fn word(number: u32) -> String {
+    format!(" {number:05}")
+}
+
+impl Load {
+    /// Runs the load on a new cluster. Returns the CPU time of the nodes for each word.
+    ///
+    /// # Panics
+    /// If a word is refused, or a reader gets another text than was sent.
+    fn run(self) -> Duration {
+        let cluster = Cluster::of(3, &[]);
+        let rooms: Vec<_> = (0..self.rooms).map(|it| format!("room-{it}")).collect();
+        let mut readers = Vec::new();
+        for room in &rooms {
+            let members: Vec<_> = (0..READERS).map(|it| format!("{room}-{it}")).collect();
+            backend::add_members(&cluster.nodes[0], room, &members);
+            readers.extend((members.iter()).map(|user| Reader::connect(&cluster.nodes[0], user)));
+            let mut first = backend::message("assistant", room, "answer", "");
+            first["open"] = json!(self.form == Words::Appends);
+            backend::send(&cluster.nodes[0], &[first]);
+        }
+        let start = Instant::now();
+        let cpu_time = cpu_time_of(&cluster, || {
+            thread::scope(|scope| {
+                let shares = rooms.chunks(self.rooms / WORKERS);
+                for (rooms, node) in shares.zip(cluster.nodes.iter().cycle()) {
+                    scope.spawn(move || self.send(node, rooms, start));
+                }
+                self.read(&mut readers, start);
+            });
+        });
+        let words = self.seconds * WORDS_A_SECOND * u32::try_from(self.rooms).expect("few rooms");
+        let (each, form) = (cpu_time / words, self.form);
+        println!(
+            "{form:?}: {words} accepted and read in {:.1?}, CPU time of each: {each:.1?}",
+            start.elapsed()
+        );
+        each
+    }
+
+    fn send(self, node: &Node, rooms: &[String], start: Instant) {
+        let words = self.seconds * WORDS_A_SECOND;
+        for number in 0..words {
+            sleep_until(start + Duration::from_secs(1) * number / WORDS_A_SECOND);
+            let (id, word) = (format!("w{number}"), word(number));
+            let request = |room: &String| match self.form {
+                Words::Appends => json!({
+                    "type": "append", "from": "assistant", "to": {"room": room}, "id": id,
+                    "target": "answer", "text": word, "done": number + 1 == words,
+                }),
+                Words::Messages => backend::message("assistant", room, &id, &word),
+            };
+            backend::send(node, &rooms.iter().map(request).collect::<Vec<_>>());
+        }
+    }
+
+    /// Reads each socket once a second, so that the readers leave the processors to the nodes.
+    fn read(self, readers: &mut [Reader], start: Instant) {
+        for second in 1..=self.seconds {
+            sleep_until(start + Duration::from_secs(second.into()));
+            for reader in &mut *readers {
+                reader.read_words(second * WORDS_A_SECOND);
+            }
+        }
+        let sent: String = (0..self.seconds * WORDS_A_SECOND).map(word).collect();
+        assert!(readers.iter().all(|reader| reader.text == sent));
+    }
+}
+
+fn sleep_until(time: Instant) {
+    thread::sleep(time.saturating_duration_since(Instant::now()));
+}
+
+/// A member's session, and all words that it has got.
+struct Reader {
+    client: Client,
+    text: String,
+}
+
+impl Reader {
+    fn connect(node: &Node, user: &str) -> Self {
+        Self {
+            client: Client::welcomed(&node.url(user)).0,
+            text: String::new(),
+        }
+    }
+
+    /// Reads until it has at least this many words.
+    fn read_words(&mut self, words: u32) {
+        let text = |value: &Value| value.as_str().expect("a text").to_owned();
+        while self.text.len() < words as usize * WORD_BYTES {
+            let event = self.client.recv_json(PATIENCE);
+            match event["type"].as_str() {
+                Some("message") => self.text += &text(&event["body"]),
+                Some("appended") => self.text += &text(&event["text"]),
+                Some("changed") => self.text = text(&event["message"]["body"]),
+                _ => panic!("unexpected: {event}"),
+            }
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! A message to a room of 100,000 members, 1,000 of them online, against one to a room of 1,000 subscribers.
+//!
+//! The same sessions read both rooms, in turns, so that the speed of the machine affects both alike.
+
+use serde_json::json;
+
+use crate::support::{Client, Cluster, PATIENCE};
+use crate::{Scale, backend, cpu_time_of, median};
+
+const RATIO_MAX: f64 = 1.25;
+
+pub fn measure(scale: Scale) -> bool {
+    let (members, online) = scale.pick((100_000, 1000), (2000, 120));
+    let (rounds, messages) = scale.pick((7, 200), (1, 30));
+    let cluster = Cluster::of(3, &[]);
+    let node = &cluster.nodes[0];
+    let users: Vec<_> = (0..members).map(|it| format!("user-{it}")).collect();
+    backend::add_members(node, "members", &users);
+    let connect = |user: &String| {
+        let (mut client, _) = Client::welcomed(&node.url(user));
+        client.send_json(&json!({"type": "join", "id": "j", "room": "subscribers"}));
+        assert_eq!(client.reply_to("j", PATIENCE)["status"], "joined");
+        client
+    };
+    let online_users = users.iter().step_by(members / online);
+    let mut clients: Vec<_> = online_users.take(online).map(connect).collect();
+
+    let body = "x".repeat(128);
+    let mut cost = |room: &str, round: usize| {
+        let time = cpu_time_of(&cluster, || {
+            for number in 0..messages {
+                let id = format!("m-{round}-{number}");
+                backend::send(node, &[backend::message(&users[0], room, &id, &body)]);
+                for client in &mut clients {
+                    let next = || client.text(PATIENCE).expect("each session gets it");
+                    std::iter::repeat_with(next).find(|text| text.contains(&id));
+                }
+            }
+        });
+        time / messages
+    };
+    let costs: Vec<_> = (0..rounds)
+        .map(|round| (cost("members", round), cost("subscribers", round)))
+        .collect();
+
+    let ratios = costs.iter().map(|(a, b)| a.div_duration_f64(*b));
+    let ratio = median(ratios.collect());
+    let (to_members, to_subscribers) = costs.into_iter().unzip();
+    println!(
+        "CPU time of a message to {members} members, {online} of them online: {:.2?}",
+        median(to_members)
+    );
+    println!("to {online} subscribers: {:.2?}", median(to_subscribers));
+    println!("median ratio of {rounds} rounds: {ratio:.2} (at most {RATIO_MAX})");
+    ratio <= RATIO_MAX
+}

@@ -1,0 +1,85 @@
+//! The costs of conversations on three nodes, each beside the nearest thing without members or changes.
+//!
+//! ```text
+//! cargo bench --bench conversations              # all parts, about five minutes
+//! cargo bench --bench conversations -- answers   # the parts with this word in their name
+//! ```
+//!
+//! Each part checks what it gets, and prints its figure with the target. The run fails at its end if a target was missed.
+//! With `--test` all sizes are small, and no target counts.
+
+#[path = "../../tests/support/mod.rs"]
+mod support;
+
+mod answers;
+mod backend;
+mod large_room;
+mod many_rooms;
+mod memberships;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use support::{Cluster, Node};
+
+/// Measures something and prints it. Returns true if the target is met.
+type Part = fn(Scale) -> bool;
+
+const PARTS: [(&str, Part); 5] = [
+    ("large room", large_room::measure),
+    ("list", many_rooms::measure_list),
+    ("connect", many_rooms::measure_connect),
+    ("memberships", memberships::measure),
+    ("answers", answers::measure),
+];
+
+/// The size of a run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scale {
+    Full,
+    /// Only shows that the benchmark works.
+    Test,
+}
+
+impl Scale {
+    fn pick<T>(self, full: T, in_test: T) -> T {
+        match self {
+            Self::Full => full,
+            Self::Test => in_test,
+        }
+    }
+}
+
+fn main() -> ExitCode {
+    let (flags, words): (Vec<_>, Vec<_>) =
+        (std::env::args().skip(1)).partition(|argument| argument.starts_with("--"));
+    let is_test = flags.iter().any(|flag| flag == "--test");
+    let scale = if is_test { Scale::Test } else { Scale::Full };
+    let mut missed = Vec::new();
+    for (name, measure) in PARTS {
+        if words.is_empty() || words.iter().any(|word| name.contains(word)) {
+            println!("\n== {name}");
+            if !measure(scale) && !is_test {
+                missed.push(name);
+            }
+        }
+    }
+    if missed.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    println!("\ntargets missed: {}", missed.join(", "));
+    ExitCode::FAILURE
+}
+
+/// Runs the work, and returns the CPU time that all nodes have used meanwhile.
+fn cpu_time_of(cluster: &Cluster, work: impl FnOnce()) -> Duration {
+    let total = || cluster.running().map(Node::cpu_time).sum::<Duration>();
+    let before = total();
+    work();
+    total().saturating_sub(before)
+}
+
+fn median<T: PartialOrd + Copy>(mut values: Vec<T>) -> T {
+    values.sort_unstable_by(|a, b| a.partial_cmp(b).expect("no value is NaN"));
+    values[values.len() / 2]
+}
