@@ -62,21 +62,16 @@ impl BackendService {
 
     /// Erases the memberships, the inbox and the sent messages of a user, and returns the number of these messages. The
     /// memberships go first, because they are rights to send more. After an error a repeat does the rest.
-    ///
-    /// The messages have one `--request-timeout` together. The nodes finish a search that is given up by themselves.
     pub async fn erase_user(&self, user: &UserId) -> Result<u64, Refusal> {
         let begin = |done| self.router.erase_memberships(user.clone(), done);
         self.call(LARGE, begin).await?;
-        let removals = async {
-            let received = self.remove(&Removal::AllIn(user.into())).await?;
-            Ok(received + self.remove(&Removal::SentBy(user.clone())).await?)
-        };
-        let time = self.router.config.node.limits.request_timeout;
-        let removed = tokio::time::timeout(time, removals).await;
-        let message =
-            "a node has not answered; the memberships have ended, but messages may still be there";
-        let removed = removed.unwrap_or(Err(ErrorCode::Unknown));
-        removed.map_err(|code| Refusal::new(code, message))
+        let mut removed = 0;
+        for removal in [Removal::AllIn(user.into()), Removal::SentBy(user.clone())] {
+            let message = "a node has not answered; the memberships have ended, but messages may still be there";
+            let result = self.remove(&removal).await;
+            removed += result.map_err(|code| Refusal::new(code, message))?;
+        }
+        Ok(removed)
     }
 
     /// Waits for capacity for up to `--request-timeout`, begins a call, and waits for its result. The call keeps its

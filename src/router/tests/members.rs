@@ -17,7 +17,6 @@ use super::{INTERRUPTION, session, written};
 use crate::auth::access::{Access, Rules};
 use crate::auth::login::Principal;
 use crate::config::Config;
-use crate::error::ErrorCode;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::link::Announcement;
 use crate::partition::MemberUpdate;
@@ -29,7 +28,6 @@ use crate::router::state::origin::Waiter;
 use crate::router::state::replies::ReplyTo;
 use crate::router::state::shard::LISTENERS;
 use crate::router::{MemberStatus, Recovery, Session, SessionConfig};
-use crate::service::BackendService;
 use crate::session::{self, ClientSession, SessionContext};
 use crate::store::{Grant, IndexChange, Position, Resume, Rights};
 
@@ -632,18 +630,6 @@ fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
         ),
         (0, 0)
     );
-}
-
-#[tokio::test]
-async fn erasing_a_user_ends_in_time_although_the_messages_are_not_removed() {
-    let mut chat = Chat::with(|config| config.limits.request_timeout = 30 * MOMENT);
-    let service = BackendService::new(Arc::clone(&chat.pair.nodes[0]));
-    let mut erasing = Box::pin(service.erase_user(&chat.user));
-    assert!(erasing.as_mut().now_or_never().is_none());
-    // The memberships end in this time. Afterwards the nodes stand still.
-    chat.pair.run(SECOND);
-    let result = tokio::time::timeout(20 * SECOND, erasing).await.unwrap();
-    assert_eq!(result.unwrap_err().code, ErrorCode::Unknown);
 }
 
 #[test]
