@@ -38,7 +38,7 @@ pub enum Erased<'a> {
     /// The message of a sender with this id, in the inbox of a user.
     One {
         user: &'a UserId,
-        from: &'a str,
+        from: &'a UserId,
         id: &'a str,
     },
     /// All messages in the inbox of a user.
@@ -59,9 +59,19 @@ impl Erased<'_> {
         }
     }
 
+    /// Returns the user who has sent all the messages, if there is one.
+    pub(super) fn sender(&self) -> Option<&UserId> {
+        match self {
+            Self::One { from: sender, .. } | Self::SentBy { sender, .. } => Some(sender),
+            Self::Inbox(_) => None,
+        }
+    }
+
     fn covers(&self, to: &UserId, message: &Message) -> bool {
         match *self {
-            Self::One { user, from, id } => (user, from, id) == (to, message.from(), message.id()),
+            Self::One { user, from, id } => {
+                (user, from.as_str(), id) == (to, message.from(), message.id())
+            }
             Self::Inbox(user) => user == to,
             Self::SentBy { sender, through } => {
                 sender.as_str() == message.from() && Version::at_ms(message.ts_ms) <= through

@@ -316,6 +316,9 @@ impl EventQueue {
 
     /// Takes the text of erased messages out of the events. Only a request that is under way still has it.
     pub fn erase(&mut self, erased: &Erased<'_>) {
+        if (erased.sender()).is_some_and(|sender| !self.senders.contains_key(sender)) {
+            return;
+        }
         for queued in &mut self.events {
             let Some(event) = queued.event.without(erased) else {
                 continue;

@@ -72,7 +72,7 @@ impl Router {
             Waiter::SendQueue(ticket) => {
                 self.settle_attempt(shard, ctx, &ticket, outcome, &answer, &self.timings.local);
             }
-            Waiter::Removal(part) => part.settle(outcome),
+            Waiter::Removal(part) => self.settle_removal_from_stream(part, outcome),
             Waiter::Restore(it) => it.0.answer(outcome, Answer::Restored(it.1)),
             Waiter::Watched(it) => {
                 let waiter = self.emit_outcomes(shard, *it, &answer);

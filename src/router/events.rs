@@ -58,7 +58,7 @@ impl Router {
                 if let Some(change) = message.change() {
                     let may_be_done = matches!(outcome, Outcome::Done | Outcome::Unknown);
                     if change.kind == ChangeKind::Delete && may_be_done {
-                        let (from, id) = (message.from(), change.target);
+                        let (from, id) = (&message.sender(), change.target);
                         self.erase_from_events(&Erased::One { user, from, id });
                     }
                     continue;

@@ -1,5 +1,6 @@
 //! Removes stored messages from the streams that this node owns, and spreads the marks about senders.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -34,12 +35,40 @@ impl Router {
 
     /// Removes messages from the streams that this node owns.
     pub(super) fn remove_here(&self, remove: Remove, reply_to: ReplyTo) {
-        let part = RemovalPart::first(reply_to);
+        let part = RemovalPart::first(remove.clone(), reply_to);
         let outcome = match remove {
             Remove::Mark { stream, key } => self.remove_from(&stream, key, &part),
             Remove::Search { mark, from } => self.search(&mark, from, &part),
         };
-        part.settle(outcome);
+        self.settle_removal(part, outcome);
+    }
+
+    /// Ends the part of a removal that has waited for the copies of one stream. The events of all earlier messages of
+    /// that stream have been emitted by now.
+    pub(super) fn settle_removal_from_stream(&self, part: RemovalPart, outcome: Outcome) {
+        if let Remove::Mark {
+            stream: StreamKey::Inbox(user),
+            key: Key::Messages,
+        } = &part.removing.request
+        {
+            self.erase_from_events(&Erased::Inbox(user));
+        }
+        self.settle_removal(part, outcome);
+    }
+
+    /// Ends any part of a removal. A step of a search may cover very many streams, so only its last part looks at the events.
+    fn settle_removal(&self, part: RemovalPart, outcome: Outcome) {
+        let removing = Arc::clone(&part.removing);
+        if part.settle(outcome)
+            && let Remove::Search { mark, .. } = &removing.request
+        {
+            self.erase_sent_from_events(mark);
+        }
+    }
+
+    fn erase_sent_from_events(&self, mark: &SentMark) {
+        let (sender, through) = (&mark.sender, mark.version);
+        self.erase_from_events(&Erased::SentBy { sender, through });
     }
 
     /// Removes a sender's messages from some partitions, beginning at the place `from`. A search may cover millions of
@@ -48,9 +77,6 @@ impl Router {
         // From now on, a partition that this node begins to serve loses these messages by itself.
         let now = millis(self.clock.since_start());
         self.sent.add(now, mark);
-        if from == 0 {
-            self.erase_sent_from_events(mark);
-        }
         let key = Key::MessagesFrom(mark.sender.clone());
         let streams = |partition: &Partition<Waiter>| -> Vec<StreamKey> {
             let streams = partition.copy().into_iter().flat_map(PartitionLog::streams);
@@ -88,19 +114,9 @@ impl Router {
     fn remove_from(&self, stream: &StreamKey, key: Key, part: &RemovalPart) -> Outcome {
         let waiter = |messages, version| Waiter::Removal(part.another(messages, version));
         let removed = self.with_shard(stream, |shard, ctx, _| {
-            let is_all = key == Key::Messages;
-            shard.streams.remove(ctx, stream, key, waiter)?;
-            if let (StreamKey::Inbox(user), true) = (stream, is_all) {
-                self.erase_from_events(&Erased::Inbox(user));
-            }
-            Ok(())
+            shard.streams.remove(ctx, stream, key, waiter)
         });
         removed.err().unwrap_or(Outcome::Done)
-    }
-
-    fn erase_sent_from_events(&self, mark: &SentMark) {
-        let (sender, through) = (&mark.sender, mark.version);
-        self.erase_from_events(&Erased::SentBy { sender, through });
     }
 
     /// Returns the mark for all nodes about a sender whose inbox has just stored it under this version.

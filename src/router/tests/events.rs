@@ -6,13 +6,14 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::counting::message;
+use super::two_nodes::Pair;
 use super::{later, session, starting_with};
 use crate::config::WebhookEvent;
 use crate::events::{Erased, Event, EventQueue, Next, Payload, QueueConfig, body};
 use crate::id::{Generation, UserId};
 use crate::link::Remove;
 use crate::protocol::{Qos, SendKind};
-use crate::router::{EventSink, Hooks};
+use crate::router::{EventSink, Hooks, Router};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::store::{Key, Version};
 use crate::util::lock::locked;
@@ -20,6 +21,34 @@ use crate::util::lock::locked;
 /// A queue whose receiver is down.
 #[derive(Debug)]
 struct Waiting(Mutex<EventQueue>);
+
+impl Waiting {
+    fn new() -> Arc<Self> {
+        Arc::new(Self(Mutex::new(EventQueue::new(QueueConfig {
+            bytes_max: 1 << 20,
+            retry_for: Duration::from_secs(600),
+        }))))
+    }
+
+    fn attach(self: &Arc<Self>, router: Router) -> Router {
+        router.with_hooks(Hooks {
+            events: Some(Arc::<Self>::clone(self)),
+            ..Hooks::default()
+        })
+    }
+
+    /// Returns the id, the body and the state of each message that the receiver would get.
+    fn shown(&self, router: &Router) -> Value {
+        let Next::Send(events) = locked(&self.0).next(SystemClock.now()) else {
+            panic!("no event waits");
+        };
+        let sent: Value =
+            serde_json::from_slice(&body(router.me(), Generation(1), &events)).unwrap();
+        let events = sent["events"].as_array().unwrap().iter();
+        let shown = events.map(|it| json!([it["message_id"], it["body"], it["state"]]));
+        shown.collect()
+    }
+}
 
 impl EventSink for Waiting {
     fn wants(&self, kind: WebhookEvent) -> bool {
@@ -43,15 +72,9 @@ impl EventSink for Waiting {
 
 #[test]
 fn a_waiting_event_loses_the_text_of_a_deleted_or_removed_message() {
-    let waiting = Arc::new(Waiting(Mutex::new(EventQueue::new(QueueConfig {
-        bytes_max: 1 << 20,
-        retry_for: Duration::from_secs(600),
-    }))));
+    let waiting = Waiting::new();
     let (router, clock) = starting_with(1 << 20);
-    let router = router.with_hooks(Hooks {
-        events: Some(Arc::<Waiting>::clone(&waiting)),
-        ..Hooks::default()
-    });
+    let router = waiting.attach(router);
     later(&router, &clock, Duration::from_secs(10));
     let user = |name| UserId::new(name).unwrap();
     let [ann, spammer] = ["ann", "spammer"].map(|name| session(&router, &user(name)));
@@ -73,12 +96,6 @@ fn a_waiting_event_loses_the_text_of_a_deleted_or_removed_message() {
     let mark = router.sent_mark(user("spammer"), Version::at_ms(router.unix_ms()));
     router.remove_and_wait(Remove::Search { mark, from: 0 });
 
-    let Next::Send(events) = locked(&waiting.0).next(SystemClock.now()) else {
-        panic!("no event waits");
-    };
-    let sent: Value = serde_json::from_slice(&body(router.me(), Generation(1), &events)).unwrap();
-    let events = sent["events"].as_array().unwrap().iter();
-    let shown = events.map(|it| json!([it["message_id"], it["body"], it["state"]]));
     let expected = json!([
         ["kept", "text", null],
         ["open", "text", "open"],
@@ -86,5 +103,28 @@ fn a_waiting_event_loses_the_text_of_a_deleted_or_removed_message() {
         ["cleared", null, "deleted"],
         ["spam", null, "deleted"],
     ]);
-    assert_eq!(shown.collect::<Value>(), expected);
+    assert_eq!(waiting.shown(&router), expected);
+}
+
+#[test]
+fn the_event_of_a_message_that_is_removed_before_it_has_its_copy_has_no_text() {
+    for is_search in [false, true] {
+        let waiting = Waiting::new();
+        let mut pair = Pair::of(1 << 20, |node| waiting.attach(node));
+        pair.run(Duration::from_secs(3));
+        pair.run_until_settled();
+        let (owner, to) = (Arc::clone(&pair.nodes[0]), pair.users[0].clone());
+        owner.send(&pair.sender, &message("m", (&to).into(), Qos::AtLeastOnce));
+        assert_eq!(locked(&waiting.0).len(), 0);
+        owner.remove_and_wait(if is_search {
+            let now = Version::at_ms(owner.unix_ms());
+            let mark = owner.sent_mark(pair.sender.user().clone(), now);
+            Remove::Search { mark, from: 0 }
+        } else {
+            let (stream, key) = ((&to).into(), Key::Messages);
+            Remove::Mark { stream, key }
+        });
+        pair.run(Duration::from_secs(3));
+        assert_eq!(waiting.shown(&owner), json!([["m", null, "deleted"]]));
+    }
 }

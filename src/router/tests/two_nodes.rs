@@ -53,11 +53,18 @@ impl Pair {
 
     /// Like [`Self::new`], with a change of the settings.
     pub fn with(queue_bytes_max: usize, change: impl Fn(&mut Config)) -> Self {
+        Self::of(queue_bytes_max, |mut node| {
+            change(&mut node.config.node);
+            node
+        })
+    }
+
+    /// Like [`Self::new`], with a change of each node before it starts.
+    pub fn of(queue_bytes_max: usize, change: impl Fn(Router) -> Router) -> Self {
         let clock = Arc::new(ManualClock::new());
         let nodes = ["n1", "n2"].map(|me| {
             let view = view_of(me, &["n1", "n2"]);
-            let mut node = node(&view, queue_bytes_max, &clock);
-            change(&mut node.config.node);
+            let node = change(node(&view, queue_bytes_max, &clock));
             node.apply_view(view);
             Arc::new(node)
         });
