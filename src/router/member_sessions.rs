@@ -259,7 +259,7 @@ impl Router {
     }
 
     /// Returns whether a session may listen in one more room. If not, it is closed, because it would miss the room's messages.
-    fn admit_listener(&self, session: &Session) -> bool {
+    pub(super) fn admit_listener(&self, session: &Session) -> bool {
         let (outbox, max) = (session.outbox(), self.config.node.room.member_listeners_max);
         if outbox.is_closing() {
             return false;

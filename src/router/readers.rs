@@ -274,6 +274,10 @@ impl Router {
             Some(session) if is_new && session.outbox().is_held() => {
                 let welcome = Some(session.welcome(&self.me, limits, start));
                 if has_members {
+                    // A full node refuses most sessions here, before anybody has heard of them.
+                    if !self.admit_listener(&session) {
+                        return;
+                    }
                     self.find_rooms(shard, &session, welcome);
                 } else if !session.outbox().open(welcome) {
                     return;

@@ -606,6 +606,7 @@ fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
     let codes = sessions.each_ref().map(|it| it.outbox().close_code());
     assert_eq!(codes, [None, None, Some(1013)]);
     assert!(!written(&sessions[2]).contains("welcome"));
+    assert!(!sessions[2].event_sent.load(Ordering::Relaxed));
     assert_eq!(node.counters().sessions_over_limit.get(), 1);
     node.close(&sessions[0]);
     node.close(&sessions[2]);
