@@ -488,7 +488,7 @@ impl Session {
     }
 
     /// Returns whether the session has joined a room by another right than a membership.
-    pub(super) fn has_own_right(&self, room: &RoomName) -> bool {
+    pub(crate) fn has_own_right(&self, room: &RoomName) -> bool {
         self.is_in(room) && !self.has_joined_as_member(room)
     }
 

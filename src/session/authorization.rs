@@ -52,10 +52,8 @@ pub(super) type Permission = Result<Option<Lease>, Refusal>;
 impl ClientSession<'_> {
     /// Checks a send. Returns what the right depends on, for the owner of the room.
     pub(super) fn check_send(&mut self, action: Action<'_>) -> Result<SendCondition, Denial> {
-        let session = self.session;
         self.check(Basis::Request, action, |access, decision, status| {
-            let is_joined = || (action.room()).is_some_and(|it| session.has_joined_as_member(it));
-            access.send_condition(decision, status.grant().is_some(), is_joined)
+            access.send_condition(decision, status.grant().is_some())
         })
     }
 

@@ -160,7 +160,8 @@ impl ClientSession<'_> {
             Recipient::Stream(StreamKey::Inbox(user)) => Action::SendToUser(user),
             Recipient::Stream(StreamKey::Room(room)) => Action::SendToRoom {
                 room,
-                is_subscriber: self.session.is_in(room),
+                // A subscription that rests on a membership adds nothing to the rights of that.
+                is_subscriber: self.session.has_own_right(room),
             },
             Recipient::Everyone => Action::SendToEveryone,
         };

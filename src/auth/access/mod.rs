@@ -255,15 +255,9 @@ impl Access {
     }
 
     /// Returns what the right to send depends on, which a decision has given. `is_member` is true if the decision knew of a
-    /// membership. `has_joined_as_member` says whether the session's subscription rests on one.
-    pub fn send_condition(
-        &self,
-        decision: &Decision<'_>,
-        is_member: bool,
-        has_joined_as_member: impl FnOnce() -> bool,
-    ) -> SendCondition {
-        let is_for_members = decision.source == Source::Members;
-        if decision.rests_on_membership() || is_for_members && has_joined_as_member() {
+    /// membership.
+    pub fn send_condition(&self, decision: &Decision<'_>, is_member: bool) -> SendCondition {
+        if decision.rests_on_membership() {
             SendCondition::Writer
         } else if is_member && self.refuses_readers(decision) {
             SendCondition::NotReader

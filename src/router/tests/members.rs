@@ -559,6 +559,27 @@ fn the_owner_refuses_a_send_whose_right_has_ended_before_the_node_of_the_session
 }
 
 #[test]
+fn a_subscription_that_rests_on_a_membership_does_not_open_a_restricted_room_for_sends() {
+    let mut chat = Chat::new();
+    let owner = Arc::clone(&chat.pair.nodes[0]);
+    let mut names = (0..1000).map(|it| RoomName::new(&format!("$private{it}")).unwrap());
+    let is_owned = |room: &RoomName| owner.topology().is_mine(room.as_str());
+    chat.room = names.find(is_owned).unwrap();
+    let access = rule("join = 'anyone'\nsend = 'anyone'");
+    chat.pair.nodes[1].config.access.store(access);
+    chat.add(false);
+    let session = chat.connect();
+    chat.request(
+        &session,
+        json!({"type": "join", "room": chat.room.as_str()}),
+    );
+    assert_eq!(chat.say(&session, 1), "accepted");
+    assert!(session.has_joined_as_member(&chat.room));
+    chat.remove();
+    assert_eq!(chat.say(&session, 1), "not_allowed");
+}
+
+#[test]
 fn a_subscription_gives_no_right_while_the_membership_that_it_rests_on_ends() {
     let (mut chat, session) = Chat::with_member(rule("send = 'members'"), true);
     chat.remove();
