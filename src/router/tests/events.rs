@@ -6,8 +6,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::counting::message;
+use super::session;
 use super::two_nodes::Pair;
-use super::{later, session, starting_with};
 use crate::config::WebhookEvent;
 use crate::events::{Erased, Event, EventQueue, Next, Payload, QueueConfig, body};
 use crate::id::{Generation, UserId};
@@ -17,6 +17,9 @@ use crate::router::{EventSink, Hooks, Router};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::store::{Key, Version};
 use crate::util::lock::locked;
+
+/// Simulated time in which the nodes finish what they were given.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 /// A queue whose receiver is down.
 #[derive(Debug)]
@@ -30,11 +33,17 @@ impl Waiting {
         }))))
     }
 
-    fn attach(self: &Arc<Self>, router: Router) -> Router {
-        router.with_hooks(Hooks {
-            events: Some(Arc::<Self>::clone(self)),
-            ..Hooks::default()
-        })
+    /// Returns two nodes whose events wait here.
+    fn pair(self: &Arc<Self>) -> Pair {
+        let mut pair = Pair::of(1 << 20, |node| {
+            node.with_hooks(Hooks {
+                events: Some(Arc::<Self>::clone(self)),
+                ..Hooks::default()
+            })
+        });
+        pair.run(PATIENCE);
+        pair.run_until_settled();
+        pair
     }
 
     /// Returns the id, the body and the state of each message that the receiver would get.
@@ -73,28 +82,30 @@ impl EventSink for Waiting {
 #[test]
 fn a_waiting_event_loses_the_text_of_a_deleted_or_removed_message() {
     let waiting = Waiting::new();
-    let (router, clock) = starting_with(1 << 20);
-    let router = waiting.attach(router);
-    later(&router, &clock, Duration::from_secs(10));
+    let mut pair = waiting.pair();
+    let router = Arc::clone(&pair.nodes[0]);
+    let [bob, cy] = [0, 1].map(|place| pair.users[place].clone());
     let user = |name| UserId::new(name).unwrap();
     let [ann, spammer] = ["ann", "spammer"].map(|name| session(&router, &user(name)));
     let target = "deleted".into();
     for (from, to, id, kind) in [
-        (&ann, "bob", "kept", SendKind::Message),
-        (&ann, "bob", "open", SendKind::Open),
-        (&ann, "bob", "deleted", SendKind::Message),
-        (&ann, "bob", "delete", SendKind::Delete { target }),
-        (&ann, "cy", "cleared", SendKind::Message),
-        (&spammer, "bob", "spam", SendKind::Message),
+        (&ann, &bob, "kept", SendKind::Message),
+        (&ann, &bob, "open", SendKind::Open),
+        (&ann, &bob, "deleted", SendKind::Message),
+        (&ann, &bob, "delete", SendKind::Delete { target }),
+        (&ann, &cy, "cleared", SendKind::Message),
+        (&spammer, &bob, "spam", SendKind::Message),
     ] {
-        let mut send = message(id, (&user(to)).into(), Qos::AtLeastOnce);
+        let mut send = message(id, to.into(), Qos::AtLeastOnce);
         (send.meta.kind, send.body) = (kind, r#""text""#.into());
         router.send(from, &send);
     }
-    let (stream, key) = ((&user("cy")).into(), Key::Messages);
+    pair.run(PATIENCE);
+    let (stream, key) = ((&cy).into(), Key::Messages);
     router.remove_and_wait(Remove::Mark { stream, key });
     let mark = router.sent_mark(user("spammer"), Version::at_ms(router.unix_ms()));
     router.remove_and_wait(Remove::Search { mark, from: 0 });
+    pair.run(PATIENCE);
 
     let expected = json!([
         ["kept", "text", null],
@@ -110,9 +121,7 @@ fn a_waiting_event_loses_the_text_of_a_deleted_or_removed_message() {
 fn the_event_of_a_message_that_is_removed_before_it_has_its_copy_has_no_text() {
     for is_search in [false, true] {
         let waiting = Waiting::new();
-        let mut pair = Pair::of(1 << 20, |node| waiting.attach(node));
-        pair.run(Duration::from_secs(3));
-        pair.run_until_settled();
+        let mut pair = waiting.pair();
         let (owner, to) = (Arc::clone(&pair.nodes[0]), pair.users[0].clone());
         owner.send(&pair.sender, &message("m", (&to).into(), Qos::AtLeastOnce));
         assert_eq!(locked(&waiting.0).len(), 0);
@@ -124,7 +133,7 @@ fn the_event_of_a_message_that_is_removed_before_it_has_its_copy_has_no_text() {
             let (stream, key) = ((&to).into(), Key::Messages);
             Remove::Mark { stream, key }
         });
-        pair.run(Duration::from_secs(3));
+        pair.run(PATIENCE);
         assert_eq!(waiting.shown(&owner), json!([["m", null, "deleted"]]));
     }
 }

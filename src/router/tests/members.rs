@@ -656,45 +656,44 @@ fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
 
 #[test]
 fn an_open_session_finds_a_room_that_only_a_merge_brings_into_the_index() {
-    for side in 0..2 {
-        let mut chat = Chat::new();
-        let session = session(&chat.pair.nodes[side], &chat.user);
-        chat.pair.run(SECOND);
-        // No repair announces a membership that is not pending.
-        let changes = [chat.write(&MemberUpdate {
-            add: vec![chat.user.clone()],
-            ..MemberUpdate::default()
-        })];
-        chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
-            shard.streams.clear_pending(ctx, &changes);
+    let mut chat = Chat::new();
+    // A session on the other side is closed at the merge, and reads the index when it connects again.
+    let session = session(&chat.pair.nodes[0], &chat.user);
+    chat.pair.run(SECOND);
+    // No repair announces a membership that is not pending.
+    let changes = [chat.write(&MemberUpdate {
+        add: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    })];
+    chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+        shard.streams.clear_pending(ctx, &changes);
+    });
+    chat.pair.run(SECOND);
+    let inbox = StreamKey::from(&chat.user);
+    chat.pair.split(|pair| {
+        assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
+        let written = pair.nodes[1].with_shard(&inbox, |shard, ctx, _| {
+            (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
         });
-        chat.pair.run(SECOND);
-        let inbox = StreamKey::from(&chat.user);
-        chat.pair.split(|pair| {
-            assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
-            let written = pair.nodes[1 - side].with_shard(&inbox, |shard, ctx, _| {
-                (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
-            });
-            written.unwrap();
-        });
-        chat.talk(1);
-        assert_eq!(chat.heard(&session), (vec![1], vec![true]), "{side}");
+        written.unwrap();
+    });
+    chat.talk(1);
+    assert_eq!(chat.heard(&session), (vec![1], vec![true]));
 
-        // Nor does the removal need the index.
-        let key = chat.key();
-        chat.pair.split(|pair| {
-            let update = MemberUpdate {
-                remove: vec![chat.user.clone()],
-                ..MemberUpdate::default()
-            };
-            let written = pair.nodes[1 - side].with_shard(&key, |shard, ctx, _| {
-                (shard.streams).change_members(ctx, &chat.room, &update, |_| nobody())
-            });
-            written.unwrap();
+    // Nor does the removal need the index.
+    let key = chat.key();
+    chat.pair.split(|pair| {
+        let update = MemberUpdate {
+            remove: vec![chat.user.clone()],
+            ..MemberUpdate::default()
+        };
+        let written = pair.nodes[1].with_shard(&key, |shard, ctx, _| {
+            (shard.streams).change_members(ctx, &chat.room, &update, |_| nobody())
         });
-        chat.talk(1);
-        assert_eq!(chat.heard(&session), (vec![], vec![false]), "{side}");
-    }
+        written.unwrap();
+    });
+    chat.talk(1);
+    assert_eq!(chat.heard(&session), (vec![], vec![false]));
 }
 
 #[test]

@@ -37,7 +37,10 @@ pub(super) fn read(session: &Session) -> Vec<Value> {
         session.outbox().written(taken.bytes);
         for frames in taken.into_outgoing().map(|it| json::encode(&it)) {
             let texts = frame::each(&frames).map(|it| frame::parts(it).1);
-            replies.extend(texts.map(|text| serde_json::from_slice::<Value>(text).unwrap()));
+            replies.extend(texts.map(|text| {
+                serde_json::from_slice::<Value>(text)
+                    .unwrap_or_else(|_| panic!("no JSON: {}", text.escape_ascii()))
+            }));
         }
     }
     replies
