@@ -747,7 +747,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
     };
     let done = |answer| reply(Outcome::Done, answer);
     let [saved, restored] = backup_answers().map(|(name, answer)| (name, done(answer)));
-    let bare = |outcome| reply(outcome, Answer::None);
+    let bare = OUTCOMES.map(|(name, outcome)| (name, reply(outcome, Answer::None)));
     let registered = |recovered| {
         done(Answer::Registered {
             position: position(17),
@@ -761,24 +761,8 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
         positions: Vec::new(),
         outcomes: vec![Outcome::Done, Outcome::Repeated],
     };
-    let mut all = vec![
-        ("done", bare(Outcome::Done)),
-        ("offline", bare(Outcome::Offline)),
-        ("unreachable", bare(Outcome::Unreachable)),
-        ("unknown", bare(Outcome::Unknown)),
-        ("not owner", bare(Outcome::NotOwner)),
-        ("busy", bare(Outcome::Busy)),
-        ("out of order", bare(Outcome::OutOfOrder)),
-        ("inbox full", bare(Outcome::InboxFull)),
-        ("over inbox share", bare(Outcome::OverInboxShare)),
-        ("node full", bare(Outcome::NodeFull)),
-        ("over node share", bare(Outcome::OverNodeShare)),
-        ("not found", bare(Outcome::NotFound)),
-        ("closed", bare(Outcome::Closed)),
-        ("too large", bare(Outcome::TooLarge)),
-        ("not allowed", bare(Outcome::NotAllowed)),
-        ("too many", bare(Outcome::TooMany)),
-        ("rate limited", bare(Outcome::RateLimited)),
+    let mut all = Vec::from(bare);
+    all.extend([
         ("count", done(Answer::Count(300))),
         (
             "removed",
@@ -838,10 +822,30 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
                 more: true,
             })),
         ),
-    ];
+    ]);
     all.extend(answers_for_listeners().map(|(name, answer)| (name, done(answer))));
     all
 }
+
+const OUTCOMES: [(&str, Outcome); 17] = [
+    ("done", Outcome::Done),
+    ("offline", Outcome::Offline),
+    ("unreachable", Outcome::Unreachable),
+    ("unknown", Outcome::Unknown),
+    ("not owner", Outcome::NotOwner),
+    ("busy", Outcome::Busy),
+    ("out of order", Outcome::OutOfOrder),
+    ("inbox full", Outcome::InboxFull),
+    ("over inbox share", Outcome::OverInboxShare),
+    ("node full", Outcome::NodeFull),
+    ("over node share", Outcome::OverNodeShare),
+    ("not found", Outcome::NotFound),
+    ("closed", Outcome::Closed),
+    ("too large", Outcome::TooLarge),
+    ("not allowed", Outcome::NotAllowed),
+    ("too many", Outcome::TooMany),
+    ("rate limited", Outcome::RateLimited),
+];
 
 pub const VERSION: Version = Version(1_732_350_000_123_004);
 

@@ -717,7 +717,7 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
         chat.pair.is_silent = is_silent;
         let (done, mut listed) = oneshot::channel();
         node.list_rooms(chat.user.clone(), RoomsQuery::default(), |it| {
-            _ = done.send(it)
+            _ = done.send(it);
         });
         chat.pair.run(3 * SECOND);
         let page = listed.try_recv().unwrap().unwrap();
