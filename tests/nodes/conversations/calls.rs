@@ -295,9 +295,9 @@ fn grpc_has_the_calls_about_members() {
         assert_eq!((list.unread, &list.rooms[0].last), (0, &None));
         send(node, "cy", "a", "new");
         let list = api.get_user_rooms(rooms()).await.unwrap().into_inner();
-        let last = list.rooms[0].last.as_ref().expect("a last message");
+        let newest = list.rooms[0].last.as_ref().expect("a last message");
         assert_eq!(
-            (list.unread, &*list.rooms[0].room, &*last.id),
+            (list.unread, &*list.rooms[0].room, &*newest.id),
             (1, "a", "new")
         );
 

@@ -276,8 +276,8 @@ fn a_handle_keeps_a_conversation_and_changes_its_messages() {
             (&bot, "b", Change::Delete, None, "null"),
         ] {
             let receipt = handle.change(from, &name, target, change).await;
-            let last = list(&ann).await.rooms.remove(0).last.unwrap();
-            assert_eq!((code(&receipt), last.message.body()), (error, body));
+            let newest = list(&ann).await.rooms.remove(0).last.unwrap();
+            assert_eq!((code(&receipt), newest.message.body()), (error, body));
         }
         let impossible = handle.open(&bot, Recipient::Everyone, "c", "It").await;
         assert_eq!(code(&impossible), Some(ErrorCode::BadRequest));
