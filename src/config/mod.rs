@@ -27,7 +27,10 @@ pub use self::values::{DiskSync, MinCopies, WebhookEvent};
 pub(crate) use self::values::{FileError, millis, read_file};
 #[doc(hidden)]
 pub use self::values::{ValueError, parse_duration, parts};
-pub(crate) use self::warnings::NOTHING_PUBLIC;
+
+/// The warning for `--anonymous` without a rule that says `public`.
+pub(crate) const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
+    rooms with subscription tokens; name such a rule in the file of --access";
 
 const MOVES: &str = "Redirects and restarts";
 

@@ -4,11 +4,7 @@ use std::fs::read_to_string;
 use std::path::Path;
 
 use super::check::is_local;
-use super::{Config, Redirect, RedirectLocation, address};
-
-/// The warning for `--anonymous` without a rule that says `public`.
-pub(crate) const NOTHING_PUBLIC: &str = "no rule gives anything to \"public\", so the clients that --anonymous lets in can only join \
-    rooms with subscription tokens; name such a rule in the file of --access";
+use super::{Config, NOTHING_PUBLIC, Redirect, RedirectLocation, address};
 
 impl Config {
     /// Sentences about unsafe settings. Looks at the modes of files with secrets, and at the memory of this process.
