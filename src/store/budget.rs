@@ -12,7 +12,7 @@ use std::ops::Add;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
-use super::limits::{Author, ByAuthor, share, shrink};
+use super::limits::{Author, ByAuthor, ID_BYTES, share, shrink};
 use crate::error::Outcome;
 use crate::util::lock::locked;
 
@@ -27,8 +27,8 @@ const LAST_PERCENT: u8 = 80;
 /// A message is an *exchange* if it takes no more than the last message that it replaces, both rounded up to a multiple of so
 /// many bytes. With a margin in place of the rounding, a sender could let a last message grow step by step.
 const EXCHANGE_BYTES: usize = 2048;
-/// Exchanges may exceed a node's memory by this fraction of it, because they add little more than their ids. So conversations
-/// go on in a full node.
+/// Exchanges may exceed the limit of their senders by this fraction of a node's memory, because they add little more than their
+/// ids. So conversations go on in a full node, and those of users leave most of the reserve of backends.
 const EXCHANGE_RESERVE: usize = 32;
 /// Number of locks for the accounts of users. A guess: more than most machines have processors.
 const LOCKS: usize = 16;
@@ -228,13 +228,15 @@ impl Budget {
                 return Err(Outcome::OverNodeShare);
             }
         }
-        let promised_max = if is_exchange {
-            (self.bytes_max).saturating_add(self.bytes_max / EXCHANGE_RESERVE)
-        } else if author == Author::BACKEND {
+        // A message that frees as much as it takes costs the backends nothing.
+        let mut promised_max = if author == Author::BACKEND || bytes + ID_BYTES <= replaced {
             self.bytes_max
         } else {
             share(self.bytes_max, USERS_PERCENT)
         };
+        if is_exchange {
+            promised_max = promised_max.saturating_add(self.bytes_max / EXCHANGE_RESERVE);
+        }
         if (node.promised + bytes).saturating_sub(replaced) > promised_max {
             return Err(Outcome::NodeFull);
         }
@@ -349,6 +351,25 @@ impl Budget {
 mod tests {
     use super::*;
     use crate::id::UserId;
+
+    #[test]
+    fn the_exchanges_of_users_leave_the_backends_their_reserve() {
+        let (budget, ann) = (Budget::new(3_200_000, 10), Author::user("ann"));
+        budget.replace(Usage::NONE, Usage::promised(2_880_000));
+        assert_eq!(budget.takes((ann, 2000)), Err(Outcome::NodeFull));
+        while budget.takes_instead((ann, 2000), 1000).is_ok() {
+            budget.replace(Usage::promised(1000), Usage::promised(2000));
+        }
+        assert_eq!(budget.usage().promised, 2_980_000);
+        assert_eq!(budget.takes((Author::BACKEND, 220_000)), Ok(()));
+        budget.replace(Usage::NONE, Usage::promised(220_000));
+        assert_eq!(
+            budget.takes_instead((ann, 1000), 1000),
+            Err(Outcome::NodeFull)
+        );
+        assert_eq!(budget.takes_instead((ann, 1000 - ID_BYTES), 1000), Ok(()));
+        assert_eq!(budget.takes_instead((Author::BACKEND, 2000), 1000), Ok(()));
+    }
 
     #[test]
     fn anonymous_clients_share_the_account_of_their_address_and_a_quarter_of_the_node() {

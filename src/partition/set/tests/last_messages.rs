@@ -99,6 +99,24 @@ fn a_node_that_last_messages_have_filled_says_so_and_its_conversations_go_on() {
     let (count, outcome) = node.fill("shop", 0);
     assert_eq!(outcome, Outcome::NodeFull);
     assert_eq!(node.world.budget.shortages(), []);
+    for number in 0..count {
+        assert_eq!(node.send("shop", number, 8000), Outcome::Done);
+        node.evict();
+        // The rest of the node is the backends', so a user has to free what it takes.
+        assert_eq!(node.send("ann", number, 8000), Outcome::NodeFull);
+        assert!(node.world.budget.usage().total() <= BUDGET + BUDGET / 16);
+    }
+    assert_eq!(node.send("ann", 0, 7000), Outcome::Done);
+}
+
+#[test]
+fn conversations_go_on_in_a_node_that_users_have_filled() {
+    let mut node = Node::new();
+    let (mut count, mut outcome) = node.fill("assistant", 0);
+    for user in ["cy", "di"] {
+        (count, outcome) = node.fill(user, count);
+    }
+    assert_eq!(outcome, Outcome::NodeFull);
     for (round, from) in ["shop", "ann", "bob"]
         .into_iter()
         .cycle()
@@ -111,6 +129,7 @@ fn a_node_that_last_messages_have_filled_says_so_and_its_conversations_go_on() {
     }
     assert_eq!(node.send("ann", 0, 20_000), Outcome::OverNodeShare);
     assert_eq!(node.send("carl", 0, 20_000), Outcome::NodeFull);
+    assert_eq!(node.send("shop", count, 20_000), Outcome::Done);
 }
 
 #[test]
