@@ -3,11 +3,14 @@
 use super::member_log::{MemberChange, MemberLog};
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Number, Offset, PartitionLog, Position, Summary, Value, Version, Versioned,
+    Key, Membership, Number, Offset, PartitionLog, Position, Summary, Version, Versioned,
     membership, record,
 };
 
-/// A room that this node serves. It may have no members. Nothing that it returns depends on uncommitted operations.
+/// A room that this node serves. It may have no members.
+///
+/// It shows only committed messages, changes and memberships. The exception is a removal of messages: its mark takes them
+/// from the stream at once, so the last message of a summary may be an older one, or none, before the mark is committed.
 #[derive(Debug, Clone)]
 pub struct Conversation<'a> {
     pub(super) room: StreamKey,
@@ -84,15 +87,13 @@ impl Conversation<'_> {
 
     /// Returns the number of committed messages that a member with this count has not read.
     fn unread(&self, count: Number) -> u64 {
-        // Each message changes the tally, so the log has only the states before deletes and removals.
-        let tally = match self.state(&Key::Tally).map(|state| &state.value) {
-            Some(Value::Tally(tally)) => Some(&**tally),
-            _ => self.copy.tally(&self.room),
+        let Some(tally) = self.copy.tally(&self.room) else {
+            return 0;
         };
-        tally.map_or(0, |tally| {
-            self.copy
-                .unread_by(tally, &self.room, count, self.committed)
-        })
+        let runs = self.log.uncounted(&self.room);
+        let before = (!runs.is_empty()).then(|| tally.counting_again(runs));
+        let tally = before.as_ref().unwrap_or(tally);
+        (self.copy).unread_by(tally, &self.room, count, self.committed)
     }
 
     /// Returns what a member's list shows of this room, or `None` if the user is no member. It copies no text, unless the last message is changing.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Millis, Offset, Operation, PartitionLog, Version, Versioned, membership,
+    Key, Membership, Millis, Offset, Operation, PartitionLog, Run, Version, Versioned, membership,
 };
 
 /// Time for which a change is remembered. A reader that is further behind checks its members again.
@@ -46,6 +46,14 @@ struct Replaced {
     members: usize,
 }
 
+/// The messages that an uncommitted operation has stopped counting. The tally before it would be far larger.
+#[derive(Debug)]
+struct Uncounted {
+    offset: Offset,
+    room: StreamKey,
+    runs: Vec<Run>,
+}
+
 /// A room whose memberships were set recently.
 #[derive(Debug)]
 struct ActiveRoom {
@@ -57,8 +65,10 @@ struct ActiveRoom {
 /// The recent changes of the members of one partition. Only its owner has them.
 #[derive(Debug)]
 pub(super) struct MemberLog {
-    /// One for each uncommitted operation that changes a member or lets messages stop counting, the oldest first.
+    /// One for each uncommitted operation that changes a member, the oldest first.
     replaced: VecDeque<Replaced>,
+    /// One for each uncommitted operation that lets messages stop counting, the oldest first.
+    uncounted: VecDeque<Uncounted>,
     /// At most [`CHANGES_MAX`], the oldest first.
     changes: VecDeque<(Millis, StreamKey, MemberChange)>,
     /// All changes after this offset are remembered.
@@ -73,6 +83,7 @@ impl MemberLog {
     pub fn new(from: Offset) -> Self {
         Self {
             replaced: VecDeque::new(),
+            uncounted: VecDeque::new(),
             changes: VecDeque::new(),
             from,
             rooms: BTreeMap::new(),
@@ -104,7 +115,10 @@ impl MemberLog {
                 (stream, key.clone())
             }
             Operation::Recount { stream, recount } if !recount.uncounted.is_empty() => {
-                (stream, Key::Tally)
+                let runs = copy.tally(stream).map(|it| it.counting(&recount.uncounted));
+                let room = stream.clone();
+                (self.uncounted).extend(runs.map(|runs| Uncounted { offset, room, runs }));
+                return;
             }
             _ => return,
         };
@@ -179,6 +193,11 @@ impl MemberLog {
         if self.replaced.is_empty() {
             self.replaced = VecDeque::new();
         }
+        let done = self.uncounted.partition_point(|it| it.offset <= committed);
+        self.uncounted.drain(..done);
+        if self.uncounted.is_empty() {
+            self.uncounted = VecDeque::new();
+        }
     }
 
     /// Forgets old changes.
@@ -204,6 +223,12 @@ impl MemberLog {
         let mut replaced = self.replaced.iter();
         let first = replaced.find(|it| it.key == *key && it.room == *room);
         first?.state.as_ref()
+    }
+
+    /// Returns the messages of a room that have stopped counting by uncommitted operations.
+    pub fn uncounted(&self, room: &StreamKey) -> Vec<Run> {
+        let own = self.uncounted.iter().filter(|it| it.room == *room);
+        own.flat_map(|it| &it.runs).copied().collect()
     }
 
     /// Returns the committed number of a room's members, if an uncommitted operation may have changed it.

@@ -95,6 +95,21 @@ impl Tally {
         run.filter(|run| run.first <= number)
     }
 
+    /// Returns those of these messages that still count.
+    pub(crate) fn counting(&self, runs: &[Run]) -> Vec<Run> {
+        subtract(runs, &self.uncounted)
+    }
+
+    /// Returns the tally in which these messages count again.
+    pub(crate) fn counting_again(&self, mut runs: Vec<Run>) -> Self {
+        join(&mut runs);
+        Self {
+            uncounted: subtract(&self.uncounted, &runs),
+            trail: self.trail.clone(),
+            ..*self
+        }
+    }
+
     /// Applies a change.
     pub(super) fn recount(&mut self, recount: &Recount) {
         if !recount.dropped.is_empty() {
@@ -107,6 +122,25 @@ impl Tally {
         (self.uncounted).drain(..unstored.saturating_sub(UNSTORED_RUNS_MAX));
         self.uncounted.shrink_to_fit();
     }
+}
+
+/// Returns the numbers of `runs` that are not in `others`, which rise and do not overlap.
+fn subtract(runs: &[Run], others: &[Run]) -> Vec<Run> {
+    let mut rest = Vec::with_capacity(runs.len());
+    for &Run { mut first, last } in runs {
+        let later = &others[others.partition_point(|it| it.last < first)..];
+        for other in later.iter().take_while(|it| it.first <= last) {
+            if first < other.first {
+                let last = other.first - 1;
+                rest.push(Run { first, last });
+            }
+            first = other.last + 1;
+        }
+        if first <= last {
+            rest.push(Run { first, last });
+        }
+    }
+    rest
 }
 
 /// Sorts runs, and joins those that touch.
@@ -161,6 +195,17 @@ mod tests {
         let unread = [0, 3, 5, 9, 10, 11].map(|read| tally.unread(read, 10));
         assert_eq!(unread, [6, 4, 4, 1, 0, 0]);
         assert_eq!(tally.unread(0, 4), 2);
+    }
+
+    #[test]
+    fn a_recount_is_undone_by_the_messages_that_counted_before_it() {
+        for (first, last) in (1..12).flat_map(|first| (first..12).map(move |last| (first, last))) {
+            let mut before = Tally::default();
+            uncount(&mut before, [2, 3, 6, 9].into_iter(), 1);
+            let (mut after, counting) = (before.clone(), before.counting(&[Run { first, last }]));
+            uncount(&mut after, first..=last, 1);
+            assert_eq!(after.counting_again(counting), before);
+        }
     }
 
     #[test]

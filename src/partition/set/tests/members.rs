@@ -370,15 +370,23 @@ fn a_message_counts_until_its_delete_is_committed() {
     node.update(&["ann"], &[]).unwrap();
     node.send(&stream(), "bob", 3);
     let mut copy = node.copy().before_gap();
+    drop(node);
     let (mut log, before) = (MemberLog::new(copy.end()), copy.end());
-    let first = copy.messages(&stream()).next().unwrap();
-    let delete = first.deleting(&stream(), first.version);
-    let recount = copy.recounting(&delete).unwrap();
-    for operation in [delete, recount] {
-        log.note(0, &copy, &operation);
-        copy.apply(0, &operation);
+    let tally: *const _ = copy.tally(&stream()).unwrap();
+    for index in 0..2 {
+        let entry = copy.messages(&stream()).nth(index).unwrap();
+        let delete = entry.deleting(&stream(), entry.version);
+        let recount = copy.recounting(&delete).unwrap();
+        for operation in [delete, recount] {
+            log.note(0, &copy, &operation);
+            copy.apply(0, &operation);
+        }
+        assert!(
+            std::ptr::eq(tally, copy.tally(&stream()).unwrap()),
+            "the tally is copied"
+        );
     }
-    for (committed, unread) in [(before, 3), (copy.end(), 2)] {
+    for (committed, unread) in [(before, 3), (before + 2, 2), (copy.end(), 1)] {
         log.commit(committed);
         let conversation = Conversation {
             room: stream(),
