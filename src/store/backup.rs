@@ -237,17 +237,25 @@ impl PartitionLog {
             next = listing.later.pop().map(|Reverse(key)| (key, 0));
         }
         *listing = Listing::default();
+        let concluding = |(room, _): (StreamKey, Key)| {
+            let state = self.concluding(&room)?;
+            Some(SavedStream::of_entry(room, Key::Tally, state))
+        };
         let entries = self.keyed_entries(last_entry.as_ref());
         for entry in entries.filter_map(|it| self.saved(it)) {
             // The state before an uncommitted change is gone, so the backup waits for the commit.
             if bytes >= SAVED_BYTES || self.must_wait_for(&entry, committed) {
                 return (streams, Some(Bookmark::Keyed(last_entry)));
             }
-            last_entry = Some((entry.stream.clone(), entry.key.clone()));
+            let before = last_entry.replace((entry.stream.clone(), entry.key.clone()));
+            let ended = before.filter(|(stream, _)| *stream != entry.stream);
             let saved = SavedStream::of_entry(entry.stream, entry.key, entry.state);
-            bytes += saved.size();
-            streams.push(saved);
+            for saved in ended.and_then(concluding).into_iter().chain([saved]) {
+                bytes += saved.size();
+                streams.push(saved);
+            }
         }
+        streams.extend(last_entry.and_then(concluding));
         (streams, None)
     }
 

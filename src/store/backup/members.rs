@@ -2,6 +2,9 @@
 //!
 //! A restored message keeps its number, so counts need no translation, and read positions are found again by them. Indexes
 //! are not saved: restored memberships are pending, which builds them anew.
+//!
+//! The members of a room come after its messages. Until then [`Tally::awaits_members`] gives it the limits of a conversation.
+//! The backup ends that wait by an empty tally behind the room's last entry, because the members may be gone by their turn.
 
 use std::sync::Arc;
 
@@ -45,6 +48,12 @@ impl PartitionLog {
             ..Tally::default()
         };
         Some(state_of(version, tally))
+    }
+
+    /// Returns the state that follows the last entry of a room with a tally. It says that no more members follow.
+    pub(super) fn concluding(&self, room: &StreamKey) -> Option<Versioned> {
+        let (_, state) = self.tally(room).zip(self.keyed(room, &Key::Tally))?;
+        Some(state_of(state.version, Tally::default()))
     }
 
     /// Returns true if a backup has to wait for a commit before it saves this entry. In a busy room the tally is never
@@ -105,20 +114,8 @@ impl PartitionLog {
                 member.read = member.read.max(self.offset_of(room, count));
             }
         }
-        // Removals may precede the first member. The room has to stay a conversation until that has come.
-        let is_member = record(Some(&state), self.erased(room)).is_some();
         if own != Some(&state) {
             operations.push(Self::putting(room, key, state));
-        }
-        let tally = self.tally(room).zip(self.keyed(room, &Key::Tally));
-        if let Some((tally, state)) = tally.filter(|(tally, _)| is_member && tally.awaits_members) {
-            let mut tally = tally.clone();
-            tally.awaits_members = false;
-            operations.push(Self::putting(
-                room,
-                Key::Tally,
-                state_of(state.version, tally),
-            ));
         }
         operations
     }

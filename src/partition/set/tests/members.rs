@@ -4,7 +4,9 @@ use super::*;
 use crate::id::RoomName;
 use crate::partition::member_log::MemberLog;
 use crate::partition::{Conversation, MemberChangeKind, MemberUpdate, ReadError};
-use crate::store::{Account, Eviction, Evictor, IndexChange, Shortage, Summary, Value};
+use crate::store::{
+    Account, Eviction, Evictor, IndexChange, SavedStream, Shortage, Summary, Value, Versioned,
+};
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -328,6 +330,49 @@ fn a_room_is_restored_as_a_conversation_only_if_members_follow_its_removals() {
         assert_eq!(new.copy().messages(&stream()).count(), left);
         assert_eq!(new.copy().is_conversation(&stream()), left > 0);
     }
+}
+
+#[test]
+fn a_restored_room_is_no_conversation_if_its_saved_members_are_gone() {
+    let save = |node: &mut Node| {
+        let cursor = Cursor {
+            backup: 1,
+            partition: node.partition(),
+            place: Bookmark::Start,
+        };
+        let part = node.set.save(&node.world.context(), &cursor);
+        part.unwrap().streams
+    };
+    let is_conversation_after = |streams: Vec<SavedStream>| {
+        let mut new = Node::new();
+        let partition = new.partition();
+        (new.set).restore(&new.world.context(), partition, streams, |_| ());
+        new.copy().is_conversation(&stream())
+    };
+    let mut old = Node::new();
+    old.update(&["ann"], &[]).unwrap();
+    old.send(&stream(), "bob", 3);
+    let before = save(&mut old);
+    assert!(is_conversation_after(before.clone()));
+    old.update(&[], &["ann"]).unwrap();
+    let after = save(&mut old);
+
+    // The member is removed between the part with the tally and the next one.
+    let member = 2;
+    assert_eq!(after[member].keyed[0].key, Key::Member(user("ann")));
+    assert!(!is_conversation_after(
+        [&before[..member], &after[member..]].concat()
+    ));
+
+    // The room is erased before the restore is repeated.
+    let mark = Versioned {
+        version: after[member].keyed[0].state.version,
+        value: Value::Removed,
+    };
+    let erased = vec![SavedStream::of_entry(stream(), Key::Members, mark)];
+    assert!(!is_conversation_after(
+        [before.clone(), erased, before].concat()
+    ));
 }
 
 #[test]
