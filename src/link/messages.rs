@@ -126,6 +126,8 @@ pub struct Append {
     pub messages: Vec<Message>,
     /// The sender's message before these, if it had no outcome yet.
     pub previous: Option<MessageKey>,
+    /// If the first message is an append: the parts of its text that have failed before it. The owner must have them all.
+    pub failed: Vec<MessageKey>,
     /// What the right to send each of the messages depends on.
     pub condition: SendCondition,
     /// Trace of the first message.

@@ -34,7 +34,7 @@ pub use self::messages::{
     PeerId, Question, Registration, Remove, Reply, Request, Standing, Traced,
 };
 pub(crate) use self::send_queue::SendQueues;
-pub use self::send_queue::{Item, Source, Ticket};
+pub use self::send_queue::{Item, SenderHandle, Source, Ticket};
 use crate::error::Outcome;
 
 #[derive(Debug)]

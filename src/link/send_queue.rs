@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use self::gaps::Gaps;
-pub use self::source::Source;
+use self::gaps::{Gaps, Predecessors, is_part};
+pub use self::source::{SenderHandle, Source};
 use super::messages::{Answer, Append};
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -33,7 +33,9 @@ const ATTEMPT_BYTES: usize = 16 * 1024;
 /// another *attempt*. The others follow in order once the first one has an outcome. So an owner that is busy for some
 /// seconds gets one message at a time from each send queue. Repeats are safe, because the owner recognises the id.
 ///
-/// An append behind one that has failed names that one instead, and is sent only as the first of its queue; see [`Gaps`].
+/// A part of a text waits for the outcomes of all messages before it, unless it travels with them. To name the last of them would
+/// not be enough: that may be a repeat, which the owner has although it has refused the one before. An append names the failed
+/// parts of its text instead; see [`Gaps`].
 #[derive(Debug)]
 pub(crate) struct SendQueues<S> {
     by_key: Map<(StreamKey, Source), SendQueue<S>>,
@@ -41,7 +43,7 @@ pub(crate) struct SendQueues<S> {
     begun: u64,
     /// Send queues that may have a message to send.
     ready: VecDeque<(StreamKey, Source)>,
-    gaps: Gaps,
+    gaps: Gaps<S>,
 }
 
 #[derive(Debug)]
@@ -80,7 +82,7 @@ pub struct Ticket {
     /// Numbers of the messages. Their ids are not enough, because the same id may come again.
     numbers: Range<u64>,
     attempt: u32,
-    /// Set if the first message is an append behind a failed one: its outcome if the owner lacks that.
+    /// Set if the first message is an append behind a gap: its outcome if the owner lacks a part of that.
     refusal: Option<Outcome>,
 }
 
@@ -106,7 +108,7 @@ impl<S> Default for SendQueues<S> {
     }
 }
 
-impl<S> SendQueues<S> {
+impl<S: SenderHandle> SendQueues<S> {
     /// Queues messages. [`Self::next_attempt`] returns them when they are due. `trace` is that of the first one.
     pub fn push(
         &mut self,
@@ -144,11 +146,12 @@ impl<S> SendQueues<S> {
         self.ready.push_back(key);
     }
 
-    /// Notes that this node has refused a message instead of queueing it.
+    /// Notes that this node has refused a message instead of queueing it. `session` is `None` for a backend.
     pub fn refused(
         &mut self,
         now: Duration,
         key: &(StreamKey, Source),
+        session: Option<&S>,
         message: &Message,
         outcome: Outcome,
     ) {
@@ -159,7 +162,8 @@ impl<S> SendQueues<S> {
             self.begun += 1;
             self.begun << 32
         };
-        self.gaps.settle(now, key, (number, message), outcome);
+        self.gaps
+            .settle(now, (key, session), (number, message), outcome);
     }
 
     /// Returns the next messages to send, with the ticket for [`Self::outcome`].
@@ -172,16 +176,12 @@ impl<S> SendQueues<S> {
                 continue;
             };
             let gap_before =
-                |item: &Item<S>| self.gaps.predecessor(&key, item.number, &item.message);
+                |item: &Item<S>| self.gaps.predecessors(&key, item.number, &item.message);
             let gap = gap_before(&send_queue.items[index]);
-            if gap.is_some() && index > 0 {
-                continue;
-            }
             let previous = index
                 .checked_sub(1)
                 .map(|index| &send_queue.items[index].message);
             let previous = previous.map(|message| message.key(&key.0));
-            let previous = previous.or(gap.map(|it| it.key));
             let first = &send_queue.items[index];
             let (trace, condition) = (first.trace.clone(), first.condition);
             let (mut messages, mut bytes) = (Vec::new(), 0);
@@ -191,7 +191,8 @@ impl<S> SendQueues<S> {
                     || item.condition != condition;
                 let fits =
                     !begins_anew && bytes < ATTEMPT_BYTES && item.number == send_queue.sent + 1;
-                if !messages.is_empty() && (!fits || gap_before(item).is_some()) {
+                let waits = || is_part(&item.message) && (index > 0 || gap_before(item).is_some());
+                if !messages.is_empty() && (!fits || waits()) {
                     break;
                 }
                 item.in_flight += 1;
@@ -205,13 +206,14 @@ impl<S> SendQueues<S> {
             let ticket = Ticket {
                 numbers: send_queue.sent + 1 - messages.len() as u64..send_queue.sent + 1,
                 attempt: send_queue.attempt,
-                refusal: gap.map(|it| it.refusal),
+                refusal: gap.map(Predecessors::refusal),
                 send_queue: key,
             };
             let append = Append {
                 to: ticket.send_queue.0.clone(),
                 messages,
                 previous,
+                failed: gap.map(Predecessors::keys).unwrap_or_default(),
                 condition,
                 trace,
             };
@@ -266,7 +268,8 @@ impl<S> SendQueues<S> {
                 send_queue.refused_since = None;
                 if let Some(item) = send_queue.items.remove(index) {
                     let outcome = refusal.unwrap_or(outcome);
-                    (self.gaps).settle(now, &ticket.send_queue, (number, &item.message), outcome);
+                    let from = (&ticket.send_queue, Some(&item.sender));
+                    (self.gaps).settle(now, from, (number, &item.message), outcome);
                     settle(item, if is_unsure { Outcome::Unknown } else { outcome });
                 }
             } else if is_current
@@ -296,7 +299,7 @@ impl<S> SendQueues<S> {
         news: bool,
         is_gone: impl Fn(&S) -> bool,
     ) -> Vec<(Item<S>, Outcome)> {
-        self.gaps.expire(now);
+        self.gaps.expire(now, &is_gone);
         let (mut expired, ready) = (Vec::new(), &mut self.ready);
         self.by_key.retain(|key, send_queue| {
             // All messages of a send queue are of the same session, or of backends, which are never gone.
@@ -318,7 +321,8 @@ impl<S> SendQueues<S> {
                 } else {
                     Outcome::Unreachable
                 };
-                (self.gaps).settle(now, key, (item.number, &item.message), outcome);
+                let from = (key, Some(&item.sender));
+                (self.gaps).settle(now, from, (item.number, &item.message), outcome);
                 expired.push((item, outcome));
             }
             if send_queue.retry_at.is_some_and(|at| at <= now || news) {
@@ -347,11 +351,13 @@ impl<S> SendQueues<S> {
 }
 
 impl<S> SendQueue<S> {
-    /// Returns the place of the next message to send. After a refusal, only the first message is sent.
+    /// Returns the place of the next message to send. After a refusal, only the first message is sent. A part of a text begins an
+    /// attempt only as the first.
     fn next(&self) -> Option<usize> {
         let index = self.items.partition_point(|item| item.number <= self.sent);
-        let may_send = self.retry_at.is_none() && (index == 0 || self.refused_since.is_none());
-        (may_send && index < self.items.len()).then_some(index)
+        let message = &self.items.get(index)?.message;
+        let may_follow = || self.refused_since.is_none() && !is_part(message);
+        (self.retry_at.is_none() && (index == 0 || may_follow())).then_some(index)
     }
 }
 

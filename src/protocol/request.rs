@@ -230,6 +230,11 @@ impl SendKind {
         !matches!(self, Self::Message | Self::Open)
     }
 
+    /// Returns true if the request opens a text that grows, or adds to one.
+    pub(crate) fn is_part_of_text(&self) -> bool {
+        matches!(self, Self::Open | Self::Append { .. })
+    }
+
     fn change(&self) -> Option<MessageChange<'_>> {
         Some(match self {
             Self::Message | Self::Open => return None,

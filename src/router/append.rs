@@ -48,11 +48,12 @@ impl Router {
             self.log_trace(ctx.partition(&append.to), trace, append.messages[0].id());
         }
         let waiter = self.watched(&append.to, &append.messages, waiter);
+        let missing = (shard.streams).first_missing(ctx, &append.to, &append.failed);
         (shard.streams).append(
             ctx,
             &append.to,
             append.messages,
-            append.previous,
+            missing.or(append.previous),
             append.condition,
             waiter,
         );

@@ -10,7 +10,7 @@ use super::state::senders::{PendingReceipt, Sender, TransientSender};
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{StreamKey, UserId};
 use crate::link::Source;
-use crate::protocol::{Byline, Qos, Receipt, Recipient, SendKind, SendRequest, check_promise};
+use crate::protocol::{Byline, Qos, Receipt, Recipient, SendRequest, check_promise};
 use crate::util::trace::TraceContext;
 
 impl Router {
@@ -70,18 +70,27 @@ impl Router {
         }
     }
 
-    /// Notes that a message was refused because its sender is too fast. If it is an append, the next ones fail, too, until
-    /// it is repeated. The sender's earlier messages must be queued already.
-    pub(crate) fn note_over_rate(&self, from: &UserId, source: Source, send: &SendRequest<'_>) {
-        if let (Some(to), SendKind::Append { .. }) = (send.to.key(), &send.meta.kind) {
-            let (queue, message) = (
-                (to.clone(), source),
-                self.stored_message(from, send, send.meta.view()),
-            );
-            self.with_shard(to, |shard, ctx, _| {
-                (shard.send_queues).refused(ctx.now, &queue, &message, Outcome::RateLimited);
-            });
-        }
+    /// Notes that a message of a session, or else of a backend, was refused because its sender is too fast. If it is a part of
+    /// a text, the next appends fail, too, until it is repeated. The sender's earlier messages must be queued already.
+    pub(crate) fn note_over_rate(
+        &self,
+        from: &UserId,
+        session: Option<&Arc<Session>>,
+        send: &SendRequest<'_>,
+    ) {
+        let Some(to) = send.to.key().filter(|_| send.meta.kind.is_part_of_text()) else {
+            return;
+        };
+        let source = session.map_or_else(
+            || Source::Backends(from.clone()),
+            |it| Source::Session(it.id()),
+        );
+        let (queue, sender) = ((to.clone(), source), session.cloned().map(Sender::Session));
+        let message = self.stored_message(from, send, send.meta.view());
+        self.with_shard(to, |shard, ctx, _| {
+            let outcome = Outcome::RateLimited;
+            (shard.send_queues).refused(ctx.now, &queue, sender.as_ref(), &message, outcome);
+        });
     }
 
     /// Sends a client's message that a handler has changed, like [`Self::send`].

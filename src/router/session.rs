@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, Hash, RandomState};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Instant;
 
@@ -59,6 +59,8 @@ pub struct Session {
     pending: AtomicUsize,
     /// Bytes of their bodies.
     pending_bytes: AtomicUsize,
+    /// Number of the failed appends and opening sends that the send queues of all shards remember for this session.
+    failed_parts: AtomicU32,
     /// Hashes of the id and the recipient of recent `qos` 1 sends.
     recent: Mutex<VecDeque<(u64, u64)>>,
     /// The token has other claims, and the rooms and subscriptions are not yet checked against them.
@@ -208,6 +210,7 @@ impl Session {
             is_inbox_next: AtomicBool::new(false),
             pending: AtomicUsize::new(0),
             pending_bytes: AtomicUsize::new(0),
+            failed_parts: AtomicU32::new(0),
             recent: Mutex::default(),
             recheck: AtomicBool::new(false),
             rights_due_at: Mutex::default(),
@@ -344,6 +347,21 @@ impl Session {
     pub(super) fn take_pending(&self, bytes: usize) {
         self.pending.fetch_sub(1, Ordering::Relaxed);
         self.pending_bytes.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the number of failed appends and opening sends that the node remembers for this session.
+    pub fn failed_parts(&self) -> u32 {
+        self.failed_parts.load(Ordering::Relaxed)
+    }
+
+    /// Counts `after` failed parts of a text instead of `before`.
+    pub(super) fn count_failed_parts(&self, before: usize, after: usize) {
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "the addition wraps, so the sum is right again"
+        )]
+        let difference = after.wrapping_sub(before) as u32;
+        self.failed_parts.fetch_add(difference, Ordering::Relaxed);
     }
 
     /// Counts a page of messages or members that the session waits for.

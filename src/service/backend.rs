@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::error::{ErrorCode, Outcome};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::link::{Answer, Question, Remove, Request, Source};
+use crate::link::{Answer, Question, Remove, Request};
 use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
 use crate::protocol::api::user::{Removal, UserReport};
 use crate::protocol::presence::{Clients, LIST_BYTES_MAX};
@@ -108,7 +108,7 @@ impl BackendService {
             let pending = PendingReceipt::new(sender, memory);
             self.router.send_for_backend(from, send, trace, pending);
         } else {
-            (self.router).note_over_rate(from, Source::Backends(from.clone()), send);
+            self.router.note_over_rate(from, None, send);
             // The caller holds the receiver.
             let _ = sender.send(ErrorCode::RateLimited.into());
         }

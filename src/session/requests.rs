@@ -15,7 +15,6 @@ use crate::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subjec
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
-use crate::link::Source;
 use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
     SendRequest,
@@ -60,10 +59,9 @@ impl ClientSession<'_> {
                 return Some(self.pass_raw(message).boxed());
             }
             // These are over the rate.
-            Input::Request(Request::Send(send)) if send.meta.kind.is_change() => {
+            Input::Request(Request::Send(send)) if send.meta.kind.is_part_of_text() => {
                 self.flush();
-                let source = Source::Session(self.session.id());
-                (self.router()).note_over_rate(self.session.user(), source, &send);
+                (self.router()).note_over_rate(self.session.user(), Some(self.session), &send);
             }
             Input::Request(_) | Input::Raw(_) => {}
             Input::Fatal(close) => {

@@ -19,6 +19,9 @@ pub(crate) const BACKPRESSURE_BYTES: usize = 64 * 1024;
 const PENDING_BYTES_MAX: usize = 1024 * 1024;
 /// A session is closed after this many malformed messages in a row.
 const MALFORMED_MAX: u8 = 10;
+/// A session with this many failed appends and opening sends that it has not repeated is closed at its next one. The node
+/// remembers them so that texts have no holes, each in up to 200 bytes. It is twice the default of `--max-pending-sends`.
+const FAILED_PARTS_MAX: u32 = 2048;
 
 /// Charges a new session to its user. Returns how long the session must wait for its `welcome`, if the user has caused too
 /// much work. Otherwise each reconnect would bring a replay of the inbox and a request for free.
@@ -92,6 +95,12 @@ impl ClientSession<'_> {
         self.usage.malformed = 0;
         self.usage.work.step(work::of_message(bytes));
         (self.usage.work).add(work::of_fields(bytes.saturating_sub(body_bytes)));
+        if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text())
+            && self.session.failed_parts() >= FAILED_PARTS_MAX
+        {
+            self.close_over_rate();
+            return false;
+        }
         if !request.is_free() {
             self.usage.work.owe_as_user(work::of_message(body_bytes));
             if !self.take_from_rate() {

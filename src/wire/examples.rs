@@ -30,8 +30,8 @@ use crate::ring::{Digest, PartitionId};
 use crate::store::{
     Ballot, Bookmark, Branch, Change, ChangeKind, Changes, Chunk, Count, Cursor, Entry, Epoch,
     Eviction, Folded, Forgotten, Fork, History, Key, KeyedEntry, MembershipRecord, Message,
-    MessageChange, MessageName, MessageState, Meta, Milestone, Offset, Operation, Part, Place,
-    Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage, SavedStream,
+    MessageChange, MessageKey, MessageName, MessageState, Meta, Milestone, Offset, Operation, Part,
+    Place, Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage, SavedStream,
     SendCondition, SentMark, Skipped, SnapshotMeta, StreamHash, StreamHistory, StreamState, Tally,
     Timeline, Value, Version, Versioned,
 };
@@ -150,6 +150,7 @@ fn messages_with_meta() -> [(&'static str, Request); 2] {
         to: room("lobby"),
         messages: vec![Message::joined("alice", "m1", meta, "1", 300, false)],
         previous: None,
+        failed: Vec::new(),
         condition: SendCondition::Always,
         trace: None,
     };
@@ -486,13 +487,18 @@ const GRANT: MemberGrant = MemberGrant {
     hides_history: true,
 };
 
-fn requests_with_conditions() -> [(&'static str, Request); 2] {
+fn requests_with_conditions() -> [(&'static str, Request); 3] {
     let append = Append {
         to: room("lobby"),
         messages: vec![message()],
         previous: None,
+        failed: Vec::new(),
         condition: SendCondition::Writer,
         trace: None,
+    };
+    let behind_gap = Append {
+        failed: vec![MessageKey([1; 16]), MessageKey([2; 16])],
+        ..append.clone()
     };
     let envelope = Envelope {
         condition: SendCondition::NotReader,
@@ -500,6 +506,7 @@ fn requests_with_conditions() -> [(&'static str, Request); 2] {
     };
     [
         ("append with a condition", Request::Append(append)),
+        ("append behind failed ones", Request::Append(behind_gap)),
         ("envelope with a condition", Request::Envelope(envelope)),
     ]
 }
@@ -670,6 +677,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
             to: inbox(),
             messages: vec![message()],
             previous,
+            failed: Vec::new(),
             condition: SendCondition::Always,
             trace: None,
         })
@@ -696,6 +704,7 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
         to: inbox(),
         messages: vec![message(), message()],
         previous: None,
+        failed: Vec::new(),
         condition: SendCondition::Always,
         trace: trace(),
     };

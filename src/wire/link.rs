@@ -424,6 +424,7 @@ impl Wire for Append {
             to: Some(self.to.into_proto()),
             messages: self.messages.into_proto(),
             previous: self.previous.map(Wire::into_proto),
+            failed: self.failed.into_proto(),
             condition: self.condition.into_proto(),
             traceparent: self.trace.map(|trace| trace.into_proto()),
         }
@@ -434,6 +435,7 @@ impl Wire for Append {
             to: required(proto.to)?,
             messages: Vec::from_proto(proto.messages)?,
             previous: optional(proto.previous)?,
+            failed: Vec::from_proto(proto.failed)?,
             condition: Wire::from_proto(proto.condition)?,
             trace: optional(proto.traceparent)?.map(Box::new),
         };

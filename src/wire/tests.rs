@@ -270,7 +270,7 @@ fn stored_bodies_do_not_keep_the_received_buffer() {
             checked += 1;
         }
     }
-    assert_eq!(checked, 17);
+    assert_eq!(checked, 18);
 
     let received = encoded(&envelope());
     let envelope: Envelope = decode(&received).unwrap();
@@ -331,6 +331,7 @@ fn invalid_requests_are_refused() {
         to: inbox("bob"),
         messages: vec![message()],
         previous: None,
+        failed: Vec::new(),
         condition: SendCondition::Always,
         trace: None,
     };

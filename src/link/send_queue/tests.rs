@@ -1,10 +1,19 @@
 //! Send queues, and the outcomes of their messages.
 
+mod texts;
+
 use std::time::Instant;
 
 use super::*;
 use crate::id::{SessionId, UserId};
-use crate::store::{ChangeKind, MessageChange, MessageKey, Meta};
+
+impl SenderHandle for char {
+    fn session(&self) -> Option<Self> {
+        Some(*self)
+    }
+
+    fn count_failed_parts(&self, _: usize, _: usize) {}
+}
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -423,115 +432,4 @@ fn the_time_for_answers_grows_linearly_with_the_send_queue() {
     let (short, long) = (best(2_000), best(40_000));
     // A linear search for each message would take 400 times as long.
     assert!(long < 200 * short, "{long:?} after {short:?}");
-}
-
-/// A sender's appends to one message, and an owner that takes each in its order unless it is told to refuse it.
-#[derive(Default)]
-struct Answering {
-    send_queues: SendQueues<char>,
-    accepted: Vec<MessageKey>,
-    text: String,
-}
-
-fn queue() -> (StreamKey, Source) {
-    (inbox("b"), Source::Session(SessionId(1)))
-}
-
-/// Returns an append whose text is its id. The id `.` finishes the message without more text.
-fn append(id: char) -> Message {
-    let (kind, body) = match id {
-        '.' => (ChangeKind::Finish, r#""""#.to_owned()),
-        _ => (ChangeKind::Append, format!(r#""{id}""#)),
-    };
-    let meta = Meta {
-        change: Some(MessageChange::new(kind, "m")),
-        ..Meta::default()
-    };
-    Message::joined("a", &id.to_string(), meta, &body, 0, false)
-}
-
-impl Answering {
-    fn push(&mut self, ids: &str) {
-        let appends = ids.chars().map(|id| ('s', append(id)));
-        self.send_queues
-            .push(queue(), appends, SendCondition::Always, None, at(1000));
-    }
-
-    /// Sends appends without waiting for outcomes, and returns these. The owner refuses an id in capitals as too large.
-    fn send(&mut self, ids: &str) -> Vec<Outcome> {
-        self.push(ids);
-        let mut all = Vec::new();
-        while let Some((append, ticket)) = self.send_queues.next_attempt() {
-            let mut is_next = append.previous.is_none_or(|it| self.accepted.contains(&it));
-            let outcomes = append.messages.iter().map(|message| {
-                let key = message.key(&append.to);
-                if self.accepted.contains(&key) {
-                    Outcome::Repeated
-                } else if !is_next {
-                    Outcome::OutOfOrder
-                } else if message.id().starts_with(char::is_uppercase) {
-                    is_next = false;
-                    Outcome::TooLarge
-                } else {
-                    self.accepted.push(key);
-                    self.text += message.id();
-                    Outcome::Done
-                }
-            });
-            let answer = Answer::Appended {
-                outcomes: outcomes.collect(),
-                copies: 1,
-                positions: Vec::new(),
-            };
-            let settled = settled(
-                &mut self.send_queues,
-                at(0),
-                &ticket,
-                (Outcome::Done, &answer),
-            );
-            all.extend(settled.into_iter().map(|(_, outcome)| outcome));
-        }
-        all
-    }
-}
-
-#[test]
-fn after_an_append_that_is_too_large_its_sender_can_only_finish_the_message() {
-    use Outcome::{Done, Repeated, TooLarge};
-    let mut owner = Answering::default();
-    assert_eq!(owner.send("aBc"), [Done, TooLarge, TooLarge]);
-    assert_eq!(owner.send("ad."), [Repeated, TooLarge, Done]);
-    assert_eq!(owner.text, "a.");
-}
-
-#[test]
-fn appends_behind_one_over_the_rate_fail_until_they_are_repeated_in_their_order() {
-    use Outcome::{Done, RateLimited};
-    let mut owner = Answering::default();
-    owner.push("a");
-    (owner.send_queues).refused(at(0), &queue(), &append('b'), RateLimited);
-    assert_eq!(owner.send("c."), [Done, RateLimited, RateLimited]);
-    assert_eq!(owner.send("cb"), [RateLimited, Done]);
-    assert_eq!(owner.send("c."), [Done, Done]);
-    assert_eq!(owner.text, "abc.");
-}
-
-#[test]
-fn an_append_follows_those_that_have_expired_only_if_the_owner_has_them() {
-    let mut owner = Answering::default();
-    owner.push("ab");
-    assert_eq!(sent(&mut owner.send_queues).len(), 1);
-    assert_eq!(expired(&mut owner.send_queues, at(1000), false).len(), 2);
-    assert_eq!(owner.send("c"), [Outcome::Unreachable]);
-    // The sender has repeated them at another node.
-    (owner.accepted).extend("abc".chars().map(|id| append(id).key(&inbox("b"))));
-    assert_eq!(owner.send("de"), [Outcome::Done; 2]);
-}
-
-#[test]
-fn a_failed_append_is_forgotten_when_its_message_must_be_closed() {
-    let mut owner = Answering::default();
-    owner.send("A");
-    retried(&mut owner.send_queues, at(120_000), false);
-    assert_eq!(owner.send("b"), [Outcome::Done]);
 }

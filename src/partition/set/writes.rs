@@ -16,8 +16,22 @@ use crate::store::{
 };
 
 impl<T> PartitionSet<T> {
+    /// Returns the first of these messages that this node has not accepted as the owner of their stream.
+    pub fn first_missing(
+        &self,
+        ctx: &Context<'_>,
+        stream: &StreamKey,
+        keys: &[MessageKey],
+    ) -> Option<MessageKey> {
+        let first = *keys.first()?;
+        let Some((copy, _)) = self.of(ctx.partition(stream)).accepting() else {
+            return Some(first);
+        };
+        keys.iter().copied().find(|it| copy.accepted(it).is_none())
+    }
+
     /// Appends messages and changes of one sender, in order. `sender` gets their outcomes when those that are accepted are committed.
-    /// `previous` is the sender's message before these, if that had no outcome yet. `condition` holds for all of them.
+    /// `previous` is a message of the sender that has to be accepted before these. `condition` holds for all of them.
     pub fn append(
         &mut self,
         ctx: &Context<'_>,

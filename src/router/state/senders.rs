@@ -7,6 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::replies::ReplyTo;
 use crate::error::{ErrorCode, Outcome};
+use crate::link::SenderHandle;
 use crate::protocol::Receipt;
 use crate::protocol::RequestIds;
 use crate::router::session::Session;
@@ -18,6 +19,21 @@ use crate::util::lock::locked;
 pub enum Sender {
     Session(Arc<Session>),
     Backend(Box<PendingReceipt>),
+}
+
+impl SenderHandle for Sender {
+    fn session(&self) -> Option<Self> {
+        match self {
+            Self::Session(session) => Some(Self::Session(Arc::clone(session))),
+            Self::Backend(_) => None,
+        }
+    }
+
+    fn count_failed_parts(&self, before: usize, after: usize) {
+        if let Self::Session(session) = self {
+            session.count_failed_parts(before, after);
+        }
+    }
 }
 
 /// The sender of transient messages. Its receipt needs no shard's lock, so it may be given under any.

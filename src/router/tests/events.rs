@@ -89,8 +89,8 @@ fn a_waiting_event_loses_the_text_of_a_deleted_or_removed_message() {
     let [ann, spammer] = ["ann", "spammer"].map(|name| session(&router, &user(name)));
     let target = "deleted".into();
     for (from, to, id, kind) in [
-        (&ann, &bob, "kept", SendKind::Message),
         (&ann, &bob, "open", SendKind::Open),
+        (&ann, &bob, "kept", SendKind::Message),
         (&ann, &bob, "deleted", SendKind::Message),
         (&ann, &bob, "delete", SendKind::Delete { target }),
         (&ann, &cy, "cleared", SendKind::Message),
@@ -108,8 +108,8 @@ fn a_waiting_event_loses_the_text_of_a_deleted_or_removed_message() {
     pair.run(PATIENCE);
 
     let expected = json!([
-        ["kept", "text", null],
         ["open", "text", "open"],
+        ["kept", "text", null],
         ["deleted", null, "deleted"],
         ["cleared", null, "deleted"],
         ["spam", null, "deleted"],

@@ -259,6 +259,7 @@ fn the_sender_of_a_link_is_woken_by_a_request_and_when_the_window_opens() {
             to: StreamKey::from(pair.sender.user()),
             messages: Vec::new(),
             previous: None,
+            failed: Vec::new(),
             condition: SendCondition::Always,
             trace: None,
         };

@@ -221,6 +221,24 @@ fn a_member_gets_changes_without_a_join_but_none_of_hidden_messages_or_of_its_ow
 }
 
 #[test]
+fn a_session_with_too_many_failed_appends_is_closed() {
+    let cluster = Cluster::of(1, &["--message-burst", "5000"]);
+    let mut ann = connect(&cluster, 0, "ann", "");
+    let append = |id: usize| {
+        let to = json!({"room": format!("r{}", id % 100)});
+        json!({"type": "append", "to": to, "id": id.to_string(), "target": "m", "text": "w"})
+    };
+    for first in (0..2048).step_by(128) {
+        (first..first + 128).for_each(|id| ann.send_json(&append(id)));
+        for _ in 0..128 {
+            assert_eq!(outcome(&ann.find(PATIENCE, |_| true).unwrap()), "not_found");
+        }
+    }
+    ann.send_json(&append(2048));
+    assert_eq!(ann.read_to_close(PATIENCE).1, Some(4429));
+}
+
+#[test]
 fn an_append_over_the_rate_or_the_size_leaves_no_hole() {
     let flags = "--message-rate 100 --message-burst 20 --max-message-bytes 1024";
     let cluster = Cluster::of(1, &flags.split(' ').collect::<Vec<_>>());
