@@ -31,7 +31,7 @@ impl Comparison {
     }
 }
 
-/// Compares the highest memory and disk of any node, and the median cost of each kind of fault.
+/// Compares the highest memory, disk and number of marks of any node, and the median cost of each kind of fault.
 pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<Comparison> {
     let thirds = [duration / 3..duration * 2 / 3, duration * 2 / 3..duration];
     let both = |[second, last]: [Option<f64>; 2]| Some([second?, last?]);
@@ -46,6 +46,7 @@ pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<
     let mut all = vec![
         highest("highest resident memory of a node, MiB", |it| it.memory),
         highest("largest data directory, MiB", |it| it.disk),
+        highest("most marks of removal on a node, thousands", |it| it.marks),
     ];
     // The bytes of a fault are a difference from the usual traffic, which itself varies by about that of a second.
     let usual_mib = median(faults.iter().map(|fault| fault.usual_mib).collect());
@@ -85,6 +86,7 @@ mod tests {
             at: MINUTE * minute,
             memory: [Some(100.0); NODES],
             disk: [None, Some(disk(minute)), Some(1.0)],
+            marks: [Some(10.0); NODES],
             ..Sample::default()
         };
         let fault = |(minute, kind)| Fault {

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::NODES;
+use crate::room::Checks;
 
 /// A message that has not arrived after this time is lost. No fault and no absence of a user lasts so long.
 pub const OVERDUE: Duration = Duration::from_secs(600);
@@ -71,6 +72,12 @@ pub struct Connection {
     pub not_before: Instant,
 }
 
+/// Returns the index of the node with this id.
+pub fn index_of(node: &str) -> usize {
+    let number = node[1..].parse::<usize>();
+    number.expect("the nodes are n1, n2 and n3") - 1
+}
+
 /// A message that lacks its receipt or a delivery.
 #[derive(Debug)]
 struct Open {
@@ -106,7 +113,8 @@ pub struct Violations {
 }
 
 impl Violations {
-    fn add(&mut self, example: String) {
+    /// Records one case.
+    pub fn add(&mut self, example: String) {
         self.count += 1;
         if self.examples.len() < EXAMPLES_MAX {
             self.examples.push(example);
@@ -131,6 +139,7 @@ pub struct Findings {
     pub lost: Violations,
     pub returned: Violations,
     pub refused: Violations,
+    pub conversations: Checks,
 }
 
 /// The state of all messages and removals.
@@ -139,6 +148,8 @@ pub struct Ledger {
     pub findings: Findings,
     /// True once a node has evicted history.
     pub is_full: bool,
+    /// Number of splits that have begun.
+    pub splits: usize,
     open: BTreeMap<usize, Open>,
     /// Open messages without a receipt.
     unanswered: BTreeSet<usize>,
@@ -255,16 +266,21 @@ impl Ledger {
         let Some(removed) = self.removed_at(message) else {
             return;
         };
+        if !self.may_still_arrive(removed, on, now) {
+            let ago = now - removed;
+            let example = format!("{message:?} reaches user {reader} {ago:?} after its removal");
+            self.findings.returned.add(example);
+        }
+    }
+
+    /// Returns true if what was removed at this time may arrive on a connection now.
+    pub fn may_still_arrive(&self, removed: Instant, on: Connection, now: Instant) -> bool {
         let was_in_flight = on.not_before < removed && now < removed + IN_FLIGHT;
         // A node that has missed a removal may serve the old data until it meets the others.
         let fault = self.fault_since(now.checked_sub(IN_FLIGHT).unwrap_or(now));
         let has_missed =
             fault.is_some_and(|it| it.victim == on.node && it.began < removed + IN_FLIGHT);
-        if !was_in_flight && !has_missed {
-            let ago = now - removed;
-            let example = format!("{message:?} reaches user {reader} {ago:?} after its removal");
-            self.findings.returned.add(example);
-        }
+        was_in_flight || has_missed
     }
 
     /// Records that a message is in a page of history, which was asked for at this time.

@@ -11,7 +11,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::NODES;
-use crate::ledger::{Connection, Message, SharedLedger, Stream, User};
+use crate::ledger::{Connection, Message, SharedLedger, Stream, User, index_of};
 use crate::support::{Cluster, PATIENCE, promised, wait_until};
 
 /// Size of a body, in bytes.
@@ -287,12 +287,7 @@ impl Users {
                         .map_or(Stream::Inbox(user), |_| Stream::room_of(user));
                     ledger.deliver(message(&it.from, &it.id, to), user, on, now);
                 }
-                Event::Connected { node, .. } => {
-                    on.node = node[1..]
-                        .parse::<usize>()
-                        .expect("the nodes are n1, n2 and n3")
-                        - 1;
-                }
+                Event::Connected { node, .. } => on.node = index_of(&node),
                 Event::RoomGap { .. } => ledger.tell_gap(user, now),
                 Event::Ended(error) => ledger.refuse(now, &format!("user {user}: {error}")),
                 _ => {}

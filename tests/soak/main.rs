@@ -1,17 +1,19 @@
-//! The soak: three real nodes with default settings and data directories, under a steady load of stored messages, with
+//! The soak: three real nodes with data directories, under a steady load of stored messages and conversations, with
 //! removals and with a fault at regular intervals. `just soak` runs it. It needs Linux, and no root.
 //!
-//! It fails if an accepted message is lost, a removed one returns, a request is refused outside a fault, or if memory, disk
-//! or the cost of a fault grow. It writes `soak.svg` and `soak.md` in any case.
+//! It fails if an accepted message is lost, a removed one returns, a conversation differs from its ledger, a request is
+//! refused outside a fault, or if memory, disk, marks of removal or the cost of a fault grow.
+//! It writes `soak.svg` and `soak.md` in any case.
 //!
 //! | variable | default | |
 //! | --- | --- | --- |
 //! | `RINGPOST_SOAK_MINUTES` | 60 | duration of the load |
-//! | `RINGPOST_SOAK_RATE` | 3000 | messages of 1 KB a second, and the number of users |
+//! | `RINGPOST_SOAK_RATE` | 3000 | messages of 1 KB a second, and the number of users. Conversations add a tenth |
 //! | `RINGPOST_SOAK_FAULT_SECONDS` | 120 | time from the start of one fault to the start of the next |
 //! | `RINGPOST_SOAK_FLAGS` | none | more flags for the nodes, such as a smaller `--max-node-inbox-bytes` |
 //! | `RINGPOST_SOAK_OUT` | `target/tmp/soak` | directory for the plot and the table |
 
+mod conversations;
 mod faults;
 mod growth;
 mod ledger;
@@ -20,6 +22,7 @@ mod network;
 mod plot;
 mod removals;
 mod report;
+mod room;
 mod samples;
 #[path = "../support/mod.rs"]
 mod support;
@@ -31,6 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
+use self::conversations::{Conversations, ROOMS_PER_USER};
 use self::faults::{Fault, Kind};
 use self::ledger::SharedLedger;
 use self::load::Load;
@@ -68,6 +72,11 @@ impl Settings {
             out: variable("RINGPOST_SOAK_OUT", out),
         }
     }
+
+    /// Returns `--max-absence`: longer than a fault, and so short that the number of marks levels off in the first third.
+    fn max_absence(&self) -> Duration {
+        Duration::from_secs((self.duration.as_secs() / 12).max(60))
+    }
 }
 
 fn variable<T: FromStr>(name: &str, default: T) -> T {
@@ -89,6 +98,11 @@ fn start_cluster(settings: &Settings) -> (Cluster, Network) {
         // Other tests raise these limits.
         let runner = "env -u RINGPOST_MESSAGE_RATE -u RINGPOST_MESSAGE_BURST";
         node.runner = runner.split(' ').map(String::from).collect();
+        // As variables, so that `settings.flags` can override them.
+        node.runner.extend([
+            format!("RINGPOST_MAX_ABSENCE={}s", settings.max_absence().as_secs()),
+            format!("RINGPOST_MAX_ROOMS_PER_USER={ROOMS_PER_USER}"),
+        ]);
     }
     (cluster.started(), network)
 }
@@ -117,6 +131,7 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
     let load = Load::connect(&cluster, settings.rate);
     let ledger: &SharedLedger = &load.ledger;
     let remover = Remover::new(&cluster, &load);
+    let mut conversations = Conversations::start(&cluster, ledger, settings.rate);
     let began = Instant::now();
     let observer = Sampler::new(&cluster, ledger, began);
     let (is_over, mut faults) = (AtomicBool::new(false), Vec::<Fault>::new());
@@ -142,6 +157,7 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
                 let victim = (number + number / Kind::ALL.len()) % NODES;
                 let usual_mib = faults::usual_traffic(&network);
                 ledger.lock().begin_fault(victim, Instant::now());
+                ledger.lock().splits += usize::from(kind == Kind::Split);
                 let fault = faults::cause(&mut cluster, &network, (kind, victim), usual_mib, began);
                 ledger.lock().end_fault(Instant::now());
                 println!("{fault}");
@@ -153,6 +169,7 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
         (samples.join().expect("sampling does not panic"), ran)
     });
 
+    let is_finished = ran.is_ok() && conversations.finish();
     if ran.is_ok() {
         load.call_all_back();
         within(promised(DELIVERY_TIME), || ledger.lock().is_balanced());
@@ -160,7 +177,7 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
         remover.audit_all();
     }
     let findings = ledger.lock().findings.clone();
-    let report = Report::new(&settings, &findings, &samples, &faults, ran.is_ok());
+    let report = Report::new(&settings, &findings, &samples, &faults, is_finished);
     fs::create_dir_all(&settings.out).expect("the directory can be created");
     // The last fault may have outlasted the load.
     let end = samples.last().map(|it| it.at).unwrap_or_default();

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use crate::faults::Fault;
-use crate::ledger::Findings;
+use crate::ledger::{Findings, Violations};
+use crate::room::Checks;
 use crate::samples::{Sample, real};
 use crate::{Settings, growth};
 
@@ -31,13 +32,14 @@ impl Report {
         let (minutes, rate) = (settings.duration.as_secs_f64() / 60.0, settings.rate);
         let (interval, flags) = (settings.fault_interval, &settings.flags);
         let flags = if flags.is_empty() {
-            "default settings"
+            "no further flags"
         } else {
             flags
         };
+        let absence = settings.max_absence();
         let mut report = Self {
             text: format!(
-                "{minutes} minutes, {rate} messages of 1 KB a second, a fault every {interval:?}, {flags}.\n"
+                "{minutes} minutes, {rate} messages of 1 KB a second, a fault every {interval:?}, marks kept for {absence:?}, {flags}.\n"
             ),
             failures: Vec::new(),
         };
@@ -52,6 +54,7 @@ impl Report {
                 .failures
                 .push("the run had no removal, no audit or no fault".to_owned());
         }
+        report.add_conversations(&findings.conversations);
         report.add_messages(findings);
         report.add_growth(samples, faults, settings.duration);
         report.line("\n| minute | fault | failover, s | recovery, s | MiB between nodes |");
@@ -93,13 +96,65 @@ impl Report {
             ("removed and returned", &findings.returned),
             ("refused outside a fault", &findings.refused),
         ] {
-            let count = violations.count;
-            self.line(&format!("| **{name}** | {count} |"));
-            if count > 0 {
-                let examples = violations.examples.join("\n  - ");
-                self.failures
-                    .push(format!("{name}: {count}\n  - {examples}"));
+            self.add_violations(name, violations);
+        }
+    }
+
+    fn add_conversations(&mut self, checks: &Checks) {
+        self.line("\n| conversations | |\n| --- | --- |");
+        for (name, count) in [
+            ("actions", checks.actions),
+            ("lists of members checked", checks.member_lists),
+            ("removed members looked for", checks.removed_members),
+            ("lists of users checked", checks.user_lists),
+            ("unread counts checked exactly", checks.exact_counts),
+            ("stored messages checked", checks.messages),
+            ("edited messages checked", checks.edited),
+            ("deleted messages checked", checks.deleted),
+            ("complete answers checked", checks.completed),
+            ("cancelled answers checked", checks.cancelled),
+            ("abandoned answers checked", checks.abandoned),
+            ("erased rooms checked", checks.erased_rooms),
+            ("deliveries checked", checks.deliveries),
+            ("texts checked at members' clients", checks.screen_texts),
+            ("rooms checked after a fault", checks.audits_after_faults),
+        ] {
+            self.line(&format!("| {name} | {count} |"));
+            if count == 0 {
+                self.failures.push(format!("{name}: none"));
             }
+        }
+        for (name, count) in [
+            (
+                "unread counts that a fault allows to be too high",
+                checks.excused_counts,
+            ),
+            ("gaps that clients have reported in faults", checks.gaps),
+            ("rooms given up in an unknown state", checks.given_up),
+        ] {
+            self.line(&format!("| {name} | {count} |"));
+        }
+        for (name, violations) in [
+            ("wrong members or lists", &checks.wrong_members),
+            ("wrong unread counts", &checks.wrong_unread),
+            ("wrong or missing texts", &checks.wrong_text),
+            (
+                "wrong or missing at a member's client",
+                &checks.wrong_screen,
+            ),
+            ("delivered to a user that is no member", &checks.leaked),
+        ] {
+            self.add_violations(name, violations);
+        }
+    }
+
+    fn add_violations(&mut self, name: &str, violations: &Violations) {
+        let count = violations.count;
+        self.line(&format!("| **{name}** | {count} |"));
+        if count > 0 {
+            let examples = violations.examples.join("\n  - ");
+            self.failures
+                .push(format!("{name}: {count}\n  - {examples}"));
         }
     }
 

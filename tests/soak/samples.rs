@@ -1,4 +1,4 @@
-//! Measures the memory and the disk of each node, and the rate of messages, at regular intervals.
+//! Measures the memory, the disk and the marks of each node, and the rate of messages, at regular intervals.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -35,6 +35,9 @@ pub struct Sample {
     pub memory: [Option<f64>; NODES],
     /// Space that each data directory takes, in MiB.
     pub disk: [Option<f64>; NODES],
+    /// Thousands of marks of removal on each node that answers. Most are those of members, of their entries in the users'
+    /// indexes, and of deleted messages.
+    pub marks: [Option<f64>; NODES],
     /// Messages that were accepted in a second, since the last sample.
     pub rate: f64,
     /// True if a node has evicted history by now.
@@ -77,6 +80,8 @@ impl Sampler {
                 };
                 sample.memory[index] = metric("process_resident_memory_bytes ").map(mib);
                 sample.disk[index] = Some(mib(space_of(directory)));
+                let marks = metric("ringpost_removal_marks ").and_then(|it| it.try_into().ok());
+                sample.marks[index] = marks.map(|count| real(count) / 1000.0);
                 sample.is_full |= metric("ringpost_history_evicted_total ") > Some(0);
             }
             let mut ledger = self.ledger.lock();
