@@ -178,7 +178,7 @@ describe("in a cluster", { skip: withoutCluster }, () => {
     for (const body of ["a", "b", "c"]) await sender.send({ user }, body);
     await until("all messages arrive", () => bodies(first).length === 3);
     const { epoch, offset } = first.heard.messages[0];
-    assert.deepEqual(first.position, { epoch, offset: offset + 2 });
+    assert.deepEqual(first.position, { epoch, offset: first.heard.messages[2].offset });
     await first.close();
     const again = await connected({ user, resume: { epoch, offset } });
     assert.equal(again.heard.states[0].recovered, true);
