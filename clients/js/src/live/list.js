@@ -3,7 +3,7 @@
 import { isReached, positionOf } from "../position.js";
 import { roomOf, untyped } from "../wire.js";
 import { changed, isEntry, isLoss, keyOf, targetOf } from "./entries.js";
-import { VERIFY_MS, View } from "./view.js";
+import { View } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").Conversation} Conversation */
 /** @typedef {import("../../index.d.ts").Position} Position */
@@ -107,7 +107,8 @@ export class List extends View {
   #stranger(name) {
     const loads = this.#strangers.get(name) ?? 0;
     this.#strangers.set(name, loads);
-    this.invalidate(loads < SEARCHES_MAX ? 0 : VERIFY_MS);
+    if (loads < SEARCHES_MAX) this.invalidate();
+    else this.verify();
   }
 
   /** @param {Row} row @param {Frame} entry */
@@ -134,7 +135,8 @@ export class List extends View {
   #message(row, message) {
     let { read, last } = row.shown;
     // Only a merge brings a message that is older than the last one. It may have been read on the other side.
-    this.invalidate(message.ts < (last?.ts ?? 0) ? 0 : VERIFY_MS);
+    if (message.ts < (last?.ts ?? 0)) this.invalidate();
+    else this.verify();
     if (message.offset <= read.offset) row.older = row.counted.length = 0;
     else if (message.from === this.host.user()) {
       row.older = row.counted.length = 0;

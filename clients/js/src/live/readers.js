@@ -2,7 +2,7 @@
 
 import { isReached, positionOf } from "../position.js";
 import { isEntry, isLoss } from "./entries.js";
-import { VERIFY_MS, View } from "./view.js";
+import { View } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").Position} Position */
 /** @typedef {import("./view.js").Frame} Frame */
@@ -45,8 +45,8 @@ export class Readers extends View {
     if (isLoss(frame) || type === "member") return this.invalidate();
     if (isEntry(frame)) {
       // Another epoch or an older message may come from a merge, which moves all read positions.
-      const isMerge = ts < this.#last.ts || epoch !== (this.#last.epoch ?? epoch);
-      this.invalidate(isMerge ? 0 : VERIFY_MS);
+      if (ts < this.#last.ts || epoch !== (this.#last.epoch ?? epoch)) this.invalidate();
+      else this.verify();
       this.#last = { epoch, ts };
     }
     const read = positionOf(frame);

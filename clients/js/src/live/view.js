@@ -27,7 +27,7 @@ const LOG_MAX = 10_000;
 
 /**
  * Read positions can also change without an event: by a merge after a network split, or when a backend removes messages. So
- * what was counted here is compared with the node's count after this time.
+ * what was counted here is compared with the node's count within this time.
  */
 export const VERIFY_MS = 60_000;
 
@@ -42,6 +42,8 @@ export class View {
   #running;
   #dueAt = Infinity;
   #notBefore = 0;
+  /** Drawn once for each load: the earliest of many draws would be nearly the same for all clients. */
+  #verifyMs = VERIFY_MS;
   #retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
 
   /** @param {Host} host */
@@ -67,6 +69,11 @@ export class View {
   /** Has the view loaded again. @param {number} [withinMs] */
   invalidate(withinMs = 0) {
     this.#dueAt = Math.min(this.#dueAt, this.host.now() + withinMs);
+  }
+
+  /** Has the view compared with the node later. All members get a message at once, so each waits for a random time. */
+  verify() {
+    this.invalidate(this.#verifyMs);
   }
 
   /** Stops applying frames until the view is loaded again, because some are missing. */
@@ -110,6 +117,7 @@ export class View {
     if (this.deadline() > now) return;
     const isWhole = this.#dueAt <= now;
     this.#notBefore = now + PACE_MS;
+    this.#verifyMs = (VERIFY_MS * (1 + this.host.random())) / 2;
     this.#running = { job: isWhole ? this.load() : /** @type {Job} */ (this.extension()), log: [], isWhole };
     this.#step();
   }
