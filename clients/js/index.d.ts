@@ -20,6 +20,8 @@ export interface Message {
   body: any;
   /** Time of acceptance, in milliseconds since the Unix epoch. */
   ts: number;
+  /** Missing unless a backend has given some. */
+  tags?: Record<string, string>;
   /** Position in the stream, with `offset`. Missing if the message is not stored (`qos: 0`). */
   epoch?: string;
   offset?: number;
@@ -40,15 +42,16 @@ export interface Changed extends Position {
   message: StoredMessage;
 }
 
-/** The text of an open message has grown. A node may send one `changed` in place of any run of these. */
+/**
+ * The text of an open message has grown. A node may send one `changed` in place of any run of these, and always does so for
+ * the last one.
+ */
 export interface Appended extends Position {
   stream: string;
   /** The sender and the id of the message. */
   from: string;
   target: string;
   text: string;
-  /** The message is complete. */
-  done?: boolean;
 }
 
 /** What a member may do: read, or read and write. */
@@ -194,7 +197,7 @@ export interface Joined extends Position {
 
 /** A page of stored messages. */
 export interface History<Entry = StoredMessage> extends Position {
-  /** Each message as it is now. With `since` also a `changed` for each older message that has changed since then. */
+  /** Each message as it is now. With `changes` also a `changed` for each message that has changed after `since`. */
   messages: Entry[];
   /** The page shows all changes up to this position. */
   top: Position;
@@ -238,7 +241,7 @@ export interface EventMap {
   /** A message was edited, deleted, cancelled or has grown. Listeners get messages and changes in their order. */
   changed: Changed;
   appended: Appended;
-  /** A user has become a member of a room, or is none any more. Not repeated after a reconnect. */
+  /** A user has become a member of a room, has got other rights, or is no member any more. Not repeated after a reconnect. */
   member: { room: string; user: string; member: boolean };
   /** A member has moved its read position. Not repeated after a reconnect. */
   read: Position & { room: string; user: string };
@@ -308,7 +311,10 @@ export interface Client extends AsyncIterable<Message> {
   edit(to: Recipient, target: string, body: unknown, options?: ChangeOptions): Promise<Receipt>;
   /** Deletes the body of the user's own message. */
   delete(to: Recipient, target: string, options?: ChangeOptions): Promise<Receipt>;
-  /** Adds text to the user's own open message; `done` completes it. Fails with `closed` if it is not open. */
+  /**
+   * Adds text to the user's own open message; `done` completes it. Fails with `closed` if it is not open. After a failure
+   * the pending appends to that message fail, too: repeat them all, in their order and with their ids.
+   */
   append(to: Recipient, target: string, text: string, options?: ChangeOptions & { done?: boolean }): Promise<Receipt>;
   /** Stops an open message of `author`, by default the user's own. */
   cancel(to: Recipient, target: string, options?: ChangeOptions & { author?: string }): Promise<Receipt>;
@@ -326,12 +332,12 @@ export interface Client extends AsyncIterable<Message> {
   presence(of: { room: string; after?: string }): Promise<RoomPage>;
   /**
    * Returns stored messages of `inbox` or `room:NAME`, the oldest first: the latest ones, or those before or after a
-   * position. At most `limit` (default 50).
+   * position. At most `limit` (default 50). With `changes` the page also has what has changed after `since`.
    */
-  history(stream: string, page?: { before?: Position; limit?: number }): Promise<History>;
+  history(stream: string, page?: { before?: Position; since?: Position; changes?: false; limit?: number }): Promise<History>;
   history(
     stream: string,
-    page: { since: Position; limit?: number },
+    page: { since: Position; changes: true; limit?: number },
   ): Promise<History<(StoredMessage & { type: "message" }) | (Changed & { type: "changed" })>>;
   /**
    * Calls a method of your backend and returns its result. A call is never repeated; `definite` of the error

@@ -18,8 +18,6 @@ export const keyOf = ({ from, id }) => JSON.stringify([from, id]);
 export const targetOf = ({ message, from, target }) => keyOf(message ?? { from, id: target });
 
 /** Returns a message as it is after a change. @param {StoredMessage} before @param {Frame} change @returns {StoredMessage} */
-export function changed(before, { message, text, done }) {
-  if (message) return untyped(message);
-  const { state, ...complete } = before;
-  return { ...(done ? complete : before), body: before.body + text };
+export function changed(before, { message, text }) {
+  return message ? untyped(message) : { ...before, body: before.body + text };
 }

@@ -18,7 +18,7 @@ export class Room {
   offset = 0;
   /** Each has `now`, the message as clients get it, and `changedAt`. */
   stored = [];
-  /** By user: `read`, and `hiddenUpTo`, an offset. */
+  /** By user: `rights`, `read`, and `hiddenUpTo`, an offset. */
   members = new Map();
   /** Frames that the session has not got yet. */
   live = [];
@@ -53,7 +53,16 @@ export class Room {
   add(user, hides = false) {
     if (this.members.has(user)) return;
     const read = this.#next();
-    this.members.set(user, { read, hiddenUpTo: hides ? read.offset : 0 });
+    this.members.set(user, { rights: "rw", read, hiddenUpTo: hides ? read.offset : 0 });
+    this.#emit({ type: "member", room: this.name, user, member: true });
+  }
+
+  /** Gives a member the other rights. Only that user hears of it. */
+  changeRights(user) {
+    const member = this.members.get(user);
+    if (!member) return;
+    member.rights = member.rights === "r" ? "rw" : "r";
+    this.#next();
     this.#emit({ type: "member", room: this.name, user, member: true });
   }
 
@@ -87,7 +96,7 @@ export class Room {
     this.bodies.get(before.id).add(body);
     if (!this.#isVisible(message)) return;
     const appended = { type: "appended", stream: this.stream, ...at(this), from: before.from, target: before.id, text };
-    this.#emit(grows ? { ...appended, ...(how === "finish" && { done: true }) } : this.#changed(message));
+    this.#emit(how === "append" ? appended : this.#changed(message));
   }
 
   #changed({ now, changedAt }) {
@@ -113,8 +122,16 @@ export class Room {
   /** Replaces the waiting messages and changes by their present state, as for a session that reads slowly. */
   fold() {
     const [first] = this.live.filter(({ stream }) => stream);
-    if (!first || this.live.some(({ type, stream, epoch }) => ["member", "error"].includes(type) || (stream && epoch !== this.epoch))) return;
+    if (!first || this.live.some(({ type, stream, epoch }) => ["member", "error", "receipt"].includes(type) || (stream && epoch !== this.epoch))) return;
     this.live = [...this.live.filter(({ stream }) => !stream), ...this.#since(first.offset - 1)];
+  }
+
+  /** Answers a `join`. With a position, the receipt and a replay follow the live frames that wait. */
+  join({ id, rooms, since = rooms?.[0].since }) {
+    const outcome = { ...at(since ?? this), ...(since && { recovered: true }) };
+    const receipt = { type: "receipt", id, status: "joined", ...(rooms ? { rooms: [{ room: this.name, ...outcome }] } : outcome) };
+    if (!since) return receipt;
+    this.live.push(receipt, ...this.#since(since.offset));
   }
 
   /** Gives the room another owner. */
@@ -145,23 +162,23 @@ export class Room {
 
   /** Returns the room's entry in the user's list. */
   summary() {
-    const { read } = this.members.get(this.user);
+    const { rights, read } = this.members.get(this.user);
     const unread = this.stored.filter(({ now }) => now.offset > read.offset && now.state !== "deleted").length;
     const last = this.visible().at(-1);
-    return { room: this.name, rights: "rw", unread, read, ...(last && { last }) };
+    return { room: this.name, rights, unread, read, ...(last && { last }) };
   }
 
   memberList() {
-    return [...this.members].map(([user, { read }]) => ({ user, rights: "rw", read })).sort((one, other) => one.user.localeCompare(other.user));
+    return [...this.members].map(([user, { rights, read }]) => ({ user, rights, read })).sort((one, other) => one.user.localeCompare(other.user));
   }
 
   /** Answers `history` with at most `pageMax` entries. */
-  history({ since, before, limit }, pageMax) {
+  history({ since, changes, before, limit }, pageMax) {
     const size = Math.min(limit, pageMax);
     const page = { type: "history", ...at(this), top: at(this) };
     const isKnown = this.#epochs.has((since ?? before ?? this).epoch);
     if (since) {
-      const all = this.#since(isKnown ? since.offset : 0);
+      const all = this.#since(isKnown ? since.offset : 0).filter(({ type }) => changes || type === "message");
       const [messages, more] = [all.slice(0, size), all.length > size];
       return { ...page, ...(more && at(messages.at(-1))), messages, more, recovered: isKnown };
     }
@@ -171,8 +188,8 @@ export class Room {
   }
 }
 
-/** Answers a request of the user. `isDown` says whether a room's owner does not answer now. */
-export function answer(rooms, request, { pageMax, isDown }) {
+/** Answers a request of the user, unless the reply goes with the live frames. `isDown` says whether a room's owner does not answer now. */
+export function answer(rooms, request, { pageMax, listMax = pageMax, isDown }) {
   const { type, id, after } = request;
   const failed = (code, retry) => ({ type: "receipt", id, status: "failed", error: { code, message: code, retry } });
   const mine = rooms.filter((room) => room.members.has(room.user));
@@ -181,12 +198,14 @@ export function answer(rooms, request, { pageMax, isDown }) {
     const keyOf = ({ room, last }) => `${(2e9 - (last?.ts ?? 0)).toFixed(6)} ${room}`;
     const all = mine.filter((room) => !down.includes(room)).map((room) => ({ ...room.summary(), top: at(room) }));
     const rest = all.filter((room) => !after || keyOf(room) > after).sort((one, other) => (keyOf(one) < keyOf(other) ? -1 : 1));
-    const next = rest.length > pageMax ? keyOf(rest[pageMax - 1]) : undefined;
-    return { type, id, rooms: rest.slice(0, pageMax), next, unavailable: down.length ? down.map(({ name }) => name) : undefined };
+    const next = rest.length > listMax ? keyOf(rest[listMax - 1]) : undefined;
+    return { type, id, rooms: rest.slice(0, listMax), next, unavailable: down.length ? down.map(({ name }) => name) : undefined };
   }
-  const room = mine.find(({ name, stream }) => name === request.room || stream === request.stream);
+  if (type === "leave") return { type: "receipt", id, status: "left" };
+  const room = mine.find(({ name, stream }) => name === (request.rooms?.[0] ?? request).room || stream === request.stream);
   if (!room) return failed("not_allowed", false);
   if (isDown(room)) return failed("unreachable", true);
+  if (type === "join") return room.join(request);
   if (type === "history") return { id, ...room.history(request, pageMax) };
   if (type === "members") return { type, id, count: room.members.size, members: room.memberList() };
   room.read(room.user, request);
