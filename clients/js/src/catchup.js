@@ -1,9 +1,11 @@
 // Catches up on the user's conversations after a reconnect.
 //
 // A member gets the messages of its rooms without a `join`, but a node replays nothing when it connects. So each
-// connection lists the rooms. The first list gives the positions. After a later one the client reads the history of each
-// room from its position, and holds back the room's live entries until it has reached them. It does not `join` for
-// this, because others would see that.
+// connection lists the rooms. After a reconnect the client reads the history of each room from its position, and holds
+// back the room's live entries until it has reached them. It does not `join` for this, because others would see that.
+//
+// Replies overtake live entries, so the top of a room in a reply does not say what has arrived. A room that has brought
+// nothing yet resumes from that top only if the user has read it, and otherwise from the read position.
 
 import { createBackoff } from "./backoff.js";
 import { further, isReached, positionOf } from "./position.js";
@@ -11,8 +13,9 @@ import { newId, take } from "./wire.js";
 
 /** @typedef {import("../index.d.ts").Position} Position */
 /**
- * A room of which the user is a member.
+ * A room of which the user is a member, or which has brought entries without a `join`.
  * - `at`: everything up to here has arrived
+ * - `start`: the top of the room when a reply first showed the membership
  * - `top`: the history has shown everything up to here on this connection
  * - `behind`: the entries after `at` have to come from the history first
  * - `wanted`: a request for the history is due or pending. Not so for a room that this connection has not heard of
@@ -20,7 +23,7 @@ import { newId, take } from "./wire.js";
  * - `round`: the number of the last request
  * - `spilled`: a held entry was dropped since the last request
  * @typedef {{
- *   at?: Position, top?: Position, behind?: boolean, wanted?: boolean,
+ *   at?: Position, start?: Position, top?: Position, behind?: boolean, wanted?: boolean,
  *   held: {entry: any, round: number}[], round: number, spilled?: boolean,
  * }} Conversation
  */
@@ -33,8 +36,6 @@ const RETRY_MAX_MS = 5_000;
 const HELD_MAX = 256;
 /** The longest page that nodes allow. They also bound its bytes. */
 const PAGE_ITEMS = 1000;
-/** The position before all stored messages. */
-const START = { epoch: "0", offset: 0 };
 
 /**
  * @param {import("./machine.js").Host} host
@@ -49,8 +50,8 @@ export function createCatchUp(host, joined, deliver) {
   const retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
   /** The next page of the list, and whether an earlier one lacked rooms. @type {{after?: string, partial?: boolean} | undefined} */
   let list;
-  /** There was a connection before the current one. */
-  let resumes = false;
+  /** The number of connections so far. */
+  let welcomes = 0;
   let notBefore = 0;
   let dueAt = Infinity;
 
@@ -60,41 +61,55 @@ export function createCatchUp(host, joined, deliver) {
     dueAt = notBefore = host.now() + retry.next(host.random());
   }
 
-  /** @param {string} name @param {Partial<Conversation>} fields */
-  function add(name, fields) {
+  /** Begins a room on this connection. @param {string} name @param {Partial<Conversation>} [before] */
+  function add(name, { at, start } = {}, behind = welcomes > 1 && list && !joined.has(name)) {
     /** @type {Conversation} */
-    const room = { held: [], round: 0, ...fields };
+    const room = { at, start, behind, held: [], round: 0 };
     known.set(name, room);
     return room;
   }
 
+  /** Asks for what a room lacks: its entries, once it has a position, or else its `start`. @param {Conversation} room */
+  function want(room) {
+    if (room.wanted || (room.behind ? !room.at : room.start)) return;
+    room.wanted = true;
+    askSoon();
+  }
+
+  /** Returns a room unless the user is known not to be a member. @param {string} name */
+  function memberOf(name) {
+    const room = known.get(name);
+    return list || room?.start || room?.wanted ? room : undefined;
+  }
+
   /** Makes a room live: its held entries follow. @param {Conversation} room @param {Position} [top] */
   function release(room, top) {
-    Object.assign(room, { top, behind: false, wanted: false });
+    room.top = top;
+    room.behind = room.wanted = false;
     for (const { entry } of room.held.splice(0)) if (!isReached(top, entry)) deliver(entry);
   }
 
   /** Handles a page of the list. @param {any} said */
-  function listed({ rooms = [], unavailable, next, error }) {
-    if (error?.retry) return askLater();
+  function listed({ rooms = [], unavailable, next }) {
     for (const { room: name, read, top } of rooms) {
-      const room = known.get(name) ?? add(name, { behind: resumes && !joined.has(name) });
-      // Of a room that is new to the client, it has missed what the user has not read.
-      room.at ??= room.behind ? (read ?? START) : top;
+      const room = known.get(name) ?? add(name);
+      const start = (room.start ??= top);
       if (!room.behind || room.wanted) continue;
-      if (top && isReached(room.at, top)) release(room, room.at);
+      // Offsets grow across epochs, except by a merge. Either position is valid then.
+      room.at ??= read.offset < start.offset ? read : start;
+      if (isReached(room.at, top)) release(room, room.at);
       else room.wanted = true;
     }
     const isOnePage = !list?.after;
     const partial = list?.partial || unavailable?.length > 0;
     list = next ? { after: next, partial } : partial ? {} : undefined;
-    if (!next && partial) return askLater();
-    askSoon();
+    if (!next && partial) askLater();
     if (list) return;
     for (const [name, room] of known) {
       if (!room.behind || room.wanted) continue;
       // A list of several pages lacks a room that moves to its front meanwhile. Then entries of that room come.
       room.wanted = room.held.length > 0;
+      room.at ??= room.start;
       if (room.at && !isOnePage) continue;
       known.delete(name);
       release(room);
@@ -104,13 +119,12 @@ export function createCatchUp(host, joined, deliver) {
   /** Handles a page of a room's history. @param {string} name @param {Conversation} room @param {any} said */
   function paged(name, room, said) {
     const { messages = [], more, recovered, error, top = positionOf(said) } = said;
-    if (error?.retry) return askLater();
     retry.reset();
-    askSoon();
-    if (!room.behind) return void Object.assign(room, { at: room.at ?? top, wanted: false });
+    room.start ??= top;
+    if (!room.behind) return release(room);
     if (error || recovered === false) host.tell("gap", { stream: `room:${name}` });
     if (error) return release(room);
-    if (!messages.every(deliver)) return void (room.wanted = false);
+    if (!messages.every(deliver)) return;
     room.at = more ? positionOf(said) : top;
     // The page covers what came before its request. Later entries can be compared with it only within an epoch.
     room.held = room.held.filter(({ round }) => round === room.round);
@@ -121,13 +135,13 @@ export function createCatchUp(host, joined, deliver) {
     /** Returns when `ask` has to be called. */
     dueAt: () => dueAt,
 
-    /** Starts over on a new connection. @param {boolean} isFirst */
-    welcomed(isFirst) {
-      for (const [name, { at }] of known) add(name, { at, behind: !joined.has(name) });
+    /** Starts over on a new connection. */
+    welcomed() {
+      welcomes += 1;
+      list = {};
+      for (const [name, room] of known) add(name, room);
       asked.clear();
       retry.reset();
-      resumes = !isFirst;
-      list = {};
       dueAt = notBefore = 0;
     },
 
@@ -142,7 +156,8 @@ export function createCatchUp(host, joined, deliver) {
         write({ ...request, id });
       };
       if (list && !pending.has("")) ask("", { type: "rooms", limit: PAGE_ITEMS, after: list.after });
-      for (const [name, room] of known) {
+      // Rooms whose live entries wait go first.
+      for (const [name, room] of [...known].sort(([, one], [, other]) => other.held.length - one.held.length)) {
         if (!room.wanted || pending.has(name) || asked.size >= REQUESTS_MAX) continue;
         room.round += 1;
         room.spilled = false;
@@ -155,28 +170,29 @@ export function createCatchUp(host, joined, deliver) {
     /** Handles a reply. Returns `false` if it belongs to another request. @param {any} said */
     reply(said) {
       const name = take(asked, said.id);
-      const room = known.get(name ?? "");
-      if (name === "") listed(said);
-      else if (name && room?.wanted) paged(name, room, said);
-      else if (name) askSoon();
-      return name !== undefined;
+      if (name === undefined) return false;
+      const room = known.get(name);
+      if (said.error?.retry) askLater();
+      else {
+        askSoon();
+        if (!name) listed(said);
+        else if (room?.wanted) paged(name, room, said);
+      }
+      return true;
     },
 
     /** Returns whether a live entry of a room must not be delivered now. @param {string} name @param {any} entry */
     holds(name, entry) {
-      const room = known.get(name) ?? (resumes && list && !joined.has(name) ? add(name, { behind: true }) : undefined);
+      const room = known.get(name) ?? (welcomes && (list || !joined.has(name)) && add(name));
       if (!room) return false;
       if (!room.behind) {
-        if (!room.top || joined.has(name)) return false;
-        // Nothing says whether the history had a text of another epoch already.
-        if (entry.type !== "appended" || entry.epoch === room.top.epoch) return isReached(room.top, entry);
+        if (!room.top) return false;
+        // Nothing says whether the history had a change of another epoch already, or a later one.
+        if (entry.type === "message" || entry.epoch === room.top.epoch) return isReached(room.top, entry);
         room.behind = true;
       }
       if (room.held.push({ entry, round: room.round }) > HELD_MAX) room.spilled = !!room.held.shift();
-      if (room.at && !room.wanted) {
-        room.wanted = true;
-        askSoon();
-      }
+      want(room);
       return true;
     },
 
@@ -186,23 +202,22 @@ export function createCatchUp(host, joined, deliver) {
       if (room) room.at = further(room.at, position);
     },
 
-    /** Returns whether the user is known to be a member of a room. @param {string} name */
-    has: (name) => known.has(name),
+    memberOf,
 
-    /** Handles a change of the user's own membership. @param {string} name @param {boolean} isMember */
+    /** Handles a change of the user's own membership, or of its rights. @param {string} name @param {boolean} isMember */
     member(name, isMember) {
-      if (!isMember) return void known.delete(name);
-      // The user was not a member, or had been removed during a break, if the list is complete without the room.
-      const room = known.get(name);
-      if (room && (list || !room.behind || room.wanted)) return;
-      add(name, { wanted: true });
-      askSoon();
+      if (isMember) want(known.get(name) ?? add(name));
+      else known.delete(name);
     },
 
-    /** Ends the catching up of a room, because a join has brought its own position. @param {string} name @param {boolean} rewinds */
-    joined(name, rewinds) {
-      const room = known.get(name);
-      if (room?.behind && (rewinds || !room.wanted)) release(room);
+    /**
+     * Begins a room anew at a position. The history brings what is `behind` it; otherwise a join does.
+     * @param {string} name @param {Position} at @param {boolean} behind
+     */
+    restart(name, at, behind) {
+      const room = memberOf(name);
+      if (room) add(name, { ...room, at }, behind).wanted = behind;
+      askSoon();
     },
   };
 }

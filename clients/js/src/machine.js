@@ -23,11 +23,14 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `keys`: the users or the room whose presence it asks for
  * - `subscribe`: whether it starts or ends a presence subscription
  * - `silentIn`: the room from which this message must not come back to this client
+ * - `appendsTo`: names the message to which it appends
+ * - `blockedBy`: the error of an earlier append to that message
  * - `written`: the last connection on which it was sent
  * - `repeated`: it was sent more than once
  * @typedef {{
  *   id: string, text: string, bytes: number, repeatable: boolean, number: number, written?: Link, repeated?: boolean,
  *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, silentIn?: string,
+ *   appendsTo?: string, blockedBy?: RingpostError,
  *   resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
  * }} Request
  */
@@ -123,7 +126,7 @@ export function createMachine(settings, host) {
     isFull = false;
     subscriptions.offline();
     // Anonymous users are never members.
-    if (settings.catchUp && !user.startsWith(ANONYMOUS_PREFIX)) catchUp.welcomed(welcomes === 1);
+    if (settings.catchUp && !user.startsWith(ANONYMOUS_PREFIX)) catchUp.welcomed();
     host.heard?.(welcome);
     host.tell("state", { state: "connected", node, recovered });
     const position = positionOf(welcome);
@@ -219,7 +222,7 @@ export function createMachine(settings, host) {
     const name = roomOf(said);
     if (!positionOf(said)) {
       // The old connection may still bring messages of a room that the client has left on the new one.
-      if (!late || name === undefined || rooms.has(name) || catchUp.has(name)) deliver(said);
+      if (!late || name === undefined || rooms.has(name) || catchUp.memberOf(name)) deliver(said);
     } else if (!late) {
       // A member gets live entries before the receipt of its `join`. They come again in their order.
       const isEarly = (rooms.get(name ?? "")?.stage ?? "in") !== "in";
@@ -242,7 +245,7 @@ export function createMachine(settings, host) {
     const room = rooms.get(name);
     const position = positionOf(said);
     // Accept messages of unknown rooms, because a node may have added the client, but not while it leaves the room.
-    if (name && !room && !catchUp.has(name) && leavesAfter(0, name)) return true;
+    if (name && !room && !catchUp.memberOf(name) && leavesAfter(0, name)) return true;
     let isNew;
     if (type === "message") isNew = (room ? room.seen.add(from, id) : inbox.isNew(said)) && !silent.has(name, from, id);
     else {
@@ -268,22 +271,42 @@ export function createMachine(settings, host) {
     const request = take(requests, id);
     // The request is unknown or already has its reply.
     if (!request) return;
-    const { kind, room = "", rewinds, number, repeated, resolve, reject } = request;
+    const { kind, room = "", rewinds, number, repeated, resolve } = request;
     const position = positionOf(said);
     if (status === "failed" || error || (kind === "join" && !position)) {
       const failure = refusal(error);
       // An earlier attempt may have been accepted although its receipt was lost.
       failure.definite &&= !repeated;
       if (kind === "join") subscriptions.fellOut(room, failure);
-      return reject(failure);
+      return fail(request, failure);
     }
-    if (kind !== "join" || !position) return resolve(kind === "leave" ? undefined : untyped(said));
+    if (kind === "leave") {
+      // Entries that were on their way have left a position.
+      if (!catchUp.memberOf(room)) catchUp.member(room, false);
+      return resolve();
+    }
+    if (kind !== "join" || !position) return resolve(untyped(said));
     if (!leavesAfter(number, room)) {
-      if (rewinds) inbox.forget(`room:${room}`);
-      catchUp.joined(room, !!rewinds);
-      rooms.join(room, position, settings.seenMax, rewinds);
+      // A plain join replays nothing, so a member stays at its position and goes on catching up from there.
+      const member = !rewinds && !rooms.has(room) && catchUp.memberOf(room);
+      rooms.join(room, (member && (member.at ??= member.start)) || position, settings.seenMax, rewinds);
+      if (rewinds) {
+        inbox.forget(`room:${room}`);
+        catchUp.restart(room, position, false);
+      }
     }
     resolve({ ...position, recovered });
+  }
+
+  /**
+   * Rejects a request. A node refuses the appends behind a failed one, but only in the same session. So these are not
+   * sent on another connection, where they would leave a hole in the text.
+   * @param {Request} request @param {RingpostError} error
+   */
+  function fail({ id, number, appendsTo, reject }, error) {
+    requests.delete(id);
+    for (const later of unanswered()) if (appendsTo && later.appendsTo === appendsTo && later.number > number) later.blockedBy = error;
+    reject(error);
   }
 
   /** @param {any} said */
@@ -305,16 +328,21 @@ export function createMachine(settings, host) {
   function write(request) {
     const link = current();
     if (!link) return;
-    const { id, text, bytes, written, reject } = request;
-    if (bytes > link.bytesMax) {
-      requests.delete(id);
-      const message = `${bytes} bytes exceed ${link.bytesMax}`;
-      return reject(new RingpostError("too_large", message, { definite: !written }));
+    const { id, text, bytes, written, blockedBy } = request;
+    if (blockedBy || bytes > link.bytesMax) {
+      const failure = refusal(blockedBy ?? { code: "too_large", message: `${bytes} bytes exceed ${link.bytesMax}` });
+      failure.definite = !written;
+      return fail(request, failure);
     }
     if (request.silentIn) silent.add(request.silentIn, user, id);
     request.repeated = !!written;
     request.written = link;
     host.write(link, text);
+  }
+
+  /** Sends a message of the client's own on the current connection, which must exist. @param {object} message */
+  function post(message) {
+    host.write(/** @type {Link} */ (current()), textOf(message));
   }
 
   /** Requests what the current connection lacks: rooms, subscriptions, a new token. */
@@ -323,14 +351,13 @@ export function createMachine(settings, host) {
     if (!link || phase !== "running") return;
     if (needsToken) host.renewToken();
     needsToken = false;
-    subscriptions.ask(link.bytesMax, (request) => host.write(link, textOf(request)));
+    subscriptions.ask(link.bytesMax, post);
   }
 
   /** Sends the next ack, even if it is not due. */
   function ack() {
-    const link = current();
-    const position = link && inbox.takeAck();
-    if (position) host.write(link, textOf({ type: "ack", stream: "inbox", ...position }));
+    const position = current() && inbox.takeAck();
+    if (position) post({ type: "ack", stream: "inbox", ...position });
   }
 
   function ackDue() {
@@ -339,6 +366,9 @@ export function createMachine(settings, host) {
 
   /** The program has closed the client, and no request is pending. */
   const isDone = () => phase === "closing" && !requests.size;
+
+  /** Returns when to catch up. With a full buffer every page would be skipped, until the next connection. */
+  const catchUpAt = () => (isFull ? Infinity : catchUp.dueAt());
 
   /** Reconnects to get skipped messages, once half of the buffer is free. */
   function renewIfRoom() {
@@ -360,7 +390,7 @@ export function createMachine(settings, host) {
     deadline() {
       if (phase === "ended") return Infinity;
       if (isDone()) return host.now();
-      const again = phase === "running" ? Math.min(subscriptions.retryAt(), catchUp.dueAt()) : Infinity;
+      const again = phase === "running" ? Math.min(subscriptions.retryAt(), catchUpAt()) : Infinity;
       const connected = current() ? Math.min(inbox.ackAt, again) : Infinity;
       return Math.min(connected, closeBy, connections.deadline());
     },
@@ -373,8 +403,7 @@ export function createMachine(settings, host) {
       renewIfRoom();
       connections.tick();
       if (subscriptions.retryAt() <= host.now()) askAgain();
-      const link = current();
-      if (link && phase === "running" && catchUp.dueAt() <= host.now()) catchUp.ask((request) => host.write(link, textOf(request)));
+      if (current() && phase === "running" && catchUpAt() <= host.now()) catchUp.ask(post);
       ackDue();
       if (isDone()) end();
     },
@@ -399,7 +428,8 @@ export function createMachine(settings, host) {
       const text = textOf({ type, id, ...fields });
       return new Promise((resolve, reject) => {
         const bytes = byteLength(text);
-        const request = { ...rest, id, text, bytes, repeatable, number: ++requestNumber, kind: type, resolve, reject };
+        const appendsTo = type === "append" ? textOf([fields.to, fields.target]) : undefined;
+        const request = { ...rest, appendsTo, id, text, bytes, repeatable, number: ++requestNumber, kind: type, resolve, reject };
         requests.set(id, request);
         write(request);
       });
@@ -425,9 +455,10 @@ export function createMachine(settings, host) {
     /** Leaves a room, and drops its waiting messages. @param {string} room */
     leave(room) {
       const reply = this.request({ type: "leave", room }, { room });
-      rooms.delete(room);
-      // A member goes on getting the messages.
-      if (!catchUp.has(room)) inbox.forget(`room:${room}`);
+      const left = take(rooms, room);
+      // A member goes on getting the messages, also those that a join after a reconnect was to bring.
+      if (left && left.stage !== "in") catchUp.restart(room, left.arrived, true);
+      if (!catchUp.memberOf(room)) inbox.forget(`room:${room}`);
       return reply;
     },
 

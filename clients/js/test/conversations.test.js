@@ -21,13 +21,15 @@ function reconnect(script, link) {
   return [next, script.at(script.now).written()];
 }
 
-/** Returns a client that is a member of the room `a`, whose top was 5 on its first connection. */
-function member() {
-  const script = scripted({ catchUp: true });
+/** Returns a client that is a member of the room `a`, where it has got the message 5 on its first connection. */
+function member(options) {
+  const script = scripted({ catchUp: true, ...options });
   const link = script.connect();
   const [{ type, id }] = script.at(0).written();
   script.said(link, { type, id, rooms: [{ room: "a", read: at(1), top: at(5) }] });
   assert.deepEqual([type, script.at(0).written()], ["rooms", []]);
+  script.said(link, inRoom(5));
+  script.machine.taken(script.done("message")[0][1]);
   return { script, link };
 }
 
@@ -38,6 +40,34 @@ describe("changes", () => {
     for (const type of ["send", "append", "edit", "cancel", "delete", "read"]) void script.machine.request({ type });
     const first = script.written();
     assert.deepEqual(reconnect(script, link)[1], first);
+  });
+
+  /** Appends to the message `target`. `errors` gets the outcome of a failure. */
+  function append(script, errors, id, target, text = "") {
+    const reply = script.machine.request({ type: "append", to: { room: "a" }, target, text }, { id });
+    reply.catch(({ code, retry, definite }) => errors.push([id, code, retry, definite]));
+  }
+
+  it("behind a failed append are not repeated in another session, where they would leave a hole", async () => {
+    const [script, errors] = [scripted(), []];
+    const link = script.connect();
+    for (const [id, target] of [["a0", "m"], ["a1", "m"], ["b1", "n"], ["a2", "m"]]) append(script, errors, id, target);
+    script.said(link, { type: "receipt", id: "a1", status: "failed", error: { code: "inbox_full", retry: true } });
+    script.done();
+    assert.deepEqual(reconnect(script, link)[1].map(({ id }) => id), ["a0", "b1"]);
+    await null;
+    assert.deepEqual(errors, [["a1", "inbox_full", true, true], ["a2", "inbox_full", true, false]]);
+    for (const id of ["a1", "a2"]) append(script, errors, id, "m");
+    assert.deepEqual(script.written().map(({ id }) => id), ["a1", "a2"]);
+  });
+
+  it("behind an append that is too large for the connection are not sent", async () => {
+    const [script, errors] = [scripted(), []];
+    append(script, errors, "a1", "m", "x".repeat(200));
+    append(script, errors, "a2", "m");
+    script.welcome(script.at(0).located().link, { max_message_bytes: 200 });
+    await null;
+    assert.deepEqual([script.written(), errors], [[], [["a1", "too_large", false, true], ["a2", "too_large", false, true]]]);
   });
 
   it("move the position of the inbox, and are dropped if a new connection repeats them", () => {
@@ -100,6 +130,122 @@ describe("a member", () => {
     assert.equal(asked, 80);
   });
 
+  it("with many rooms first catches up on those whose live messages wait", () => {
+    const { script, link } = member();
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: Array.from({ length: 2000 }, (_, room) => ({ room: `r${room}`, read: at(1), top: at(2) })) });
+    script.said(next, { ...inRoom(3), stream: "room:r1999" });
+    assert.equal(script.at(script.now).written()[0].stream, "room:r1999");
+  });
+
+  it("asks for no history while its buffer is full, and catches up once the program reads", () => {
+    const { script, link } = member({ bufferMax: 2 });
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(8) }] });
+    const [page] = script.at(script.now).written();
+    script.said(next, { type: "history", id: page.id, ...at(8), top: at(8), messages: [6, 7, 8].map((offset) => inRoom(offset)) });
+    const items = script.done("message").map(([, item]) => item);
+    script.said(next, inRoom(9));
+    assert.deepEqual(script.at(script.now + 1000).written(), []);
+    assert.ok(script.machine.deadline() > script.now);
+    items.forEach(script.machine.taken);
+    const last = script.at(script.now).located().link;
+    script.welcome(last);
+    script.said(last, inRoom(10));
+    assert.deepEqual(script.at(script.now).written().at(-1).since, at(7));
+  });
+
+  it("does not take the top of its first list for what has arrived", () => {
+    // The messages that arrive before the list and after it, the read position after the break, and where to resume.
+    for (const [before, after, read, since] of [[[], [], 2, 2], [[], [], 9, 7], [[6], [], 2, 6], [[], [6], 9, 6]]) {
+      const script = scripted({ catchUp: true });
+      const link = script.connect();
+      const [first] = script.at(0).written();
+      for (const offset of before) script.said(link, inRoom(offset));
+      script.said(link, { type: "rooms", id: first.id, rooms: [{ room: "a", read: at(2), top: at(7) }] });
+      for (const offset of after) script.said(link, inRoom(offset));
+      const [next, [{ id }]] = reconnect(script, link);
+      script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(read), top: at(9) }] });
+      assert.deepEqual(script.at(script.now).written().map((page) => page.since), [at(since)]);
+    }
+  });
+
+  for (const order of [["join", "rooms"], ["rooms", "join"]]) {
+    it(`that joins during a break gets what it has missed, if the reply to ${order[0]} is first`, () => {
+      const { script, link } = member();
+      script.closed(link, 1006);
+      void script.machine.join("a");
+      const [next, [join, list]] = reconnect(script, link);
+      const replies = {
+        join: { type: "receipt", id: join.id, status: "joined", ...at(8) },
+        rooms: { type: "rooms", id: list.id, rooms: [{ room: "a", read: at(1), top: at(8) }] },
+      };
+      for (const name of order) script.said(next, replies[name]);
+      assert.deepEqual(script.machine.roomHanded("a"), at(5));
+      const [page] = script.at(script.now).written();
+      script.said(next, inRoom(9));
+      const edit = { type: "changed", stream: "room:a", ...at(7), message: inRoom(5) };
+      script.said(next, { type: "history", id: page.id, ...at(8), top: at(8), messages: [inRoom(6), edit, inRoom(8)] });
+      assert.deepEqual([page.since, offsets(script)], [at(5), [6, 7, 8, 9]]);
+    });
+  }
+
+  it("that joins from a position while it catches up gets the replay alone", () => {
+    const { script, link } = member();
+    const [next] = reconnect(script, link);
+    void script.machine.join("a", at(3));
+    script.said(next, inRoom(6));
+    script.said(next, { type: "receipt", id: script.written()[0].id, status: "joined", ...at(3) });
+    for (const offset of [4, 5, 6]) script.said(next, inRoom(offset));
+    assert.deepEqual(offsets(script), [4, 5, 6]);
+  });
+
+  it("that leaves before it could join again reads the history instead", () => {
+    const { script, link } = member();
+    void script.machine.join("a");
+    script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", ...at(5) });
+    const [next, [join, list]] = reconnect(script, link);
+    script.said(next, { type: "receipt", id: join.id, status: "failed", error: { code: "unreachable", retry: true } });
+    script.said(next, { type: "rooms", id: list.id, rooms: [{ room: "a", read: at(1), top: at(8) }] });
+    void script.machine.leave("a");
+    assert.deepEqual(script.at(script.now).written().map(({ type, since }) => [type, since]), [["leave", undefined], ["history", at(5)]]);
+  });
+
+  it("keeps no position of another room that it has left", () => {
+    const { script, link } = member();
+    void script.machine.leave("b");
+    script.said(link, { ...inRoom(3), stream: "room:b" });
+    script.said(link, { type: "receipt", id: script.written()[0].id, status: "left" });
+    script.closed(link, 1006);
+    void script.machine.join("b");
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "receipt", id, status: "joined", ...at(90) });
+    assert.deepEqual(script.machine.roomHanded("b"), at(90));
+  });
+
+  it("keeps its position when it gets other rights, also in a room that a list of several pages has lacked", () => {
+    const { script, link } = member();
+    const rights = { type: "member", room: "a", user: "alice", member: true };
+    script.said(link, rights);
+    assert.deepEqual(script.at(0).written(), []);
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [], next: "b" });
+    script.said(next, { type: "rooms", id: script.at(script.now).written()[0].id, rooms: [] });
+    script.said(next, rights);
+    assert.deepEqual(script.at(script.now).written().map(({ since }) => since), [at(5)]);
+  });
+
+  it("does not undo a page of the history by an overtaken change of an earlier epoch", () => {
+    const { script, link } = member();
+    const edit = (position) => ({ type: "changed", stream: "room:a", ...position, message: inRoom(5) });
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(6) }] });
+    const top = at(8, "s");
+    script.said(next, { type: "history", id: script.at(script.now).written()[0].id, ...top, top, messages: [edit(top)] });
+    for (const position of [at(7), top]) script.said(next, edit(position));
+    assert.deepEqual(offsets(script), [8]);
+  });
+
   it("hears of a gap if the history is incomplete or refused, and then gets the live messages", () => {
     const refused = { type: "receipt", status: "failed", error: { code: "not_allowed", retry: false } };
     for (const reply of [refused, { type: "history", ...at(7), top: at(7), messages: [], recovered: false }]) {
@@ -158,5 +304,14 @@ describe("a member", () => {
     const [next, [{ id }]] = reconnect(script, link);
     script.said(next, { type: "rooms", id, rooms: ["a", "b"].map((room) => ({ room, read: at(8), top: at(9) })) });
     assert.deepEqual(script.at(script.now + 100).written().map(({ stream, since }) => [stream, since.offset]), [["room:b", 4], ["room:a", 8]]);
+  });
+
+  it("gets the first messages of a new room, although the reply with its position has overtaken them", () => {
+    const { script, link } = member();
+    script.said(link, { type: "member", room: "b", user: "alice", member: true });
+    script.said(link, { type: "history", id: script.at(0).written()[0].id, ...at(4), top: at(4), messages: [] });
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [{ room: "b", read: at(2), top: at(4) }] });
+    assert.deepEqual(script.at(script.now + 100).written().map(({ since }) => since), [at(2)]);
   });
 });

@@ -95,7 +95,9 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     const end = positionOf(ben.frames.findLast((frame) => frame.stream === stream && frame.type !== "history"));
 
     const later = await ben.history(stream, { since });
-    assert.deepEqual(later.messages.filter(({ type }) => type === "message").map(({ body }) => body), ["cd"]);
+    assert.deepEqual(later.messages.map(({ body }) => body), ["cd"]);
+    const { messages: entries } = await ben.history(stream, { since, changes: true });
+    assert.deepEqual(entries.slice(0, 2).map(({ type, message, body = message.body }) => [type, body]), [["changed", "A"], ["message", "cd"]]);
     const latest = await ben.history(stream, { limit: 2 });
     const older = await ben.history(stream, { before: positionOf(latest.messages[0]) });
     assert.deepEqual([latest, older].map(({ messages }) => messages.map(({ body }) => body)), [["b", "cd"], ["A"]]);
@@ -207,6 +209,24 @@ describe("conversations in a cluster", { skip: withoutCluster }, () => {
     const { ben } = await missSome();
     await becomes(() => ben.texts.get("later"), "xyz");
     assert.deepEqual([...ben.texts.values()], ["new", "abc", "missed", "xyz"]);
+  });
+
+  it("a member that joins during a break gets the messages and changes that it has missed", async () => {
+    const { room, to, stream, ann, ben: other } = await conversation();
+    const line = breakable();
+    const ben = await connected(other.user, { WebSocket: line.WebSocket, backoffMaxMs: 200 });
+    await ann.send(to, "old", { id: "old" });
+    await becomes(() => bodies(ben, stream), ["old"]);
+    line.cut();
+    await until("ben is away", () => ben.state === "connecting");
+    await ann.edit(to, "old", "new");
+    await ann.send(to, "missed");
+    const joined = ben.join(room);
+    line.isUp = true;
+    await within("the join", joined);
+    await ann.send(to, "live");
+    await becomes(() => [...ben.texts.values()], ["new", "missed", "live"]);
+    assert.deepEqual(bodies(ben, stream), ["old", "missed", "live"]);
   });
 
   for (const victim of ["the room's owner", "the reader's node"]) {

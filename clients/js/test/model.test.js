@@ -24,6 +24,8 @@ class World {
   replies = [];
   isConnected = false;
   isCalm = false;
+  /** Returns whether the user's read position in a room may move. */
+  mayRead = () => true;
 
   constructor(seed) {
     this.random = randomOf(seed);
@@ -42,8 +44,9 @@ class World {
   write() {
     const room = this.pick(this.rooms);
     const message = this.pick(room.stored.slice(this.chance(0.7) ? -2 : 0));
-    if (!message || this.chance(0.3)) room.send(this.pick([...USERS, "bob", "bot"]), { open: this.chance(0.5) });
-    else if (this.chance(0.2)) room.read(this.pick(USERS), message.now);
+    const users = USERS.filter((user) => user !== "alice" || this.mayRead(room));
+    if (!message || this.chance(0.3)) room.send(this.pick([...users, "bob", "bot"]), { open: this.chance(0.5) });
+    else if (this.chance(0.2)) room.read(this.pick(users), message.now);
     else room.change(message, this.chance(0.7) ? "append" : this.pick(["finish", "cancelled", "edited", "deleted"]));
   }
 
@@ -65,7 +68,7 @@ class World {
     const isDown = () => !this.isCalm && this.chance(0.03);
     const what = this.random();
     if (what < 0.5 && room.live.length) this.session.hear(room.live.shift());
-    else if (what < 0.7 && this.requests.length) this.replies.push(answer(this.rooms, this.takeAny(this.requests), { ...this, isDown }));
+    else if (what < 0.7 && this.requests.length) this.replies.push(...[answer(this.rooms, this.takeAny(this.requests), { ...this, isDown }) ?? []].flat());
     else if (what < 0.9 && this.replies.length) this.session.reply(this.takeAny(this.replies));
     else this.now += 40;
     this.session.tick();
@@ -90,8 +93,7 @@ function forEachSeed(run) {
     try {
       run(new World(seed));
     } catch (error) {
-      error.message = `RINGPOST_SIM_SEED=${seed}: ${error.message}`;
-      throw error;
+      throw new Error(`RINGPOST_SIM_SEED=${seed}`, { cause: error });
     }
   }
 }
@@ -151,7 +153,8 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
         const user = world.pick(USERS);
         const add = () => room.add(user, world.chance(0.5));
         const merges = hasMerges ? [() => room.mergeInto(user), () => room.send(user, { isMerged: true })] : [];
-        world.pick([() => world.disconnect(), () => room.failOver(), () => room.lose(), () => room.remove(user), add, add, ...merges])();
+        const members = [() => room.remove(user), () => room.changeRights("alice"), add, add];
+        world.pick([() => world.disconnect(), () => room.failOver(), () => room.lose(), ...members, ...merges])();
       }
       world.transport();
       for (const room of world.rooms) {
@@ -179,7 +182,7 @@ it("a message and a read in a quiet cluster cost the live lists no request", () 
   room.send("bob");
   for (const frame of room.live.splice(0)) model.hear(frame);
   assertAgree(world, model, chats);
-  assert.equal(model.deadline(), world.now + VERIFY_MS);
+  assert.ok(model.deadline() >= world.now + VERIFY_MS / 2 && model.deadline() <= world.now + VERIFY_MS);
   // A page draws only what is a new object.
   const after = chats.get(room).snapshot();
   assert.equal(after, chats.get(room).snapshot());
@@ -187,7 +190,26 @@ it("a message and a read in a quiet cluster cost the live lists no request", () 
   assert.ok(before.messages.every((message, index) => message === after.messages[index]));
 });
 
-/** Connects a client's machine to the world. `told` gets the events of the program. */
+it("the members of a room do not compare their lists at the same time, however many messages come", () => {
+  const seconds = new Map();
+  for (let seed = 1; seed <= 200; seed += 1) {
+    const world = new World(seed);
+    const model = listsIn(world);
+    const [room] = world.rooms;
+    model.open(room.name);
+    world.settle(5_000);
+    for (let count = 0; count < 50; count += 1) room.send("bob");
+    for (const frame of room.live.splice(0)) model.hear(frame);
+    for (let second = 0; second <= VERIFY_MS / 1000; second += 1, world.now += 1000) {
+      model.tick();
+      for (const { type } of world.requests.splice(0)) seconds.set(`${type} ${second}`, (seconds.get(`${type} ${second}`) ?? 0) + 1);
+    }
+  }
+  assert.equal([...seconds.values()].reduce((sum, count) => sum + count), 2 * 200);
+  assert.ok(Math.max(...seconds.values()) <= 20, String([...seconds]));
+});
+
+/** Connects a client's machine to the world, and returns it. `told` gets the events of the program. */
 function clientIn(world, told) {
   let link;
   const items = [];
@@ -219,31 +241,59 @@ function clientIn(world, told) {
       }
     },
   };
+  return machine;
+}
+
+/**
+ * Runs a client through breaks and changes of owner, and compares its events with the rooms.
+ * @param {World} world @param {{isRushed?: boolean, joins?: boolean}} how
+ * - `isRushed`: writes and faults begin before the first list has come
+ * - `joins`: the program joins and leaves a room
+ */
+function followAsMember(world, { isRushed, joins }) {
+  const got = new Map(world.rooms.map(({ stream }) => [stream, new Map()]));
+  const machine = clientIn(world, (name, detail) => {
+    assert.notEqual(name, "gap");
+    const messages = got.get(detail.stream);
+    const id = detail.message?.id ?? detail.target ?? detail.id;
+    if (name === "message") assert.ok(!messages.has(id) && messages.set(id, detail), `${id} came twice`);
+    else if (messages?.has(id)) messages.set(id, changed(messages.get(id), detail));
+    const room = world.rooms.find(({ stream }) => stream === detail.stream);
+    if (messages?.has(id)) assert.ok(room.bodies.get(id).has(messages.get(id).body), `a wrong text of ${id}`);
+  });
+  // The client may miss what the user reads elsewhere before the client has a position in that room.
+  world.mayRead = (room) => !isRushed || got.get(room.stream).size > 0;
+  // Nor can it catch up on a room that it has never seen, and that moves between the pages of its list.
+  if (isRushed) Object.assign(world, { listMax: 1000 }).connect();
+  else world.settle(5_000);
+  const earlier = world.rooms.map(({ stored }) => stored.length);
+  const unread = world.rooms.map((room) => room.stored.filter(({ now }) => now.offset > room.summary().read.offset).length);
+  for (let step = 1; step <= 1500; step += 1) {
+    const room = world.pick(world.rooms);
+    if (world.chance(isRushed && step < 30 ? 0.8 : 0.2)) world.write();
+    if (world.chance(0.02)) room.fold();
+    if (world.chance(0.03)) world.pick([() => world.disconnect(), () => room.failOver(), () => room.changeRights("alice")])();
+    if (joins && step % 300 === 150) machine[machine.roomHanded("a") ? "leave" : "join"]("a").catch(() => {});
+    world.transport();
+    if (step % 300) continue;
+    world.settle(5_000);
+    world.rooms.forEach((room, index) => {
+      const [messages, all] = [[...got.get(room.stream).values()], room.visible()];
+      // Of the messages before its first connection it may get the unread ones.
+      const first = Math.max(Math.min(all.length - messages.length, earlier[index]), earlier[index] - unread[index]);
+      assert.deepEqual(messages, all.slice(first));
+    });
+  }
 }
 
 it("a member gets each message once and in order, with all its changes, through breaks and changes of owner", () => {
-  forEachSeed((world) => {
-    const got = new Map(world.rooms.map(({ stream }) => [stream, new Map()]));
-    clientIn(world, (name, detail) => {
-      assert.notEqual(name, "gap");
-      const messages = got.get(detail.stream);
-      const id = detail.message?.id ?? detail.target ?? detail.id;
-      if (name === "message") assert.ok(!messages.has(id) && messages.set(id, detail), `${id} came twice`);
-      else if (messages?.has(id)) messages.set(id, changed(messages.get(id), detail));
-      const room = world.rooms.find(({ stream }) => stream === detail.stream);
-      if (messages?.has(id)) assert.ok(room.bodies.get(id).has(messages.get(id).body), `a wrong text of ${id}`);
-    });
-    world.settle(5_000);
-    const earlier = world.rooms.map(({ stored }) => stored.length);
-    for (let step = 1; step <= 1500; step += 1) {
-      const room = world.pick(world.rooms);
-      if (world.chance(0.2)) world.write();
-      if (world.chance(0.02)) room.fold();
-      if (world.chance(0.02)) world.pick([() => world.disconnect(), () => room.failOver()])();
-      world.transport();
-      if (step % 300) continue;
-      world.settle(5_000);
-      world.rooms.forEach((room, index) => assert.deepEqual([...got.get(room.stream).values()], room.visible().slice(earlier[index])));
-    }
-  });
+  forEachSeed((world) => followAsMember(world, {}));
+});
+
+it("a member misses no unread message if its first list overtakes live messages, or never comes", () => {
+  forEachSeed((world) => followAsMember(world, { isRushed: true }));
+});
+
+it("a member misses nothing if it joins and leaves a room at any time", () => {
+  forEachSeed((world) => followAsMember(world, { joins: true }));
 });
