@@ -156,12 +156,15 @@ describe("the demo page", { skip: withoutBrowser }, () => {
     await demo.allCopiesMade();
     const owner = await demo.text(`${pane("alice")} .owner .chip`);
     assert.equal(owner, await ownerOf(ASSISTED));
+    await traffic(true);
     await demo.click(`${pane("alice")} .suggestion`);
     await growsBeyond("alice", 20);
     await demo.order(owner, "kill");
     await until("the node is dead", async () => (await demo.text("#said")) === `${owner} was killed`);
     // A word or two may still have been on their way.
     const { length } = await growsBeyond("alice", (await growsBeyond("alice", 0)).length + 30);
+    // The counters begin anew with the page.
+    await endTraffic();
     await demo.reload();
     for (const user of ["alice", "bob"]) await growsBeyond(user, length);
     await demo.picture(artefact("demo-answer"), { whole: false });
@@ -187,6 +190,40 @@ describe("the demo page", { skip: withoutBrowser }, () => {
       stopped.push(text);
     }
     assert.deepEqual(await demo.texts(`${pane("bob")} [data-state=cancelled] .text`), stopped);
+  });
+
+  it("the counters notice a chat's message and an answer's word that do not arrive, and a word that comes twice", async () => {
+    await endTraffic();
+    // Spoils the frames as the clients parse them: a word for the first client that gets it, a message for all.
+    await demo.run(`{
+      const parse = JSON.parse;
+      window.spoil = {};
+      JSON.parse = (text) => {
+        const frame = parse(text);
+        const how = spoil[frame.type];
+        if (!how || (frame.type === "message" && frame.body.text !== "vanishes")) return frame;
+        if (frame.type === "appended") delete spoil.appended;
+        return how === "drop" ? { type: "pong" } : { ...frame, text: frame.text.repeat(2) };
+      };
+    }`);
+    const counts = (expected) => until(`the counts ${expected}`, async () => {
+      const { lost, twice } = await demo.counts();
+      return String([lost, twice]) === String(expected);
+    });
+    for (const [how, expected] of [["drop", [1, 0]], ["double", [1, 1]]]) {
+      await demo.write("alice", `${how} a word`);
+      await growsBeyond("alice", 20);
+      await demo.run(`spoil.appended = "${how}"`);
+      await demo.until("a word is spoilt", "!spoil.appended");
+      const { length } = (await demo.messages("alice")).at(-1).text;
+      for (const user of ["alice", "bob"]) await until("more words", async () => (await demo.messages(user)).at(-1).text.length > length + 30);
+      await demo.click(`${pane("alice")} [data-state=open] [data-action=cancel]`);
+      await counts(expected);
+    }
+    await demo.run(`spoil.message = "drop"`);
+    for (const text of ["vanishes", "overtakes"]) await demo.write("bob", text);
+    await counts([2, 1]);
+    await demo.reload();
   });
 
   it("the page links to the dashboard", async () => {

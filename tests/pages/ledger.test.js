@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { it } from "node:test";
 
-import { Ledger, LOST_MS } from "../../src/cli/demo/page/ledger.js";
+import { ChatAccount, Ledger, LOST_MS } from "../../src/cli/demo/page/ledger.js";
 
 const always = () => 0;
 
@@ -61,4 +61,27 @@ it("a refused message is neither lost nor on its way", () => {
   ledger.settle(1, "accepted");
   ledger.receive(1, 1);
   assert.deepEqual([ledger.refused, ledger.underWay(), ledger.lost(LOST_MS * 9, always)], [1, 0, 0]);
+});
+
+it("a chat's message is expected by its id, until its reader's client ends", () => {
+  const ledger = new Ledger();
+  const account = new ChatAccount(ledger);
+  const numbers = ["a", "b", "c"].map((id) => account.expect(id, "a b room", 0));
+  for (const number of numbers.slice(0, 2)) ledger.settle(number, "accepted");
+  for (const id of ["b", "b", "of another page"]) account.message({ id }, 1);
+  assert.deepEqual([ledger.sent, ledger.received, ledger.twice, ledger.lost(1, always)], [3, 1, 1, 1]);
+  account.close();
+  ledger.settle(numbers[2], "accepted");
+  assert.deepEqual([ledger.sent, ledger.received, ledger.underWay()], [1, 1, 0]);
+});
+
+it("a growing text that lacks a word or has one twice is counted", () => {
+  for (const [words, expected] of [[["b ", "c "], [0, 0]], [[], [0, 0]], [["c "], [1, 0]], [["b ", "b ", "c "], [0, 1]]]) {
+    const ledger = new Ledger();
+    const account = new ChatAccount(ledger);
+    account.message({ id: "m", body: "a ", state: "open" }, 0);
+    for (const text of words) account.appended({ target: "m", text });
+    account.changed({ message: { id: "m", body: "a b c d" } });
+    assert.deepEqual([ledger.holes, ledger.twice], expected);
+  }
 });

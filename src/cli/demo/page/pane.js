@@ -7,7 +7,7 @@ import { AGENT, ASSISTED_ROOM, NAMES } from "./desk.js";
 import { byId, chip, copyOf, find, now, tint, write } from "./dom.js";
 import { List } from "./list.js";
 import { Thread } from "./thread.js";
-import { takeTraffic } from "./traffic.js";
+import { countArrivals } from "./traffic.js";
 
 /** @typedef {import("../../../../clients/js/index.d.ts").Client} Client */
 
@@ -85,20 +85,22 @@ export class Pane {
       backoffMaxMs: 3000,
     });
     this.client = client;
+    const cameAt = Date.now();
     client.on("message", (message) => {
-      if (message.stream === "inbox") takeTraffic(message.body);
-      else if (message.stream.startsWith("room:")) this.#thread.arrived(message, message.stream.slice("room:".length));
+      // The first reconnect may bring unread messages from before this client. They are no news.
+      if (message.stream.startsWith("room:") && message.ts >= cameAt) this.#thread.arrived(message, message.stream.slice("room:".length));
     });
     client.on("state", (state) => client === this.client && this.#state(state));
     client.on("redirect", ({ reason }) => (this.#why = WHY[reason] ?? reason));
     client.on("gap", ({ stream }) => this.#log("bad", `Messages of ${stream} may be missing`));
     client.on("presence_change", (change) => "user" in change && this.#seeOnline({ [change.user]: change.online }));
     this.#watchOthers(client);
-    this.#conversations = conversations(client);
+    const list = (this.#conversations = conversations(client));
+    countArrivals(client, this.user, (name) => list.snapshot().rooms.some(({ room }) => room === name));
     // A reload keeps the open conversation.
     const first = ["alice", AGENT].includes(this.user) ? ASSISTED_ROOM : "lobby";
     this.#open(sessionStorage.getItem(this.user) ?? first);
-    this.#conversations.subscribe((list) => this.#list.draw(list, this.room));
+    list.subscribe((snapshot) => this.#list.draw(snapshot, this.room));
     this.draw();
   }
 

@@ -5,6 +5,7 @@ import { Bubble } from "./bubble.js";
 import { ownerOf } from "./cluster.js";
 import { AGENT, ASSISTANT, ASSISTED_ROOM, textOf, titleOf } from "./desk.js";
 import { arrange, chip, duration, find, make, now, say, write } from "./dom.js";
+import { countChatMessage } from "./traffic.js";
 import { drawWay, startAt } from "./way.js";
 
 /** @typedef {import("../../../../clients/js/index.d.ts").Client} Client */
@@ -163,6 +164,7 @@ export class Thread {
     const [key, start] = [keyOf({ from: this.#user, id }), startAt(client.node)];
     this.#pending.set(key, { room, text });
     const sent = client.send({ room }, { text, ...start }, { id });
+    countChatMessage({ from: this.#user, room, id }, sent);
     sent.then(
       ({ copies }) => this.#note(key, `${copies === 1 ? "1 copy" : `${copies} copies`} · ${duration(now() - start.at)}`),
       () => this.#pending.delete(key),
