@@ -100,6 +100,7 @@ fn main() {
                 onward: "".into(),
                 is_raw: false,
                 sees_clients: false,
+                needs_subscriptions: false,
                 resume: Resume::Unread,
                 may_move: true,
                 room_positions: Vec::new(),

@@ -166,6 +166,7 @@ impl Admitted {
             resume: query.resume,
             is_raw: self.server.is_raw(),
             sees_clients: false,
+            needs_subscriptions: false,
             may_move,
             room_positions: Vec::new(),
             recovery: Recovery::Partial,

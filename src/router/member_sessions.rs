@@ -287,7 +287,7 @@ impl Router {
     fn is_muted(&self, session: &Session, room: &RoomName) -> bool {
         let claims = session.claims();
         let subject = Subject::new(session.user(), claims.as_deref());
-        session.sees_clients || self.config.access.load().is_closed(&subject, room)
+        session.needs_subscriptions || self.config.access.load().is_closed(&subject, room)
     }
 
     /// Applies new rules or claims to the memberships of a session. Returns their number.

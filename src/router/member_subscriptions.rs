@@ -21,7 +21,7 @@ impl Router {
     /// Returns the conversations of a session that has just got its `welcome`, each from the client's position. The caller
     /// joins them. From now on the router joins those that are confirmed later.
     pub(crate) fn first_conversations(&self, session: &Session) -> Vec<JoinRoom> {
-        if !session.sees_clients {
+        if !session.needs_subscriptions {
             return Vec::new();
         }
         let rooms = session.offer_memberships().into_iter();

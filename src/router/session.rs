@@ -34,6 +34,7 @@ const MUTED_MAX: usize = 1024;
 
 /// The part of a client's session that the router and other tasks share.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct Session {
     id: SessionId,
     user: UserId,
@@ -44,6 +45,7 @@ pub struct Session {
     pub(super) onward: Box<str>,
     is_raw: bool,
     pub(super) sees_clients: bool,
+    pub(super) needs_subscriptions: bool,
     pub(super) may_move: bool,
     pub(super) recovery: Recovery,
     pub(super) gone: AtomicBool,
@@ -145,6 +147,7 @@ pub(super) struct Subscriptions {
 
 /// What the handshake has found out about a client.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent switches")]
 pub struct SessionConfig {
     /// The authenticated user with the token's expiry and claims.
     pub principal: Principal,
@@ -152,13 +155,14 @@ pub struct SessionConfig {
     pub onward: Box<str>,
     /// The program's handler has a protocol of its own, so the session has no inbox and gets no messages of others.
     pub is_raw: bool,
-    /// The session is told which clients join and leave, not which users; see [`crate::protocol::presence`]. Its protocol
-    /// knows only subscriptions, so it gets one for each room of which its user is a member.
+    /// The session is told which clients join and leave, not which users; see [`crate::protocol::presence`].
     pub sees_clients: bool,
-    /// Start position in the user's inbox.
-    pub resume: Resume,
+    /// The session's protocol knows only subscriptions, so it gets one for each room of which its user is a member.
+    pub needs_subscriptions: bool,
     /// Start positions in such rooms.
     pub room_positions: Vec<(RoomName, Resume)>,
+    /// Start position in the user's inbox.
+    pub resume: Resume,
     /// The session may be told to move to the user's owner. Clients forbid it with `redirect=never`.
     pub may_move: bool,
     pub recovery: Recovery,
@@ -201,6 +205,7 @@ impl Session {
             onward: config.onward,
             is_raw: config.is_raw,
             sees_clients: config.sees_clients,
+            needs_subscriptions: config.needs_subscriptions,
             may_move: config.may_move,
             recovery: config.recovery,
             gone: AtomicBool::new(false),

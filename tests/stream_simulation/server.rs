@@ -150,6 +150,7 @@ impl World {
             onward: "user=u".into(),
             is_raw: false,
             sees_clients: false,
+            needs_subscriptions: false,
             resume: resume.map_or(Resume::Unread, |(epoch, offset)| {
                 Resume::given(epoch, *offset)
             }),

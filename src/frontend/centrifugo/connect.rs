@@ -122,6 +122,7 @@ impl Login for Opening {
             resume,
             is_raw: false,
             sees_clients: true,
+            needs_subscriptions: true,
             // These clients do not follow redirects.
             may_move: false,
             room_positions,

@@ -91,6 +91,7 @@ fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
         onward: "".into(),
         is_raw: false,
         sees_clients: true,
+        needs_subscriptions: false,
         resume: Resume::Unread,
         may_move: false,
         room_positions: Vec::new(),

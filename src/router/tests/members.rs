@@ -391,6 +391,7 @@ impl Chat {
             onward: "".into(),
             is_raw: false,
             sees_clients: true,
+            needs_subscriptions: true,
             resume: Resume::Unread,
             room_positions: position.into_iter().collect(),
             may_move: false,

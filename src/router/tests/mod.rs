@@ -171,6 +171,7 @@ pub(crate) fn session(router: &Router, user: &UserId) -> Arc<Session> {
         onward: "user=u".into(),
         is_raw: false,
         sees_clients: false,
+        needs_subscriptions: false,
         resume: Resume::Unread,
         may_move: true,
         room_positions: Vec::new(),

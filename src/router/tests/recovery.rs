@@ -31,6 +31,7 @@ fn open(router: &Router, name: &str, resume: Resume) -> Arc<Session> {
         onward: "".into(),
         is_raw: false,
         sees_clients: true,
+        needs_subscriptions: false,
         resume,
         may_move: false,
         room_positions: Vec::new(),

@@ -169,6 +169,7 @@ impl Node {
                 onward: "hop=1".into(),
                 is_raw: false,
                 sees_clients: false,
+                needs_subscriptions: false,
                 resume: Resume::Unread,
                 may_move: true,
                 room_positions: Vec::new(),
