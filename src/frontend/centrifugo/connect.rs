@@ -13,7 +13,7 @@ use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, refused, token_expired,
 };
 use super::positions::{Moves, POSITIONS_BYTES_MAX, PositionSpace, recovers_from, takes_positions};
-use super::proto::{ConnectRequest, SubscribeRequest};
+use super::proto::{Command, ConnectRequest, SubscribeRequest};
 use crate::auth::login::{Introduction, LoginHeaders, OptionError, Principal, TokenError};
 use crate::error::{CloseCode, ErrorCode};
 use crate::frontend::admitted::Admitted;
@@ -69,7 +69,7 @@ impl Login for Opening {
     async fn accept(&self, admitted: &Admitted, mut first: Bytes) -> Result<NewSession, Bytes> {
         let (server, bytes) = (&admitted.server, first.len());
         let command = self.format.next_command(&mut first).and_then(Result::ok);
-        let Some((id, connect)) = command.and_then(|it| Some((it.id, it.connect?))) else {
+        let Some((id, connect)) = command.and_then(only_connect) else {
             return Err(self.close(BAD_REQUEST, "the first command must be connect"));
         };
         if bytes_without_subs(&connect) + first.len() > server.frames.message_bytes_max {
@@ -228,6 +228,13 @@ pub(super) fn connect_limits(others: &FrameLimits) -> FrameLimits {
         message_bytes_max: others.message_bytes_max + POSITIONS_BYTES_MAX,
         ..*others
     }
+}
+
+/// Returns the id and the request of a `connect` command that has no other method. The session would carry out that method,
+/// although the command has had larger limits, or has come in a URL.
+pub(super) fn only_connect(mut command: Command) -> Option<(u32, Box<ConnectRequest>)> {
+    let (id, connect) = (std::mem::take(&mut command.id), command.connect.take()?);
+    (command == Command::default()).then_some((id, connect))
 }
 
 /// Returns the size of the texts in a `connect` command other than `subs`, in bytes.

@@ -6,7 +6,7 @@ use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::client::Client;
-use super::connect::{ClaimError, Opening, claimed_rooms};
+use super::connect::{ClaimError, Opening, claimed_rooms, only_connect};
 use super::format::Format;
 use super::positions::PositionSpace;
 use super::proto::{self, Command, ConnectRequest, PublishRequest};
@@ -1099,4 +1099,17 @@ fn the_nodes_own_methods_are_requests_and_all_others_are_calls() {
         request(&mut client, rpc("rooms", json!(1))),
         Request::Call(_)
     ));
+}
+
+#[test]
+fn the_first_command_may_have_no_method_besides_connect() {
+    let first = |command: Value| only_connect(serde_json::from_str(&command.to_string()).unwrap());
+    assert_eq!(first(json!({"id": 7, "connect": {}})).unwrap().0, 7);
+    assert!(first(json!({"id": 7})).is_none());
+    for method in ["rpc", "publish", "subscribe", "refresh", "ping", "send"] {
+        assert!(
+            first(json!({"id": 7, "connect": {}, method: {}})).is_none(),
+            "{method}"
+        );
+    }
 }
