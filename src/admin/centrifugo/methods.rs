@@ -234,18 +234,18 @@ impl<'a> Call<'a> {
         let since = it.since.as_ref().map(StreamPosition::given);
         let limit = u32::try_from(it.limit.unwrap_or_default()).unwrap_or(u32::MAX);
         let mut reader = HistoryReader::new(since, it.reverse == Some(true), limit)?;
-        let top = loop {
+        loop {
             let page = self.service.messages(&stream, reader.next_page());
             let page = page.await.map_err(unanswered)?;
             let before = reader.bytes();
             let wants_more = reader.add(&page)?;
             self.count_result(reader.bytes() - before + PUBLICATION_BYTES * page.messages.len())?;
             if !wants_more {
-                break page.top;
+                break;
             }
             tokio::task::yield_now().await;
-        };
-        let all = reader.messages();
+        }
+        let (all, top) = (reader.messages(), reader.top());
         Ok(encoded(&results::History {
             publications: all.iter().map(|it| it.view(&stream).into()).collect(),
             epoch: top.epoch.to_string(),

@@ -106,11 +106,11 @@ impl Readings {
             self.0.push(reading);
             return AfterPage::Next(request);
         }
-        let messages = reading.reader.messages().iter();
+        let (messages, top) = (reading.reader.messages().iter(), reading.reader.top());
         let result = proto::HistoryResult {
             publications: messages.map(|it| publication(it.view(stream))).collect(),
-            epoch: page.top.epoch.to_string(),
-            offset: page.top.offset,
+            epoch: top.epoch.to_string(),
+            offset: top.offset,
         };
         AfterPage::Reply(Box::new(answer(reading.id, |it| it.history = Some(result))))
     }

@@ -27,6 +27,7 @@ pub struct HistoryReader {
     with_changes: bool,
     messages: Vec<StoredMessage>,
     bytes: usize,
+    top: Option<Position>,
 }
 
 impl HistoryReader {
@@ -52,6 +53,7 @@ impl HistoryReader {
             with_changes: !is_reversed && since.is_some_and(|(_, offset)| offset > 0),
             messages: Vec::new(),
             bytes: 0,
+            top: None,
         })
     }
 
@@ -74,9 +76,11 @@ impl HistoryReader {
         let all = page.messages.iter();
         self.bytes += all.clone().map(|it| it.message.size()).sum::<usize>();
         if self.is_reversed {
+            self.top.get_or_insert(page.top);
             self.messages.extend(all.rev().cloned());
             self.at = page.messages.first().map(|it| it.position);
         } else {
+            self.top = Some(page.top);
             self.messages.extend(all.cloned());
             self.at = Some(page.position);
         }
@@ -90,8 +94,37 @@ impl HistoryReader {
         &self.messages
     }
 
-    /// Returns their size in bytes.
+    /// Returns the end of the stream when the newest messages were read. Backwards that was the first page: the reply lacks
+    /// what has come since.
+    pub fn top(&self) -> Position {
+        self.top.unwrap_or(Position::START)
+    }
+
+    /// Returns the size of the messages in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_top_is_that_of_the_page_with_the_newest_messages() {
+        for (is_reversed, expected) in [(true, 10), (false, 12)] {
+            let mut reader = HistoryReader::new(None, is_reversed, 50).unwrap();
+            for offset in [10, 12] {
+                let page = Messages {
+                    messages: Vec::new(),
+                    position: Position::START,
+                    top: Position::in_any_epoch(offset),
+                    recovered: None,
+                    more: true,
+                };
+                reader.add(&page).unwrap();
+            }
+            assert_eq!(reader.top().offset, expected);
+        }
     }
 }
