@@ -225,6 +225,8 @@ impl Router {
         if page.more {
             read.after = page.rooms.pop();
             self.read_index(read);
+        } else if session.needs_subscriptions {
+            session.prune_positions();
         }
     }
 

@@ -57,7 +57,8 @@ impl Attachment {
 pub struct Conversations {
     /// The number of rooms that the session is in on [`Basis::Conversation`](crate::auth::access::Basis::Conversation).
     pub count: usize,
-    /// The positions that the client has come with, until they are used. The size of its first message bounds them.
+    /// The positions that the client has come with, until they are used or the user's index lacks their rooms. There
+    /// are at most `--max-rooms-per-user`.
     pub positions: Map<RoomName, Resume>,
 }
 

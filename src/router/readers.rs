@@ -279,7 +279,9 @@ impl Router {
                         return;
                     }
                     self.find_rooms(shard, &session, welcome);
-                } else if !session.outbox().open(welcome) {
+                } else if session.outbox().open(welcome) {
+                    session.prune_positions();
+                } else {
                     return;
                 }
                 self.emit_connected(&session);

@@ -480,6 +480,16 @@ impl Session {
         position
     }
 
+    /// Forgets the client's positions in rooms that the user's index has not named.
+    pub(super) fn prune_positions(&self) {
+        if let Some(all) = locked(&self.rooms).as_deref_mut()
+            && let Some(conversations) = &mut all.conversations
+        {
+            (conversations.positions).retain(|room, _| all.memberships.contains_key(room));
+            conversations.positions.shrink_to_fit();
+        }
+    }
+
     pub(super) fn subscriptions(&self) -> Subscriptions {
         let all = locked(&self.rooms);
         all.as_ref()

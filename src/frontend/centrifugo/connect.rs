@@ -104,7 +104,8 @@ impl Login for Opening {
         };
         let rooms = claimed_rooms(&principal, server.config.room.per_session_max)
             .map_err(|error| self.close(error.code(), &error.to_string()))?;
-        let room_positions = room_positions(&connect, &rooms);
+        let per_user_max = server.config.room.per_user_max;
+        let room_positions = room_positions(&connect, &principal.user, &rooms, per_user_max);
         let clock = server.router.clock().clone();
         let mut client = self.client(id, &connect, &principal, rooms, clock);
         client.position_space =
@@ -275,8 +276,17 @@ pub(super) fn claimed_rooms(
     Ok(rooms)
 }
 
-/// Returns the positions of a client in rooms that its token does not name. These may be conversations.
-fn room_positions(connect: &ConnectRequest, claimed: &[RoomName]) -> Vec<(RoomName, Resume)> {
+/// Returns the positions of a client in rooms that its token does not name. These may be conversations, of which a user
+/// has at most `max`, and an anonymous one none.
+pub(super) fn room_positions(
+    connect: &ConnectRequest,
+    user: &UserId,
+    claimed: &[RoomName],
+    max: usize,
+) -> Vec<(RoomName, Resume)> {
+    if user.is_anonymous() {
+        return Vec::new();
+    }
     let claimed: HashSet<_> = claimed.iter().collect();
     let all = connect
         .subs
@@ -287,7 +297,7 @@ fn room_positions(connect: &ConnectRequest, claimed: &[RoomName]) -> Vec<(RoomNa
             }
             _ => None,
         });
-    all.collect()
+    all.take(max).collect()
 }
 
 /// Returns where a client continues in the inbox of its user, if it has a position.

@@ -6,7 +6,7 @@ use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::client::Client;
-use super::connect::{ClaimError, Opening, claimed_rooms, only_connect};
+use super::connect::{ClaimError, Opening, claimed_rooms, only_connect, room_positions};
 use super::format::Format;
 use super::positions::PositionSpace;
 use super::proto::{self, Command, ConnectRequest, PublishRequest};
@@ -1112,4 +1112,14 @@ fn the_first_command_may_have_no_method_besides_connect() {
             "{method}"
         );
     }
+}
+
+#[test]
+fn a_session_gets_no_more_positions_than_its_user_can_have_conversations() {
+    let at = json!({"recover": true, "epoch": epoch(1), "offset": 1});
+    let connect = json!({"subs": {"a": at, "b": at, "c": at}}).to_string();
+    let connect = serde_json::from_str(&connect).unwrap();
+    let count = |user, max| room_positions(&connect, &user, &[], max).len();
+    assert_eq!([5, 2].map(|max| count(user("alice"), max)), [3, 2]);
+    assert_eq!(count(UserId::anonymous(1, 2), 5), 0);
 }

@@ -478,6 +478,17 @@ fn a_conversation_that_is_found_late_goes_on_from_the_position_of_the_client() {
     assert_eq!(chat.told(&second).0, subscribed_with(had + 1..=chat.sent));
 }
 #[test]
+fn a_session_forgets_its_position_in_a_room_that_is_not_in_the_index() {
+    let mut chat = Chat::with(|config| config.limits.sessions_per_user_max = 2);
+    let session = chat.subscribe_late(Some(Position::START));
+    assert_eq!(session.take_position(&chat.room), None);
+    chat.add(false);
+    chat.room = RoomName::new("invented").unwrap();
+    let session = chat.subscribe_late(Some(Position::START));
+    assert_eq!(session.take_position(&chat.room), None);
+}
+
+#[test]
 fn no_event_names_another_user_if_a_rule_gives_presence_to_nobody() {
     for (presence, events) in [("members", &[true, false][..]), ("nobody", &[false])] {
         let mut chat = Chat::new();
