@@ -14,7 +14,7 @@ use super::counting::{message, user_elsewhere};
 use super::slow_readers::read;
 use super::two_nodes::Pair;
 use super::{INTERRUPTION, session, written};
-use crate::auth::access::{Access, Rules};
+use crate::auth::access::{Access, Basis, Lease, Leased, Rules};
 use crate::auth::login::Principal;
 use crate::config::Config;
 use crate::id::{RoomName, StreamKey, UserId};
@@ -384,6 +384,12 @@ enum Told {
 impl Chat {
     /// Opens such a session, which has no conversation by its `welcome`.
     fn subscribe_late(&mut self, position: Option<Position>) -> Arc<Session> {
+        let session = self.open_subscriber(position);
+        self.pair.run(SECOND);
+        session
+    }
+
+    fn open_subscriber(&self, position: Option<Position>) -> Arc<Session> {
         let node = &self.pair.nodes[1];
         let position = position.map(|at| (self.room.clone(), Resume::After(at)));
         let session = node.open(SessionConfig {
@@ -398,8 +404,27 @@ impl Chat {
             recovery: Recovery::AllOrNothing,
         });
         assert!(node.first_conversations(&session).is_empty());
-        self.pair.run(SECOND);
         session
+    }
+
+    /// Lets time pass until a session's status in the room passes a test.
+    fn run_until(&mut self, session: &Session, test: impl Fn(MemberStatus) -> bool) {
+        for _ in 0..100 {
+            if test(session.member_status(&self.room)) {
+                return;
+            }
+            self.pair.run(MOMENT);
+        }
+        panic!("{:?}", session.member_status(&self.room));
+    }
+
+    /// Gives a session a lease for the room, which ends at once if `is_over`.
+    fn lease(&self, session: &Arc<Session>, basis: Basis, is_over: bool) {
+        let node = &self.pair.nodes[1];
+        let rights = session::Rights::new(Arc::clone(node));
+        let lease = Lease::new(basis, is_over.then(|| node.now()));
+        rights.set_lease(session, &Leased::Room(self.room.clone()), lease);
+        rights.check_rights(session);
     }
 
     /// Lets a second pass, and returns what such a session has got, and its last position.
@@ -486,6 +511,49 @@ fn a_session_forgets_its_position_in_a_room_that_is_not_in_the_index() {
     chat.room = RoomName::new("invented").unwrap();
     let session = chat.subscribe_late(Some(Position::START));
     assert_eq!(session.take_position(&chat.room), None);
+}
+
+#[test]
+fn a_session_is_closed_if_the_join_of_a_conversation_times_out() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.open_subscriber(None);
+    chat.run_until(&session, |it| it.grant().is_some());
+    chat.pair.is_silent = true;
+    chat.pair.run(SECOND);
+    assert_eq!(session.outbox().close_code(), None);
+    chat.pair.run(20 * SECOND);
+    assert_eq!(session.outbox().close_code(), Some(1013));
+}
+
+#[test]
+fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
+    let (mut chat, confirmed) = Chat::with_member(Arc::default(), true);
+    read(&confirmed);
+    chat.remove();
+    chat.pair.run(SECOND);
+    // A late announcement reaches a session that has never had the membership confirmed.
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let unconfirmed = chat.connect();
+    let announcement = Announcement {
+        user: chat.user.clone(),
+        room: chat.room.clone(),
+        rights: Some(Rights::Read),
+        version: crate::store::Version::default(),
+    };
+    node.take_announcement(&announcement, ReplyTo::Task(oneshot::channel().0));
+    let join = Join::list("j".into(), vec![JoinRoom::new(chat.room.clone(), None)]);
+    let mut joining = node.begin_join(&unconfirmed, join).unwrap();
+    chat.lease(&unconfirmed, Basis::Membership, false);
+    while node.join_next(&mut joining) {}
+    assert!(unconfirmed.is_in(&chat.room));
+    chat.talk(30);
+    for session in [confirmed, unconfirmed] {
+        assert!(!session.is_in(&chat.room));
+        let frames = written(&session);
+        assert!(frames.contains("no longer a member"), "{frames}");
+        assert!(!frames.contains(r#""type":"message""#), "{frames}");
+    }
 }
 
 #[test]
