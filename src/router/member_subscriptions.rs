@@ -2,10 +2,12 @@
 //!
 //! The membership itself brings such a session no messages. It makes the node join the room for the session, on
 //! [`Basis::Conversation`](crate::auth::access::Basis::Conversation). From there on it is a subscription like any other, with its
-//! position, its recovery and its place in the presence.
+//! position, its recovery and its place in the presence. A session that is in the room by another right keeps that
+//! subscription, which goes on as a conversation when the right ends.
 
 use std::sync::Arc;
 
+use super::memberships::MemberStatus;
 use super::session::Session;
 use super::state::Router;
 use super::state::join::JoinAnswer;
@@ -53,6 +55,19 @@ impl Router {
         let join = JoinRoom::conversation(room.clone(), since.or(start.map(Resume::After)));
         let mut joining = self.join_request(Arc::clone(session), vec![join], JoinAnswer::Member);
         self.join_next(&mut joining);
+    }
+
+    /// Returns whether a session has to stay in a room although its own right ends. If the `status` is in doubt, the check
+    /// ends the subscription when it finds no membership.
+    pub(crate) fn needs_conversation(
+        &self,
+        session: &Session,
+        room: &RoomName,
+        status: MemberStatus,
+    ) -> bool {
+        session.needs_subscriptions
+            && status != MemberStatus::NoMember
+            && self.may_subscribe(session, room)
     }
 
     /// Returns false if a rule lets nobody into a room, or its name would stand for an inbox.

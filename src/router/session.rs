@@ -646,18 +646,24 @@ impl Session {
     }
 
     /// Replaces a lease by the result of `change`, or removes the room or subscription if that is a refusal. Returns the
-    /// result, or `None` if the session has no such room or subscription. `change` runs under the lock of the rooms.
+    /// result, or `None` if the session has no such room or subscription. `change` runs under the lock of the rooms, and
+    /// also gets the user's status in the room whose lease this is.
     pub(crate) fn update_lease(
         &self,
         leased: &Leased,
-        change: impl FnOnce(Lease) -> Result<Lease, Refusal>,
+        change: impl FnOnce(Lease, MemberStatus) -> Result<Lease, Refusal>,
     ) -> Option<Result<Lease, Refusal>> {
         let mut all = locked(&self.rooms);
         let rooms = all.as_mut().filter(|rooms| match leased {
             Leased::Room(room) => rooms.names.contains(room),
             Leased::Presence(key) => rooms.watched.contains(key),
         })?;
-        let changed = change(rooms.leases.get(leased).copied().unwrap_or_default());
+        let status = match leased {
+            Leased::Room(room) => rooms.memberships.get(room).map(|it| it.status),
+            Leased::Presence(_) => None,
+        };
+        let lease = rooms.leases.get(leased).copied().unwrap_or_default();
+        let changed = change(lease, status.unwrap_or_default());
         match changed {
             Ok(lease) => rooms.set_lease(leased, lease),
             Err(_) => _ = rooms.remove(leased),

@@ -274,14 +274,29 @@ impl Rights {
     }
 
     /// Changes a lease, if the session still has what it is for. If `change` refuses, the session loses that, and the
-    /// client is told why.
+    /// client is told why. But a room that the session needs as a conversation goes on as one.
     fn update_lease(
         &self,
         session: &Arc<Session>,
         leased: &Leased,
         change: impl FnOnce(Lease) -> Result<Lease, Refusal>,
     ) {
-        match session.update_lease(leased, change) {
+        let mut kept = None;
+        let change = |lease, status| match (change(lease), leased) {
+            (Err(_), Leased::Room(room))
+                if self.router.needs_conversation(session, room, status) =>
+            {
+                kept = Some(room);
+                Ok(Lease::new(Basis::Conversation, None))
+            }
+            (changed, _) => changed,
+        };
+        let changed = session.update_lease(leased, change);
+        if let Some(room) = kept {
+            // The info has come with the right that has ended.
+            self.router.renew_room_info(session, room, None);
+        }
+        match changed {
             Some(Ok(lease)) => {
                 if let Some(at) = lease.due_at() {
                     self.check_at(session, at);

@@ -79,7 +79,13 @@ impl JoinRequest {
                 return;
             }
             JoinAnswer::Backend { terms, answer } => {
-                let Some(&Ok(start)) = done.next() else {
+                let outcome = done.next();
+                let Some(&Ok(start)) = outcome else {
+                    // This join may have stood in for that of a conversation.
+                    let status = self.session.member_status(&terms.room);
+                    if self.session.needs_subscriptions && status.grant().is_some() {
+                        self.answer_member(outcome);
+                    }
                     return answer.fail(Outcome::Unreachable);
                 };
                 let subscribed = Box::new(Subscribed {

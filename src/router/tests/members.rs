@@ -557,6 +557,36 @@ fn a_check_ends_a_join_that_rests_on_a_membership_which_is_gone() {
 }
 
 #[test]
+fn a_subscription_whose_own_right_ends_goes_on_as_a_conversation() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.add(false);
+    session.set_room_info(&chat.room, Some("1".into()));
+    chat.lease(&session, Basis::Backend, true);
+    chat.talk(5);
+    assert_eq!(chat.told(&session).0, subscribed_with(1..=chat.sent));
+    assert_eq!(session.room_info(&chat.room), None);
+    chat.remove();
+    chat.talk(2);
+    assert_eq!(chat.told(&session).0, [Told::Ended]);
+}
+
+#[test]
+fn a_rule_with_nobody_ends_a_conversation() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.add(false);
+    chat.told(&session);
+    chat.pair.nodes[1]
+        .config
+        .access
+        .store(rule("join = 'nobody'"));
+    chat.lease(&session, Basis::SubscriptionToken, true);
+    chat.talk(2);
+    assert_eq!(chat.told(&session).0, [Told::Ended]);
+}
+
+#[test]
 fn no_event_names_another_user_if_a_rule_gives_presence_to_nobody() {
     for (presence, events) in [("members", &[true, false][..]), ("nobody", &[false])] {
         let mut chat = Chat::new();
