@@ -9,7 +9,7 @@ use bytes::Bytes;
 use super::format::Format;
 use super::history::Readings;
 use super::inbox::Inbox;
-use super::positions::{Moves, Place, PositionSpace};
+use super::positions::{Leftovers, Moves, Place, PositionSpace};
 use super::proto::ConnectResult;
 use super::tag::{Kind, tag};
 use crate::auth::access::Access;
@@ -57,6 +57,7 @@ pub(super) struct Client {
     /// The library takes a new position in a server-side subscription from a push; see [`takes_positions`](super::positions::takes_positions).
     pub takes_positions: bool,
     pub moves: Moves,
+    pub leftovers: Leftovers,
     pub position_space: PositionSpace,
     /// The rooms whose members the client followed when it was told to subscribe again. Its session stays in them, so no join of
     /// its own will show that it is a follower.

@@ -12,7 +12,9 @@ use super::inbox::Inbox;
 use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, refused, token_expired,
 };
-use super::positions::{Moves, POSITIONS_BYTES_MAX, PositionSpace, recovers_from, takes_positions};
+use super::positions::{
+    Leftovers, Moves, POSITIONS_BYTES_MAX, PositionSpace, recovers_from, takes_positions,
+};
 use super::proto::{Command, ConnectRequest, SubscribeRequest};
 use crate::auth::login::{Introduction, LoginHeaders, OptionError, Principal, TokenError};
 use crate::error::{CloseCode, ErrorCode};
@@ -110,6 +112,8 @@ impl Login for Opening {
         let mut client = self.client(id, &connect, &principal, rooms, clock);
         client.position_space =
             PositionSpace::new(self.format, server.config.limits.header_bytes_max);
+        client.leftovers =
+            Leftovers::new(&connect.name, room_positions.iter().map(|(room, _)| room));
         client.access = Arc::clone(&server.router.config.access);
         if let Phase::Connecting {
             data: for_client, ..
@@ -204,6 +208,7 @@ impl Opening {
             claimed: Box::default(),
             takes_positions: takes_positions(&connect.name),
             moves: Moves::default(),
+            leftovers: Leftovers::default(),
             position_space: PositionSpace::new(self.format, usize::MAX),
             followed: Vec::new(),
             deferred: Vec::new(),

@@ -3,6 +3,9 @@
 //! A library keeps the position of the last message, or else that of the subscription. In a quiet channel that position gets
 //! too old to recover from. The protocol can replace it only by a new subscription.
 
+use std::collections::HashSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+
 use super::format::Format;
 use super::proto::SubscribeRequest;
 use crate::id::RoomName;
@@ -115,6 +118,41 @@ impl Moves {
         }
         let known = known.filter(|it| since == Some(Resume::After(it.from)));
         known.map(|it| Resume::After(it.to)).or(since)
+    }
+}
+
+/// The rooms that a client has named in its `connect` command, and has not got. The library for Go reports them as
+/// unsubscribed but keeps them, and then ignores the push `subscribe`. There are at most `--max-rooms-per-user`, as hashes
+/// because a client may invent them. A collision causes a needless push.
+#[derive(Debug, Default)]
+pub(super) struct Leftovers(Box<[u32]>);
+
+impl Leftovers {
+    /// Takes the rooms of a client with this `name`, unless its library is known to forget them.
+    pub fn new<'a>(name: &str, rooms: impl Iterator<Item = &'a RoomName>) -> Self {
+        if ["js", "python"].contains(&name) {
+            return Self::default();
+        }
+        Self(rooms.map(Self::hash).collect())
+    }
+
+    /// Removes rooms that the client gets now. Returns whether any was there.
+    pub fn remove<'a>(&mut self, rooms: impl IntoIterator<Item = &'a RoomName>) -> bool {
+        let got: HashSet<_> = rooms.into_iter().map(Self::hash).collect();
+        let before = self.0.len();
+        self.0 = self
+            .0
+            .iter()
+            .copied()
+            .filter(|it| !got.contains(it))
+            .collect();
+        self.0.len() < before
+    }
+
+    fn hash(room: &RoomName) -> u32 {
+        let mut hasher = DefaultHasher::new();
+        room.hash(&mut hasher);
+        (hasher.finish() >> 32) as u32
     }
 }
 

@@ -3,9 +3,9 @@
 use super::client::{Deferred, MadeBy, Phase, Subscription};
 use super::encoder::{Encoder, MUST_RECONNECT};
 use super::messages::{
-    INSUFFICIENT_STATE, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED, UNSUBSCRIBED,
-    answer, disconnected, publication, refused, subscribed, subscribed_by_server, unrecoverable,
-    unsubscribed,
+    INSUFFICIENT_STATE, NEW_POSITION, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED,
+    UNSUBSCRIBED, answer, disconnected, publication, refused, subscribed, subscribed_by_server,
+    unrecoverable, unsubscribed,
 };
 use super::positions::Place;
 use super::proto;
@@ -99,6 +99,13 @@ impl Encoder<'_> {
         self.client
             .rooms
             .insert(it.terms.room.clone(), subscription);
+        if it.is_conversation && self.client.leftovers.remove([&it.terms.room]) {
+            self.send(unsubscribed(
+                it.terms.room.as_str(),
+                INSUFFICIENT_STATE,
+                NEW_POSITION,
+            ));
+        }
         self.send(subscribed_by_server(it, is_recoverable));
     }
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::client::Client;
 use super::connect::{ClaimError, Opening, claimed_rooms, only_connect, room_positions};
 use super::format::Format;
-use super::positions::PositionSpace;
+use super::positions::{Leftovers, PositionSpace};
 use super::proto::{self, Command, ConnectRequest, PublishRequest};
 use crate::auth::login::{OptionError, Principal, SessionClaims};
 use crate::error::{CloseCode, ErrorCode, Refusal};
@@ -1035,6 +1035,14 @@ fn the_messages_for_a_deferred_subscription_are_bounded() {
     assert!(client.deferred.is_empty());
 }
 
+fn new_conversation(name: &str) -> Event {
+    let Event::Subscribed(mut it) = subscribed_by_backend(name) else {
+        unreachable!()
+    };
+    it.is_conversation = true;
+    Event::Subscribed(it)
+}
+
 fn conversations(names: impl IntoIterator<Item = String>) -> Vec<JoinRoom> {
     let entry = |name: String| JoinRoom::conversation(room(&name), None);
     names.into_iter().map(entry).collect()
@@ -1068,11 +1076,7 @@ fn only_as_many_conversations_are_recoverable_as_the_next_connect_command_can_na
     let is_recoverable = |name: &str| replies[0]["connect"]["subs"][name]["recoverable"] == true;
     assert_eq!(["a", "b", "c"].map(is_recoverable), [true, true, false]);
     let added = |client: &mut Client, name| {
-        let Event::Subscribed(mut it) = subscribed_by_backend(name) else {
-            unreachable!()
-        };
-        it.is_conversation = true;
-        heard(client, Event::Subscribed(it))[0]["push"]["subscribe"]["recoverable"] == true
+        heard(client, new_conversation(name))[0]["push"]["subscribe"]["recoverable"] == true
     };
     assert!(!added(&mut client, "d"));
     heard(&mut client, room_error("a", ErrorCode::NotAllowed));
@@ -1122,4 +1126,22 @@ fn a_session_gets_no_more_positions_than_its_user_can_have_conversations() {
     let count = |user, max| room_positions(&connect, &user, &[], max).len();
     assert_eq!([5, 2].map(|max| count(user("alice"), max)), [3, 2]);
     assert_eq!(count(UserId::anonymous(1, 2), 5), 0);
+}
+
+#[test]
+fn a_conversation_that_the_client_has_named_in_vain_ends_before_it_begins() {
+    for (name, expected) in [("go", [2, 1, 1]), ("js", [1, 1, 1])] {
+        let mut client = client(&json!({}));
+        client.leftovers = Leftovers::new(name, [room("late"), room("a")].iter());
+        client.add_conversations(conversations(["a".into()]));
+        heard(&mut client, welcome());
+        heard(&mut client, joined("c1", &[("a", None)]));
+        heard(&mut client, room_error("a", ErrorCode::NotAllowed));
+        let pushes = ["late", "a", "new"].map(|it| heard(&mut client, new_conversation(it)));
+        assert_eq!(pushes.each_ref().map(Vec::len), expected);
+        assert_eq!(
+            pushes[0][0]["push"]["unsubscribe"]["code"] == 2500,
+            name == "go"
+        );
+    }
 }

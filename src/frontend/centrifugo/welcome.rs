@@ -106,6 +106,7 @@ impl Encoder<'_> {
             self.client.rooms.insert(room.clone(), subscription);
             result.subs.insert(room.to_string(), begun);
         }
+        self.client.leftovers.remove(self.client.rooms.keys());
         for (channel, options) in std::mem::take(&mut self.client.first_options) {
             if let (Some(result), Some(json)) = (result.subs.get_mut(&*channel), options.data) {
                 result.data = data(&json);
