@@ -199,7 +199,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
 
     /// Returns whether the client may be read. `queued` are the bytes that waited for it before the write.
     fn may_read(&mut self, queued: usize) -> bool {
-        if self.session.is_paused() {
+        if self.session.is_paused() || self.wire.protocol.delays_requests() {
             // While nothing is read, silence does not mean that the client is gone.
             self.wire.alive();
             return false;

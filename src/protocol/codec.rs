@@ -58,6 +58,11 @@ pub trait ClientProtocol: Send {
         false
     }
 
+    /// Returns whether the client's requests have to wait for the reply to one of the protocol's own. Nothing is read meanwhile.
+    fn delays_requests(&self) -> bool {
+        false
+    }
+
     /// Returns whether the protocol holds back encoded bytes. They count against the bounds of the outbox meanwhile.
     fn holds_back(&self) -> bool {
         false

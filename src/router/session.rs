@@ -426,12 +426,25 @@ impl Session {
         rooms.iter().all(is_awaited).then(enter)
     }
 
-    /// Adds rooms to the session. Adds none and returns `false` if the session would have more than `max`.
+    /// Adds rooms to the session. Adds none and returns `false` if the session would have more than `max`. A conversation
+    /// among them becomes a room like any other, which counts, and gets its lease from the caller.
     pub(super) fn enter(&self, rooms: &[RoomName], max: usize) -> bool {
         let mut all = locked(&self.rooms);
         let all = all.get_or_insert_default();
-        let max = max.saturating_add(all.uncounted());
-        extend(&mut all.names, rooms, max)
+        let is_conversation = |it: &Leased| {
+            (all.leases.get(it)).is_some_and(|lease| lease.basis == Basis::Conversation)
+        };
+        let leased = rooms.iter().cloned().map(Leased::Room);
+        let taken_over: Set<_> = leased.filter(is_conversation).collect();
+        let max = max.saturating_add(all.uncounted() - taken_over.len());
+        let has_space = taken_over.is_empty() || all.names.len() <= max;
+        if !(has_space && extend(&mut all.names, rooms, max)) {
+            return false;
+        }
+        for leased in &taken_over {
+            all.set_lease(leased, Lease::default());
+        }
+        true
     }
 
     /// Adds a room of which the user is a member, whatever the limits. Returns false if the session is in it already.

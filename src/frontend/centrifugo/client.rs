@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::format::Format;
 use super::history::Readings;
 use super::inbox::Inbox;
+use super::pause::Pause;
 use super::positions::{Leftovers, Moves, Place, PositionSpace};
 use super::proto::ConnectResult;
 use super::tag::{Kind, tag};
@@ -45,7 +46,7 @@ pub(super) struct Client {
     /// one for each command that has no reply yet or has just failed.
     pub own_requests: VecDeque<Request<'static>>,
     /// The rooms that the token names and the conversations of the user, until `connect` is answered.
-    pub claimed: Box<[RoomName]>,
+    pub claimed: Box<[Claimed]>,
     /// The options of the token's rooms in the claim `subs`, until `connect` is answered.
     pub first_options: Box<[(Box<str>, SubscriptionOptions)]>,
     /// The rooms that the client is subscribed to.
@@ -56,6 +57,9 @@ pub(super) struct Client {
     pub deferred: Vec<Deferred>,
     /// The library takes a new position in a server-side subscription from a push; see [`takes_positions`](super::positions::takes_positions).
     pub takes_positions: bool,
+    /// See [`is_library`](super::pause::is_library).
+    pub is_library: bool,
+    pub pause: Option<Box<Pause>>,
     pub moves: Moves,
     pub leftovers: Leftovers,
     pub position_space: PositionSpace,
@@ -79,13 +83,17 @@ impl Client {
 
     /// Returns whether the client is subscribed to a room, or has asked for that.
     pub fn wants(&self, room: &RoomName) -> bool {
-        let mut pending = self.joining.values().map(|(it, _)| it).chain(&self.claimed);
+        let mut pending = self
+            .joining
+            .values()
+            .map(|(it, _)| it)
+            .chain(self.claimed.iter().map(|it| &it.room));
         self.rooms.contains_key(room) || pending.any(|it| it == room)
     }
 
     /// Adds rooms to the one join that the answer to `connect` waits for, unless it has them.
     pub fn join_at_connect(&mut self, mut rooms: Vec<JoinRoom>) {
-        let known: HashSet<_> = self.claimed.iter().collect();
+        let known: HashSet<_> = self.claimed.iter().map(|it| &it.room).collect();
         rooms.retain(|it| !known.contains(&it.room));
         if rooms.is_empty() {
             return;
@@ -96,9 +104,37 @@ impl Client {
             _ => Vec::new(),
         };
         all.append(&mut rooms);
-        self.claimed = all.iter().map(|it| it.room.clone()).collect();
+        let claimed = all.iter().map(|it| Claimed {
+            room: it.room.clone(),
+            is_conversation: it.is_conversation,
+        });
+        self.claimed = claimed.collect();
         let join = Join::list(tag(Kind::Connect, self.connect_id), all);
         self.own_requests.push_back(Request::JoinClaimed(join));
+    }
+
+    /// Sets a conversation aside for the client's own subscription, and returns its position. It keeps its
+    /// [`PositionSpace`], because a library may go on naming it.
+    pub fn take_over(&mut self, room: &RoomName) -> Option<Position> {
+        self.rooms.get(room).filter(|it| {
+            matches!(
+                it.made_by,
+                MadeBy::Node {
+                    is_conversation: true,
+                    ..
+                }
+            )
+        })?;
+        let conversation = self.rooms.remove(room)?;
+        let position = conversation.place.position;
+        let fallback = Fallback::Conversation(conversation);
+        self.deferred.push(Deferred::new(room.clone(), fallback));
+        Some(position)
+    }
+
+    /// Returns whether the client's subscription to a conversation has no outcome yet.
+    pub fn is_taking_over(&self, room: &RoomName) -> bool {
+        (self.deferred.iter()).any(|it| it.room == *room && it.is_takeover())
     }
 
     /// Ends the subscription to a room, and returns it.
@@ -107,7 +143,8 @@ impl Client {
         if matches!(
             ended.made_by,
             MadeBy::Node {
-                is_recoverable: true
+                is_recoverable: true,
+                ..
             }
         ) {
             self.position_space.release(room);
@@ -141,9 +178,9 @@ impl Client {
         self.followed.len() < before
     }
 
-    /// Forgets a backend's subscription that has ended before it began.
+    /// Forgets the deferred subscription to a room.
     pub fn cancel_deferred(&mut self, room: &RoomName) {
-        self.deferred.retain(|it| it.subscribed.terms.room != *room);
+        self.deferred.retain(|it| it.room != *room);
     }
 
     /// Makes the session leave a room in which the client has no subscription.
@@ -176,6 +213,14 @@ pub(super) enum Phase {
     Outdated,
 }
 
+/// A room that the answer to `connect` waits for.
+#[derive(Debug)]
+pub(super) struct Claimed {
+    pub room: RoomName,
+    /// The token does not name the room.
+    pub is_conversation: bool,
+}
+
 /// A client's subscription to a room.
 #[derive(Debug, Default)]
 pub(super) struct Subscription {
@@ -205,22 +250,63 @@ pub(super) enum MadeBy {
     Client,
     /// The node subscribes each connection: its token names the room, or its user is a member. The client recovers from its
     /// position if that has got [`PositionSpace`].
-    Node { is_recoverable: bool },
+    Node {
+        is_recoverable: bool,
+        /// The token does not name the room, so the client may take the subscription over.
+        is_conversation: bool,
+    },
     /// The subscription ends with the session, so the client never recovers from its position.
     Backend,
 }
 
-/// A subscription by a backend or a membership that waits for the outcome of the client's own. It begins if that is refused.
+/// A server-side subscription that waits for the outcome of the client's own. It begins or goes on if that is refused.
 #[derive(Debug)]
 pub(super) struct Deferred {
-    pub subscribed: Subscribed,
-    /// The room's messages and errors since then. If they get too many, the client is told to connect again.
+    pub room: RoomName,
+    pub fallback: Fallback,
+    /// The room's messages and events since then. If they get too many, the client is told to connect again.
     pub held: Vec<Outgoing>,
     /// Their size in bytes.
     pub bytes: usize,
 }
 
+/// What a [`Deferred`] subscription is.
+#[derive(Debug)]
+pub(super) enum Fallback {
+    /// A backend or a membership has made it while the client was subscribing.
+    New(Subscribed),
+    /// A conversation that the client takes over. Its join fetches the stored messages again.
+    Conversation(Subscription),
+    /// Such a conversation whose stored messages were too many to hold. Only a new connection brings it back.
+    Dropped,
+}
+
 impl Deferred {
+    /// Creates a subscription for which nothing is held yet.
+    pub fn new(room: RoomName, fallback: Fallback) -> Self {
+        Self {
+            room,
+            fallback,
+            held: Vec::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Returns whether the client takes over a conversation.
+    pub fn is_takeover(&self) -> bool {
+        !matches!(self.fallback, Fallback::New(_))
+    }
+
+    /// Drops the stored messages that only a refusal of the takeover would need.
+    pub fn drop_stored(&mut self) {
+        let is_stored = |it: &Outgoing| matches!(it, Outgoing::Stored(_));
+        if self.is_takeover() && self.held.iter().any(is_stored) {
+            self.held.retain(|it| !is_stored(it));
+            self.bytes = self.held.iter().map(Outgoing::size).sum();
+            self.fallback = Fallback::Dropped;
+        }
+    }
+
     /// Prepares [`Self::held`] to follow the answer to the client's own subscription, which has succeeded with `start` and
     /// `missed`. Returns what the answer has in their place, so that each message comes once.
     pub fn hand_over<'m>(
@@ -229,25 +315,33 @@ impl Deferred {
         missed: &'m [StoredMessage],
         is_recovering: bool,
     ) -> (Start, &'m [StoredMessage]) {
-        if is_recovering && start.1 == Some(true) {
-            self.held.retain(|it| matches!(it, Outgoing::Transient(_)));
-            return (start, missed);
-        }
-        // The end of the backend's subscription does not end the client's.
-        self.held.retain(|it| match it {
-            Outgoing::Event(event) => {
-                matches!(&**event, Event::RoomError { refusal, .. } if refusal.code.retry())
+        let start = match &self.fallback {
+            Fallback::New(it) if !(is_recovering && start.1 == Some(true)) => {
+                // The end of the backend's subscription does not end the client's.
+                self.held.retain(|it| match it {
+                    Outgoing::Event(event) => {
+                        matches!(&**event, Event::RoomError { refusal, .. } if refusal.code.retry())
+                    }
+                    _ => true,
+                });
+                (it.start.0, start.1.filter(|recovered| !recovered))
             }
-            _ => true,
-        });
+            _ => {
+                self.held.retain(|it| matches!(it, Outgoing::Transient(_)));
+                if is_recovering {
+                    return (start, missed);
+                }
+                // A program that is told of a recovery would not load the history.
+                (start.0, None)
+            }
+        };
         // The node goes on behind the held messages if the session had not got all.
         if !missed.is_empty() {
             self.held.push(Outgoing::Stored(Shared::new(StoredMessages {
-                stream: StreamKey::Room(self.subscribed.terms.room.clone()),
+                stream: StreamKey::Room(self.room.clone()),
                 messages: missed.to_vec(),
             })));
         }
-        let recovered = start.1.filter(|recovered| !recovered);
-        ((self.subscribed.start.0, recovered), &[])
+        (start, &[])
     }
 }

@@ -22,6 +22,7 @@ use crate::protocol::{
     Qos, REQUEST_ID_BYTES_MAX, Recipient, Request, SendMeta, SendRequest, check_body,
     checked_method, checked_room, within_limits,
 };
+use crate::store::Resume;
 use crate::util::hidden::Hidden;
 
 type Translated = Result<Request<'static>, Rejected>;
@@ -78,6 +79,9 @@ impl Client {
                 "`send` is not available; use `rpc`",
             ));
         } else if id == 0 {
+            if let Some(pause) = &mut self.pause {
+                pause.on_answer(self.clock.now());
+            }
             let ack = self.inbox.on_answer();
             return Input::Alive { ack };
         } else {
@@ -105,19 +109,20 @@ impl Client {
         if self.joining.contains_key(&id) {
             return Err(bad("this id has a pending subscription").into());
         }
+        let data = join_data(&it.data)?;
+        let of_conversation = self.take_over(&name).map(Resume::After);
         if self.wants(&name) {
             return Err(Rejected::Subscribed);
         }
-        let data = join_data(&it.data)?;
         let since = self.moves.take(&name, recovers_from(&it));
         let mut room = JoinRoom {
             data,
-            ..JoinRoom::new(name.clone(), since)
+            ..JoinRoom::new(name.clone(), since.or(of_conversation))
         };
         room.presence.asks = it.join_leave;
         let subscription = Subscription {
             is_recovering: since.is_some(),
-            needs_recovery: it.flag & REJECT_UNRECOVERED != 0,
+            needs_recovery: since.is_some() && it.flag & REJECT_UNRECOVERED != 0,
             follows_members: self.take_followed(&name) || it.join_leave,
             ..Subscription::default()
         };

@@ -12,6 +12,7 @@ use super::inbox::Inbox;
 use super::messages::{
     BAD_REQUEST, CHANNEL_LIMIT, CONNECTION_EXPIRED, INVALID_TOKEN, STALE, refused, token_expired,
 };
+use super::pause::is_library;
 use super::positions::{
     Leftovers, Moves, POSITIONS_BYTES_MAX, PositionSpace, recovers_from, takes_positions,
 };
@@ -207,6 +208,8 @@ impl Opening {
             joining: HashMap::new(),
             claimed: Box::default(),
             takes_positions: takes_positions(&connect.name),
+            is_library: is_library(&connect.name),
+            pause: None,
             moves: Moves::default(),
             leftovers: Leftovers::default(),
             position_space: PositionSpace::new(self.format, usize::MAX),

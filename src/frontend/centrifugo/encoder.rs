@@ -33,13 +33,31 @@ pub(super) struct Encoder<'a> {
 
 impl Encoder<'_> {
     /// See [`ClientProtocol::encode`](crate::protocol::ClientProtocol::encode).
+    pub fn encode_or_hold(&mut self, outgoing: &Outgoing) -> Result<(), Abort> {
+        let Some(mut pause) = self.client.pause.take() else {
+            return self.encode(outgoing);
+        };
+        if pause.hold(outgoing) {
+            self.client.pause = Some(pause);
+            return Ok(());
+        }
+        // After an error, too: the last one may be the end of the session.
+        let mut result = Ok(());
+        for it in pause.end().iter().chain([outgoing]) {
+            result = result.and(self.encode(it));
+        }
+        result
+    }
+
+    /// Encodes something whose turn it is.
     pub fn encode(&mut self, outgoing: &Outgoing) -> Result<(), Abort> {
         match outgoing {
             Outgoing::Stored(messages) => self.stored(messages),
             Outgoing::Transient(messages) => self.transient(messages),
             Outgoing::Reply(reply) => {
+                let settled = self.deferred_until(reply);
                 self.reply(reply)?;
-                return self.begin_deferred(reply);
+                return self.begin_deferred(&settled, reply);
             }
             Outgoing::Event(event) => self.event(event),
             Outgoing::Raw(_) => {}
@@ -77,6 +95,12 @@ impl Encoder<'_> {
         match &**event {
             Event::Welcome(welcome) => self.welcome(welcome),
             Event::Clients(changes) => self.client_changes(changes),
+            Event::Subscribed(it) if self.client.is_taking_over(&it.terms.room) => {
+                self.defer(&it.terms.room, Outgoing::Event(event.clone()));
+            }
+            Event::Unsubscribed { room, .. } if self.client.is_taking_over(room) => {
+                self.defer(room, Outgoing::Event(event.clone()));
+            }
             Event::Subscribed(it) => self.subscribed_by_server(it),
             Event::Unsubscribed { room, .. } => {
                 self.client.cancel_deferred(room);
@@ -153,7 +177,7 @@ impl Encoder<'_> {
 
     /// Passes on an event of a room as this object, if the client is subscribed to the room.
     fn notify(&mut self, room: &RoomName, event: &Shared<Event>, object: &Object<'_>) {
-        if self.client.rooms.contains_key(room) {
+        if self.client.rooms.contains_key(room) || self.client.is_taking_over(room) {
             let format = self.client.format;
             self.write(event.encoded(format.name(), |_| format.encode([noticed(object)])));
         }

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use super::proto::{self, Push, Reply};
 use crate::error::ErrorCode;
-use crate::id::{SessionId, StreamKey};
+use crate::id::{RoomName, SessionId, StreamKey};
 use crate::protocol::centrifugo::{UNRECOVERABLE_POSITION, channel_of, number_of, tags_of};
 use crate::protocol::json::objects::{self, Object};
 use crate::protocol::presence::{ClientChanges, ClientEntry, Clients};
@@ -232,6 +232,18 @@ pub(super) fn moved(stream: &StreamKey, position: Position, recoverable: bool) -
         unsubscribed(&channel, INSUFFICIENT_STATE, NEW_POSITION),
         pushed(channel, |push| push.subscribe = Some(subscribe)),
     ]
+}
+
+/// Replaces a server-side subscription by one that the client does not recover.
+pub(super) fn not_recoverable(room: &RoomName, position: Position) -> Reply {
+    pushed(room.to_string(), |push| {
+        push.subscribe = Some(proto::Subscribe {
+            epoch: position.epoch.to_string(),
+            offset: position.offset,
+            positioned: true,
+            ..proto::Subscribe::default()
+        });
+    })
 }
 
 /// Tells the client of an event in a conversation, in the JSON of Ringpost's own protocol. It is no publication, because it has

@@ -2,7 +2,7 @@
 //! what it shares with the server API.
 //!
 //! A channel is a room, and `#USER` is the inbox of a user. A conversation is a server-side subscription, which the router
-//! makes for each session of a member.
+//! makes for each session of a member. The client's own `subscribe` takes it over.
 //!
 //! | | |
 //! | --- | --- |
@@ -12,6 +12,7 @@
 //! | `welcome`, `replies`, `subscriptions`, `publications` | the encoder's subjects: the answer to `connect`, those to other commands, the beginning and end of subscriptions, and what happens in a channel |
 //! | `history` | the command `history`, which may take several requests |
 //! | `client`, `inbox`, `positions` | what has to be remembered of a client: its commands, what it has confirmed, and where it is |
+//! | `pause` | the time after `connect` in which a program's own subscriptions take over conversations |
 //! | `tag` | the ids of requests |
 //! | `proto`, `messages`, `format`, `json` | the messages of the protocol, and their bytes |
 
@@ -25,6 +26,7 @@ mod history;
 mod inbox;
 mod json;
 mod messages;
+mod pause;
 mod positions;
 mod proto;
 mod protocol;

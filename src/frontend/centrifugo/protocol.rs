@@ -23,7 +23,7 @@ impl ClientProtocol for Client {
 
     fn encode(&mut self, outgoing: &Outgoing, out: &mut VecDeque<Bytes>) -> Result<(), Abort> {
         let client = self;
-        Encoder { client, out }.encode(outgoing)
+        Encoder { client, out }.encode_or_hold(outgoing)
     }
 
     fn add_conversations(&mut self, rooms: Vec<JoinRoom>) {
@@ -45,11 +45,19 @@ impl ClientProtocol for Client {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.inbox.deadline()
+        let of_pause = self.pause.as_ref().and_then(|it| it.deadline());
+        of_pause.into_iter().chain(self.inbox.deadline()).min()
     }
 
     fn on_deadline(&mut self, now: Instant) -> bool {
-        self.inbox.on_deadline(now)
+        let ends_pause = self.pause.as_mut().is_some_and(|it| it.on_deadline(now));
+        self.inbox.on_deadline(now) || ends_pause
+    }
+
+    fn delays_requests(&self) -> bool {
+        // The library for JavaScript sends `subscribe` along with `connect`. Only a conversation that has begun can be taken
+        // over. Conversations are the last of these rooms.
+        self.claimed.last().is_some_and(|it| it.is_conversation)
     }
 
     fn holds_back(&self) -> bool {

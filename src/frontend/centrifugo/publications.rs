@@ -138,7 +138,8 @@ impl Encoder<'_> {
             let recoverable = !matches!(
                 made_by,
                 Some(MadeBy::Node {
-                    is_recoverable: false
+                    is_recoverable: false,
+                    ..
                 })
             );
             return self.write(

@@ -1,14 +1,15 @@
 //! The beginning and the end of a subscription to a room, after `connect`.
 
-use super::client::{Deferred, MadeBy, Phase, Subscription};
+use super::client::{Deferred, Fallback, MadeBy, Phase, Subscription};
 use super::encoder::{Encoder, MUST_RECONNECT};
 use super::messages::{
     INSUFFICIENT_STATE, NEW_POSITION, RECONNECT, SERVER_SUBSCRIPTION_EXPIRED, SUBSCRIPTION_EXPIRED,
-    UNSUBSCRIBED, answer, disconnected, publication, refused, subscribed, subscribed_by_server,
-    unrecoverable, unsubscribed,
+    UNSUBSCRIBED, answer, disconnected, not_recoverable, publication, refused, subscribed,
+    subscribed_by_server, unrecoverable, unsubscribed,
 };
 use super::positions::Place;
 use super::proto;
+use super::tag::{Kind, Tag};
 use crate::error::Refusal;
 use crate::id::{RoomName, StreamKey};
 use crate::protocol::room::Start;
@@ -33,6 +34,10 @@ impl Encoder<'_> {
         let mut result = subscribed(start);
         if let Some((room, mut subscription)) = joining.filter(|(room, _)| *room == joined.room) {
             if subscription.needs_recovery && start.1 == Some(false) {
+                if self.client.is_taking_over(&room) {
+                    // The session has skipped messages. The library subscribes again.
+                    self.client.cancel_deferred(&room);
+                }
                 self.client.leave(room);
                 return unrecoverable(id);
             }
@@ -54,7 +59,7 @@ impl Encoder<'_> {
         is_recovering: bool,
     ) -> (Place, proto::SubscribeResult) {
         let mut all = self.client.deferred.iter_mut();
-        let (start, missed) = match all.find(|it| it.subscribed.terms.room == *room) {
+        let (start, missed) = match all.find(|it| it.room == *room) {
             Some(deferred) => deferred.hand_over(start, missed, is_recovering),
             None => (start, missed),
         };
@@ -76,15 +81,16 @@ impl Encoder<'_> {
         }
         if self.client.wants(&it.terms.room) {
             self.client.cancel_deferred(&it.terms.room);
-            return self.client.deferred.push(Deferred {
-                subscribed: it.clone(),
-                held: Vec::new(),
-                bytes: 0,
-            });
+            let deferred = Deferred::new(it.terms.room.clone(), Fallback::New(it.clone()));
+            return self.client.deferred.push(deferred);
         }
         let (made_by, is_recoverable) = if it.is_conversation {
             let is_recoverable = self.client.position_space.take(&it.terms.room);
-            (MadeBy::Node { is_recoverable }, is_recoverable)
+            let made_by = MadeBy::Node {
+                is_recoverable,
+                is_conversation: true,
+            };
+            (made_by, is_recoverable)
         } else {
             (MadeBy::Backend, it.terms.is_recoverable)
         };
@@ -109,42 +115,93 @@ impl Encoder<'_> {
         self.send(subscribed_by_server(it, is_recoverable));
     }
 
-    /// Keeps messages or an error of a room in which the client has no subscription, if one is deferred.
+    /// Keeps messages or an event of a room in which the client has no subscription, if one is deferred.
     pub fn defer(&mut self, room: &RoomName, messages: Outgoing) {
         let all = &mut self.client.deferred;
-        let Some(deferred) = all.iter_mut().find(|it| it.subscribed.terms.room == *room) else {
+        let Some(deferred) = all.iter_mut().find(|it| it.room == *room) else {
             return;
         };
         deferred.bytes += messages.size();
         deferred.held.push(messages);
-        if all.iter().map(|it| it.bytes).sum::<usize>() > DEFERRED_BYTES_MAX {
-            all.clear();
-            self.send(disconnected(RECONNECT.into(), "insufficient state"));
-            self.client.phase = Phase::Failed;
+        let is_full =
+            |all: &[Deferred]| all.iter().map(|it| it.bytes).sum::<usize>() > DEFERRED_BYTES_MAX;
+        if is_full(all) {
+            all.iter_mut().for_each(Deferred::drop_stored);
+            if is_full(all) {
+                all.clear();
+                self.must_reconnect();
+            }
         }
     }
 
-    /// Begins the deferred subscriptions to rooms that were refused to the client, and passes on what was held for those and
-    /// for the rooms that it has got. `reply` has just been sent.
-    pub fn begin_deferred(&mut self, reply: &Reply) -> Result<(), Abort> {
-        for deferred in std::mem::take(&mut self.client.deferred) {
-            let room = &deferred.subscribed.terms.room;
-            if !self.client.rooms.contains_key(room) {
-                if self.client.wants(room) {
-                    self.client.deferred.push(deferred);
-                    continue;
+    /// Returns the rooms whose deferred subscriptions wait for a reply that is about to be sent.
+    pub fn deferred_until(&self, reply: &Reply) -> Vec<RoomName> {
+        let tag = match reply.ids() {
+            [id] if !self.client.deferred.is_empty() => Tag::parse(id),
+            _ => None,
+        };
+        match tag.map(|it| (it.kind, it.id)) {
+            Some((Kind::Connect, _)) => self
+                .client
+                .deferred
+                .iter()
+                .map(|it| it.room.clone())
+                .collect(),
+            Some((Kind::Subscribe, id)) => {
+                Vec::from_iter(self.client.joining.get(&id).map(|(room, _)| room.clone()))
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Begins the deferred subscriptions to those of `rooms` that were refused to the client, and passes on what was held for
+    /// all of them. `reply` has just been sent.
+    pub fn begin_deferred(&mut self, rooms: &[RoomName], reply: &Reply) -> Result<(), Abort> {
+        for room in rooms {
+            let is_subscribed = self.client.rooms.contains_key(room);
+            let index = self.client.deferred.iter().position(|it| it.room == *room);
+            let Some(index) = index.filter(|_| is_subscribed || !self.client.wants(room)) else {
+                continue;
+            };
+            let Deferred { fallback, held, .. } = self.client.deferred.swap_remove(index);
+            if self.client.deferred.is_empty() {
+                self.client.deferred.shrink_to_fit();
+            }
+            // A join that has timed out has taken the session out of the room.
+            let is_in_room = !fails_for_now(reply, room);
+            match fallback {
+                Fallback::New(_) if is_subscribed => {}
+                _ if is_subscribed => self.end_recovery(room),
+                Fallback::New(it) if is_in_room => self.subscribed_by_server(&it),
+                Fallback::Conversation(it) if is_in_room => {
+                    self.client.rooms.insert(room.clone(), it);
                 }
-                // A join that has timed out has taken the session out of the room.
-                if fails_for_now(reply, room) {
-                    self.send(disconnected(RECONNECT.into(), "insufficient state"));
-                    self.client.phase = Phase::Failed;
+                Fallback::New(_) | Fallback::Conversation(_) | Fallback::Dropped => {
+                    self.must_reconnect();
                     return Err(MUST_RECONNECT);
                 }
-                self.subscribed_by_server(&deferred.subscribed);
             }
-            deferred.held.iter().try_for_each(|it| self.encode(it))?;
+            held.iter().try_for_each(|it| self.encode(it))?;
         }
         Ok(())
+    }
+
+    /// Tells a library not to recover a conversation that its program has taken over. The library keeps that beside the program's
+    /// subscription, at a position that no longer moves. Its next connection would get all messages since then again.
+    fn end_recovery(&mut self, room: &RoomName) {
+        if let Some(it) = self
+            .client
+            .rooms
+            .get(room)
+            .filter(|_| self.client.is_library)
+        {
+            self.send(not_recoverable(room, it.place.position));
+        }
+    }
+
+    fn must_reconnect(&mut self) {
+        self.send(disconnected(RECONNECT.into(), "insufficient state"));
+        self.client.phase = Phase::Failed;
     }
 
     /// Ends a subscription or the connection, because the session has lost a room or some of its messages.

@@ -1145,3 +1145,133 @@ fn a_conversation_that_the_client_has_named_in_vain_ends_before_it_begins() {
         );
     }
 }
+
+/// Returns a client with the conversation `a` at the offset 8, whose command 2 takes that over.
+fn taking_over(fields: &Value) -> (Client, Option<Resume>) {
+    let mut client = welcomed();
+    heard(&mut client, new_conversation("a"));
+    heard(&mut client, message("a", 1, 8));
+    let command = json!({"id": 2, "subscribe": fields}).to_string();
+    let Request::Join(join) = request(&mut client, command) else {
+        panic!("no join");
+    };
+    assert!(heard(&mut client, message("a", 1, 9)).is_empty());
+    (client, join.rooms[0].since)
+}
+
+/// Returns the reply to a join of the room `a` that recovers after `offset`, with the messages up to 9.
+fn recovered(id: &str, offset: u64) -> Reply {
+    let mut reply = joined(id, &[("a", None)]);
+    if let Reply::JoinedAll { rooms, missed, .. } = &mut reply {
+        rooms[0].outcome = Ok((at(1, offset), Some(true)));
+        for offset in offset + 1..=9 {
+            if let Outgoing::Stored(stored) = message("a", 1, offset) {
+                missed.extend(stored.messages.iter().cloned());
+            }
+        }
+    }
+    reply
+}
+
+fn from_offset(offset: u64) -> Value {
+    json!({"channel": "a", "recover": true, "epoch": epoch(1), "offset": offset})
+}
+
+#[test]
+fn a_subscription_takes_over_a_conversation_from_its_own_position_or_else_from_that_of_the_conversation()
+ {
+    let (mut client, since) = taking_over(&from_offset(7));
+    assert_eq!(since, Some(Resume::After(at(1, 7))));
+    let replies = heard(&mut client, recovered("j2", 7));
+    let result = &replies[0]["subscribe"];
+    assert!(replies.len() == 1 && result["recovered"] == true);
+    assert_eq!(result["publications"].as_array().unwrap().len(), 2);
+    let again = inputs(&mut client, r#"{"id":3,"subscribe":{"channel":"a"}}"#);
+    assert_eq!(refusal(&again[0]).0, Some("a3"));
+
+    let (mut client, since) = taking_over(&json!({"channel": "a"}));
+    assert_eq!(since, Some(Resume::After(at(1, 8))));
+    let replies = heard(&mut client, recovered("j2", 8));
+    let result = &replies[0]["subscribe"];
+    assert!(result["offset"] == 8 && result["recovered"].is_null());
+    assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
+}
+
+#[test]
+fn a_conversation_goes_on_if_its_takeover_is_refused() {
+    let refused = || failed("j2", ErrorCode::NotAllowed, "x");
+    let (mut client, _) = taking_over(&from_offset(7));
+    let replies = heard(&mut client, refused());
+    assert!(replies.len() == 2 && replies[1]["push"]["pub"]["offset"] == 9);
+    assert!(client.take_own_request().is_none(), "it stays in the room");
+
+    let (mut client, _) = taking_over(&from_offset(7));
+    let (room, user) = (room("a"), user("alice"));
+    assert!(heard(&mut client, Event::Unsubscribed { room, user }).is_empty());
+    assert_eq!(
+        heard(&mut client, refused())[2]["push"]["unsubscribe"]["code"],
+        2000
+    );
+}
+
+#[test]
+fn a_takeover_needs_a_new_connection_only_if_it_is_refused_after_too_many_messages() {
+    let refused = failed("j2", ErrorCode::NotAllowed, "x");
+    for (reply, goes_on) in [(recovered("j2", 7), true), (refused, false)] {
+        let (mut client, _) = taking_over(&from_offset(7));
+        for offset in 10..10_000 {
+            assert!(heard(&mut client, message("a", 1, offset)).is_empty());
+        }
+        let result = client.encode(&reply.into(), &mut VecDeque::new());
+        assert_eq!(result.is_ok(), goes_on);
+    }
+}
+
+/// Returns a library that has just got the conversation `a`, in which it has missed the messages 8 and 9.
+fn paused() -> Client {
+    let mut client = client(&json!({}));
+    client.is_library = true;
+    client.add_conversations(conversations(["a".into()]));
+    heard(&mut client, welcome());
+    assert!(client.delays_requests());
+    let replies = heard(&mut client, recovered("c1", 7));
+    assert!(!client.delays_requests());
+    assert!(replies[0]["connect"]["subs"]["a"]["publications"].is_null());
+    assert_eq!(replies[1..], [json!({})]);
+    client
+}
+
+#[test]
+fn a_library_gets_no_message_of_a_conversation_before_it_could_take_that_over() {
+    let resume = |client: &mut Client| {
+        pong(client);
+        assert!(client.on_deadline(SystemClock.now()));
+        heard(client, Outgoing::Ping)
+    };
+    let replies = resume(&mut paused());
+    let offsets = replies
+        .iter()
+        .map(|it| it["push"]["pub"]["offset"].as_u64());
+    assert_eq!(offsets.collect::<Vec<_>>(), [Some(8), Some(9), None]);
+
+    let mut client = paused();
+    request(
+        &mut client,
+        json!({"id": 2, "subscribe": from_offset(8)}).to_string(),
+    );
+    assert!(heard(&mut client, recovered("j2", 8)).is_empty());
+    let replies = resume(&mut client);
+    assert_eq!(replies[0]["subscribe"]["publications"][0]["offset"], 9);
+    let subscribe = json!({"epoch": epoch(1), "offset": 9, "positioned": true});
+    let no_recovery = json!({"push": {"channel": "a", "subscribe": subscribe}});
+    assert_eq!(replies[1..], [no_recovery, json!({})]);
+}
+
+#[test]
+fn the_pause_after_connect_is_bounded_in_time_and_bytes() {
+    let mut client = paused();
+    assert!(client.on_deadline(client.deadline().unwrap()));
+    assert_eq!(heard(&mut client, Outgoing::Ping).len(), 3);
+    let mut client = paused();
+    assert!((10..100_000).any(|offset| !buffers(&mut client, message("a", 1, offset)).is_empty()));
+}

@@ -1,13 +1,16 @@
 //! The answer to `connect`, with the subscriptions that a client has from the start.
 
+use std::collections::HashSet;
+
 use super::client::{MadeBy, Phase, Subscription};
 use super::encoder::{Encoder, VERSION};
 use super::messages::{answer, data, refused, subscribed};
+use super::pause::Pause;
 use super::proto;
 use crate::error::CloseCode;
 use crate::id::StreamKey;
 use crate::protocol::centrifugo::channel_of;
-use crate::protocol::{Abort, JoinedRoom, Reply, Welcome};
+use crate::protocol::{Abort, JoinedRoom, Outgoing, Reply, Shared, StoredMessages, Welcome};
 
 impl Encoder<'_> {
     /// Answers the `connect` command. If the token names rooms or the user has conversations, the answer waits until they are
@@ -70,7 +73,12 @@ impl Encoder<'_> {
             return Ok(());
         };
         self.client.phase = Phase::Connected;
-        self.client.claimed = Box::default();
+        let claimed = std::mem::take(&mut self.client.claimed).into_iter();
+        let conversations: HashSet<_> = claimed
+            .filter(|it| it.is_conversation)
+            .map(|it| it.room)
+            .collect();
+        let pauses = self.client.is_library && !conversations.is_empty();
         let (outcome, missed) = match reply {
             Reply::JoinedAll { rooms, missed, .. } => (Ok(&rooms[..]), &missed[..]),
             Reply::Failed { refusal, .. } | Reply::OverLimit { refusal, .. } => {
@@ -93,6 +101,8 @@ impl Encoder<'_> {
                 reason: "a channel of the connection cannot be joined now",
             });
         }
+        // Only the join of a single room has messages in its reply. Those of a conversation wait like all others.
+        let (missed, later) = missed.split_at(if pauses { 0 } else { missed.len() });
         for JoinedRoom { room, outcome } in rooms {
             let Ok(start) = *outcome else { continue };
             let (place, mut begun) = self.begin(room, start, missed, start.1.is_some());
@@ -100,7 +110,10 @@ impl Encoder<'_> {
             begun.recoverable = is_recoverable;
             let subscription = Subscription {
                 place,
-                made_by: MadeBy::Node { is_recoverable },
+                made_by: MadeBy::Node {
+                    is_recoverable,
+                    is_conversation: conversations.contains(room),
+                },
                 ..Subscription::default()
             };
             self.client.rooms.insert(room.clone(), subscription);
@@ -116,6 +129,16 @@ impl Encoder<'_> {
             it.connect = Some(result);
         }));
         self.out.extend(held);
+        if pauses {
+            self.ping();
+            self.client.pause = Some(Box::new(Pause::new(self.client.clock.now())));
+        }
+        if !later.is_empty() {
+            return self.encode_or_hold(&Outgoing::Stored(Shared::new(StoredMessages {
+                stream: StreamKey::Room(rooms[0].room.clone()),
+                messages: later.to_vec(),
+            })));
+        }
         Ok(())
     }
 }

@@ -572,6 +572,17 @@ fn a_subscription_whose_own_right_ends_goes_on_as_a_conversation() {
 }
 
 #[test]
+fn a_conversation_that_the_client_joins_counts_as_a_room_and_has_a_right_of_its_own() {
+    let mut chat = Chat::new();
+    let session = chat.subscribe_late(None);
+    chat.add(false);
+    let rooms = [chat.room.clone()];
+    assert!(!session.enter(&rooms, 0) && session.has_joined_as_member(&chat.room));
+    assert!(session.enter(&rooms, 1) && session.has_own_right(&chat.room));
+    assert_eq!(session.subscriptions().rooms, 1);
+}
+
+#[test]
 fn a_rule_with_nobody_ends_a_conversation() {
     let mut chat = Chat::new();
     let session = chat.subscribe_late(None);

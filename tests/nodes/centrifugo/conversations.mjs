@@ -62,10 +62,10 @@ async function chat(protocol) {
   await until(() => subscribed.size >= 4);
   say("connected", [...subscribed].filter(([, it]) => it.recoverable && it.streamPosition.epoch).map(([room]) => room).sort());
 
-  const own = client.newSubscription(full("a"));
+  const own = client.newSubscription(full("named"));
   own.on("publication", () => heard.push("twice"));
   own.subscribe();
-  say("own subscription", (await next(own, "unsubscribed")).code);
+  say("own subscription to the token's channel", (await next(own, "unsubscribed")).code);
   const lobby = client.newSubscription(full("lobby"));
   lobby.subscribe();
   await Promise.race([next(lobby, "subscribed"), next(lobby, "unsubscribed")]);
@@ -133,6 +133,33 @@ const scenes = {
   async chat() {
     await chat("json");
     await chat("protobuf");
+  },
+
+  // A program that subscribes by itself, before and after its user becomes a member.
+  async own() {
+    const send = (body) => call("POST", "send", { from: "bob", id: randomUUID(), to: { room: "a" }, body });
+    const client = await create("json", { sub: "alice", rooms: { a: "r" } });
+    const [own, heard] = [client.newSubscription("a"), []];
+    const hear = async (body) => (await send(body), until(() => heard.includes(body)));
+    client.on("publication", ({ data }) => heard.push(`not its own: ${data}`));
+    own.on("publication", ({ data }) => heard.push(data));
+    own.on("subscribed", ({ recovered }) => heard.push(recovered ? "recovered" : "new"));
+    own.on("unsubscribed", ({ code }) => (say("unsubscribed", code), process.exit(1)));
+    own.subscribe();
+    client.connect();
+    await own.ready();
+    await call("PUT", "rooms/a/members/alice");
+    await hear(1);
+    for (const number of [2, 4]) {
+      client.disconnect();
+      await send(number);
+      client.connect();
+      await until(() => heard.includes(number));
+      await hear(number + 1);
+    }
+    await call("DELETE", "rooms/a/members/alice");
+    await hear(6);
+    say("heard", heard);
   },
 
   async many() {

@@ -6,7 +6,7 @@ import signal
 import sys
 from urllib.request import Request, urlopen
 
-from centrifuge import Client, ClientEventHandler
+from centrifuge import Client, ClientEventHandler, SubscriptionEventHandler
 
 # Ends this process if the test has died.
 signal.alarm(120)
@@ -47,6 +47,26 @@ async def main():
     print("read", json.loads(result.data)["status"])
     call("DELETE", "rooms/chat/members/alice")
     print(await lines.get())
+
+    # The program's own subscription takes over a conversation, at each connection.
+    got = asyncio.Queue()
+
+    class Own(SubscriptionEventHandler):
+        async def on_publication(self, ctx):
+            got.put_nowait(json.loads(ctx.pub.data))
+
+    call("PUT", "rooms/chat/members/alice")
+    own, numbers = client.new_subscription("chat", events=Own()), []
+    await own.subscribe()
+    await own.ready()
+    for number in range(6):
+        if number % 2:
+            await client.disconnect()
+        call("POST", "send", id=str(number), body=number, **of_bob)
+        if number % 2:
+            await client.connect()
+        numbers.append(await got.get())
+    print("own", numbers)
     await client.disconnect()
 
 

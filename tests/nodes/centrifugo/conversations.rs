@@ -33,7 +33,7 @@ fn a_member_has_its_conversations_as_subscriptions_in_both_encodings() {
         return;
     };
     let expected = r#"connected ["a","b","c","named"]
-own subscription 105
+own subscription to the token's channel 105
 beyond the conversations "subscribed"
 rights [103,103,103,["alice"]]
 added ["+ new","new later"]
@@ -50,6 +50,15 @@ removed ["- a","c end"]
 not a member [103,103]
 "#;
     assert_eq!(output_of(running), expected.repeat(2));
+}
+
+#[test]
+fn a_program_that_subscribes_by_itself_goes_on_when_its_user_is_a_member() {
+    let Some((_sandbox, running)) = start(Cluster::reserve(1), "own") else {
+        return;
+    };
+    let expected = r#"heard ["new",1,"recovered",2,3,"recovered",4,5,6]"#;
+    assert_eq!(output_of(running).trim_end(), expected);
 }
 
 #[test]
@@ -74,6 +83,7 @@ fn the_python_client_follows_memberships_and_changes() {
     let mut sandbox = Sandbox::new(Cluster::of(1, &[]));
     sandbox.write("conversations.py", include_str!("conversations.py"));
     let running = sandbox.start("python conversations.py 127.0.0.1:7001 127.0.0.1:7201");
-    let expected = "+ #alice\n+ chat\nhello None\nNone deleted\nread accepted\n- chat\n";
+    let expected = "+ #alice\n+ chat\nhello None\nNone deleted\nread accepted\n- chat\n\
+                    own [0, 1, 2, 3, 4, 5]\n";
     assert_eq!(output_of(running), expected);
 }
