@@ -31,7 +31,7 @@ pub struct Conversation {
     pub unread: u64,
     /// The member's read position.
     pub read: Position,
-    /// The position that `unread` and `last` are true for.
+    /// The position that `unread` and `last` are true for. The room has no later message or change.
     pub top: Position,
     /// The last message, unless the member may see none.
     pub last: Option<Message>,

@@ -3,7 +3,7 @@
 use super::member_log::{MemberChange, MemberLog};
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Number, Offset, PartitionLog, Position, Summary, Version, Versioned,
+    Key, Membership, Number, Offset, PartitionLog, Position, Served, Summary, Version, Versioned,
     membership, record,
 };
 
@@ -103,12 +103,19 @@ impl Conversation<'_> {
         let visible_from = membership(state, None)?.visible_from();
         let stream = self.copy.stream(&self.room);
         let last = stream.and_then(|it| it.visible(visible_from, self.committed).next_back());
+        let served = Served {
+            copy: self.copy,
+            stream,
+            committed: self.committed,
+            visible_from,
+        };
         Some(Summary {
             rights: record.rights,
             unread: self.unread(record.count),
             read: self.position(record.read),
             last: last.map(|entry| (self.position(entry.offset), entry.as_of(self.committed))),
-            top: self.position(self.committed),
+            // Not the partition's commit: a client compares this with its position, to find the rooms that have gone on.
+            top: self.position(served.top().max(record.read)),
         })
     }
 

@@ -96,6 +96,6 @@ pub struct Summary {
     pub read: Position,
     /// The last message with its position, unless the member may see none.
     pub last: Option<(Position, Message)>,
-    /// The position that `unread` is true for.
+    /// The position that `unread` is true for: that of the room's last message or change, or a later one if that is no longer stored.
     pub top: Position,
 }

@@ -291,6 +291,36 @@ fn changes_are_not_unread_and_a_deleted_message_stops_counting() {
     );
 }
 
+#[test]
+fn the_top_in_a_list_is_the_last_message_or_change_of_the_room() {
+    let mut node = Node::new();
+    let (name, bob) = (RoomName::new("r").unwrap(), UserId::new("bob").unwrap());
+    let mut tops = Vec::new();
+    for (message, user) in [
+        (open("m", r#""a""#), "ann"),
+        (change("1", Append, "m", r#""b""#), "carl"),
+    ] {
+        node.send(&room(), &[message]);
+        node.partitions.opened.clear();
+        let ctx = node.world.context();
+        let sent = node.partitions.served(&ctx, &room()).unwrap().committed;
+        let update = MemberUpdate {
+            add: vec![bob.clone(), UserId::new(user).unwrap()],
+            ..MemberUpdate::default()
+        };
+        (node.partitions.change_members(&ctx, &name, &update, |_| ())).unwrap();
+        let conversation = node.partitions.conversation(&ctx, &name).unwrap();
+        let top = conversation.summary(&bob).unwrap().top;
+        assert!(sent < conversation.committed);
+        let page = (node.partitions)
+            .history(&ctx, &room(), Resume::After(top), 1024, Version::default())
+            .unwrap();
+        assert!(page.recovered && page.messages.is_empty() && top.offset <= sent);
+        tops.push(top);
+    }
+    assert!(tops[0] < tops[1]);
+}
+
 /// Returns a node with two messages that have the id `m`.
 fn with_reused_id() -> Node {
     let (mut node, ann) = (Node::new(), UserId::new("ann").unwrap());
