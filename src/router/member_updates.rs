@@ -151,6 +151,7 @@ impl Router {
         let (is_welcomed, has_own_right) =
             (!session.outbox().is_held(), session.has_own_right(room));
         let known = shard.rooms.by_name.get_mut(room);
+        let before = known.as_ref().and_then(|it| it.grant(fetch.session));
         let Some(checked) =
             known.and_then(|it| it.checked(fetch, answer, is_welcomed, has_own_right))
         else {
@@ -185,7 +186,9 @@ impl Router {
             self.end_join_of_member(shard, ctx, session, room);
             (shard.member_steps).push(MemberStep::Revoke(Arc::clone(session), room.clone()));
         }
-        if checked.has_begun {
+        let grants = before.zip(checked.grant);
+        let has_other_rights = grants.is_some_and(|(before, after)| before.rights != after.rights);
+        if checked.has_begun || (is_welcomed && has_other_rights) {
             tell(true);
         }
         if checked.grant.is_none() {
@@ -242,7 +245,7 @@ pub(super) fn no_member(room: &RoomName) -> Refusal {
     Refusal::new(ErrorCode::NotAllowed, message)
 }
 
-/// Returns the event that tells of a change, if clients hear of such changes.
+/// Returns the event that tells all listeners of a change. Only the user hears of its new rights, from the check.
 fn event_of(
     room: &RoomName,
     change: &MemberEvent,

@@ -324,6 +324,34 @@ fn a_member_who_is_added_again_gets_nothing_from_the_time_between() {
 }
 
 #[test]
+fn only_a_real_change_of_rights_is_an_event_and_only_for_that_user() {
+    let (mut chat, session) = Chat::with_member(Arc::default(), false);
+    let other = chat.pair.users[1].clone();
+    for (user, rights, hides_history, events) in [
+        (None, Rights::ReadWrite, false, 0),
+        (None, Rights::Read, false, 1),
+        (None, Rights::Read, false, 0),
+        (None, Rights::Read, true, 0),
+        (None, Rights::ReadWrite, true, 1),
+        // The addition of another user, and then a change of its rights.
+        (Some(&other), Rights::Read, false, 1),
+        (Some(&other), Rights::ReadWrite, false, 0),
+    ] {
+        chat.write(&MemberUpdate {
+            add: vec![user.unwrap_or(&chat.user).clone()],
+            grant: Grant {
+                rights: Some(rights),
+                hides_history: Some(hides_history),
+            },
+            ..MemberUpdate::default()
+        });
+        chat.talk(1);
+        let expected = (vec![chat.sent], vec![true; events]);
+        assert_eq!(chat.heard(&session), expected, "{user:?} {rights:?}");
+    }
+}
+
+#[test]
 fn pages_leave_out_hidden_messages() {
     let mut chat = Chat::new();
     chat.talk(5);
