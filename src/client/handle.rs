@@ -14,7 +14,7 @@ use super::address::Target;
 use super::conversations::{Conversations, Members};
 use super::driver::{Shared, now};
 use super::error::{Error, Failure, SendError};
-use super::machine::{Caller, Kind, Machine, Outcome};
+use super::machine::{Caller, Kind, Machine, OpenMessage, Outcome};
 use super::messages::{Change, Event, History, Joined, Position, Receipt};
 use super::messages::{Recipient, RoomPage, Stats};
 use super::options::{ChangeOptions, Options, Qos, SendOptions};
@@ -188,6 +188,9 @@ impl Client {
 
     /// Sends a change and returns a future for its receipt, like [`Client::start_send`].
     ///
+    /// After an append has failed, the later ones to that message fail, too, also on later connections, until the failed
+    /// ones are repeated with their ids and in their order. So the text has no holes.
+    ///
     /// # Errors
     /// [`SendError`]: nothing was sent.
     pub async fn start_change(
@@ -205,8 +208,17 @@ impl Client {
             echo: (!options.echo).then_some(false),
         };
         let text = Request::change(head, change).encode();
-        let send =
-            |machine: &mut Machine, caller| machine.request(&id, text, Kind::AtLeastOnce, caller);
+        let kind = match change {
+            Change::Append { text, done } => Kind::Append {
+                target: Box::new(OpenMessage {
+                    to: to.clone(),
+                    id: target.to_owned(),
+                }),
+                is_last: done && text.is_empty(),
+            },
+            Change::Edit { .. } | Change::Delete | Change::Cancel { .. } => Kind::AtLeastOnce,
+        };
+        let send = |machine: &mut Machine, caller| machine.request(&id, text, kind, caller);
         let reply = self.request(send).await?;
         Ok(PendingReceipt { id, reply })
     }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
 use super::error::{Error, Failure};
+use super::text::{Ends, Piece, joined};
 
 /// An event of a client. Events come in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,7 +23,8 @@ pub enum Event {
     /// An open message has grown.
     Appended(Appended),
     /// A user has become a member of a room, or is one no longer. Rooms of more than 100 members report only the client's
-    /// own user. What happens during a break is not reported: ask for the list again after [`Event::Connected`].
+    /// own user, who also gets this event when its rights change. What happens during a break is not reported: ask for the
+    /// list again after [`Event::Connected`].
     Member {
         room: String,
         user: String,
@@ -174,20 +176,44 @@ pub struct Changed {
 }
 
 /// More text for an open message. Each comes once and in order, unless an [`Event::Changed`] stands for it.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Appended {
     /// `inbox` or `room:NAME`.
     pub stream: String,
     /// Position of the change.
-    #[serde(flatten)]
     pub position: Position,
     /// The sender of the message.
     pub from: String,
     /// The id of the message.
     pub target: String,
-    /// The text itself, not JSON.
+    /// The text itself, not JSON. It continues [`Message::text`]. A character that the sender has cut in two (a UTF-16
+    /// surrogate pair) comes with the append that completes it. A half without its other half is U+FFFD.
     pub text: String,
+}
+
+/// An `appended` as nodes write it.
+#[derive(Deserialize)]
+struct RawAppended {
+    stream: String,
+    #[serde(flatten)]
+    position: Position,
+    from: String,
+    target: String,
+    text: Piece,
+}
+
+impl From<RawAppended> for Entry {
+    fn from(raw: RawAppended) -> Self {
+        let appended = Appended {
+            stream: raw.stream,
+            position: raw.position,
+            from: raw.from,
+            target: raw.target,
+            text: raw.text.text,
+        };
+        Self::Appended(appended, raw.text.ends)
+    }
 }
 
 /// What a stream consists of.
@@ -195,7 +221,8 @@ pub struct Appended {
 pub(super) enum Entry {
     Message(Message),
     Changed(Changed),
-    Appended(Appended),
+    /// Its text lacks the halves of characters at its ends.
+    Appended(Appended, Ends),
 }
 
 impl Entry {
@@ -204,14 +231,14 @@ impl Entry {
         match self {
             Self::Message(it) => (&it.stream, it.position.as_ref()),
             Self::Changed(it) => (&it.stream, Some(&it.position)),
-            Self::Appended(it) => (&it.stream, Some(&it.position)),
+            Self::Appended(it, _) => (&it.stream, Some(&it.position)),
         }
     }
 
     fn parse(r#type: &str, text: &str) -> serde_json::Result<Self> {
         match r#type {
             "changed" => serde_json::from_str(text).map(Self::Changed),
-            "appended" => serde_json::from_str(text).map(Self::Appended),
+            "appended" => serde_json::from_str::<RawAppended>(text).map(Self::from),
             _ => serde_json::from_str(text).map(Self::Message),
         }
     }
@@ -231,7 +258,7 @@ impl From<Entry> for Event {
         match entry {
             Entry::Message(it) => Self::Message(it),
             Entry::Changed(it) => Self::Changed(it),
-            Entry::Appended(it) => Self::Appended(it),
+            Entry::Appended(it, _) => Self::Appended(it),
         }
     }
 }
@@ -249,6 +276,17 @@ impl Message {
     /// The body has another type.
     pub fn json<T: DeserializeOwned>(&self) -> serde_json::Result<T> {
         serde_json::from_str(&self.body)
+    }
+
+    /// Returns the body if it is a string. Unlike [`Self::json`] this accepts half a UTF-16 surrogate pair. At the end of an
+    /// open message it is left out, because the next [`Appended`] has the whole character. Elsewhere it becomes U+FFFD.
+    pub fn text(&self) -> Option<String> {
+        let Piece { text, ends } = self.json().ok()?;
+        let is_open = self.state == Some(MessageState::Open);
+        let mut whole: String = joined(None, ends.low).collect();
+        whole.push_str(&text);
+        whole.extend(joined(ends.high.filter(|_| !is_open), None));
+        Some(whole)
     }
 }
 
@@ -408,7 +446,9 @@ pub(super) enum ServerMessage {
         #[serde(flatten)]
         failure: Failure,
     },
-    Pong,
+    Pong {
+        id: Option<String>,
+    },
     /// A message of an unknown type.
     #[serde(other)]
     Other,
@@ -443,7 +483,7 @@ pub(super) struct Reply {
     pub id: String,
     pub status: String,
     copies: u32,
-    duplicate: bool,
+    pub duplicate: bool,
     pub error: Option<Failure>,
     /// The outcome of a join for one room, or the end of a page of history.
     #[serde(flatten)]
@@ -469,7 +509,7 @@ impl Reply {
     pub fn history(self) -> Option<History> {
         let messages = self.messages?.into_iter().filter_map(|entry| match entry {
             Entry::Message(message) => Some(message),
-            Entry::Changed(_) | Entry::Appended(_) => None,
+            Entry::Changed(_) | Entry::Appended(..) => None,
         });
         Some(History {
             messages: messages.collect(),

@@ -41,6 +41,7 @@ mod machine;
 mod messages;
 mod options;
 mod requests;
+mod text;
 mod websocket;
 
 pub use crate::net::tls::{InvalidCertificates, RootCertificates};

@@ -38,7 +38,8 @@ pub struct Options {
     /// Acknowledge the messages that the program has taken, with one ack per 100 ms or 64 messages.
     pub auto_ack: bool,
     /// After a reconnect, fetch what the client has missed in the rooms of which the user is a member. It costs one request
-    /// for each connection and each new membership, and at least one for each room that has gone on.
+    /// for each connection and each new membership, and at least one for each room that has gone on. Meanwhile the client
+    /// holds up to 1,024 live messages and changes.
     pub catch_up: bool,
     /// Maximum number of requests without a receipt, at least 1; further ones wait. After a reconnect all of them are
     /// sent again at once, so keep this below the nodes' `--message-burst`.

@@ -4,10 +4,14 @@
 //! connection lists the rooms. The first list gives the positions. After a later one the client reads the history of each
 //! room that has gone on, from its position. It does not `join` for this, because others would see that.
 //!
-//! While a room is behind, its live entries are skipped, not buffered: the history has them, too. The room is live again
-//! after a page that has reached the end and covers all that was skipped.
+//! While a room is behind, its live entries are skipped: the history has them, too. The room is live again after a page that
+//! has reached the end and covers all that was skipped. The newest skipped entries are held, in case the history is refused.
+//!
+//! A reply can overtake live entries, so a room's `top` in a reply does not say that all up to there has arrived. Until an
+//! entry arrives the position is the user's read position. A *barrier*, a ping some time later, moves it to `top`. Without
+//! that each quiet room would bring all its unread messages from before the first connection.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use rand::RngExt as _;
@@ -15,7 +19,7 @@ use rand::rngs::StdRng;
 
 use super::progress::Stream;
 use crate::client::conversations::{Conversation, Conversations};
-use crate::client::messages::Position;
+use crate::client::messages::{Entry, Position, room_of};
 use crate::client::requests::{Request, id_from};
 use crate::util::backoff::Backoff;
 
@@ -31,6 +35,11 @@ const PAGE_ENTRIES: u32 = 256;
 /// Messages that a room remembers at least, to drop repeats. Few, because a user may have thousands of rooms, and
 /// positions find the usual repeats.
 const SEEN_MAX: usize = 256;
+/// Maximum number of held entries of all rooms. Beyond it the oldest goes; it is part of the gap if the history is refused.
+const HELD_MAX: usize = 1024;
+/// Time in which an entry that a room's owner has committed reaches the queue of a session. A guess: twice as long as a
+/// change of owner takes.
+const IN_FLIGHT_MAX: Duration = Duration::from_secs(10);
 
 /// The rooms whose entries come without a `join`, and the requests that keep them complete.
 #[derive(Debug)]
@@ -39,6 +48,8 @@ pub(super) struct CatchUp {
     memberships: HashMap<String, bool>,
     /// Rooms that are not joined. One that two complete lists have lacked is forgotten.
     rooms: BTreeMap<String, Followed>,
+    /// Skipped entries of the rooms that are behind, the oldest first.
+    held: VecDeque<Entry>,
     /// `None` when the current connection has a complete list.
     listing: Option<Listing>,
     /// There was a connection before the current one.
@@ -48,6 +59,23 @@ pub(super) struct CatchUp {
     not_before: Instant,
     /// Time at which to call [`Self::requests`].
     pub due: Option<Instant>,
+    /// Time at which to call [`Self::barrier`].
+    pub barrier_at: Option<Instant>,
+    barrier: Option<Barrier>,
+}
+
+/// A barrier that has no reply yet.
+#[derive(Debug)]
+struct Barrier {
+    id: String,
+    written: Instant,
+}
+
+/// The end of a room according to a reply. Live entries up to there may still be on their way.
+#[derive(Debug)]
+struct Top {
+    position: Position,
+    heard: Instant,
 }
 
 /// Progress in the list of rooms.
@@ -65,7 +93,11 @@ struct Followed {
     stream: Stream,
     /// Stands for the position until an entry has arrived.
     start: Option<Position>,
+    /// Replaces `start` after a barrier on the same connection.
+    top: Option<Top>,
     state: State,
+    /// Live entries were skipped since the room was last live, so the program is waiting for it.
+    has_skipped: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -73,7 +105,7 @@ enum State {
     /// Live entries go to the program, except those up to `shown`, which it has.
     Live { shown: Option<Position> },
     /// Live, but the user has just become a member, and nothing has arrived. An empty page of history will give the
-    /// position. `asked` is the id of its request.
+    /// room's top. `asked` is the id of its request.
     Added { asked: Option<String> },
     /// The list will tell whether the client has missed something.
     Unlisted,
@@ -104,32 +136,64 @@ impl Followed {
         self.stream.arrived.as_ref().or(self.start.as_ref())
     }
 
+    fn is_behind(&self) -> bool {
+        !matches!(self.state, State::Live { .. } | State::Added { .. })
+    }
+
+    /// Lets the room start at a position, or at one that it has if that is earlier: the user may have read on another device
+    /// what this client lacks. Offsets go on rising when the epoch changes, so they decide.
+    fn start_by(&mut self, latest: Position) {
+        let top = self.top.take().map(|top| top.position);
+        let known = self.start.take().into_iter().chain(top);
+        self.start = known.chain([latest]).min_by_key(|it| it.offset);
+    }
+
     /// Handles the room's entry in the list.
-    fn listed(&mut self, Conversation { read, top, .. }: Conversation) {
-        match (&self.state, self.position()) {
-            (State::Live { .. }, None) => self.start = Some(top),
-            (State::Unlisted, position) => {
+    fn listed(&mut self, now: Instant, listed: Conversation) {
+        let top = listed.top;
+        // Nothing can be on its way in a room without messages, and its read position may be too old to resume from.
+        let is_empty = listed.last.is_none() && listed.unread == 0;
+        let read = if is_empty { top.clone() } else { listed.read };
+        match (&self.state, self.position().cloned()) {
+            (State::Live { .. } | State::Added { .. }, None) => {
+                self.start_by(read);
+                if self.start.as_ref() != Some(&top) {
+                    let (position, heard) = (top, now);
+                    self.top = Some(Top { position, heard });
+                }
+            }
+            (State::Unlisted, shown) => {
                 // In a room without a position the client has missed what the user has not read.
-                let position = position.cloned().unwrap_or(read);
-                self.start = Some(position.clone());
-                self.state = if position.covers(&top) {
-                    let shown = Some(position);
+                if shown.is_none() {
+                    self.start_by(read);
+                }
+                self.top = None;
+                self.state = if self.position().is_some_and(|it| it.covers(&top)) {
                     State::Live { shown }
                 } else {
                     State::Behind
                 };
             }
-            (State::Discovered, start) => {
-                // The user may have read the skipped entries on another device.
-                if !start.is_some_and(|start| read.covers(start)) {
-                    self.start = Some(read);
-                }
+            (State::Discovered, _) => {
+                self.start_by(read);
                 self.state = State::Behind;
             }
             (State::Live { .. } | State::Added { .. } | State::Behind | State::Asked { .. }, _) => {
             }
         }
     }
+
+    /// Returns the time at which a barrier can confirm the room's top, if that is needed.
+    fn barrier_at(&self) -> Option<Instant> {
+        let is_needed = !self.is_behind() && self.stream.arrived.is_none();
+        let top = self.top.as_ref().filter(|_| is_needed)?;
+        Some(top.heard + IN_FLIGHT_MAX)
+    }
+}
+
+/// Returns whether an entry belongs to a room.
+fn is_of(entry: &Entry, room: &str) -> bool {
+    room_of(entry.place().0) == Some(room)
 }
 
 impl CatchUp {
@@ -138,22 +202,28 @@ impl CatchUp {
         Self {
             memberships: HashMap::new(),
             rooms: BTreeMap::new(),
+            held: VecDeque::new(),
             listing: None,
             resumes: false,
             seen_max: seen_max.min(SEEN_MAX),
             retry: Backoff::spread(PACE, PACE, RETRY_MAX),
             not_before: now,
             due: None,
+            barrier_at: None,
+            barrier: None,
         }
     }
 
     /// Starts over on a new connection.
     pub fn welcomed(&mut self, now: Instant, resumes: bool) {
         for room in self.rooms.values_mut() {
-            if room.state != State::Discovered {
-                room.state = State::Unlisted;
-            }
+            room.state = match room.state {
+                State::Discovered => State::Discovered,
+                _ if room.has_skipped => State::Behind,
+                _ => State::Unlisted,
+            };
         }
+        (self.barrier_at, self.barrier) = (None, None);
         for is_confirmed in self.memberships.values_mut() {
             *is_confirmed = false;
         }
@@ -170,13 +240,18 @@ impl CatchUp {
 
     /// Returns whether entries of a room may be missing so far.
     pub fn is_behind(&self, room: &str) -> bool {
-        let room = self.rooms.get(room);
-        room.is_some_and(|room| !matches!(room.state, State::Live { .. } | State::Added { .. }))
+        self.rooms.get(room).is_some_and(Followed::is_behind)
     }
 
-    /// Returns the position up to which the client has a room that it has not joined.
+    /// Returns the position from which a `join` has to continue a room. Without one, the node continues the live entries.
     pub fn position(&self, room: &str) -> Option<&Position> {
-        self.rooms.get(room)?.position()
+        let room = self.rooms.get(room)?;
+        match room.state {
+            State::Live { .. } | State::Added { .. } => room.stream.arrived.as_ref(),
+            State::Unlisted | State::Behind | State::Asked { .. } => room.position(),
+            // Unread messages may precede its start.
+            State::Discovered => None,
+        }
     }
 
     /// Returns the progress in a room that is not joined.
@@ -188,7 +263,9 @@ impl CatchUp {
         let new = || Followed {
             stream: Stream::new(self.seen_max, None),
             start: None,
+            top: None,
             state,
+            has_skipped: false,
         };
         self.rooms.entry(room.to_owned()).or_insert_with(new)
     }
@@ -220,7 +297,7 @@ impl CatchUp {
             State::Added { .. } => return true,
             State::Unlisted if has_position => room.state = State::Behind,
             State::Unlisted => {
-                room.start = Some(Position::new(&at.epoch, at.offset.saturating_sub(1)));
+                room.start_by(Position::new(&at.epoch, at.offset.saturating_sub(1)));
                 room.state = if is_listing {
                     State::Discovered
                 } else {
@@ -236,17 +313,44 @@ impl CatchUp {
         false
     }
 
-    /// Handles a change of the user's own membership.
+    /// Takes a live entry that was not admitted, and holds it if its room is behind.
+    pub fn hold(&mut self, entry: Entry) {
+        let (stream, position) = entry.place();
+        let room = room_of(stream).and_then(|room| self.rooms.get_mut(room));
+        if let Some(room) = room.filter(|room| room.is_behind() && position.is_some()) {
+            room.has_skipped = true;
+            if self.held.len() == HELD_MAX {
+                self.held.pop_front();
+            }
+            self.held.push_back(entry);
+        }
+    }
+
+    /// Makes a room live without its history, and returns the entries that were held.
+    pub fn release(&mut self, name: &str) -> VecDeque<Entry> {
+        self.ask_soon();
+        if let Some(room) = self.rooms.get_mut(name) {
+            (room.state, room.has_skipped) = (LIVE, false);
+        }
+        let released;
+        (released, self.held) = self.held.drain(..).partition(|it| is_of(it, name));
+        released
+    }
+
+    /// Handles a change of the user's own membership, or of its rights.
     pub fn membership_changed(&mut self, room: &str, is_member: bool, is_joined: bool) {
         if !is_member {
             self.memberships.remove(room);
             self.take(room);
             return;
         }
-        if !is_joined {
+        if !is_joined && self.state_of_unknown() == State::Unlisted {
+            // The membership may be from the break, and only its rights new.
+            self.follow(room, State::Unlisted);
+        } else if !is_joined {
             self.subscribed(room);
             let room = self.follow(room, LIVE);
-            if room.state == LIVE && room.position().is_none() {
+            if room.state == LIVE && room.position().is_none() && room.top.is_none() {
                 room.state = State::Added { asked: None };
                 self.ask_soon();
             }
@@ -254,17 +358,19 @@ impl CatchUp {
         self.memberships.insert(room.to_owned(), true);
     }
 
-    /// Records that the entries of a room that is not joined begin here, unless the user was its member before.
+    /// Records that the entries of a room that is not joined begin here, unless the session has had the room before.
     pub fn subscribed(&mut self, room: &str) {
-        if !self.is_member(room) && self.is_behind(room) {
+        let is_stale = |it: &Followed| it.is_behind() && !it.has_skipped;
+        if !self.is_member(room) && self.rooms.get(room).is_some_and(is_stale) {
             self.take(room);
         }
         self.follow(room, LIVE);
     }
 
     /// Ends the following of a room, and returns its progress.
-    pub fn take(&mut self, room: &str) -> Option<Stream> {
-        let room = self.rooms.remove(room)?;
+    pub fn take(&mut self, name: &str) -> Option<Stream> {
+        let room = self.rooms.remove(name)?;
+        self.held.retain(|it| !is_of(it, name));
         if room.asked().is_some() {
             // Another room may use its place.
             self.ask_soon();
@@ -301,9 +407,10 @@ impl CatchUp {
             texts.push(request.encode());
         }
         let free = REQUESTS_MAX - self.rooms.values().filter_map(Followed::asked).count();
-        let due = (self.rooms.iter_mut())
-            .filter(|(_, room)| matches!(room.state, State::Behind | State::Added { asked: None }));
-        for (name, room) in due.take(free) {
+        let (active, quiet): (Vec<_>, Vec<_>) = (self.rooms.iter_mut())
+            .filter(|(_, room)| matches!(room.state, State::Behind | State::Added { asked: None }))
+            .partition(|(_, room)| room.has_skipped);
+        for (name, room) in active.into_iter().chain(quiet).take(free) {
             let (id, is_behind) = (id_from(random.random()), room.state == State::Behind);
             let request = Request::History {
                 id: &id,
@@ -322,6 +429,37 @@ impl CatchUp {
             self.not_before = now + PACE;
         }
         texts
+    }
+
+    /// Returns the request for a barrier.
+    pub fn barrier(&mut self, now: Instant, random: &mut StdRng) -> Vec<u8> {
+        let id = id_from(random.random());
+        let text = Request::Barrier { id: &id }.encode();
+        (self.barrier_at, self.barrier) = (None, Some(Barrier { id, written: now }));
+        text
+    }
+
+    /// Handles a `pong`. That of the barrier comes behind the live entries up to each top that was old enough.
+    pub fn passed(&mut self, now: Instant, id: &str) {
+        let Some(Barrier { written, .. }) = self.barrier.take_if(|it| it.id == id) else {
+            return;
+        };
+        for room in self.rooms.values_mut() {
+            if room.barrier_at().is_some_and(|at| at <= written) {
+                room.start = room.top.take().map(|top| top.position);
+            }
+        }
+        self.plan_barrier(now);
+    }
+
+    /// Sets the time of a barrier if a room needs one. There is one at a time.
+    fn plan_barrier(&mut self, now: Instant) {
+        if self.barrier.is_none()
+            && self.barrier_at.is_none()
+            && self.rooms.values().any(|room| room.barrier_at().is_some())
+        {
+            self.barrier_at = Some(now + IN_FLIGHT_MAX);
+        }
     }
 
     /// Returns whether this is the id of the request for the list.
@@ -368,10 +506,11 @@ impl CatchUp {
                 self.memberships.insert(room.room.clone(), true);
                 if !is_joined(&room.room) {
                     let state = self.state_of_unknown();
-                    self.follow(&room.room, state).listed(room);
+                    self.follow(&room.room, state).listed(now, room);
                 }
             }
         }
+        self.plan_barrier(now);
         self.ask_soon();
         if next.after.is_some() {
             self.listing = Some(next);
@@ -387,6 +526,13 @@ impl CatchUp {
             return self.ask_later(now, random);
         }
         self.listing = None;
+        for (name, room) in &mut self.rooms {
+            // Only an event has confirmed the membership, so it has begun after the list.
+            let is_new = room.state == State::Unlisted && self.memberships.get(name) == Some(&true);
+            if is_new && room.position().is_none() {
+                (room.state, room.top) = (State::Added { asked: None }, None);
+            }
+        }
         // A list lacks a room that moves to an earlier page meanwhile. So its position stays until the next list.
         let memberships = &mut self.memberships;
         (self.rooms)
@@ -395,29 +541,37 @@ impl CatchUp {
     }
 
     /// Records that a page of history has shown a room up to `end`, and whether there is `more`.
-    pub fn paged(&mut self, room: &str, end: Position, more: bool) {
+    pub fn paged(&mut self, name: &str, end: Position, more: bool) {
         self.retry.reset();
         self.ask_soon();
-        let Some(room) = self.rooms.get_mut(room) else {
+        let Some(room) = self.rooms.get_mut(name) else {
             return;
         };
         room.stream.reach(end.clone());
         // Entries that were skipped before the request are older than the page.
         let lacks_some =
             matches!(&room.state, State::Asked { skipped: Some(at), .. } if !end.covers(at));
-        room.state = if more || lacks_some {
+        let is_behind = more || lacks_some;
+        let is_later = |at: &Position| is_behind && at.epoch == end.epoch && at.offset > end.offset;
+        (self.held).retain(|it| !is_of(it, name) || it.place().1.is_some_and(is_later));
+        room.has_skipped &= is_behind;
+        room.state = if is_behind {
             State::Behind
         } else {
             State::Live { shown: Some(end) }
         };
     }
 
-    /// Goes on with the live entries of a room, without its history. `top` is its position until one of them arrives.
-    pub fn go_live(&mut self, room: &str, top: Option<Position>) {
+    /// Handles the reply to the request for the top of a room that the user was added to. A refusal has no `top`.
+    pub fn found_top(&mut self, now: Instant, room: &str, top: Option<Position>) {
         self.ask_soon();
         if let Some(room) = self.rooms.get_mut(room) {
             room.state = LIVE;
-            room.start = room.start.take().or(top);
+            let heard = now;
+            room.top = top
+                .map(|position| Top { position, heard })
+                .or(room.top.take());
         }
+        self.plan_barrier(now);
     }
 }

@@ -7,6 +7,8 @@
 //! *leaving* one that is only read for receipts. The trial becomes the current connection when its `welcome` arrives.
 
 mod catch_up;
+mod halves;
+mod holes;
 mod progress;
 #[cfg(test)]
 mod tests;
@@ -30,6 +32,9 @@ use crate::error::{CloseCode, close_means_reconnect};
 use crate::id::ANONYMOUS_PREFIX;
 use crate::util::backoff::Backoff;
 use catch_up::CatchUp;
+use halves::Halves;
+pub(super) use holes::OpenMessage;
+use holes::{Append, Holes};
 use progress::{Acks, Seen, Stream};
 
 /// Maximum number of redirects in a row. One is usual: nodes do not redirect a client that comes with `hop`.
@@ -98,6 +103,11 @@ pub(super) enum Kind {
     AtMostOnce,
     /// A stored message: it is sent again, unless the client has become another sender.
     AtLeastOnce,
+    /// Like [`Self::AtLeastOnce`], but it must not follow a failed append. `is_last`: it ends the message without more text.
+    Append {
+        target: Box<OpenMessage>,
+        is_last: bool,
+    },
     /// A join `rewinds` if the program named a position, which replaces the client's own.
     Join {
         room: String,
@@ -124,6 +134,15 @@ impl Pending {
     /// Returns true if the reply can come on this connection only.
     fn depends_on(&self, connection: ConnectionId) -> bool {
         self.kind == Kind::AtMostOnce && self.written == Some(connection)
+    }
+
+    /// Returns the request with this id as an append, if it is one.
+    fn append<'a>(&'a self, id: &'a str) -> Option<Append<'a>> {
+        let Kind::Append { target, .. } = &self.kind else {
+            return None;
+        };
+        let number = self.number;
+        Some(Append { target, id, number })
     }
 
     fn settle(self, outcome: Outcome) {
@@ -199,9 +218,11 @@ pub(super) struct Machine {
     requests: HashMap<String, Pending>,
     /// The last number of a request or connection.
     last_number: u64,
+    holes: Holes,
 
     /// Events for the program. Connections are not read beyond [`Options::events_ahead`].
     events: VecDeque<Event>,
+    halves: Halves,
     pub inbox: Stream,
     /// Messages to everyone, and of rooms that are neither joined nor followed by `catch_up`. Its positions mean nothing.
     elsewhere: Stream,
@@ -248,7 +269,9 @@ impl Machine {
             welcomed: false,
             requests: HashMap::new(),
             last_number: 0,
+            holes: Holes::default(),
             events: VecDeque::new(),
+            halves: Halves::default(),
             inbox: Stream::new(options.seen_max, options.resume.clone()),
             elsewhere: Stream::new(options.seen_max, None),
             acks: Acks::default(),
@@ -323,7 +346,7 @@ impl Machine {
         (self.events.len(), self.welcomed, closed, ended)
     }
 
-    fn timers(&self) -> [Timer; 9] {
+    fn timers(&self) -> [Timer; 10] {
         let welcome_by = self.trial.as_ref().and_then(|it| it.answer_by);
         let moving = self.current.as_ref().and_then(|it| it.moving.as_ref());
         [
@@ -335,6 +358,7 @@ impl Machine {
             (welcome_by, Self::time_out),
             (self.rejoin_at, |it, _| it.rejoin()),
             (self.catch_up.due, Self::ask_to_catch_up),
+            (self.catch_up.barrier_at, Self::write_barrier),
             (self.acks.due, |it, _| it.write_ack()),
         ]
     }
@@ -358,6 +382,7 @@ impl Machine {
 
     /// Handles input from a connection. Input from connections that are no longer needed is ignored.
     pub fn handle(&mut self, now: Instant, connection: ConnectionId, input: Input) {
+        self.holes.expire(now);
         if let Some(trial) = self.trial.take_if(|trial| trial.id == connection) {
             self.handle_trial(now, trial, input);
         } else if let Some(current) = self.current.as_mut().filter(|it| it.id == connection) {
@@ -417,7 +442,9 @@ impl Machine {
                 return self.finish(error);
             }
             // Nodes recognise a repeat by its sender.
-            let is_in_doubt = |it: &Pending| it.written.is_some() && it.kind == Kind::AtLeastOnce;
+            let is_in_doubt = |it: &Pending| {
+                it.written.is_some() && matches!(it.kind, Kind::AtLeastOnce | Kind::Append { .. })
+            };
             for (_, request) in self.requests.extract_if(|_, it| is_in_doubt(it)) {
                 request.settle(Err(SendError::Unknown(error.clone())));
             }
@@ -451,6 +478,7 @@ impl Machine {
         if self.catches_up() {
             self.catch_up.welcomed(now, resumes);
         }
+        self.holes.welcomed();
         let mut waiting: Vec<_> = (self.requests.iter())
             .filter(|(_, request)| request.written.is_none() || request.kind != Kind::AtMostOnce)
             .map(|(id, request)| (request.number, id.clone()))
@@ -476,6 +504,9 @@ impl Machine {
                 member: is_member,
             } => {
                 if user == self.user && self.catches_up() {
+                    if !is_member && self.catch_up.is_behind(&room) {
+                        self.give_up(&room);
+                    }
                     let is_joined = self.rooms.contains_key(&room);
                     self.catch_up
                         .membership_changed(&room, is_member, is_joined);
@@ -525,7 +556,8 @@ impl Machine {
                 }
             },
             ServerMessage::Other => self.notice(Event::Other(text)),
-            ServerMessage::Welcome(_) | ServerMessage::Pong => {}
+            ServerMessage::Pong { id: Some(id) } => self.catch_up.passed(now, &id),
+            ServerMessage::Welcome(_) | ServerMessage::Pong { id: None } => {}
         }
     }
 
@@ -558,10 +590,16 @@ impl Machine {
 
     /// Handles a message or a change that the node has sent by itself.
     fn live_entry(&mut self, now: Instant, entry: Entry) {
-        let (stream, position) = entry.place();
         // After `close`, stored messages stay in the inbox.
-        if self.close_by.is_none() && room_of(stream).is_none_or(|it| self.admits(it, position)) {
-            self.queue(now, entry);
+        if self.close_by.is_some() {
+            return;
+        }
+        let (stream, position) = entry.place();
+        if room_of(stream).is_none_or(|room| self.admits(room, position)) {
+            self.queue(entry);
+            self.ack_taken(now);
+        } else {
+            self.catch_up.hold(entry);
         }
     }
 
@@ -569,7 +607,8 @@ impl Machine {
     fn admits(&mut self, name: &str, position: Option<&Position>) -> bool {
         if let Some(room) = self.rooms.get(name) {
             // A member gets live entries before the receipt of its join. They come again, after those that it has missed.
-            return position.is_none() || room.stage == Stage::In || !self.catch_up.is_member(name);
+            // The client need not know that the user is a member.
+            return position.is_none() || room.stage == Stage::In;
         }
         // A backend may have put the client into an unknown room: drop its messages only if a leave is pending.
         if !self.catch_up.is_member(name) && self.leaves_after(0, name) {
@@ -579,7 +618,7 @@ impl Machine {
     }
 
     /// Queues a message or a change for the program, unless it is a repeat.
-    fn queue(&mut self, now: Instant, entry: Entry) {
+    fn queue(&mut self, mut entry: Entry) {
         let is_new = match (&entry, entry.place()) {
             (Entry::Message(message), (stream, _)) => {
                 let wanted = !self.is_silent(message);
@@ -594,11 +633,11 @@ impl Machine {
             }
         };
         if is_new {
+            self.halves.complete(&mut entry);
             self.events.push_back(entry.into());
         } else {
             self.stats.repeats_dropped += 1;
         }
-        self.ack_taken(now);
     }
 
     fn is_silent(&self, message: &Message) -> bool {
@@ -658,22 +697,55 @@ impl Machine {
 
     /// Writes a pending request to the current connection, if there is one.
     fn write_request(&mut self, id: &str) {
-        let (Some(current), Some(request)) = (&self.current, self.requests.get_mut(id)) else {
+        let (Some(current), Some(request)) = (&self.current, self.requests.get(id)) else {
             return;
         };
-        let (bytes, bytes_max) = (request.text.len(), current.message_bytes_max);
-        if bytes <= bytes_max {
-            request.repeated = request.written.replace(current.id).is_some();
-            let _ = current.texts.send(request.text.clone());
-        } else if let Some(request) = self.requests.remove(id) {
-            // An earlier node, with another limit, may have accepted it.
-            let definite = request.written.is_none();
-            request.settle(Err(SendError::TooLarge {
+        let text = match &request.kind {
+            // The client's position may have changed since the program's call.
+            Kind::Join { room, rewinds } if !rewinds => {
+                encode_join(id, room, self.position_in(room)).into()
+            }
+            _ => request.text.clone(),
+        };
+        let (bytes, bytes_max) = (text.len(), current.message_bytes_max);
+        // An earlier node may have accepted it.
+        let definite = request.written.is_none();
+        let (error, failure) = if bytes > bytes_max {
+            let error = SendError::TooLarge {
                 bytes,
                 bytes_max,
                 definite,
-            }));
+            };
+            let failure = Failure {
+                code: "too_large".to_owned(),
+                ..Failure::default()
+            };
+            (error, failure)
+        } else if let Some(mut failure) = self.hole_before(id, request) {
+            failure.definite = definite;
+            (SendError::Failed(Box::new(failure.clone())), failure)
+        } else {
+            let _ = current.texts.send(text);
+            if let Some(request) = self.requests.get_mut(id) {
+                request.repeated = request.written.replace(current.id).is_some();
+            }
+            return;
+        };
+        if let Some(request) = self.requests.remove(id) {
+            if let Some(append) = request.append(id) {
+                self.holes.failed(current.heard, append, &failure, false);
+            }
+            request.settle(Err(error));
         }
+    }
+
+    /// Returns the failure for a request, if it is an append that would leave a hole in its text.
+    fn hole_before(&self, id: &str, request: &Pending) -> Option<Failure> {
+        let is_last = matches!(request.kind, Kind::Append { is_last: true, .. });
+        // A repeat precedes the request on the connection, so the node takes over from here.
+        let is_pending =
+            |id: &str| (self.requests.get(id)).is_some_and(|it| it.number < request.number);
+        self.holes.refusal(request.append(id)?, is_last, is_pending)
     }
 
     /// Completes a request. A reply to no pending request may be that of a request of the client itself.
@@ -683,7 +755,7 @@ impl Machine {
                 return self.listed(now, &reply);
             }
             return match self.catch_up.awaits_page(&reply.id) {
-                Some(room) => self.paged(now, room, *reply),
+                Some(room) => self.paged(now, &room, *reply),
                 None => self.rejoined(now, &reply),
             };
         };
@@ -694,14 +766,25 @@ impl Machine {
             if let (true, Kind::Join { room, .. }) = (failure.retry, &request.kind) {
                 self.fell_out(now, room);
             }
+            if let Some(append) = request.append(&reply.id) {
+                self.holes.failed(now, append, &failure, true);
+            }
             return request.settle(Err(SendError::Failed(Box::new(failure))));
+        }
+        if let Some(append) = request.append(&reply.id) {
+            self.holes.accepted(now, append, reply.duplicate);
         }
         if let (Some(joined), Kind::Join { room, rewinds }) = (&reply.joined, &request.kind)
             && !self.leaves_after(request.number, room)
         {
-            // A join without a position skips what a member has not caught up on.
-            if joined.recovered.is_none() && self.catch_up.is_behind(room) {
-                self.events.push_back(Event::RoomGap { room: room.clone() });
+            match joined.recovered {
+                // A join without a position skips what a member has not caught up on.
+                None if self.catch_up.is_behind(room) => self.give_up(room),
+                // The position was the client's own, so the program does not look at `recovered`.
+                Some(false) if !rewinds => {
+                    self.events.push_back(Event::RoomGap { room: room.clone() });
+                }
+                None | Some(_) => {}
             }
             self.joined(room, joined.position.clone(), *rewinds);
         }
@@ -920,15 +1003,16 @@ impl Machine {
         since: Option<&Position>,
         caller: Caller,
     ) -> Result<(), SendError> {
-        let joined = self.rooms.get(room);
-        let arrived = joined.and_then(|room| room.stream.arrived.as_ref());
-        let to_join = RoomToJoin {
-            room,
-            since: since.or(arrived).or(self.catch_up.position(room)),
-        };
-        let text = Request::Join { id, room: to_join }.encode();
+        let text = encode_join(id, room, since);
         let (room, rewinds) = (room.to_owned(), since.is_some());
         self.request(id, text, Kind::Join { room, rewinds }, caller)
+    }
+
+    /// Returns the position from which a join has to continue a room that the program already gets.
+    fn position_in(&self, room: &str) -> Option<&Position> {
+        let joined = self.rooms.get(room);
+        let arrived = joined.and_then(|room| room.stream.arrived.as_ref());
+        arrived.or_else(|| self.catch_up.position(room))
     }
 
     /// Leaves a room. The program gets none of its messages from here on, unless the user is a member.
@@ -968,6 +1052,9 @@ impl Machine {
     fn unsubscribed(&mut self, name: &str) {
         let joined = self.rooms.remove(name);
         if !self.catch_up.is_member(name) {
+            if self.catch_up.is_behind(name) {
+                self.give_up(name);
+            }
             self.catch_up.take(name);
         } else if let Some(room) = joined {
             self.catch_up.resume(name, room.stream);
@@ -1017,16 +1104,11 @@ impl Machine {
                     since: room.stream.arrived.as_ref(),
                 };
                 bytes += item.size();
-                // A room's replay may precede the receipt of a longer list, and a member could not tell it from live entries.
-                let is_alone = self.catch_up.is_member(name);
-                if (is_alone || bytes > bytes_max) && !list.is_empty() {
+                if bytes > bytes_max && !list.is_empty() {
                     break;
                 }
                 list.push(item);
                 room.stage = Stage::Asked(id.clone());
-                if is_alone {
-                    break;
-                }
             }
             if list.is_empty() {
                 return;
@@ -1083,6 +1165,25 @@ impl Machine {
         }
     }
 
+    fn write_barrier(&mut self, now: Instant) {
+        let text = self.catch_up.barrier(now, &mut self.random);
+        self.write(text);
+    }
+
+    /// Goes on without what the client has missed in a room: reports the gap, and queues the live entries that were held.
+    fn give_up(&mut self, room: &str) {
+        let gap = Event::RoomGap {
+            room: room.to_owned(),
+        };
+        self.events.push_back(gap);
+        for entry in self.catch_up.release(room) {
+            let positions = self.catch_up.position(room).zip(entry.place().1);
+            if !positions.is_some_and(|(arrived, at)| arrived.covers(at)) {
+                self.queue(entry);
+            }
+        }
+    }
+
     /// Handles the reply to the client's own request for the user's rooms.
     fn listed(&mut self, now: Instant, reply: &Reply) {
         if reply.error.as_ref().is_some_and(|error| error.retry) {
@@ -1094,28 +1195,33 @@ impl Machine {
     }
 
     /// Handles the reply to the client's own request for the history of a room.
-    fn paged(&mut self, now: Instant, room: String, reply: Reply) {
+    fn paged(&mut self, now: Instant, room: &str, reply: Reply) {
         if self.close_by.is_some() {
             return;
         }
         if reply.error.is_some_and(|error| error.retry) {
-            return self.catch_up.repeat(now, Some(&room), &mut self.random);
+            return self.catch_up.repeat(now, Some(room), &mut self.random);
         }
-        if !self.catch_up.is_behind(&room) {
-            return self.catch_up.go_live(&room, reply.top);
+        if !self.catch_up.is_behind(room) {
+            return self.catch_up.found_top(now, room, reply.top);
         }
         let (Some(entries), Some(end)) = (reply.messages, reply.joined) else {
-            self.catch_up.go_live(&room, None);
-            return self.events.push_back(Event::RoomGap { room });
+            return self.give_up(room);
         };
         if end.recovered == Some(false) {
-            self.events.push_back(Event::RoomGap { room: room.clone() });
+            let room = room.to_owned();
+            self.events.push_back(Event::RoomGap { room });
         }
         for entry in entries {
-            self.queue(now, entry);
+            self.queue(entry);
         }
-        self.catch_up.paged(&room, end.position, reply.more);
+        self.catch_up.paged(room, end.position, reply.more);
     }
+}
+
+fn encode_join(id: &str, room: &str, since: Option<&Position>) -> Vec<u8> {
+    let room = RoomToJoin { room, since };
+    Request::Join { id, room }.encode()
 }
 
 /// Returns whether another attempt would end in the same way.

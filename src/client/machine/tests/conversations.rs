@@ -25,7 +25,7 @@ fn appended(offset: u64) -> Value {
 }
 
 fn listed(room: &str, read: u64, top: u64) -> Value {
-    json!({"room": room, "rights": "rw", "unread": 0, "read": at(read), "top": at(top)})
+    json!({"room": room, "rights": "rw", "unread": 0, "read": at(read), "top": at(top), "last": message(room, top)})
 }
 
 /// A client that catches up, and its current connection.
@@ -37,9 +37,14 @@ struct Member {
 impl Member {
     /// Creates a member of room `r`, which is at offset 4.
     fn new() -> Self {
+        Self::having_read(4)
+    }
+
+    /// Like [`Self::new`], with the user's read position at this offset.
+    fn having_read(read: u64) -> Self {
         let (script, connection) = Script::welcomed(|options| options.catch_up = true);
         let mut member = Self { script, connection };
-        member.list(json!({"rooms": [listed("r", 0, 4)]}));
+        member.list(json!({"rooms": [listed("r", read, 4)]}));
         assert!(member.requests().is_empty() && member.entries().is_empty());
         member
     }
@@ -52,6 +57,19 @@ impl Member {
 
     fn gets(&mut self, said: &Value) {
         self.script.text(self.connection, &said.to_string());
+    }
+
+    /// Tells the client about its own membership.
+    fn is_member(&mut self, room: &str, is_member: bool) {
+        self.gets(&json!({"type": "member", "room": room, "user": "alice", "member": is_member}));
+    }
+
+    /// Adds the user to a room, and answers the request for its top.
+    fn is_added(&mut self, room: &str, top: u64) {
+        self.is_member(room, true);
+        let request = self.request("history");
+        let page = json!({"epoch": "e", "offset": top, "messages": [], "top": at(top)});
+        self.answer(&request, page);
     }
 
     fn requests(&mut self) -> Vec<Value> {
@@ -236,11 +254,15 @@ fn a_room_that_the_user_has_lost_is_not_read_and_is_forgotten() {
 fn a_new_member_and_a_subscriber_by_a_backend_get_their_messages_at_once() {
     let mut member = Member::new();
     member.reconnect();
-    member.gets(&json!({"type": "member", "room": "a", "user": "alice", "member": true}));
     member.gets(&json!({"type": "subscribed", "room": "b", "epoch": "e", "offset": 1}));
-    member.gets(&message("a", 7));
     member.gets(&message("b", 2));
-    assert_eq!(member.entries(), "m7 m2");
+    // Until the list lacks the room, this event may be about the rights of an older membership.
+    member.is_member("a", true);
+    member.list(json!({"rooms": []}));
+    member.is_member("c", true);
+    member.gets(&message("a", 7));
+    member.gets(&message("c", 8));
+    assert_eq!(member.entries(), "m2 m7 m8");
 }
 
 #[test]
@@ -281,7 +303,7 @@ fn a_member_that_joins_and_leaves_misses_and_repeats_nothing() {
 }
 
 #[test]
-fn a_member_rejoins_its_room_alone_and_skips_live_entries_until_the_receipt() {
+fn a_member_rejoins_its_room_with_the_others_and_skips_live_entries_until_the_receipt() {
     let mut member = Member::new();
     for room in ["a", "r", "z"] {
         member.script.join(room, room, None);
@@ -289,13 +311,166 @@ fn a_member_rejoins_its_room_alone_and_skips_live_entries_until_the_receipt() {
     }
     member.reconnect();
     let requests = member.requests();
-    assert_eq!(requests[1]["rooms"], json!([{"room": "r", "since": at(4)}]));
+    let rooms = ["a", "r", "z"].map(|room| json!({"room": room, "since": at(4)}));
+    assert_eq!(requests[0]["rooms"], json!(rooms));
     member.gets(&message("r", 6));
-    let id = requests[1]["id"].as_str().unwrap();
+    let id = requests[0]["id"].as_str().unwrap();
     member.script.joined(member.connection, id, 4);
     member.gets(&changed(5));
     member.gets(&message("r", 6));
     assert_eq!(member.entries(), "c5 m6");
+}
+
+#[test]
+fn a_rejoin_loses_no_change_although_the_client_knows_of_no_membership() {
+    let (script, connection) = Script::welcomed(|_| {});
+    let mut member = Member { script, connection };
+    member.script.join("j", "r", None);
+    member.script.joined(connection, "j", 5);
+    member.reconnect();
+    let request = member.request("join");
+    member.gets(&message("r", 9));
+    let id = request["id"].as_str().unwrap();
+    member.script.joined(member.connection, id, 5);
+    for entry in [message("r", 6), changed(8), message("r", 9)] {
+        member.gets(&entry);
+    }
+    assert_eq!(member.entries(), "m6 c8 m9");
+}
+
+#[test]
+fn skipped_entries_follow_the_gap_if_the_history_is_refused() {
+    let mut member = Member::new();
+    member.reconnect();
+    member.gets(&message("r", 7));
+    member.reconnect();
+    // A handler has put the session into this room.
+    member.gets(&message("other", 3));
+    member.gets(&changed(8));
+    let requests = member.requests();
+    member.answer(&requests[0], json!({"rooms": [listed("r", 0, 8)]}));
+    member.refuse(&requests[1], false);
+    member.gets(&appended(9));
+    assert_eq!(member.entries(), "gap m7 c8 a9");
+    let request = member.asks_since(2);
+    member.refuse(&request, false);
+    assert_eq!(member.entries(), "gap m3");
+}
+
+#[test]
+fn only_the_newest_skipped_entries_are_held_and_a_removal_releases_them() {
+    let mut member = Member::new();
+    member.reconnect();
+    for offset in 5..=1030 {
+        member.gets(&message("r", offset));
+    }
+    member.is_member("r", false);
+    let held: Vec<_> = (7..=1030).map(|offset| format!("m{offset}")).collect();
+    assert_eq!(member.entries(), format!("gap {}", held.join(" ")));
+}
+
+#[test]
+fn a_top_counts_as_arrived_only_after_a_barrier() {
+    for (is_answered, [first, added]) in [(false, [2, 1]), (true, [4, 3])] {
+        let mut member = Member::having_read(2);
+        member.is_added("a", 3);
+        assert!(member.requests().is_empty());
+        // The second top was too young for the first barrier.
+        for _ in 0..=u8::from(is_answered) {
+            member.script.pass_to_deadline();
+            let ping = member.request("ping");
+            let id = if is_answered {
+                &ping["id"]
+            } else {
+                &json!("x")
+            };
+            member.gets(&json!({"type": "pong", "id": id}));
+        }
+        member.reconnect();
+        member.list(json!({"rooms": [listed("a", 1, 9), listed("r", 9, 9)]}));
+        let requests = member.requests();
+        let since: Vec<_> = requests.iter().map(|it| it["since"].clone()).collect();
+        assert_eq!(since, [at(added), at(first)]);
+    }
+}
+
+#[test]
+fn a_join_names_a_position_only_if_the_member_has_one_or_is_behind() {
+    let mut member = Member::having_read(2);
+    member.script.join("j", "r", None);
+    assert_eq!(member.request("join")["since"], Value::Null);
+    member.reconnect();
+    assert_eq!(member.requests()[0]["since"], at(2));
+}
+
+#[test]
+fn a_join_from_the_position_of_the_client_reports_a_gap() {
+    for (since, expected) in [(None, "m5 gap"), (Some(1), "")] {
+        let mut member = Member::new();
+        member.gets(&message("r", 5));
+        member.script.join("j", "r", since);
+        member.gets(
+            &json!({"type": "receipt", "id": "j", "status": "joined", "epoch": "e", "offset": 7, "recovered": false}),
+        );
+        assert_eq!(member.entries(), expected);
+    }
+}
+
+#[test]
+fn rooms_with_live_entries_catch_up_before_quiet_ones() {
+    let mut member = Member::new();
+    member.reconnect();
+    let mut rooms: Vec<_> = (0..20).map(|it| listed(&it.to_string(), 0, 1)).collect();
+    rooms.push(listed("r", 0, 5));
+    member.list(json!({"rooms": rooms}));
+    member.gets(&message("r", 6));
+    assert_eq!(member.requests()[0]["stream"], "room:r");
+}
+
+#[test]
+fn a_change_of_rights_costs_no_request_and_loses_nothing() {
+    let mut member = Member::new();
+    member.is_member("r", true);
+    assert!(member.requests().is_empty());
+    member.reconnect();
+    for room in ["r", "new"] {
+        member.is_member(room, true);
+    }
+    member.list(json!({"rooms": [listed("new", 2, 9), listed("r", 0, 9)]}));
+    let requests = member.requests();
+    let since: Vec<_> = requests.iter().map(|it| it["since"].clone()).collect();
+    assert_eq!(since, [at(2), at(4)]);
+}
+
+#[test]
+fn a_character_that_was_cut_in_two_reaches_the_program_whole() {
+    let mut member = Member::new();
+    let mut open = message("r", 5);
+    (open["id"], open["body"], open["state"]) = ("1".into(), "TEXT".into(), "open".into());
+    let (mut again, mut more) = (changed(9), appended(0));
+    (again["message"], more["text"]) = (open.clone(), "TEXT".into());
+    let steps = [
+        (&open, r"a\ud83d", "a"),
+        (&more, r"\ude00b\ud83d", "😀b"),
+        (&more, "", ""),
+        (&more, r"\ude01", "😁"),
+        (&again, r"c\ud83c", "c"),
+        (&more, r"\udf89\ud83d", "🎉"),
+        (&more, "d", "\u{FFFD}d"),
+        (&more, r"\ude00", "\u{FFFD}"),
+    ];
+    for ((entry, json, expected), offset) in steps.into_iter().zip(5..) {
+        let mut entry = entry.clone();
+        entry["offset"] = offset.into();
+        let text = entry.to_string().replace("TEXT", json);
+        member.script.text(member.connection, &text);
+        let text = match member.script.event().unwrap() {
+            Event::Message(message) | Event::Changed(Changed { message, .. }) => message.text(),
+            Event::Appended(appended) => Some(appended.text),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(text.as_deref(), Some(expected), "{json}");
+    }
 }
 
 #[test]

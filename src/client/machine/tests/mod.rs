@@ -4,6 +4,7 @@ mod connecting;
 mod conversations;
 mod moving;
 mod random;
+mod random_conversation;
 mod rooms;
 mod sending;
 
@@ -13,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::sync::mpsc::error::TryRecvError;
 
 use super::*;
-use crate::client::messages::parse;
+use crate::client::messages::{Changed, parse};
 
 const SECOND: Duration = Duration::from_secs(1);
 

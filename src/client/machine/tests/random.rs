@@ -3,17 +3,38 @@
 //! After any failure: the program gets each stored message of its inbox and of its room once and in order; each request
 //! has one outcome; requests with qos 1 reach the server in order, those with qos 0 at most once; only messages that
 //! the program has taken are acknowledged; and no request with a definite failure was accepted on any connection.
+//! In a conversation the program gets each message and change in order, and ends with the right texts.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use rand::RngExt as _;
+use serde_json::{Value, json};
 
+use super::random_conversation::{Conversation, Listener, ROOM as CHAT};
 use super::*;
 
 /// Number of seeds.
 const RUNS: u64 = 400;
 /// Number of events for each seed.
-const STEPS: u32 = 400;
+const STEPS: u32 = 550;
+
+/// How the client gets the conversation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Setting {
+    /// It catches up, as by default. The program joins and leaves at random.
+    Member,
+    /// It tries to catch up, but a rule refuses the history.
+    NoHistory,
+    /// It does not catch up, and so knows of no membership. The program joins at its start.
+    Joined,
+}
+
+/// A text from the client that the server has not read.
+struct Unread {
+    text: String,
+    /// The top of the conversation when it was written.
+    top: u64,
+}
 
 /// The server's state of a connection.
 #[derive(Default)]
@@ -23,13 +44,15 @@ struct Peer {
     cursor: u64,
     /// The last offset sent from the room, after a join.
     in_room: Option<u64>,
-    /// Texts from the client that the server has not read.
-    unread: VecDeque<String>,
+    in_chat: Listener,
+    unread: VecDeque<Unread>,
 }
 
 struct World {
     script: Script,
     random: StdRng,
+    setting: Setting,
+    chat: Conversation,
     peers: BTreeMap<ConnectionId, Peer>,
     /// Messages in the inbox; their ids are their offsets.
     stored: u64,
@@ -56,13 +79,21 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> Self {
+        let setting = match seed % 4 {
+            0 => Setting::Joined,
+            1 => Setting::NoHistory,
+            _ => Setting::Member,
+        };
         let script = Script::of(&["a:1", "b:2"], |options| {
+            options.catch_up = setting != Setting::Joined;
             options.keep_trying = true;
             options.events_ahead = 5;
         });
         let mut world = Self {
             script,
             random: StdRng::seed_from_u64(seed),
+            setting,
+            chat: Conversation::default(),
             peers: BTreeMap::new(),
             stored: 0,
             given: Vec::new(),
@@ -79,8 +110,18 @@ impl World {
         };
         let number = world.script.join("join", "r", Some(0));
         world.requests.insert(number, (0, true));
+        if setting == Setting::Joined {
+            world.begin_joined();
+        }
         world.look();
         world
+    }
+
+    /// Joins the conversation before it has messages. Those before the receipt of a first join would come twice.
+    fn begin_joined(&mut self) {
+        let number = self.script.join("chat", CHAT, Some(0));
+        self.requests.insert(number, (0, true));
+        self.settle();
     }
 
     /// Processes the machine's outputs.
@@ -108,7 +149,8 @@ impl World {
                     // Texts on a connection that has just broken are lost.
                     if let Some(peer) = self.peers.get_mut(&connection) {
                         assert!(peer.welcomed, "{text} before the welcome");
-                        peer.unread.push_back(text);
+                        let top = self.chat.top();
+                        peer.unread.push_back(Unread { text, top });
                     }
                 }
                 Output::Settle(number, outcome) => {
@@ -138,17 +180,20 @@ impl World {
     }
 
     fn step(&mut self) {
-        match self.random.random_range(0..100) {
+        match self.random.random_range(0..140) {
             0..12 => self.stored += 1,
             12..20 => self.said += 1,
             20..33 => self.deliver(),
             33..40 => self.deliver_in_room(),
-            40..55 => self.take(),
+            40..55 | 123..131 => self.take(),
             55..65 => self.ask(),
-            65..78 => self.read(),
+            65..78 | 115..123 => self.read(),
             78..84 => self.answer_attempt(),
             84..88 => self.move_session(),
             88..91 => self.end(),
+            91..101 => self.chat.write(&mut self.random),
+            101..113 => self.deliver_in_any_chat(),
+            113..115 => self.join_or_leave(),
             _ => {
                 let time = self.random.random_range(0..2000);
                 self.script.pass(Duration::from_millis(time));
@@ -187,7 +232,10 @@ impl World {
     }
 
     fn take(&mut self) {
+        let is_of_chat =
+            |event: &Event| event.place().is_some_and(|it| room_of(it.0) == Some(CHAT));
         match self.script.event() {
+            Some(event) if is_of_chat(&event) => self.chat.apply(event),
             Some(Event::Message(message)) => {
                 let id = message.id.parse().unwrap();
                 match message.room() {
@@ -195,37 +243,113 @@ impl World {
                     None => self.given.push(id),
                 }
             }
-            Some(Event::RoomGap { .. }) => panic!("unexpected gap in the room"),
+            Some(Event::RoomGap { room }) => {
+                let is_excused = room == CHAT && self.setting == Setting::NoHistory;
+                assert!(is_excused, "unexpected gap in {room}");
+                self.chat.gaps += 1;
+            }
+            Some(Event::Error { message, .. }) => panic!("{message}"),
             _ => {}
         }
     }
 
-    /// Answers a join, with success or a temporary refusal.
-    fn let_in(&mut self, connection: ConnectionId, join: &str) {
-        let join: serde_json::Value = serde_json::from_str(join).unwrap();
-        let id = join["id"].as_str().unwrap();
-        let lets = self.random.random_bool(0.7);
-        let room = join.pointer("/rooms/0").unwrap_or(&join);
-        let since = room["since"]["offset"].as_u64().unwrap();
-        if join["rooms"].is_null() {
-            self.script.joined(connection, id, since);
+    /// Sends a session its next entry of the conversation. Returns whether there was one.
+    fn deliver_in_chat(&mut self, connection: ConnectionId) -> bool {
+        let peer = self.peers.get_mut(&connection).unwrap();
+        let Some(entry) = self.chat.next(&mut peer.in_chat) else {
+            return false;
+        };
+        let current = self.script.machine.current.as_ref();
+        if entry["type"] == "message" && current.is_some_and(|it| it.id == connection) {
+            self.chat.received.insert(entry["offset"].as_u64().unwrap());
+        }
+        self.script.text(connection, &entry.to_string());
+        true
+    }
+
+    fn deliver_in_any_chat(&mut self) {
+        if let Some(connection) = self.any(true).filter(|_| self.script.machine.reads()) {
+            self.deliver_in_chat(connection);
+        }
+    }
+
+    /// Lets the program join or leave the conversation, which must change nothing in its events.
+    fn join_or_leave(&mut self) {
+        if self.setting != Setting::Member || !self.script.machine.catch_up.is_member(CHAT) {
+            return;
+        }
+        let id = format!("j{}", self.script.asked);
+        let number = if self.random.random_bool(0.5) {
+            self.script.join(&id, CHAT, None)
         } else {
-            let room = if lets {
-                format!(r#""epoch":"e","offset":{since},"recovered":true"#)
-            } else {
-                r#""error":{"code":"unreachable","message":"x","retry":true}"#.to_owned()
+            self.script.leave(&id, CHAT)
+        };
+        self.requests.insert(number, (0, true));
+    }
+
+    /// Lets a session into a room, and returns the outcome.
+    fn let_in(&mut self, connection: ConnectionId, join: &Value) -> Value {
+        let peer = self.peers.get_mut(&connection).unwrap();
+        let since = join["since"]["offset"].as_u64();
+        let offset = if join["room"] == CHAT {
+            peer.in_chat.join(since, self.chat.top())
+        } else {
+            *peer.in_room.insert(since.unwrap())
+        };
+        json!({"room": join["room"], "epoch": "e", "offset": offset, "recovered": since.map(|_| true)})
+    }
+
+    /// Answers a join. One for a list of rooms may have temporary refusals.
+    fn answer_join(&mut self, connection: ConnectionId, join: &Value) -> Value {
+        let mut receipt = if let Some(rooms) = join["rooms"].as_array() {
+            let outcome = |room: &Value| {
+                if self.random.random_bool(0.7) {
+                    return self.let_in(connection, room);
+                }
+                json!({"room": room["room"], "error": {"code": "unreachable", "message": "x", "retry": true}})
             };
-            let text = format!(
-                r#"{{"type":"receipt","id":"{id}","status":"joined","rooms":[{{"room":"r",{room}}}]}}"#
-            );
-            self.script.text(connection, &text);
-            if !lets {
-                return;
+            json!({"rooms": rooms.iter().map(outcome).collect::<Vec<_>>()})
+        } else {
+            self.let_in(connection, join)
+        };
+        receipt["type"] = "receipt".into();
+        receipt["id"] = join["id"].clone();
+        receipt["status"] = "joined".into();
+        receipt
+    }
+
+    /// Answers a request that is no message. A reply may overtake live entries, and they may overtake it.
+    fn answer(&mut self, connection: ConnectionId, Unread { text, top }: Unread) {
+        let request: Value = text.parse().unwrap();
+        let Some(id) = request["id"].as_str() else {
+            return;
+        };
+        let top = self.random.random_range(top..=self.chat.top());
+        let reply = match request["type"].as_str().unwrap() {
+            "join" => self.answer_join(connection, &request),
+            "leave" => {
+                self.peers.get_mut(&connection).unwrap().in_chat.leave();
+                json!({"type": "receipt", "id": id, "status": "left"})
             }
-        }
-        if let Some(peer) = self.peers.get_mut(&connection) {
-            peer.in_room = Some(since);
-        }
+            "ping" => {
+                // A barrier comes so late that nothing is on its way any more.
+                while self.deliver_in_chat(connection) {}
+                json!({"type": "pong", "id": id})
+            }
+            "rooms" | "history" if self.random.random_bool(0.1) => {
+                return self.script.refused(connection, id, true);
+            }
+            "rooms" => self.chat.list(id, top),
+            "history" if self.setting == Setting::NoHistory => {
+                return self.script.refused(connection, id, false);
+            }
+            "history" => {
+                let since = request["since"]["offset"].as_u64().unwrap();
+                (self.chat).page(id, since, top, self.random.random_range(1..8))
+            }
+            other => panic!("{other}"),
+        };
+        self.script.text(connection, &reply.to_string());
     }
 
     fn ask(&mut self) {
@@ -240,15 +364,12 @@ impl World {
             return;
         };
         let peer = self.peers.get_mut(&connection).unwrap();
-        let Some(text) = peer.unread.pop_front() else {
+        let Some(unread) = peer.unread.pop_front() else {
             return;
         };
         self.script.input(connection, Input::Heard);
-        let Ok(id) = text.parse::<u32>() else {
-            if text.contains(r#""type":"join""#) {
-                self.let_in(connection, &text);
-            }
-            return;
+        let Ok(id) = unread.text.parse::<u32>() else {
+            return self.answer(connection, unread);
         };
         let first = self.read_once.insert(id);
         let mut made = self.requests.values();
@@ -294,6 +415,7 @@ impl World {
     fn welcome(&mut self, connection: ConnectionId) {
         let peer = self.peers.get_mut(&connection).unwrap();
         peer.welcomed = true;
+        peer.in_chat = self.chat.welcome();
         let cursor = peer.cursor;
         self.script.welcome_at(connection, "e", cursor);
     }
@@ -326,10 +448,11 @@ impl World {
             if self.settled.len() == self.requests.len()
                 && self.given.len() as u64 == self.stored
                 && self.heard.len() as u64 == self.said
+                && self.chat.is_complete()
             {
                 return;
             }
-            match self.random.random_range(0..8) {
+            match self.random.random_range(0..9) {
                 0..2 => self.deliver(),
                 2 => self.deliver_in_room(),
                 3..5 => self.take(),
@@ -339,18 +462,20 @@ impl World {
                         self.welcome(connection);
                     }
                 }
+                7 => self.deliver_in_any_chat(),
                 _ => self.script.pass(Duration::from_millis(100)),
             }
             self.look();
         }
         panic!(
-            "{} of {} requests settled, {} of {} inbox messages taken, {} of {} room messages taken",
+            "{} of {} requests settled, {} of {} inbox messages taken, {} of {} room messages taken, {:?}",
             self.settled.len(),
             self.requests.len(),
             self.given.len(),
             self.stored,
             self.heard.len(),
-            self.said
+            self.said,
+            self.chat
         );
     }
 }

@@ -155,6 +155,9 @@ fn a_message_sent_without_echo_does_not_come_back_after_a_reconnect() {
     script.request("mine", true);
     script.machine.sent_without_echo("r", "mine");
     let second = script.reconnect(first);
+    let writes = script.writes().into_iter();
+    let (_, asked) = writes.rev().find(|(_, it)| it.contains("join")).unwrap();
+    script.rejoined(second, &asked, r#"{"room":"r","epoch":"e","offset":4}"#);
     script.events();
     for (offset, from) in [(8, "alice"), (9, "bob")] {
         // Another user may use the same id.
@@ -205,10 +208,12 @@ fn after_a_reconnect_one_request_joins_all_rooms_from_their_positions() {
     let writes = script.writes();
     assert_eq!(asked_rooms(&writes[0].1), rooms(&[("a", 1), ("r", 5)]));
     assert_eq!(writes[1..], [(second, "s".to_owned())]);
-    script.in_room(second, "r", "5", Some(5));
-    script.in_room(second, "r", "6", Some(6));
+    // Only a member gets messages before the receipt. The replay has them again.
+    script.in_room(second, "r", "7", Some(7));
     let list = r#"{"room":"a","epoch":"e","offset":1,"recovered":true},{"room":"r","epoch":"e","offset":5,"recovered":true}"#;
     script.rejoined(second, &writes[0].1, list);
+    script.in_room(second, "r", "5", Some(5));
+    script.in_room(second, "r", "6", Some(6));
     script.in_room(second, "r", "7", Some(7));
     assert_eq!(script.messages(), ["5", "6", "7"]);
     let third = script.reconnect(second);

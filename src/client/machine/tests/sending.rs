@@ -251,3 +251,76 @@ fn a_client_repeats_no_message_as_another_user() {
         assert_eq!(script.end().is_none(), user == "~anon-a");
     }
 }
+
+impl Script {
+    /// Appends to a message. The text of the request is its id. An append with the id `end` ends the message.
+    fn append(&mut self, id: &str, target: &str) -> u64 {
+        let target = Box::new(OpenMessage {
+            to: crate::client::Recipient::room("r"),
+            id: target.to_owned(),
+        });
+        let is_last = id == "end";
+        self.try_request(id, Kind::Append { target, is_last })
+            .unwrap()
+    }
+
+    fn next_connection(&mut self, last: ConnectionId) -> ConnectionId {
+        self.broken(last);
+        let next = self.connects_again();
+        self.welcome(next, "n1");
+        next
+    }
+}
+
+#[test]
+fn appends_behind_a_failed_one_fail_on_a_later_connection() {
+    let (mut script, first) = Script::welcomed(|_| {});
+    script.append("a1", "m");
+    let written = script.append("a2", "m");
+    script.failed(first, "a1", "inbox_full");
+    let second = script.next_connection(first);
+    let new = script.append("a3", "m");
+    let failure = |(number, outcome)| match outcome {
+        Err(SendError::Failed(it)) => (number, it.code, it.retry, it.definite),
+        other => panic!("{other:?}"),
+    };
+    let failures: Vec<_> = script.outcomes().into_iter().map(failure).collect();
+    let failed = |number, definite| (number, "inbox_full".to_owned(), true, definite);
+    assert_eq!(failures, [failed(written, false), failed(new, true)]);
+
+    script.append("b1", "other");
+    // The first two are out of order.
+    for id in ["a2", "end", "a1", "a2", "a3", "end"] {
+        script.append(id, "m");
+    }
+    let writes = script.writes();
+    assert_eq!(ids(&writes, second), ["b1", "a1", "a2", "a3", "end"]);
+    script.sent(second, "a1");
+    script.failed(second, "a2", "inbox_full");
+    let third = script.next_connection(second);
+    assert_eq!(ids(&script.writes(), third), ["b1"]);
+}
+
+#[test]
+fn a_failed_append_holds_back_others_only_while_it_can_leave_a_hole() {
+    let is_written = |code: &str, id: &str, meanwhile: fn(&mut Script, ConnectionId)| {
+        let (mut script, first) = Script::welcomed(|_| {});
+        script.append("a1", "m");
+        script.failed(first, "a1", code);
+        meanwhile(&mut script, first);
+        let second = script.next_connection(first);
+        script.append(id, "m");
+        ids(&script.writes(), second) == [id]
+    };
+    assert!(!is_written("too_large", "a2", |_, _| {}));
+    assert!(is_written("too_large", "end", |_, _| {}));
+    assert!(is_written("closed", "a2", |_, _| {}));
+    assert!(is_written("unknown", "a2", |script, _| {
+        script.now += 120 * SECOND;
+    }));
+    // The node has found that the first one was stored after all.
+    assert!(is_written("unknown", "a3", |script, first| {
+        script.append("a2", "m");
+        script.sent(first, "a2");
+    }));
+}

@@ -1,0 +1,69 @@
+//! Joins the characters that senders have cut in two, so that the program gets whole ones.
+
+use indexmap::IndexMap;
+
+use crate::client::messages::{Entry, Message, MessageState};
+use crate::client::text::{Piece, joined};
+
+/// Maximum number of messages that wait for the rest of a character. Beyond it the oldest gets U+FFFD for that character.
+const HALVES_MAX: usize = 1024;
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct MessageName {
+    stream: String,
+    from: String,
+    id: String,
+}
+
+impl MessageName {
+    fn new(stream: &str, from: &str, id: &str) -> Self {
+        let [stream, from, id] = [stream, from, id].map(str::to_owned);
+        Self { stream, from, id }
+    }
+}
+
+/// The open messages whose text ends with the first half of a surrogate pair, each with that half.
+#[derive(Debug, Default)]
+pub(super) struct Halves(IndexMap<MessageName, u16>);
+
+impl Halves {
+    /// Takes each entry that goes to the program, in order. An append gets the character that it completes.
+    pub fn complete(&mut self, entry: &mut Entry) {
+        match entry {
+            Entry::Message(message) if message.state.is_none() => {}
+            Entry::Message(message) => self.replaced(message),
+            Entry::Changed(changed) => self.replaced(&changed.message),
+            Entry::Appended(appended, ends) => {
+                let has_halves = ends.low.or(ends.high).is_some();
+                if !has_halves && (self.0.is_empty() || appended.text.is_empty()) {
+                    return;
+                }
+                let name = MessageName::new(&appended.stream, &appended.from, &appended.target);
+                let first: String = joined(self.set(name, ends.high), ends.low).collect();
+                appended.text.insert_str(0, &first);
+            }
+        }
+    }
+
+    fn replaced(&mut self, message: &Message) {
+        let is_open = message.state == Some(MessageState::Open);
+        let piece = is_open.then(|| message.json::<Piece>().ok()).flatten();
+        let high = piece.and_then(|piece| piece.ends.high);
+        if high.is_some() || !self.0.is_empty() {
+            let name = MessageName::new(&message.stream, &message.from, &message.id);
+            self.set(name, high);
+        }
+    }
+
+    /// Replaces the half with which a message ends, and returns the previous one.
+    fn set(&mut self, name: MessageName, high: Option<u16>) -> Option<u16> {
+        let previous = self.0.shift_remove(&name);
+        if let Some(high) = high {
+            if self.0.len() == HALVES_MAX {
+                self.0.shift_remove_index(0);
+            }
+            self.0.insert(name, high);
+        }
+        previous
+    }
+}

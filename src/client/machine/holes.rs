@@ -1,0 +1,150 @@
+//! Remembers the appends that have failed, so that no later one leaves a hole in the text.
+//!
+//! A node refuses the appends behind a failed one, but only within a session. So on a later connection the client refuses
+//! them itself, by the same rule: until the failed ones are repeated with their ids and in their order.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use crate::client::error::Failure;
+use crate::client::messages::Recipient;
+
+/// Time for which a hole outlasts the last outcome of its appends. The cluster has cancelled the message by then.
+const KEPT: Duration = Duration::from_secs(120);
+/// Maximum number of messages with a hole. Beyond it a failure is not remembered.
+const HOLES_MAX: usize = 1024;
+/// Maximum number of appends in one hole. Further ones are held back by these.
+const APPENDS_MAX: usize = 1024;
+
+/// One of the user's open messages.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(in crate::client) struct OpenMessage {
+    pub to: Recipient,
+    pub id: String,
+}
+
+/// A request that appends to a message.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Append<'a> {
+    pub target: &'a OpenMessage,
+    pub id: &'a str,
+    /// Orders the client's requests.
+    pub number: u64,
+}
+
+#[derive(Debug)]
+struct Failed {
+    id: String,
+    /// The number of its first request. A repeat keeps this place.
+    number: u64,
+    failure: Failure,
+}
+
+/// The failed appends to one message, by rising number.
+#[derive(Debug)]
+struct Hole {
+    failed: Vec<Failed>,
+    /// The current session has refused all of them, so its node keeps the rule.
+    is_known_to_node: bool,
+    until: Instant,
+}
+
+impl Hole {
+    fn place_of(&self, id: &str) -> Option<usize> {
+        self.failed.iter().position(|it| it.id == id)
+    }
+
+    /// Returns how many of the failed appends precede this one.
+    fn count_before(&self, append: Append<'_>) -> usize {
+        let by_number = || self.failed.partition_point(|it| it.number < append.number);
+        self.place_of(append.id).unwrap_or_else(by_number)
+    }
+}
+
+/// The user's messages that lack appends.
+#[derive(Debug, Default)]
+pub(super) struct Holes(HashMap<OpenMessage, Hole>);
+
+impl Holes {
+    /// Records that a new session has begun.
+    pub fn welcomed(&mut self) {
+        for hole in self.0.values_mut() {
+            hole.is_known_to_node = false;
+        }
+    }
+
+    /// Returns the failure for an append that must not be written. `is_last` is true if it ends the message without more
+    /// text. `is_pending` tells whether a failed append is being repeated.
+    pub fn refusal(
+        &self,
+        append: Append<'_>,
+        is_last: bool,
+        is_pending: impl Fn(&str) -> bool,
+    ) -> Option<Failure> {
+        let hole = (self.0.get(append.target)).filter(|it| !it.is_known_to_node)?;
+        let before = &hole.failed[..hole.count_before(append)];
+        let Failed { id, failure, .. } = before.iter().find(|it| !is_pending(&it.id))?;
+        let code = match &*failure.code {
+            // The rest of the text cannot come, so its author may end it as it is.
+            "too_large" if is_last => return None,
+            // Only the earlier append is in doubt.
+            "unknown" => "unreachable",
+            code => code,
+        };
+        Some(Failure {
+            code: code.to_owned(),
+            message: format!("the earlier append {id} has failed"),
+            ..failure.clone()
+        })
+    }
+
+    /// Records that an append has failed: `at_node`, or without being written to the current connection.
+    pub fn failed(&mut self, now: Instant, append: Append<'_>, failure: &Failure, at_node: bool) {
+        if ["not_found", "closed"].contains(&&*failure.code) {
+            self.0.remove(append.target);
+            return;
+        }
+        if self.0.len() >= HOLES_MAX && !self.0.contains_key(append.target) {
+            return;
+        }
+        let hole = self.0.entry(append.target.clone()).or_insert(Hole {
+            failed: Vec::new(),
+            is_known_to_node: true,
+            until: now,
+        });
+        hole.is_known_to_node &= at_node;
+        hole.until = now + KEPT;
+        let failure = failure.clone();
+        if let Some(place) = hole.place_of(append.id) {
+            hole.failed[place].failure = failure;
+        } else if hole.failed.len() < APPENDS_MAX {
+            let failed = Failed {
+                id: append.id.to_owned(),
+                number: append.number,
+                failure,
+            };
+            hole.failed.insert(hole.count_before(append), failed);
+        }
+    }
+
+    /// Records that the cluster has an append. Unless it `is_repeat`, those before it are stored or can no longer be.
+    pub fn accepted(&mut self, now: Instant, append: Append<'_>, is_repeat: bool) {
+        let Some(hole) = self.0.get_mut(append.target) else {
+            return;
+        };
+        let place = hole.count_before(append);
+        let end = place + usize::from(hole.place_of(append.id).is_some());
+        hole.failed.drain(if is_repeat { place } else { 0 }..end);
+        hole.until = now + KEPT;
+        if hole.failed.is_empty() {
+            self.0.remove(append.target);
+        }
+    }
+
+    /// Forgets old holes.
+    pub fn expire(&mut self, now: Instant) {
+        if !self.0.is_empty() {
+            self.0.retain(|_, hole| now < hole.until);
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! A room with growing messages of which the user is a member, for [`super::random`]: the cluster's side, and what the
+//! program makes of its events.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Value, json};
+
+use super::*;
+
+pub(super) const ROOM: &str = "chat";
+
+/// A session's place in the room.
+#[derive(Debug, Default)]
+pub(super) struct Listener {
+    /// The last offset that was sent.
+    cursor: u64,
+    /// The session was here before a replay began.
+    had: u64,
+    /// Entries up to here are a replay, which shows the messages as they were at this offset.
+    replay_until: u64,
+    /// Messages whose text the session is known to have, so that it may get `appended`.
+    exact: BTreeSet<u64>,
+}
+
+impl Listener {
+    /// Handles a `join`, and returns the position in its receipt.
+    pub fn join(&mut self, since: Option<u64>, top: u64) -> u64 {
+        if let Some(since) = since {
+            self.had = self.had.max(self.cursor);
+            (self.cursor, self.replay_until) = (since, top);
+            self.exact.clear();
+        }
+        self.cursor
+    }
+
+    /// Handles a `leave`, which ends the replay of what the session has had.
+    pub fn leave(&mut self) {
+        self.cursor = self.cursor.max(self.had);
+    }
+}
+
+/// The room. The id of a message is its offset, and its text lists the offsets of its appends.
+#[derive(Debug, Default)]
+pub(super) struct Conversation {
+    /// For each offset from 1 the message that begins or grows there.
+    log: Vec<u64>,
+    /// The top at the first welcome, which is also the user's read position. The program needs all after it.
+    first: Option<u64>,
+    /// Messages that have reached the client live, on its current connection.
+    pub received: BTreeSet<u64>,
+    /// The program's messages.
+    texts: BTreeMap<u64, String>,
+    /// The offset of the program's last event.
+    last: u64,
+    pub gaps: u32,
+}
+
+fn at(offset: u64) -> Value {
+    json!({"epoch": "e", "offset": offset})
+}
+
+impl Conversation {
+    pub fn top(&self) -> u64 {
+        self.log.len() as u64
+    }
+
+    /// Returns the offsets in the log, each with its message.
+    fn entries(&self) -> impl Iterator<Item = (u64, u64)> {
+        (1..).zip(self.log.iter().copied())
+    }
+
+    /// Stores a new message, or an append to a recent one.
+    pub fn write(&mut self, random: &mut StdRng) {
+        let recent = self.log.iter().rev().nth(random.random_range(0..6));
+        let target = recent.copied().filter(|_| random.random_bool(0.6));
+        self.log.push(target.unwrap_or(self.top() + 1));
+    }
+
+    /// Returns the listener of a new session.
+    pub fn welcome(&mut self) -> Listener {
+        let cursor = self.top();
+        self.first.get_or_insert(cursor);
+        Listener {
+            cursor,
+            ..Listener::default()
+        }
+    }
+
+    fn changes(&self, id: u64, through: u64) -> impl Iterator<Item = u64> {
+        let is_change =
+            move |&(offset, target): &_| target == id && id < offset && offset <= through;
+        self.entries().filter(is_change).map(|(offset, _)| offset)
+    }
+
+    fn text(&self, id: u64, through: u64) -> String {
+        let words = self.changes(id, through).map(|it| it.to_string() + " ");
+        words.collect()
+    }
+
+    /// Returns the `message` or `changed` for an offset in the state at `through`, unless a later change stands for it.
+    fn entry(&self, offset: u64, through: u64) -> Option<Value> {
+        let (_, id) = self.entries().find(|(it, _)| *it == offset)?;
+        let stream = format!("room:{ROOM}");
+        let message = json!({"type": "message", "stream": stream, "epoch": "e", "offset": id, "id": id.to_string(),
+            "from": "bob", "to": {"room": ROOM}, "body": self.text(id, through), "state": "open"});
+        if id == offset {
+            return Some(message);
+        }
+        (self.changes(id, through).last() == Some(offset)).then(|| {
+            json!({"type": "changed", "stream": stream, "epoch": "e", "offset": offset, "message": message})
+        })
+    }
+
+    /// Returns the next entry for a session, and moves it on.
+    pub fn next(&self, listener: &mut Listener) -> Option<Value> {
+        for (offset, id) in self.entries() {
+            if offset <= listener.cursor {
+                continue;
+            }
+            listener.cursor = offset;
+            if offset > listener.replay_until && !listener.exact.insert(id) {
+                return Some(
+                    json!({"type": "appended", "stream": format!("room:{ROOM}"), "epoch": "e", "offset": offset,
+                    "from": "bob", "target": id.to_string(), "text": format!("{offset} ")}),
+                );
+            }
+            if let Some(entry) = self.entry(offset, offset.max(listener.replay_until)) {
+                return Some(entry);
+            }
+        }
+        None
+    }
+
+    /// Returns the reply to `rooms`, as it was at an offset.
+    pub fn list(&self, id: &str, top: u64) -> Value {
+        let read = self.first.unwrap();
+        let last = self
+            .entries()
+            .filter(|(it, id)| it == id && *it <= top)
+            .last();
+        let last = last.and_then(|(offset, _)| self.entry(offset, top));
+        let room = json!({"room": ROOM, "rights": "rw", "unread": 0, "read": at(read), "top": at(top), "last": last});
+        json!({"type": "rooms", "id": id, "unread": 0, "rooms": [room]})
+    }
+
+    /// Returns the reply to `history` with at most `limit` entries, as it was at an offset.
+    pub fn page(&self, id: &str, since: u64, top: u64, limit: usize) -> Value {
+        let mut all = (since + 1..=top).filter_map(|offset| self.entry(offset, top));
+        let entries: Vec<_> = all.by_ref().take(limit).collect();
+        let more = all.next().is_some();
+        let last = entries.last().filter(|_| more);
+        let end = last.map_or(top.into(), |it| it["offset"].clone());
+        json!({"type": "history", "id": id, "epoch": "e", "offset": end, "messages": entries, "more": more,
+            "recovered": true, "top": at(top)})
+    }
+
+    /// Applies an event of the room as a program does.
+    pub fn apply(&mut self, event: Event) {
+        let offset = event.place().and_then(|(_, at)| at).unwrap().offset;
+        assert!(offset > self.last, "{event:?} after {}", self.last);
+        self.last = offset;
+        let id = match event {
+            Event::Message(message) | Event::Changed(Changed { message, .. }) => {
+                let id = message.id.parse().unwrap();
+                self.texts.insert(id, message.text().unwrap());
+                id
+            }
+            Event::Appended(appended) => {
+                let id = appended.target.parse().unwrap();
+                let text = self.texts.get_mut(&id).expect("the message of an append");
+                text.push_str(&appended.text);
+                id
+            }
+            other => panic!("{other:?}"),
+        };
+        let text = &self.texts[&id];
+        let whole = self.text(id, self.top());
+        assert!(whole.starts_with(text), "{id} is {text}, not {whole}");
+    }
+
+    /// Returns whether the program has all since its first connection. After a gap it needs only what it has received.
+    pub fn is_complete(&self) -> bool {
+        let is_needed = |(offset, _): &(u64, u64)| self.first.is_some_and(|first| *offset > first);
+        let is_whole = |(_, id)| self.texts.get(&id) == Some(&self.text(id, self.top()));
+        self.received.iter().all(|id| self.texts.contains_key(id))
+            && (self.gaps > 0 || self.entries().filter(is_needed).all(is_whole))
+    }
+}
