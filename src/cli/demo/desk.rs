@@ -87,9 +87,10 @@ pub fn titles() -> Value {
 
 /// Creates the conversations, until the process ends: the nodes have no disks, so killing all of them loses everything.
 pub async fn run(api: Api) {
+    let mut unfinished = [false; CONVERSATIONS.len()];
     loop {
-        for conversation in CONVERSATIONS {
-            if let Err(refusal) = conversation.create_if_missing(&api).await {
+        for (conversation, is_unfinished) in CONVERSATIONS.iter().zip(&mut unfinished) {
+            if let Err(refusal) = conversation.complete(&api, is_unfinished).await {
                 tracing::warn!(room = conversation.room, %refusal, "a conversation cannot be created");
             }
         }
@@ -98,17 +99,20 @@ pub async fn run(api: Api) {
 }
 
 impl Conversation {
-    async fn create_if_missing(&self, api: &Api) -> Result<(), Refusal> {
+    /// Creates the conversation if it is missing, or if an earlier try `is_unfinished`. Each step is safe to repeat.
+    async fn complete(&self, api: &Api, is_unfinished: &mut bool) -> Result<(), Refusal> {
         let members = format!("/v1/rooms/{}/members", self.room);
-        if api.get(&members).await?["count"] != 0 {
+        if !*is_unfinished && api.get(&members).await?["count"] != 0 {
             return Ok(());
         }
+        *is_unfinished = true;
         api.patch(&members, &json!({"add": self.members})).await?;
         for (number, (from, text)) in self.messages.iter().enumerate() {
             let (to, id) = (json!({"room": self.room}), format!("start-{number}"));
             let message = json!({"from": from, "to": to, "id": id, "body": text});
             api.send(&message).await?;
         }
+        *is_unfinished = false;
         Ok(())
     }
 }
