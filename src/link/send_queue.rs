@@ -186,8 +186,9 @@ impl<S: SenderHandle> SendQueues<S> {
             let (trace, condition) = (first.trace.clone(), first.condition);
             let (mut messages, mut bytes) = (Vec::new(), 0);
             for item in send_queue.items.range_mut(index..) {
+                // A part that begins an attempt waits for all before it, which a trace is not worth.
                 let begins_anew = send_queue.refused_since.is_some()
-                    || item.trace.is_some()
+                    || (item.trace.is_some() && !is_part(&item.message))
                     || item.condition != condition;
                 let fits =
                     !begins_anew && bytes < ATTEMPT_BYTES && item.number == send_queue.sent + 1;

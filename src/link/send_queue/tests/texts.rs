@@ -166,6 +166,22 @@ impl Writing {
 }
 
 #[test]
+fn traced_appends_do_not_wait_for_each_other() {
+    let mut writing = Writing::opened();
+    for id in ["a", "b", "c"] {
+        let trace = TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
+        let (queue, parts) = (
+            writing.queue.clone(),
+            [(writing.sender.clone(), part("m", id))],
+        );
+        let trace = Some(Box::new(trace.unwrap()));
+        (writing.send_queues).push(queue, parts, SendCondition::Always, trace, at(1000));
+    }
+    let (append, _) = writing.send_queues.next_attempt().unwrap();
+    assert_eq!(append.messages.len(), 3);
+}
+
+#[test]
 fn after_an_append_that_is_too_large_its_sender_can_only_finish_the_message() {
     let mut writing = Writing::opened();
     assert_eq!(writing.send("aBc"), [Done, TooLarge, TooLarge]);
