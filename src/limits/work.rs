@@ -94,6 +94,11 @@ pub fn of_fields(bytes: usize) -> u32 {
     times(bytes / 128, FIELDS)
 }
 
+/// The cost of an append that may have to name so many failed parts to the owner. The keys of about 48 take 1 KiB.
+pub fn of_failed_parts(parts: u32) -> u32 {
+    (parts / 48).saturating_mul(KIB)
+}
+
 /// The cost of stored messages that a client has asked for, with so many bytes together.
 pub fn of_stored(messages: usize, bytes: usize) -> u32 {
     times(messages, PAGE_MESSAGE).saturating_add(times(bytes / 1024, KIB))

@@ -388,7 +388,9 @@ impl Request {
         let content = match self {
             Self::Envelope(envelope) => envelope.size(),
             Self::Broadcast(messages) => messages.size(),
-            Self::Append(append) => append.messages.iter().map(size).sum(),
+            Self::Append(append) => {
+                append.messages.iter().map(size).sum::<usize>() + NAME * append.failed.len()
+            }
             Self::Command(_, command) => command.len(),
             Self::Order(order) => match &order.action {
                 SessionAction::Subscribe(it) => it.data.as_deref().map_or(0, str::len),

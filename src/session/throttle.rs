@@ -95,11 +95,13 @@ impl ClientSession<'_> {
         self.usage.malformed = 0;
         self.usage.work.step(work::of_message(bytes));
         (self.usage.work).add(work::of_fields(bytes.saturating_sub(body_bytes)));
-        if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text())
-            && self.session.failed_parts() >= FAILED_PARTS_MAX
-        {
-            self.close_over_rate();
-            return false;
+        if matches!(request, Request::Send(send) if send.meta.kind.is_part_of_text()) {
+            let failed = self.session.failed_parts();
+            if failed >= FAILED_PARTS_MAX {
+                self.close_over_rate();
+                return false;
+            }
+            self.usage.work.owe_as_user(work::of_failed_parts(failed));
         }
         if !request.is_free() {
             self.usage.work.owe_as_user(work::of_message(body_bytes));
