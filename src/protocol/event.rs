@@ -102,6 +102,8 @@ pub enum Event {
     Unsubscribed { room: RoomName, user: UserId },
     /// A backend has changed when the session expires: to this time in milliseconds since the Unix epoch, or to never.
     ExpiryChanged { expires_at: Option<u64> },
+    /// The session's own right to a room has ended. It stays in the room as a member, without an expiry.
+    KeptAsMember(RoomName),
     /// `user` has acknowledged the message `id`, whose sender wanted to know.
     Delivered { id: RequestId, user: UserId },
     /// The session's token expires after this time.
@@ -155,6 +157,7 @@ impl Event {
                 EVENT_BYTES + UNSUBSCRIBED.len() + 2 * room.as_str().len() + user.as_str().len()
             }
             Self::TokenExpiring { .. } | Self::ExpiryChanged { .. } => 0,
+            Self::KeptAsMember(room) => room.as_str().len(),
             Self::Redirect { url, .. } => url.len(),
             Self::Error(refusal) => refusal.message.len(),
             Self::RoomError { room, refusal } => room.as_str().len() + refusal.message.len(),

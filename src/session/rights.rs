@@ -295,6 +295,7 @@ impl Rights {
         if let Some(room) = kept {
             // The info has come with the right that has ended.
             self.router.renew_room_info(session, room, None);
+            session.push(Event::KeptAsMember(room.clone()));
         }
         match changed {
             Some(Ok(lease)) => {

@@ -112,6 +112,11 @@ impl Encoder<'_> {
                 let (expires, ttl) = self.time_to_live(*expires_at);
                 self.send(refreshed(expires, ttl));
             }
+            Event::KeptAsMember(room) => {
+                if let Some(subscription) = self.client.rooms.get_mut(room) {
+                    subscription.expires_at = None;
+                }
+            }
             Event::RoomError { room, refusal } => self.room_error(room, refusal),
             Event::Position {
                 stream,

@@ -1275,3 +1275,15 @@ fn the_pause_after_connect_is_bounded_in_time_and_bytes() {
     let mut client = paused();
     assert!((10..100_000).any(|offset| !buffers(&mut client, message("a", 1, offset)).is_empty()));
 }
+
+#[test]
+fn the_removal_of_a_member_whose_subscription_has_outlasted_its_expiry_ends_no_connection() {
+    let (mut client, room) = (paused(), RoomName::new("a").unwrap());
+    assert!(client.on_deadline(client.deadline().unwrap()));
+    heard(&mut client, Outgoing::Ping);
+    client.rooms.get_mut(&room).unwrap().expires_at = Some(1);
+    assert!(heard(&mut client, Event::KeptAsMember(room.clone())).is_empty());
+    let refusal = ErrorCode::NotAllowed.into();
+    let replies = heard(&mut client, Event::RoomError { room, refusal });
+    assert_eq!(replies[0]["push"]["unsubscribe"]["code"], 2000);
+}

@@ -216,7 +216,10 @@ fn event(event: &Event) -> Bytes {
             object(error(refusal.into(), Some(About::Presence(key.into()))))
         }
         // This protocol has no form for these.
-        Event::Clients(_) | Event::ExpiryChanged { .. } | Event::Position { .. } => Bytes::new(),
+        Event::Clients(_)
+        | Event::ExpiryChanged { .. }
+        | Event::KeptAsMember(_)
+        | Event::Position { .. } => Bytes::new(),
         Event::EventsDropped => object(error(Fault::new(ErrorCode::Unknown, EVENTS_DROPPED), None)),
     }
 }
