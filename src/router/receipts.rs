@@ -174,8 +174,9 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         }
         Outcome::NodeFull => "the recipient's node has no memory left for more messages",
         Outcome::OverNodeShare => {
-            "your unread messages, or your last ones of conversations, have filled your share of the memory of the \
-             recipient's node; it takes more once some of them are acked, answered or too old"
+            "your unread messages, your last ones of conversations, and the marks of those that you have deleted have \
+             filled your share of the memory of the recipient's node; it takes more once some of them are acked, answered \
+             or too old"
         }
         Outcome::TooLarge => {
             "the change, or an append before it, would make its message larger than a message may be"
