@@ -37,7 +37,7 @@ impl Listings {
         committed: Offset,
         cursor: &Cursor,
     ) -> Result<Part, Outcome> {
-        let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms);
+        let (own_ms, unix_ms) = (millis(ctx.now), ctx.unix_ms());
         let mut listing = self.take(cursor);
         let now = Moment { own_ms, unix_ms };
         let (streams, next) = copy.save(now, committed, cursor.place.clone(), &mut listing);

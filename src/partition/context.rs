@@ -57,8 +57,8 @@ impl PartitionConfig {
 pub struct Context<'a> {
     /// Time of the node's own clock.
     pub now: Duration,
-    /// The wall clock, in milliseconds since the Unix epoch.
-    pub unix_ms: u64,
+    /// The wall clock, in microseconds since the Unix epoch. Only this orders the messages of different partitions.
+    pub unix_us: u64,
     /// The node's index of the marks that remove all messages of a sender.
     pub sent: &'a SentMarks,
     /// The members and the ring.
@@ -116,7 +116,12 @@ impl<'a> Context<'a> {
 
     /// Returns the lowest version for new messages and keyed entries.
     pub(super) fn clock(&self) -> Version {
-        Version::at_ms(self.unix_ms).max(self.sent.newest().next())
+        Version(self.unix_us).max(self.sent.newest().next())
+    }
+
+    /// Returns the wall clock, in milliseconds since the Unix epoch.
+    pub fn unix_ms(&self) -> u64 {
+        self.unix_us / 1000
     }
 
     /// Returns the time after which a client's position may be too old, even if its stream has had no message since.

@@ -45,7 +45,7 @@ impl Router {
         let access = self.config.access.load();
         let ctx = Context {
             now: self.clock.since_start(),
-            unix_ms: self.clock.unix_ms(),
+            unix_us: self.clock.unix_us(),
             sent: &self.sent,
             view: &topology.view,
             placement: &topology.placement,

@@ -13,6 +13,11 @@ pub trait Clock: Debug + Send + Sync {
 
     /// Returns the wall-clock time in milliseconds since the Unix epoch.
     fn unix_ms(&self) -> u64;
+
+    /// Returns the wall-clock time in microseconds since the Unix epoch, as exactly as this clock has it.
+    fn unix_us(&self) -> u64 {
+        self.unix_ms().saturating_mul(1000)
+    }
 }
 
 /// The clocks of the operating system.
@@ -27,6 +32,11 @@ impl Clock for SystemClock {
     fn unix_ms(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         since.map_or(0, millis)
+    }
+
+    fn unix_us(&self) -> u64 {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH);
+        since.map_or(0, |it| u64::try_from(it.as_micros()).unwrap_or(u64::MAX))
     }
 }
 
@@ -51,6 +61,11 @@ impl NodeClock {
     /// Returns the wall-clock time in milliseconds since the Unix epoch.
     pub fn unix_ms(&self) -> u64 {
         self.source.unix_ms()
+    }
+
+    /// Returns the wall-clock time in microseconds since the Unix epoch.
+    pub fn unix_us(&self) -> u64 {
+        self.source.unix_us()
     }
 
     pub fn since(&self, then: Instant) -> Duration {

@@ -63,7 +63,7 @@ impl<T> PartitionSet<T> {
                 let is_conversation = saved.has_tally() || copy.is_conversation(&saved.stream);
                 let age_max_ms = ctx.limits_as(&saved.stream, is_conversation).age_max_ms;
                 let (operations, more) =
-                    copy.restoring(saved, ctx.unix_ms, age_max_ms, ctx.sent)?;
+                    copy.restoring(saved, ctx.unix_ms(), age_max_ms, ctx.sent)?;
                 skipped += more;
                 machine.append_all(step, &operations);
                 // A repeat adds nothing, but has to wait for the copies of the first attempt.

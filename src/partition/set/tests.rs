@@ -106,7 +106,7 @@ impl World {
     fn context(&self) -> Context<'_> {
         Context {
             now: self.now,
-            unix_ms: millis(self.now),
+            unix_us: 1000 * millis(self.now),
             sent: &self.sent,
             view: &self.view,
             placement: &self.placement,
@@ -324,7 +324,7 @@ fn a_mark_about_a_sender_removes_earlier_messages_but_no_later_ones_whatever_the
     );
     let mark = SentMark {
         sender: sender.clone(),
-        version: Version::at_ms(ctx.unix_ms + 60_000),
+        version: Version::at_ms(ctx.unix_ms() + 60_000),
         left_ms: 1000,
     };
     assert!(world.sent.add(0, &mark));

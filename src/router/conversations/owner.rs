@@ -35,7 +35,7 @@ impl Router {
             }
             self.with_shard(&step.stream(), |shard, ctx, _| {
                 // The version would come from this same reading of the clock.
-                let result = if step.takes_new_version() && ctx.unix_ms > steps.not_after_ms {
+                let result = if step.takes_new_version() && ctx.unix_ms() > steps.not_after_ms {
                     self.counters.member_steps_late.add();
                     Err(Outcome::Busy)
                 } else {
