@@ -514,8 +514,8 @@ impl InboxConfig {
 pub struct Shares {
     /// Percent of `--max-node-inbox-bytes` that one user's messages may fill. Default: 10
     ///
-    /// When it runs short, the user's oldest messages that were read are dropped. When unread ones fill it, the user gets
-    /// `inbox_full`. Backends have no such bound.
+    /// When it runs short, the user's oldest messages that were read are dropped. When unread ones and the last ones of
+    /// conversations fill it, the user gets `inbox_full`. Backends have no such bound.
     #[arg(id = "max_user_node_share", value_name = "PERCENT", value_parser = number::<u8>, default_value_t = 10)]
     pub user_of_node: u8,
 

@@ -176,7 +176,7 @@ fn why(outcome: Outcome, code: ErrorCode) -> &'static str {
         Outcome::OverNodeShare => {
             "your unread messages, your last ones of conversations, and the marks of those that you have deleted have \
              filled your share of the memory of the recipient's node; it takes more once some of them are acked, answered \
-             or too old"
+             or too old, or you delete long last messages"
         }
         Outcome::TooLarge => {
             "the change, or an append before it, would make its message larger than a message may be"

@@ -4,8 +4,7 @@
 //! and messages of rooms. It is evicted when memory runs short; see [`super::eviction`]. Everything else is promised, and
 //! only that can make a node refuse a message.
 //!
-//! The last message of a conversation is promised, too. Its sender cannot take it back, and may have the last word in very
-//! many conversations. So it counts in the sender's share only when the node is nearly full.
+//! The last message of a conversation is promised, too, and counts in the share of its sender until another one follows.
 
 use std::collections::BTreeSet;
 use std::ops::Add;
@@ -21,9 +20,6 @@ use crate::util::lock::locked;
 const USERS_PERCENT: u8 = 90;
 /// Percentage of a node's memory that the promised data of all anonymous clients may fill, if one user's share is no larger.
 const ANONYMOUS_PERCENT: u8 = 25;
-/// Percentage of a node's memory that promised data may fill before the last messages of conversations count in the shares
-/// of their senders. The rest up to [`USERS_PERCENT`] is left for other users.
-const LAST_PERCENT: u8 = 80;
 /// A message is an *exchange* if it takes no more than the last message that it replaces, both rounded up to a multiple of so
 /// many bytes. With a margin in place of the rounding, a sender could let a last message grow step by step.
 const EXCHANGE_BYTES: usize = 2048;
@@ -114,28 +110,10 @@ pub struct Shortage {
     pub limit: usize,
 }
 
-/// The memory that the messages and ids of one user take.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct UserAccount {
-    usage: Usage,
-    /// Bytes of the user's messages that are the last ones of conversations. They are not in `usage`.
-    last: usize,
-}
-
-impl UserAccount {
-    fn replace(&mut self, before: Usage, after: Usage) {
-        let Usage { promised, history } = self.usage + after;
-        self.usage = Usage {
-            promised: promised.saturating_sub(before.promised),
-            history: history.saturating_sub(before.history),
-        };
-    }
-}
-
 /// The accounts of the users behind one lock. An account is removed when it is empty.
 #[derive(Debug, Default)]
 struct Users {
-    accounts: ByAuthor<UserAccount>,
+    accounts: ByAuthor<Usage>,
     /// Users who are short of memory, so that nobody has to search all accounts for them.
     short: BTreeSet<Author>,
 }
@@ -188,13 +166,7 @@ impl Budget {
     }
 
     /// Returns the memory that the messages and ids of one author take.
-    #[cfg(test)]
     pub(crate) fn usage_of(&self, author: Author) -> Usage {
-        let account = self.account_of(author);
-        account.usage + Usage::promised(account.last)
-    }
-
-    fn account_of(&self, author: Author) -> UserAccount {
         let account = self.users_with(author).accounts.get(&author).copied();
         account.unwrap_or_default()
     }
@@ -205,26 +177,31 @@ impl Budget {
     /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data leaves no space. [`Outcome::Busy`] if messages
     /// arrive faster than history is evicted; the sender's node then repeats the message.
     pub(crate) fn takes(&self, charge: (Author, usize)) -> Result<(), Outcome> {
-        self.takes_instead(charge, 0)
+        self.takes_instead(charge, None)
     }
 
-    /// Like [`Self::takes`], for a message that turns the last one of its conversation, of `replaced` bytes, into history.
+    /// Like [`Self::takes`], for a message that turns the `last` one of its conversation into history.
     pub(crate) fn takes_instead(
         &self,
         (author, bytes): (Author, usize),
-        replaced: usize,
+        last: Option<(Author, usize)>,
     ) -> Result<(), Outcome> {
+        let replaced = last.map_or(0, |(_, bytes)| bytes);
         let is_exchange = replaced > 0 && bytes <= replaced.next_multiple_of(EXCHANGE_BYTES);
-        let (node, UserAccount { usage: user, last }) = (self.usage(), self.account_of(author));
-        let counts_last = !is_exchange && node.promised > share(self.bytes_max, LAST_PERCENT);
-        let promised = user.promised + if counts_last { last } else { 0 };
+        let (node, user) = (self.usage(), self.usage_of(author));
+        // Only the sender's own message makes space in its share. Otherwise users could pass their last messages on.
+        let own = last.filter(|(of, _)| *of == author).map_or(0, |_| replaced);
+        let exceeds = |promised: usize, max: usize| {
+            // Copies from other nodes can put a user far over its share, so a message that frees as much as it takes passes.
+            bytes + ID_BYTES > own && (promised + bytes).saturating_sub(own) > max
+        };
         // Backends have no account. Each user may always store one message.
-        if promised + bytes > self.user_bytes_max.max(bytes) {
+        if exceeds(user.promised, self.user_bytes_max.max(bytes)) {
             return Err(Outcome::OverNodeShare);
         }
         if author.is_anonymous() {
             let anonymous_max = share(self.bytes_max, ANONYMOUS_PERCENT).max(self.user_bytes_max);
-            if self.anonymous.load(Ordering::Relaxed) + bytes > anonymous_max {
+            if exceeds(self.anonymous.load(Ordering::Relaxed), anonymous_max) {
                 return Err(Outcome::OverNodeShare);
             }
         }
@@ -241,7 +218,8 @@ impl Budget {
             return Err(Outcome::NodeFull);
         }
         // A share can be so small that a few messages fill it between two evictions. Up to twice the share harms nobody.
-        let user_waits = user.total() / 2 > self.user_bytes_max;
+        let user_waits =
+            user.total() / 2 > self.user_bytes_max && user.is_short_share(self.user_bytes_max);
         let node_waits = node.total() + bytes > self.bytes_max && node.is_short(self.bytes_max);
         // Each exchange makes history. In a full node it would wait for the eviction of that one message.
         let is_spared = is_exchange && node.history < self.bytes_max / WORTHWHILE;
@@ -263,7 +241,7 @@ impl Budget {
         for users in &self.users {
             let users = locked(users);
             all.extend(users.short.iter().filter_map(|author| {
-                let usage = users.accounts.get(author)?.usage;
+                let usage = *users.accounts.get(author)?;
                 Some(shortage(Account::User(*author), usage, self.user_bytes_max))
             }));
         }
@@ -293,56 +271,44 @@ impl Budget {
 
     /// Counts `after` instead of `before` in the account of an author.
     pub(super) fn charge(&self, author: Author, before: Usage, after: Usage) {
-        self.change_account(author, |account| account.replace(before, after));
-    }
-
-    /// Takes the last message of a conversation, if there is one, out of its author's history. Anonymous clients are many,
-    /// so theirs always count in their share.
-    pub(super) fn keep(&self, last: Option<(Author, usize)>) {
-        let Some((author, bytes)) = last else { return };
-        if author.is_anonymous() {
-            return self.charge(author, Usage::history(bytes), Usage::promised(bytes));
-        }
-        self.change_account(author, |account| {
-            account.replace(Usage::history(bytes), Usage::NONE);
-            account.last += bytes;
-        });
-    }
-
-    /// Undoes [`Self::keep`].
-    pub(super) fn unkeep(&self, last: Option<(Author, usize)>) {
-        let Some((author, bytes)) = last else { return };
-        if author.is_anonymous() {
-            return self.charge(author, Usage::promised(bytes), Usage::history(bytes));
-        }
-        self.change_account(author, |account| {
-            account.replace(Usage::NONE, Usage::history(bytes));
-            account.last = account.last.saturating_sub(bytes);
-        });
-    }
-
-    fn change_account(&self, author: Author, change: impl FnOnce(&mut UserAccount)) {
         if !author.has_account() {
             return;
         }
         let users = &mut *self.users_with(author);
         let account = users.accounts.entry(author).or_default();
-        let before = account.usage;
-        change(account);
-        let after = account.usage;
+        let (old, sum) = (*account, *account + after);
+        let new = Usage {
+            promised: sum.promised.saturating_sub(before.promised),
+            history: sum.history.saturating_sub(before.history),
+        };
+        *account = new;
         if author.is_anonymous() {
             // As in `replace`, the addition wraps.
-            let difference = after.promised.wrapping_sub(before.promised);
+            let difference = new.promised.wrapping_sub(old.promised);
             self.anonymous.fetch_add(difference, Ordering::Relaxed);
         }
-        match [before, after].map(|it| it.is_short_share(self.user_bytes_max)) {
+        match [old, new].map(|it| it.is_short_share(self.user_bytes_max)) {
             [false, true] => _ = users.short.insert(author),
             [true, false] => _ = users.short.remove(&author),
             _ => {}
         }
-        if *account == UserAccount::default() {
+        if new == Usage::NONE {
             users.accounts.remove(&author);
             shrink(&mut users.accounts);
+        }
+    }
+
+    /// Counts the last message of a conversation, if there is one, as promised in the account of its author.
+    pub(super) fn keep(&self, last: Option<(Author, usize)>) {
+        if let Some((author, bytes)) = last {
+            self.charge(author, Usage::history(bytes), Usage::promised(bytes));
+        }
+    }
+
+    /// Undoes [`Self::keep`].
+    pub(super) fn unkeep(&self, last: Option<(Author, usize)>) {
+        if let Some((author, bytes)) = last {
+            self.charge(author, Usage::promised(bytes), Usage::history(bytes));
         }
     }
 }
@@ -355,20 +321,21 @@ mod tests {
     #[test]
     fn the_exchanges_of_users_leave_the_backends_their_reserve() {
         let (budget, ann) = (Budget::new(3_200_000, 10), Author::user("ann"));
+        let last = Some((Author::user("bob"), 1000));
         budget.replace(Usage::NONE, Usage::promised(2_880_000));
         assert_eq!(budget.takes((ann, 2000)), Err(Outcome::NodeFull));
-        while budget.takes_instead((ann, 2000), 1000).is_ok() {
+        while budget.takes_instead((ann, 2000), last).is_ok() {
             budget.replace(Usage::promised(1000), Usage::promised(2000));
         }
         assert_eq!(budget.usage().promised, 2_980_000);
         assert_eq!(budget.takes((Author::BACKEND, 220_000)), Ok(()));
         budget.replace(Usage::NONE, Usage::promised(220_000));
         assert_eq!(
-            budget.takes_instead((ann, 1000), 1000),
+            budget.takes_instead((ann, 1000), last),
             Err(Outcome::NodeFull)
         );
-        assert_eq!(budget.takes_instead((ann, 1000 - ID_BYTES), 1000), Ok(()));
-        assert_eq!(budget.takes_instead((Author::BACKEND, 2000), 1000), Ok(()));
+        assert_eq!(budget.takes_instead((ann, 1000 - ID_BYTES), last), Ok(()));
+        assert_eq!(budget.takes_instead((Author::BACKEND, 2000), last), Ok(()));
     }
 
     #[test]

@@ -6,8 +6,10 @@
 //!
 //! *Invariant:* [`Entry::message`] lacks the steps. Whoever shows a message takes it from [`Entry::as_of`].
 
+use super::budget::Usage;
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
+use super::limits::Author;
 use super::log::PartitionLog;
 use super::message::Message;
 use super::meta::{ChangeKind, MessageChange, MessageState, Meta};
@@ -146,6 +148,17 @@ impl Entry {
         self.revision().map_or(0, Revision::size)
     }
 
+    /// Returns the account of the message after its changes up to an offset. A message that a backend has sent in a user's
+    /// name becomes that user's with the user's first text. Otherwise the user could let it grow outside its share.
+    pub(super) fn author_as_of(&self, through: Offset) -> Author {
+        let mut steps = self.steps_through(through).iter();
+        if self.message.is_of_backend() && steps.any(Step::is_text_of_user) {
+            Author::user(self.message.from())
+        } else {
+            self.message.author
+        }
+    }
+
     /// Returns the message with its changes up to an offset. Without unfolded changes that copies no text.
     pub fn as_of(&self, through: Offset) -> Message {
         let steps = self.steps_through(through);
@@ -167,7 +180,9 @@ impl Entry {
                 _ => {}
             }
         }
-        self.message.in_state(last.state(), &body)
+        let mut message = self.message.in_state(last.state(), &body);
+        message.author = self.author_as_of(through);
+        message
     }
 
     /// Gives a new entry the changes that it has in another copy.
@@ -465,7 +480,10 @@ impl PartitionLog {
             let history_end = stream.history_end(key);
             let (author, before) = stream.entries[place].charge(history_end);
             change(stream, place);
-            budget.charge(author, before, stream.entries[place].charge(history_end).1);
+            // A fold may move the message to another account; see `Entry::author_as_of`.
+            let (next_author, after) = stream.entries[place].charge(history_end);
+            budget.charge(next_author, Usage::NONE, after);
+            budget.charge(author, before, Usage::NONE);
         });
     }
 
@@ -609,5 +627,8 @@ fn merged(own: &Entry, theirs: &Entry) -> Message {
         }
         body = loser.body();
     }
-    own.message.in_state(state, body)
+    let mut message = own.message.in_state(state, body);
+    // A user's text on either side puts the message into that user's account.
+    message.author = winner.author.max(loser.author);
+    message
 }

@@ -97,7 +97,8 @@ impl Message {
             .then(|| self.meta_and_body().0.state)?
     }
 
-    /// Records that a backend has sent the message in the sender's name. Such messages count in no user's account.
+    /// Records that a backend has sent the message in the sender's name. Such messages count in no user's account, until
+    /// the user edits them or appends to them.
     pub fn mark_of_backend(&mut self) {
         self.author = Author::BACKEND;
     }

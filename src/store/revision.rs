@@ -43,6 +43,12 @@ impl Step {
         }
     }
 
+    /// Returns true if the step puts text into its target that no backend has sent.
+    pub(super) fn is_text_of_user(&self) -> bool {
+        !self.change.is_of_backend()
+            && !matches!(self.kind(), Some(ChangeKind::Delete | ChangeKind::Cancel))
+    }
+
     /// Returns the memory that the step takes, in bytes.
     pub(super) fn size(&self) -> usize {
         ENTRY_BYTES + self.change.size()

@@ -327,7 +327,8 @@ impl Stream {
     }
 
     /// Checks whether a change of `target` fits. Its id counts like that of a message. An unread message of an inbox may
-    /// grow only as far as a new message would fit, and displaces none.
+    /// grow only as far as a new message would fit, and displaces none. One that passes from a backend to a user has to
+    /// fit as a whole.
     pub(crate) fn admit_change(
         &self,
         key: &StreamKey,
@@ -337,18 +338,21 @@ impl Stream {
         shares: Shares,
     ) -> Result<(), Outcome> {
         let is_unread = !key.is_room() && target.offset > self.read;
+        let author_of = |entry: &Entry| entry.author_as_of(Offset::MAX);
+        let is_new = is_unread && !change.is_of_backend() && author_of(target) == Author::BACKEND;
         let growth = if is_unread {
-            target.growth_by(change)
+            target.growth_by(change) + usize::from(is_new) * target.size_with_changes()
         } else {
             0
         };
-        let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(&Entry) -> bool| {
+        let fits = |limits: &StreamLimits, ids, counts: &dyn Fn(Author) -> bool| {
             let waits = || {
                 self.waits()
-                    .filter(|it| counts(it))
+                    .filter(|it| counts(author_of(it)))
                     .map(Entry::size_with_changes)
             };
             ids < limits.ids_max
+                && (!is_new || waits().count() < limits.waiting_max)
                 && (growth == 0
                     || self.waiting().bytes + self.step_bytes() + growth
                         <= limits.waiting_bytes_max
@@ -368,20 +372,15 @@ impl Stream {
         } else {
             self.recent(None) - backend_ids
         };
-        if !fits(limits, ids, &|it| {
-            it.message.is_of_backend() == target.message.is_of_backend()
-        }) {
+        let stays_backends = is_of_backend && target.message.is_of_backend();
+        if !fits(limits, ids, &|it| (it == Author::BACKEND) == stays_backends) {
             return Err(refusal(Outcome::InboxFull));
         }
         let (of_user, ids) = (
             limits.of_one_user(shares.user_of_inbox),
             self.recent(Some(change.author)),
         );
-        if !is_of_backend
-            && !fits(&of_user, ids, &|it| {
-                it.message.author == target.message.author
-            })
-        {
+        if !is_of_backend && !fits(&of_user, ids, &|it| it == change.author) {
             return Err(refusal(Outcome::OverInboxShare));
         }
         Ok(())

@@ -279,8 +279,8 @@ fn check<T>(
         Admission::Change { version, target }
     } else {
         let there = copy.stream(stream);
-        let replaced = there.and_then(Stream::kept).map_or(0, |(_, bytes)| bytes);
-        copy.budget.takes_instead(message.charge(), replaced)?;
+        let last = there.and_then(Stream::kept);
+        copy.budget.takes_instead(message.charge(), last)?;
         let (mut displaced, shares) = (Vec::new(), ctx.config.shares);
         if let Some(there) = there {
             displaced = there.admit(message, stream.is_room(), &ctx.limits(stream), shares)?;

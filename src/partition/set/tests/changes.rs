@@ -372,3 +372,62 @@ fn a_merge_gives_a_change_to_its_own_message_of_a_reused_id() {
         [Some(MessageState::Cancelled), None]
     );
 }
+
+#[test]
+fn a_users_edit_of_a_backends_message_counts_in_the_users_share_after_a_merge_in_either_direction()
+{
+    for has_own_edited in [false, true] {
+        let (mut node, mut message) = (Node::new(), open("m", r#""a""#));
+        message.mark_of_backend();
+        node.send(&room(), &[message]);
+        let [mut own, mut other] = [0, 1].map(|_| node.copy().before_gap());
+        own.open(Ballot::after(8, Process::default()), false);
+        other.open(Ballot::after(9, Process::default()), false);
+        let edit = Operation::Change {
+            stream: room(),
+            key: None,
+            target: node.first().offset,
+            after: node.first().offset,
+            change: change("1", Edit, "m", "1"),
+            version: Version(u64::MAX / 2),
+        };
+        let cancel = node.first().cancelling(&room());
+        own.apply(1, if has_own_edited { &edit } else { &cancel });
+        other.apply(1, if has_own_edited { &cancel } else { &edit });
+        let others = [other];
+        let mut merge = Merge::new(&own, &others, 1, Millis::MAX);
+        while let Some(operations) = merge.next_stage(&own) {
+            for operation in &operations {
+                own.apply(1, operation);
+            }
+        }
+        let message = own.messages(&room()).next().unwrap().as_of(Offset::MAX);
+        assert_eq!((message.body(), message.is_of_backend()), ("1", false));
+    }
+}
+
+#[test]
+fn a_user_takes_over_the_unread_messages_of_a_backend_only_within_its_share_of_the_inbox() {
+    for (bytes, count, fitting) in [(1, 30, 20), (30_000, 3, 2)] {
+        let mut node = Node::new();
+        node.world.config.inboxes.waiting_max = 40;
+        node.world.config.inboxes.waiting_bytes_max = 128 * 1024;
+        node.world.config.inboxes.ids_max = 1000;
+        node.world.config.shares.user_of_inbox = 50;
+        let inbox = StreamKey::Inbox(UserId::new("bob").unwrap());
+        let body = format!("{:?}", "a".repeat(bytes));
+        let mut outcomes = Vec::new();
+        for number in 0..count {
+            let mut message = open(&format!("m{number}"), &body);
+            message.mark_of_backend();
+            assert_eq!(node.send(&inbox, &[message]), [Outcome::Done]);
+        }
+        for number in 0..count {
+            let append = change(&number.to_string(), Append, &format!("m{number}"), r#""""#);
+            outcomes.extend(node.send(&inbox, &[append]));
+        }
+        let mut expected = vec![Outcome::Done; fitting];
+        expected.resize(count, Outcome::OverInboxShare);
+        assert_eq!(outcomes, expected);
+    }
+}

@@ -3,12 +3,30 @@
 use super::*;
 use crate::id::RoomName;
 use crate::partition::MemberUpdate;
-use crate::store::{Eviction, Evictor, Usage};
+use crate::store::ChangeKind::{Append, Cancel, Delete, Edit};
+use crate::store::{ChangeKind, Eviction, Evictor, MessageChange, MessageState, Meta, Usage};
 
 const BUDGET: usize = 400_000;
 
 fn room(number: usize) -> RoomName {
     RoomName::new(&format!("r{number}")).unwrap()
+}
+
+/// Returns the memory in a user's share that cannot be evicted.
+fn promised(budget: &Budget, user: &str) -> usize {
+    let (author, _) = Message::new(&UserId::new(user).unwrap(), "1", "1", 0, false).charge();
+    budget.usage_of(author).promised
+}
+
+/// Returns an open message with the id `m` that a backend sends in the name of `ann`.
+fn in_anns_name() -> Message {
+    let meta = Meta {
+        state: Some(MessageState::Open),
+        ..Meta::default()
+    };
+    let mut message = Message::joined("ann", "m", meta, r#""""#, 0, false);
+    message.mark_of_backend();
+    message
 }
 
 struct Node {
@@ -21,15 +39,19 @@ struct Node {
 impl Node {
     /// Returns a node with 60 conversations, on which a user's share is a tenth.
     fn new() -> Self {
+        Self::with(BUDGET, 60)
+    }
+
+    fn with(bytes_max: usize, conversations: usize) -> Self {
         let mut world = World::new(&["n1"]);
-        world.budget = Arc::new(Budget::new(BUDGET, 10));
+        world.budget = Arc::new(Budget::new(bytes_max, 10));
         let mut node = Self {
             set: world.partitions(),
             world,
             evictor: Evictor::default(),
             sent: 0,
         };
-        (0..60).for_each(|number| node.add_member(number));
+        (0..conversations).for_each(|number| node.add_member(number));
         node
     }
 
@@ -54,6 +76,29 @@ impl Node {
         if from == "shop" {
             message.mark_of_backend();
         }
+        self.deliver(number, message)
+    }
+
+    /// Returns a change of a message of `ann`, with a text of so many bytes.
+    fn change(&mut self, kind: ChangeKind, target: &str, bytes: usize) -> Message {
+        self.sent += 1;
+        let meta = Meta {
+            change: Some(MessageChange::new(kind, target)),
+            ..Meta::default()
+        };
+        let (id, body) = (self.sent.to_string(), format!("{:?}", "a".repeat(bytes)));
+        Message::joined("ann", &id, meta, &body, 0, false)
+    }
+
+    /// Lets the time pass in which changes are folded.
+    fn fold(&mut self) {
+        for _ in 0..3 {
+            self.world.now += Duration::from_secs(1);
+            self.set.tick(&self.world.context());
+        }
+    }
+
+    fn deliver(&mut self, number: usize, message: Message) -> Outcome {
         let (ctx, to) = (self.world.context(), StreamKey::Room(room(number)));
         self.set
             .append(&ctx, &to, vec![message], None, SendCondition::Always, ());
@@ -112,34 +157,117 @@ fn a_node_that_last_messages_have_filled_says_so_and_its_conversations_go_on() {
 #[test]
 fn conversations_go_on_in_a_node_that_users_have_filled() {
     let mut node = Node::new();
-    let (mut count, mut outcome) = node.fill("assistant", 0);
-    for user in ["cy", "di"] {
-        (count, outcome) = node.fill(user, count);
+    let (mut count, mut outcome) = (0, Outcome::OverNodeShare);
+    while outcome == Outcome::OverNodeShare {
+        (count, outcome) = node.fill(&format!("filler{count}"), count);
     }
     assert_eq!(outcome, Outcome::NodeFull);
-    for (round, from) in ["shop", "ann", "bob"]
-        .into_iter()
-        .cycle()
-        .take(90)
-        .enumerate()
-    {
+    for round in 0..90 {
+        let user = format!("user{round}");
+        let from = if round % 3 == 0 { "shop" } else { &user };
         assert_eq!(node.send(from, round % count, 8000), Outcome::Done);
         node.evict();
         assert!(node.world.budget.usage().total() <= BUDGET + BUDGET / 16);
     }
-    assert_eq!(node.send("ann", 0, 20_000), Outcome::OverNodeShare);
     assert_eq!(node.send("carl", 0, 20_000), Outcome::NodeFull);
     assert_eq!(node.send("shop", count, 20_000), Outcome::Done);
 }
 
 #[test]
-fn the_last_word_counts_in_a_share_only_when_the_node_is_nearly_full() {
+fn the_last_messages_of_one_user_fill_only_its_share_and_evict_nothing_of_others() {
     let mut node = Node::new();
-    let (count, outcome) = node.fill("assistant", 0);
+    for number in (50..60).flat_map(|number| [number; 2]) {
+        assert_eq!(node.send("shop", number, 8000), Outcome::Done);
+    }
+    let before = node.world.budget.usage();
+    let (count, outcome) = node.fill("ann", 0);
+    node.evict();
+    let after = node.world.budget.usage();
+    assert!(after.history >= before.history, "{before:?} {after:?}");
+    assert!(after.promised - before.promised <= BUDGET / 10);
     assert_eq!(outcome, Outcome::OverNodeShare);
-    assert!(node.world.budget.usage().promised > BUDGET / 10 * 8);
-    assert_eq!(node.send("assistant", 0, 8000), Outcome::Done);
-    assert_eq!(node.send("ann", count, 8000), Outcome::Done);
+    // Otherwise two users could fill a node, if one takes over the last words of the other.
+    assert_eq!(node.send("ann", 50, 8000), Outcome::OverNodeShare);
+    assert_eq!(node.send("bob", count, 8000), Outcome::Done);
+}
+
+#[test]
+fn changes_let_last_messages_grow_only_within_the_share_whoever_has_sent_them() {
+    for (kind, is_of_backend) in [(Edit, false), (Append, false), (Edit, true), (Append, true)] {
+        let mut node = Node::new();
+        for number in 0..20 {
+            let mut message = in_anns_name();
+            if !is_of_backend {
+                message = Message::joined("ann", "m", message.meta_and_body().0, "\"\"", 0, false);
+            }
+            assert_eq!(node.deliver(number, message), Outcome::Done);
+        }
+        let before = node.world.budget.usage().promised;
+        let refusal = (0..20).find_map(|number| {
+            let change = node.change(kind, "m", 8000);
+            let outcome = node.deliver(number, change);
+            node.fold();
+            Some(outcome).filter(|it| *it != Outcome::Done)
+        });
+        let (case, budget) = ((kind, is_of_backend), &node.world.budget);
+        assert_eq!(refusal, Some(Outcome::OverNodeShare), "{case:?}");
+        assert!(budget.usage().promised - before <= BUDGET / 10, "{case:?}");
+        drop(node.set);
+        assert_eq!(promised(budget, "ann"), 0, "{case:?}");
+    }
+}
+
+#[test]
+fn a_message_of_a_backend_stays_out_of_the_share_unless_the_user_writes_into_it() {
+    let mut node = Node::new();
+    node.deliver(0, in_anns_name());
+    let mut append = node.change(Append, "m", 50_000);
+    append.mark_of_backend();
+    for change in [append, node.change(Cancel, "m", 0)] {
+        assert_eq!(node.deliver(0, change), Outcome::Done);
+        node.fold();
+    }
+    assert!(promised(&node.world.budget, "ann") < 100);
+}
+
+#[test]
+fn a_full_share_is_freed_by_an_answer_by_a_shorter_message_and_by_a_delete() {
+    let mut node = Node::new();
+    let (count, _) = node.fill("ann", 0);
+    assert_eq!(node.send("ann", 0, 8000), Outcome::Done);
+    assert_eq!(node.send("bob", 0, 10), Outcome::Done);
+    assert_eq!(node.fill("ann", count), (count + 1, Outcome::OverNodeShare));
+    assert_eq!(node.send("ann", 1, 10), Outcome::Done);
+    assert_eq!(node.fill("ann", 20), (21, Outcome::OverNodeShare));
+    let delete = node.change(Delete, "3", 0);
+    assert_eq!(node.deliver(2, delete), Outcome::Done);
+    assert_eq!(node.fill("ann", 30), (31, Outcome::OverNodeShare));
+}
+
+#[test]
+fn a_user_whom_other_copies_have_put_far_over_its_share_can_still_free_it() {
+    let mut node = Node::new();
+    (0..4).for_each(|number| assert_eq!(node.send("ann", number, 8000), Outcome::Done));
+    let copies = || node.set.copies().map(|(_, copy)| copy.before_gap());
+    let _others: Vec<_> = copies().chain(copies()).chain(copies()).collect();
+    assert!(promised(&node.world.budget, "ann") > 3 * BUDGET / 10);
+    assert_eq!(node.send("ann", 4, 10), Outcome::OverNodeShare);
+    assert_eq!(node.send("ann", 0, 8000), Outcome::OverNodeShare);
+    assert_eq!(node.send("ann", 0, 10), Outcome::Done);
+    node.evict();
+    assert_eq!(node.send("ann", 1, 10), Outcome::Done);
+    let delete = node.change(Delete, "3", 0);
+    assert_eq!(node.deliver(2, delete), Outcome::Done);
+}
+
+#[test]
+fn the_last_word_in_2000_conversations_takes_a_small_part_of_the_default_share() {
+    let bytes_max = 1 << 30;
+    let mut node = Node::with(bytes_max, 2000);
+    for number in 0..2000 {
+        assert_eq!(node.send("agent", number, 500), Outcome::Done);
+    }
+    assert!(promised(&node.world.budget, "agent") < bytes_max / 10 / 40);
 }
 
 #[test]
