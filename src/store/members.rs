@@ -18,6 +18,19 @@ use crate::id::{RoomName, StreamKey, UserId};
 /// Two owners' clocks cannot order changes that are closer than this, in microseconds.
 const UNCLEAR_US: u64 = 250_000;
 
+impl Milestone {
+    /// Returns what a stored message shows of those before it. `newest` is at least the version of all of them.
+    pub(super) fn before(entry: &Entry, newest: Version) -> Self {
+        // A merge appends old messages after newer ones, and gives the numbers of unstored ones together with the next message.
+        let is_merged = !entry.earlier().is_empty();
+        Self {
+            number: entry.number.saturating_sub(1),
+            offset: entry.offset - Offset::from(!is_merged),
+            newest: if is_merged { newest } else { entry.version },
+        }
+    }
+}
+
 impl MembershipRecord {
     fn shown(&self, version: Version) -> Membership {
         Membership {
@@ -212,9 +225,15 @@ impl PartitionLog {
     /// Returns the read position of a member with this count. It may be too low if that message is no longer stored.
     pub(super) fn offset_of(&self, room: &StreamKey, count: Number) -> Offset {
         let trail = self.tally(room).map_or(&[][..], |tally| &tally.trail);
+        // A point may have the offset of the message after it.
+        let next = self.numbered(room).next().map(|entry| entry.offset);
+        let later = trail.iter().find(|point| point.number > count);
+        let is_shared =
+            |offset| Some(offset) == next || later.is_some_and(|it| it.offset == offset);
         let dropped = trail.iter().rfind(|point| point.number <= count);
+        let dropped = dropped.map(|it| it.offset.saturating_sub(is_shared(it.offset).into()));
         let stored = self.last_up_to(room, count).map(|entry| entry.offset);
-        stored.or(dropped.map(|point| point.offset)).unwrap_or(0)
+        stored.or(dropped).unwrap_or(0)
     }
 
     /// Returns the offset up to which the messages of a stream may give way to age and limits: all but the last committed
@@ -304,17 +323,17 @@ impl PartitionLog {
 
     /// Returns a tally for a room that has none. `newest` is at least the version of all its messages.
     pub(super) fn first_tally(&self, room: &StreamKey, newest: Version) -> Tally {
-        let dropped = self.numbered(room).next().filter(|first| first.number > 1);
-        let dropped = dropped.map(|first| Milestone {
-            number: first.number - 1,
-            offset: first.offset - 1,
-            newest: first.version.min(newest),
-        });
+        let (mut trail, mut next) = (Vec::new(), 1);
+        for entry in self.numbered(room) {
+            trail.extend((entry.number > next).then(|| Milestone::before(entry, newest)));
+            next = entry.number + 1;
+        }
+        tally::tidy(&mut trail);
         let last = self.last_message(room, Offset::MAX);
         Tally {
             number: self.last_number(room),
             offset: last.map_or(0, |entry| entry.offset),
-            trail: dropped.into_iter().collect(),
+            trail,
             ..Tally::default()
         }
     }
@@ -527,7 +546,10 @@ impl PartitionLog {
         };
         let (mut recount, mut newest) = (Recount::default(), Version::default());
         for entry in self.numbered(room).take_while(|it| it.offset <= through) {
-            newest = newest.max(entry.version);
+            // A replica with a gap may lack the points before this one.
+            let before = &tally.trail[..tally.trail.partition_point(|it| it.number < entry.number)];
+            let dropped = before.last().map(|point| point.newest).unwrap_or_default();
+            newest = newest.max(entry.version).max(dropped);
             if goes(entry) {
                 recount.dropped.push(Milestone {
                     number: entry.number,

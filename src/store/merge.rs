@@ -434,6 +434,13 @@ fn new_branches(copy: &PartitionLog, other: &PartitionLog) -> Vec<Branch> {
     for branch in other.news_for(&known.clone()) {
         known.push(branch.without_shared(&known));
     }
+    // Chunks may have brought what is in a gap. The fork shows that its numbers were given by a merge.
+    if known.len() == before
+        && other.history().covered_by(&known) < other.end()
+        && !other.is_complete()
+    {
+        known.push(other.branch.without_shared(&known));
+    }
     let mut new = known.split_off(before);
     // The main branch stands for the others, so it must be the last to go when there are too many.
     new.reverse();

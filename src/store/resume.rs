@@ -3,6 +3,7 @@
 use super::history::{Ballot, Branch, History, Offset, Position};
 use super::log::PartitionLog;
 use super::stream::Entry;
+use super::tally::Tally;
 use crate::id::StreamKey;
 
 /// The place from which a subscribed client reads on.
@@ -102,9 +103,20 @@ impl PartitionLog {
             return Some(at.offset.min(committed));
         }
         let resumed = self.resume(key, Resume::After(at), committed, false)?;
-        let entries = self.stream(key).into_iter().flat_map(|s| s.after(0));
         let has = |entry: &&Entry| entry.offset <= resumed.cursor || resumed.has_seen(entry);
-        entries.take_while(has).last().map(|entry| entry.offset)
+        // A room also counts messages that are no longer stored. The client has seen only those of the shared history.
+        let (fork, through) = resumed.seen.as_deref()?;
+        let shared = self.history().common(fork).min(*through);
+        let mut before = self.number_at(key, shared);
+        let follows = |entry: &&Entry| {
+            let last = std::mem::replace(&mut before, entry.number);
+            let is_next = |tally: &Tally| tally.unread(last, entry.number.saturating_sub(1)) == 0;
+            self.tally(key).is_none_or(is_next)
+        };
+        let stream = self.stream(key)?;
+        let new = stream.after(shared).take_while(has).take_while(follows);
+        let last = new.last().or_else(|| self.last_message(key, shared));
+        last.map(|entry| entry.offset)
     }
 
     /// Returns the place from which a client reads on, or `None` if its position is unknown. `is_reader` is true if the

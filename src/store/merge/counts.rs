@@ -93,8 +93,8 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// Returns the places after the common history at which this copy knows its number.
-    fn points(&self, side: usize, room: &StreamKey) -> Vec<Point<'a>> {
+    /// Returns the places after the common history at which this copy knows its number. `clock` is that of [`Counts`].
+    fn points(&self, side: usize, room: &StreamKey, clock: Version) -> Vec<Point<'a>> {
         let other = self.source.copy;
         let tally = other.tally(room);
         let point = |at: Milestone, entry| Point {
@@ -107,7 +107,7 @@ impl<'a> Side<'a> {
             let at = Milestone {
                 number: entry.number,
                 offset: entry.offset,
-                newest: tally.map_or(entry.version, |_| other.clock),
+                newest: tally.map_or(Milestone::before(entry, clock).newest, |_| other.clock),
             };
             point(at, Some(entry))
         });
@@ -178,11 +178,23 @@ fn least_number(copy: &PartitionLog, room: &StreamKey, offset: Offset) -> Number
     let later = stored
         .into_iter()
         .chain(dropped.map(|it| (it.number, it.offset)));
-    let is_plain = copy.is_complete() && copy.forks.iter().all(|fork| fork.merged <= offset);
+    let is_plain = copy.is_complete() && !may_have_merged(copy, room, offset);
     let bounds = later
         .filter(|_| is_plain)
         .map(|(number, at)| number.saturating_sub(at - offset));
     bounds.fold(copy.number_at(room, offset), Number::max)
+}
+
+/// Returns true if a part of a merge may be after an offset. One that its owner's end has cut short leaves no fork.
+fn may_have_merged(copy: &PartitionLog, room: &StreamKey, offset: Offset) -> bool {
+    let mut epochs = copy.history().0.iter().filter(|epoch| epoch.last > offset);
+    let mut later = copy
+        .stream(room)
+        .into_iter()
+        .flat_map(|it| it.after(offset));
+    copy.forks.iter().any(|fork| fork.merged > offset)
+        || epochs.nth(1).is_some()
+        || later.any(|entry| !entry.earlier().is_empty())
 }
 
 fn tally_version(copy: &PartitionLog, room: &StreamKey) -> Option<Version> {
@@ -202,6 +214,8 @@ fn lost_count(copy: &PartitionLog, room: &StreamKey, after: Offset) -> Option<u6
 pub(super) struct Counts<'a> {
     room: StreamKey,
     sides: Vec<Side<'a>>,
+    /// The highest version of all copies. It stands for the unknown versions of messages that a room without a tally has merged.
+    clock: Version,
     /// The last number so far.
     last: Number,
     /// New numbers whose messages are not stored, each run with the highest version that they may have.
@@ -219,10 +233,19 @@ impl<'a> Counts<'a> {
         fates: &mut Fates,
     ) -> Self {
         let sides = sources.iter().map(|it| Side::new(copy, &room, *it));
-        let sides: Vec<Side<'a>> = sides.collect();
+        let mut sides: Vec<Side<'a>> = sides.collect();
+        // One copy may still know a number of the common history that the trail of another has lost.
+        let known: Vec<_> = sides.iter().map(|it| (it.common, it.shared)).collect();
+        for side in sides.iter_mut().filter(|side| side.shared.is_some()) {
+            let within = known.iter().filter(|(common, _)| *common <= side.common);
+            side.shared = within.filter_map(|(_, shared)| *shared).max();
+            side.counted = side.counted.max(side.shared.unwrap_or(0));
+        }
         let shared = sides.iter().filter_map(|side| side.shared).max();
         let common = sides.iter().map(|side| side.common).max();
+        let clocks = sources.iter().map(|source| source.copy.clock);
         let mut counts = Self {
+            clock: clocks.fold(copy.clock, Version::max),
             last: copy.last_number(&room).max(shared.unwrap_or(0)),
             room,
             sides,
@@ -261,7 +284,9 @@ impl<'a> Counts<'a> {
     fn number(&mut self, copy: &PartitionLog, fates: &mut Fates) {
         let room = self.room.clone();
         let sides = self.sides.iter().enumerate();
-        let mut points: Vec<_> = sides.flat_map(|(at, it)| it.points(at, &room)).collect();
+        let mut points: Vec<_> = sides
+            .flat_map(|(at, it)| it.points(at, &room, self.clock))
+            .collect();
         points.sort_by_key(|it| (it.position, it.at.offset, it.at.number, it.entry.is_none()));
         // A copy that is merged with a later state of itself may show more of what the owner has.
         for index in 0..self.sides.len() {
@@ -341,7 +366,7 @@ impl<'a> Counts<'a> {
         let state = state.unwrap_or_else(|| {
             let alike = self.sides.iter().filter(|side| side.shared.is_some());
             let alike = alike.max_by_key(|side| side.shared);
-            let mut tally = copy.first_tally(room, copy.clock);
+            let mut tally = copy.first_tally(room, self.clock);
             let mut version = copy.next_version(Version::default());
             if let Some(side) = alike
                 && let Some(theirs) = side.source.copy.tally(room)
@@ -377,7 +402,8 @@ impl<'a> Counts<'a> {
             }
             Milestone {
                 number: run.last,
-                offset: stored.peek().map_or(next, |entry| entry.offset - 1),
+                // A replica that ends before the next message does not have these numbers.
+                offset: stored.peek().map_or(next, |entry| entry.offset),
                 newest: newest.max(*version),
             }
         });

@@ -1,5 +1,7 @@
 //! Merges random copies, and compares each member's `unread` with a model that remembers every message.
 
+mod cluster;
+
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
@@ -35,12 +37,16 @@ enum Action {
     Delete(usize),
     /// The messages of a user are removed by a mark.
     Unsend(usize),
+    /// The room is erased.
+    Erase,
+    /// The ids of all messages are forgotten.
+    ForgetIds,
     /// Another stream takes an offset.
     Other,
 }
 
-fn actions(count: usize) -> impl Strategy<Value = Vec<Action>> {
-    let action = prop_oneof![
+fn action() -> impl Strategy<Value = Action> {
+    prop_oneof![
         6 => (0..=USERS, 1..4usize).prop_map(|(user, count)| Action::Send(user, count)),
         1 => Just(Action::Send(USERS, 150)),
         4 => (0..USERS).prop_map(Action::Add),
@@ -51,35 +57,88 @@ fn actions(count: usize) -> impl Strategy<Value = Vec<Action>> {
         1 => (0..4usize).prop_map(Action::Delete),
         1 => (0..USERS).prop_map(Action::Unsend),
         1 => Just(Action::Other),
-    ];
-    prop::collection::vec(action, 0..count)
+    ]
 }
 
-/// What has really happened on one side. A message is named by its version.
+fn actions(count: usize) -> impl Strategy<Value = Vec<Action>> {
+    prop::collection::vec(action(), 0..count)
+}
+
+/// Returns the name of a message: the version at which a side accepted it first.
+fn name(message: &Message) -> Version {
+    Version(message.id().parse().unwrap())
+}
+
+/// A message that has reached a side, stored or not.
+#[derive(Debug, Clone)]
+struct Arrival {
+    message: Message,
+    /// Its offset, or the first one of the merge that did not store it.
+    offset: Offset,
+    /// The side has to count it from this offset on. `None` if it was in the gap of a merged copy.
+    counted: Option<Offset>,
+}
+
+/// What has really happened on one side.
 #[derive(Debug, Clone, Default)]
 struct Model {
-    /// In the order of this side.
-    messages: Vec<Version>,
+    /// In the order of this side. A message may arrive more than once.
+    messages: Vec<Arrival>,
     uncounted: BTreeSet<Version>,
     read: [BTreeSet<Version>; USERS],
 }
 
 impl Model {
-    fn add(&mut self, other: &Self) {
-        let own: BTreeSet<Version> = self.messages.iter().copied().collect();
-        (self.messages).extend(other.messages.iter().filter(|it| !own.contains(it)));
-        self.uncounted.extend(&other.uncounted);
-        for (own, theirs) in self.read.iter_mut().zip(&other.read) {
-            own.extend(theirs);
+    /// Adds the sides that `copy` has merged with its operations after `start`.
+    fn add(&mut self, others: &[Self], copy: &PartitionLog, start: Offset) {
+        let counted = self.messages.iter().filter(|it| it.counted.is_some());
+        let mut known: BTreeSet<Version> = counted.map(|it| name(&it.message)).collect();
+        let appended = copy.messages(&room()).filter(|it| it.offset > start);
+        let appended = appended.map(|entry| Arrival {
+            message: entry.message.clone(),
+            offset: entry.offset,
+            counted: Some(entry.offset),
+        });
+        let appended: Vec<Arrival> = appended.collect();
+        known.extend(appended.iter().map(|it| name(&it.message)));
+        for other in others {
+            let new = other.messages.iter();
+            let new = new.filter(|it| !known.contains(&name(&it.message)));
+            self.messages.extend(new.map(|it| Arrival {
+                message: it.message.clone(),
+                offset: start + 1,
+                counted: it.counted.and(Some(copy.end())),
+            }));
+            self.uncounted.extend(&other.uncounted);
+            for (own, theirs) in self.read.iter_mut().zip(&other.read) {
+                own.extend(theirs);
+            }
         }
+        self.messages.extend(appended);
+    }
+
+    /// Lets a member read the messages of a side up to an offset.
+    fn mark_read(&mut self, member: usize, messages: &[Arrival], through: Offset) {
+        let read = messages.iter().filter(|it| it.offset <= through);
+        self.read[member].extend(read.map(|it| name(&it.message)));
+    }
+
+    fn is_unread(&self, user: usize, since: Version, name: Version) -> bool {
+        name > since && !self.read[user].contains(&name) && !self.uncounted.contains(&name)
     }
 
     /// Returns the number of unread messages, and the number of messages that count from the first of them on.
     fn unread(&self, user: usize, since: Version) -> (u64, u64) {
-        let is_unread = |it: &&Version| **it > since && !self.read[user].contains(it);
-        let counted = (self.messages.iter()).filter(|it| !self.uncounted.contains(it));
-        let later = counted.clone().skip_while(|it| !is_unread(it)).count();
-        (counted.filter(is_unread).count() as u64, later as u64)
+        let is_unread = |it: &&Version| self.is_unread(user, since, **it);
+        let mut skipped = self.uncounted.clone();
+        let counted = self.messages.iter().filter(|it| it.counted.is_some());
+        let counted = counted.map(|it| name(&it.message));
+        let counted: Vec<Version> = counted.filter(|it| skipped.insert(*it)).collect();
+        let later = counted.iter().skip_while(|it| !is_unread(it)).count();
+        (
+            counted.iter().filter(is_unread).count() as u64,
+            later as u64,
+        )
     }
 }
 
@@ -88,6 +147,10 @@ impl Model {
 enum Event {
     Open(u32),
     Apply(Operation),
+    /// The copy is what [`with_gap`] makes of these events, cut at its gap.
+    Cut(Vec<Event>, Gap),
+    /// The whole copy is merged into the one that was cut, which may have replicas from now on.
+    Mended,
 }
 
 /// An owner, with all that it has done.
@@ -103,6 +166,8 @@ fn replay(events: &[Event]) -> PartitionLog {
         match event {
             Event::Open(round) => copy.open(Ballot::after(*round, Process::default()), false),
             Event::Apply(operation) => _ = copy.apply(1, operation),
+            Event::Cut(events, gap) => copy = with_gap(events, *gap).before_gap(),
+            Event::Mended => {}
         }
     }
     copy
@@ -165,33 +230,49 @@ impl Node {
 
     /// Merges another owner's copy as it comes over a link.
     fn meet(&mut self, other: &Self) {
-        let known: Vec<_> = self.copy.known().cloned().collect();
-        if let Some(since) = other.copy.new_after(&known) {
-            self.merge(&[fetched(&other.copy, since)]);
-        }
-        self.model.add(&other.model);
+        let start = self.copy.end();
+        self.merge(self.fetch(&other.copy).as_slice());
+        (self.model).add(std::slice::from_ref(&other.model), &self.copy, start);
     }
 
-    fn mark_read(&mut self, member: usize, through: Version) {
-        let place = self.model.messages.iter().position(|it| *it == through);
-        self.model.read[member].extend(&self.model.messages[..=place.unwrap()]);
+    fn fetch(&self, other: &PartitionLog) -> Option<PartitionLog> {
+        let known: Vec<_> = self.copy.known().cloned().collect();
+        other.new_after(&known).map(|since| fetched(other, since))
+    }
+
+    /// A read of the last stored message also covers those after it.
+    fn mark_read(&mut self, member: usize, through: Offset) {
+        let is_last = self.copy.messages(&room()).all(|it| it.offset <= through);
+        let through = if is_last { Offset::MAX } else { through };
+        let messages = self.model.messages.clone();
+        self.model.mark_read(member, &messages, through);
     }
 
     fn send(&mut self, from: usize, version: Version) {
         let message = Message::new(&user(from), &version.0.to_string(), "1", 0, false);
-        let count = self.copy.counting(&room(), &message);
+        self.accept(&message, version);
+    }
+
+    fn accept(&mut self, message: &Message, version: Version) {
+        let count = self.copy.counting(&room(), message);
         self.apply(Operation::Append {
             stream: room(),
             key: message.key(&room()),
-            message,
+            message: message.clone(),
             version,
             age_ms: 0,
             earlier: Vec::new(),
             count,
         });
-        self.model.messages.push(version);
-        if count.is_read {
-            self.mark_read(from, version);
+        let offset = self.copy.end();
+        self.model.messages.push(Arrival {
+            message: message.clone(),
+            offset,
+            counted: Some(offset),
+        });
+        let sender = (0..USERS).find(|it| count.is_read && user(*it) == message.sender());
+        if let Some(member) = sender {
+            self.mark_read(member, offset);
         }
     }
 
@@ -221,7 +302,7 @@ impl Node {
                 let is_ahead = |entry: &&Entry| before.is_some_and(|it| it.read <= entry.offset);
                 if let Some(entry) = back(left).filter(is_ahead) {
                     self.apply(self.copy.reading(&stream, &user(member), entry.offset));
-                    self.mark_read(member, entry.version);
+                    self.mark_read(member, entry.offset);
                 }
             }
             Action::Drop(left) => {
@@ -238,16 +319,22 @@ impl Node {
             }
             Action::Delete(later) => {
                 if let Some(entry) = back(later).filter(|_| has_tally) {
-                    self.apply(self.copy.uncounting(&stream, entry.offset));
-                    self.model.uncounted.insert(entry.version);
+                    self.apply(entry.deleting(&stream, tick()));
+                    self.model.uncounted.insert(name(&entry.message));
                 }
             }
             Action::Unsend(from) if has_tally => {
                 let (key, mark) = (Key::MessagesFrom(user(from)), Versioned::removed(tick()));
                 self.apply(self.copy.merging(stream, key, &mark));
                 let own = stored.iter().filter(|it| it.message.sender() == user(from));
-                self.model.uncounted.extend(own.map(|entry| entry.version));
+                self.model.uncounted.extend(own.map(|it| name(&it.message)));
             }
+            Action::Erase => {
+                for key in [Key::Members, Key::Messages] {
+                    self.apply(self.copy.merging(room(), key, &Versioned::removed(tick())));
+                }
+            }
+            Action::ForgetIds => self.apply(Operation::ForgetIds(self.copy.end())),
             Action::Unsend(_) | Action::Other => self.apply(Operation::Barrier),
         }
     }
@@ -258,10 +345,15 @@ impl Node {
         }
     }
 
+    fn member(&self, index: usize) -> Option<MembershipRecord> {
+        let state = self.copy.keyed(&room(), &Key::Member(user(index)));
+        record(state, self.copy.erased(&room())).map(|it| it.0)
+    }
+
     /// Returns `since` and `unread` of each user that is a member.
     fn counts(&self) -> Vec<Option<(Version, u64)>> {
         let count = |index| {
-            let (member, _) = record(self.copy.keyed(&room(), &Key::Member(user(index))), None)?;
+            let member = self.member(index)?;
             let unread = self.copy.unread(&room(), member.count, Offset::MAX);
             Some((member.since, unread))
         };
@@ -304,21 +396,44 @@ fn apart() -> impl Strategy<Value = Vec<Action>> {
     actions(12).prop_map(without_marks)
 }
 
-/// Returns a replica that has the first `whole` events, lacks those up to `start`, and has the later ones. With
-/// `has_keyed` it has also got the chunk with the keyed entries.
-fn with_gap(events: &[Event], whole: usize, start: usize, has_keyed: bool) -> PartitionLog {
-    let (mut copy, owner) = (replay(&events[..whole]), replay(&events[..start]));
+/// A replica has the first `whole` events, lacks those up to `start`, and has the later ones.
+#[derive(Debug, Clone, Copy)]
+struct Gap {
+    whole: usize,
+    start: usize,
+    /// It has got the chunk with the room's messages.
+    has_stream: bool,
+    /// It has got the chunk with the keyed entries.
+    has_keyed: bool,
+}
+
+impl Gap {
+    fn new(ends: [usize; 3], has_keyed: bool) -> Self {
+        Self {
+            whole: ends[0],
+            start: ends[1],
+            has_stream: false,
+            has_keyed,
+        }
+    }
+}
+
+fn with_gap(events: &[Event], gap: Gap) -> PartitionLog {
+    let (mut copy, owner) = (replay(&events[..gap.whole]), replay(&events[..gap.start]));
     let whole = copy.end();
     copy.follow(Process::default(), owner.history().clone(), whole);
-    if has_keyed {
-        let keyed = owner.keyed_entries(None).filter(|it| it.offset > whole);
-        let chunk = Chunk {
-            keyed: keyed.collect(),
-            ..Chunk::default()
-        };
-        copy.add(1, chunk, false);
-    }
-    for event in &events[start..] {
+    let keyed = owner.keyed_entries(None);
+    let streams = owner.changed_after(whole).into_iter();
+    let streams = streams.filter_map(|it| owner.state_of(1, &it));
+    let chunk = Chunk {
+        keyed: keyed
+            .filter(|it| gap.has_keyed && it.offset > whole)
+            .collect(),
+        streams: streams.filter(|_| gap.has_stream).collect(),
+        meta: (gap.has_stream || gap.has_keyed).then(|| owner.snapshot_meta(whole)),
+    };
+    copy.add(1, chunk, false);
+    for event in &events[gap.start..] {
         if let Event::Apply(operation) = event {
             copy.apply(1, operation);
         }
@@ -363,7 +478,7 @@ proptest! {
             owner.run(&mut clock, &part);
             owner.events.len()
         });
-        let gapped = with_gap(&owner.events, ends[0], ends[1], has_keyed);
+        let gapped = with_gap(&owner.events, Gap::new(ends, has_keyed));
         let mut next = Node::new(0);
         next.copy = gapped.before_gap();
         next.copy.open(Ballot::after(1, Process::default()), false);
@@ -382,7 +497,7 @@ proptest! {
             owner.run(&mut clock, &part);
             owner.events.len()
         });
-        let gapped = with_gap(&owner.events, ends[0], ends[1], true);
+        let gapped = with_gap(&owner.events, Gap::new(ends, true));
         let mut next = Node::new(0);
         next.copy = gapped.before_gap();
         next.copy.open(Ballot::after(1, Process::default()), false);
@@ -451,6 +566,27 @@ fn messages_that_both_sides_have_dropped_are_counted_once() {
     other.run(&mut clock, &[send(30), drop]);
     one.meet(&other);
     assert_eq!(one.compared()[0].0, 1050);
+}
+
+#[test]
+fn a_thinned_trail_does_not_make_read_messages_unread() {
+    let (mut owner, mut clock) = (Node::new(0), 0);
+    let (send, drop) = (Action::Send(USERS, 150), Action::Drop(1));
+    let parts = [
+        &[Action::Add(0), send][..],
+        &[drop, send, Action::Send(0, 1)],
+        &[drop],
+    ];
+    let ends = parts.map(|part| {
+        owner.run(&mut clock, part);
+        owner.events.len()
+    });
+    let gapped = with_gap(&owner.events, Gap::new(ends, false));
+    let mut next = Node::new(0);
+    next.copy = gapped.before_gap();
+    next.copy.open(Ballot::after(1, Process::default()), false);
+    next.merge(&[replay(&owner.events), gapped]);
+    assert_eq!(next.counts(), owner.counts());
 }
 
 #[test]
