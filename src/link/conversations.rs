@@ -148,6 +148,7 @@ impl RoomSummary {
             unread: self.unread,
             read: self.read,
             top: self.top,
+            start: None,
             last: self.last,
         }
     }

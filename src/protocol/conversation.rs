@@ -19,6 +19,8 @@ pub const LAST_MESSAGES_BYTES: usize = 512 * 1024;
 const MEMBER_BYTES: usize = 88;
 /// About the size of a room in JSON without its name and its last message, in bytes.
 const ROOM_BYTES: usize = 160;
+/// About the size of the field `start` in JSON, in bytes.
+pub(super) const START_BYTES: usize = 50;
 
 /// What a member may do and see. With `None`, a user who is a member already keeps what it has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -234,6 +236,8 @@ pub struct Conversation {
     pub read: Position,
     /// The position for which the other fields are true.
     pub top: Position,
+    /// The session that has asked gets the messages after this position. `None` until it listens, and for a backend.
+    pub start: Option<Position>,
     /// The last message, unless the member may see none.
     pub last: Option<StoredMessage>,
 }
@@ -257,7 +261,7 @@ impl Conversations {
         let rooms = self.rooms.iter().map(|it| {
             let stream = StreamKey::Room(it.room.clone());
             let last = it.last.as_ref().map_or(0, |last| last.size(&stream));
-            ROOM_BYTES + it.room.as_str().len() + last
+            ROOM_BYTES + it.room.as_str().len() + it.start.map_or(0, |_| START_BYTES) + last
         });
         let names = self.unavailable.iter().map(|it| it.as_str().len() + 3);
         rooms.chain(names).sum()

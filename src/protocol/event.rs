@@ -5,6 +5,7 @@ use std::sync::Arc;
 use serde::Serialize;
 
 use super::api::sessions::Subscription;
+use super::conversation::START_BYTES;
 use super::presence::ClientChanges;
 use super::reply::RequestId;
 use super::room::Start;
@@ -78,6 +79,8 @@ pub enum Event {
         room: RoomName,
         user: UserId,
         is_member: bool,
+        /// For a member's own session: it gets the messages after this position.
+        start: Option<Position>,
     },
     /// A member has read a room up to a position.
     Read {
@@ -136,9 +139,10 @@ impl Event {
     pub fn size(&self) -> usize {
         let texts = match self {
             Self::Welcome(welcome) => WELCOME_BYTES + welcome.user.as_str().len(),
-            Self::Member { room, user, .. } | Self::Membership { room, user, .. } => {
-                room.as_str().len() + user.as_str().len()
-            }
+            Self::Member { room, user, .. } => room.as_str().len() + user.as_str().len(),
+            Self::Membership {
+                room, user, start, ..
+            } => room.as_str().len() + user.as_str().len() + start.map_or(0, |_| START_BYTES),
             Self::Read { room, user, .. } => {
                 EVENT_BYTES + room.as_str().len() + user.as_str().len()
             }

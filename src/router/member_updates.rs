@@ -164,17 +164,20 @@ impl Router {
         } else {
             session.with_attachment(room, |it| {
                 it.status = status;
+                it.start = checked.start.or(it.start);
                 std::mem::take(&mut it.gates)
             })
         };
         let tell = |is_member| {
             let (room, user) = (room.clone(), session.user().clone());
+            let start = session.member_start(&room).filter(|_| is_member);
             // Events may be dropped for a slow client. These come from backends, which must not close it.
             session.offer_event(
                 Shared::new(Event::Membership {
                     room,
                     user,
                     is_member,
+                    start,
                 }),
                 &self.counters,
             );
@@ -269,5 +272,6 @@ fn event_of(
         room,
         user,
         is_member,
+        start: None,
     })
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use crate::id::RoomName;
 use crate::link::MemberGrant;
-use crate::store::Resume;
+use crate::store::{Position, Resume};
 use crate::util::lock::locked;
 use crate::util::map::Map;
 
@@ -39,6 +39,8 @@ pub type Memberships = Map<RoomName, Attachment>;
 #[derive(Debug, Default)]
 pub struct Attachment {
     pub status: MemberStatus,
+    /// The membership brings the session the messages after this position. `None` until a check has found it.
+    pub start: Option<Position>,
     /// These wait for the answer to the next check.
     pub gates: Vec<Arc<Gate>>,
     /// The session has been given its subscription for this membership. It gets no second one if that ends.

@@ -526,6 +526,14 @@ impl Session {
         known.map(|it| it.status).unwrap_or_default()
     }
 
+    /// Returns the position after which a membership brings the session the messages of its room.
+    pub(super) fn member_start(&self, room: &RoomName) -> Option<Position> {
+        let all = locked(&self.rooms);
+        let start = all.as_ref()?.memberships.get(room)?.start;
+        // There the subscription has a position of its own.
+        start.filter(|_| !self.needs_subscriptions)
+    }
+
     /// Returns whether the session has joined a room, and may do so only because its user is a member.
     pub(crate) fn has_joined_as_member(&self, room: &RoomName) -> bool {
         let all = locked(&self.rooms);

@@ -138,6 +138,7 @@ impl Encoder<'_> {
                 room,
                 user,
                 is_member,
+                ..
             } if *user != self.client.user => {
                 let (name, user, member) = (room.as_str(), user.as_str(), *is_member);
                 self.notify(
@@ -147,6 +148,7 @@ impl Encoder<'_> {
                         room: name,
                         user,
                         member,
+                        start: None,
                     },
                 );
             }

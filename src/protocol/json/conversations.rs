@@ -91,6 +91,8 @@ impl Serialize for RoomObject<'_> {
             read: Place,
             top: Place,
             #[serde(skip_serializing_if = "Option::is_none")]
+            start: Option<Place>,
+            #[serde(skip_serializing_if = "Option::is_none")]
             last: Option<MessageObject<'a>>,
         }
         let Self(it) = self;
@@ -101,6 +103,7 @@ impl Serialize for RoomObject<'_> {
             unread: it.unread,
             read: it.read.into(),
             top: it.top.into(),
+            start: it.start.map(Into::into),
             last: it.last.as_ref().map(|last| last.view(&stream).into()),
         };
         room.serialize(serializer)

@@ -150,10 +150,12 @@ fn event(event: &Event) -> Bytes {
             room,
             user,
             is_member,
+            start,
         } => object(Object::Member {
             room: room.as_str(),
             user: user.as_str(),
             member: *is_member,
+            start: start.map(Into::into),
         }),
         Event::Read {
             room,

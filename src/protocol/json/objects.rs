@@ -68,6 +68,8 @@ pub enum Object<'a> {
         room: &'a str,
         user: &'a str,
         member: bool,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        start: Option<Place>,
     },
     Read {
         room: &'a str,

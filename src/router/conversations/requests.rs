@@ -36,7 +36,10 @@ impl Router {
             let mut cost = 0;
             match listed {
                 Ok(listed) => {
-                    let (page, rooms) = (listed.page, listed.asked);
+                    let (mut page, rooms) = (listed.page, listed.asked);
+                    for it in &mut page.rooms {
+                        it.start = session.member_start(&it.room);
+                    }
                     cost = work::of_conversations(rooms + page.rooms.len())
                         .saturating_add(work::of_stored(page.rooms.len(), page.size()));
                     session.push_paced(Reply::Rooms { id, page }.into());

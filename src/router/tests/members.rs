@@ -266,6 +266,40 @@ fn an_open_session_gets_each_message_after_the_addition_once_also_if_it_joins_an
 }
 
 #[test]
+fn a_session_is_told_the_position_after_which_it_gets_the_messages_of_a_room() {
+    // A session that is open during the addition also has it in an event.
+    for is_open in [true, false] {
+        let mut chat = Chat::new();
+        let open = is_open.then(|| chat.connect());
+        chat.talk(5);
+        chat.add(false);
+        let session = open.unwrap_or_else(|| session(&chat.pair.nodes[1], &chat.user));
+        chat.talk(30);
+        chat.request(&session, json!({"type": "rooms"}));
+        chat.pair.run(SECOND);
+        let frames = read(&session);
+        let of = |kind: &'static str| frames.iter().filter(move |it| it["type"] == kind);
+        let start = &of("rooms").next().unwrap()["rooms"][0]["start"];
+        assert!(start.is_object(), "{frames:?}");
+        let told: Vec<_> = of("member").map(|it| &it["start"]).collect();
+        assert_eq!(told, vec![start; usize::from(is_open)]);
+
+        let stream = format!("room:{}", chat.room);
+        let history = json!({"type": "history", "stream": stream, "since": start, "limit": 1000});
+        chat.request(&session, history);
+        chat.pair.run(SECOND);
+        let page = read(&session)
+            .into_iter()
+            .find(|it| it["type"] == "history")
+            .unwrap();
+        let stored = page["messages"].as_array().unwrap().iter().map(number);
+        let live: Vec<_> = of("message").map(number).collect();
+        assert_eq!(live.last(), Some(&chat.sent));
+        assert_eq!(stored.collect::<Vec<_>>(), live);
+    }
+}
+
+#[test]
 fn no_message_after_a_removal_reaches_the_user_however_late_its_node_hears_of_it() {
     // The owner remembers changes for 5 s.
     for latency in [2, 100, 800] {

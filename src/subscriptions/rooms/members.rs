@@ -31,6 +31,8 @@ pub struct Checked {
     pub has_ended: bool,
     /// The membership has begun while the session was open.
     pub has_begun: bool,
+    /// The listener gets the messages after this position. Only the first check that finds a membership has one.
+    pub start: Option<Position>,
     /// The listener no longer waits for a membership, and is gone unless it is a subscriber.
     pub is_removed: bool,
 }
@@ -182,6 +184,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
             grant: before,
             has_ended: false,
             has_begun: false,
+            start: None,
             is_removed: false,
         };
         match answer {
@@ -197,7 +200,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 checked.has_ended = before.is_some_and(|before| before.since < grant.since);
                 if before.is_none() || checked.has_ended {
                     checked.has_begun = is_welcomed && grant.since > member.not_before;
-                    listener.begin_at(if is_welcomed { start } else { now }, has_own_right);
+                    let start = if is_welcomed { start } else { now };
+                    checked.start = Some(start);
+                    listener.begin_at(start, has_own_right);
                 }
             }
         }

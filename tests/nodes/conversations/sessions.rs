@@ -106,7 +106,12 @@ fn a_membership_is_a_right_and_its_changes_are_events() {
 
     send(node, "shop", &room, "hidden");
     bare(node, "PUT", &format!("rooms/{room}/members/bob"));
-    assert_eq!(event(&mut bob, "member"), member("bob", true));
+    let added = |client: &mut Client, user, is_own| {
+        let mut added = event(client, "member");
+        let start = added.as_object_mut().unwrap().remove("start");
+        assert_eq!((added, start.is_some()), (member(user, true), is_own));
+    };
+    added(&mut bob, "bob", true);
     let terms = json!({"rights": "r", "history": false});
     ok(node, "PUT", &format!("rooms/{room}/members/ann"), &terms);
     assert_eq!(outcome(&ask(&mut ann, say("no"))), "not_allowed");
@@ -118,8 +123,8 @@ fn a_membership_is_a_right_and_its_changes_are_events() {
     assert_eq!(outcome(&ask(&mut ann, read)), "accepted");
     bare(node, "DELETE", &format!("rooms/{room}/members/ann"));
     assert_eq!(outcome(&ask(&mut ann, join)), "not_allowed");
-    for client in [&mut ann, &mut bob] {
-        assert_eq!(event(client, "member"), member("ann", true));
+    for (client, is_own) in [(&mut ann, true), (&mut bob, false)] {
+        added(client, "ann", is_own);
         let read = event(client, "read");
         assert_eq!(
             (&read["user"], &read["offset"]),
