@@ -72,8 +72,8 @@ export interface Conversation {
 export interface RoomList {
   /** Unread messages in all rooms, not only in this page. */
   unread: number;
-  /** `top`: the position for which the count is true. */
-  rooms: (Conversation & { top: Position })[];
+  /** `top`: the position for which the count is true. `start`: the current connection brings the messages after this one. */
+  rooms: (Conversation & { top: Position; start?: Position })[];
   /** Rooms whose owner has not answered. */
   unavailable?: string[];
   next?: string;
@@ -242,7 +242,7 @@ export interface EventMap {
   changed: Changed;
   appended: Appended;
   /** A user has become a member of a room, has got other rights, or is no member any more. Not repeated after a reconnect. */
-  member: { room: string; user: string; member: boolean };
+  member: { room: string; user: string; member: boolean; start?: Position };
   /** A member has moved its read position. Not repeated after a reconnect. */
   read: Position & { room: string; user: string };
   state: State;

@@ -33,6 +33,8 @@ pub struct Conversation {
     pub read: Position,
     /// The position that `unread` and `last` are true for. The room has no later message or change.
     pub top: Position,
+    /// The current connection brings the messages and changes after this position. `None` until it listens in the room.
+    pub start: Option<Position>,
     /// The last message, unless the member may see none.
     pub last: Option<Message>,
 }

@@ -428,6 +428,7 @@ pub(super) enum ServerMessage {
         room: String,
         user: String,
         member: bool,
+        start: Option<Position>,
     },
     Read {
         room: String,
@@ -446,9 +447,7 @@ pub(super) enum ServerMessage {
         #[serde(flatten)]
         failure: Failure,
     },
-    Pong {
-        id: Option<String>,
-    },
+    Pong,
     /// A message of an unknown type.
     #[serde(other)]
     Other,

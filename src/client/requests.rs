@@ -116,11 +116,6 @@ pub(super) enum Request<'a> {
         body: &'a RawValue,
     },
     Ping,
-    /// A ping whose `pong` can be told from others. That arrives behind all that the node has queued before.
-    #[serde(rename = "ping")]
-    Barrier {
-        id: &'a str,
-    },
 }
 
 /// A room in a `join`, with the position after which the client wants its messages.

@@ -4,8 +4,9 @@
 // connection lists the rooms. After a reconnect the client reads the history of each room from its position, and holds
 // back the room's live entries until it has reached them. It does not `join` for this, because others would see that.
 //
-// Replies overtake live entries, so the top of a room in a reply does not say what has arrived. A room that has brought
-// nothing yet resumes from that top only if the user has read it, and otherwise from the read position.
+// Replies overtake live entries, and the user may read those elsewhere. So neither the top of a room nor its read position
+// says what has arrived. A room begins at the `start` that the node names, in the list or in the event `member`: the session
+// gets everything after it.
 
 import { createBackoff } from "./backoff.js";
 import { further, isReached, positionOf } from "./position.js";
@@ -15,7 +16,7 @@ import { newId, take } from "./wire.js";
 /**
  * A room of which the user is a member, or which has brought entries without a `join`.
  * - `at`: everything up to here has arrived
- * - `start`: the top of the room when a reply first showed the membership
+ * - `start`: the `start` of the first session that has had the membership
  * - `top`: the history has shown everything up to here on this connection
  * - `behind`: the entries after `at` have to come from the history first
  * - `wanted`: a request for the history is due or pending. Not so for a room that this connection has not heard of
@@ -48,7 +49,7 @@ export function createCatchUp(host, joined, deliver) {
   /** Pending requests by id: the room whose history they ask for, or "" for the list. @type {Map<string, string>} */
   const asked = new Map();
   const retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
-  /** The next page of the list, and whether an earlier one lacked rooms. @type {{after?: string, partial?: boolean} | undefined} */
+  /** The next page of the list, and whether an earlier one lacked rooms or starts. @type {{after?: string, partial?: boolean} | undefined} */
   let list;
   /** The number of connections so far. */
   let welcomes = 0;
@@ -69,9 +70,9 @@ export function createCatchUp(host, joined, deliver) {
     return room;
   }
 
-  /** Asks for what a room lacks: its entries, once it has a position, or else its `start`. @param {Conversation} room */
+  /** Asks for the entries that a room lacks, once it has a position. @param {Conversation} room */
   function want(room) {
-    if (room.wanted || (room.behind ? !room.at : room.start)) return;
+    if (room.wanted || !room.behind || !room.at) return;
     room.wanted = true;
     askSoon();
   }
@@ -91,26 +92,31 @@ export function createCatchUp(host, joined, deliver) {
 
   /** Handles a page of the list. @param {any} said */
   function listed({ rooms = [], unavailable, next }) {
-    for (const { room: name, read, top } of rooms) {
+    const isOnePage = !list?.after;
+    let partial = list?.partial || unavailable?.length > 0;
+    for (const { room: name, read, top, start } of rooms) {
+      // The session does not listen in this room yet.
+      partial ||= !start;
+      if (!start) continue;
       const room = known.get(name) ?? add(name);
-      const start = (room.start ??= top);
+      const first = (room.start ??= start);
+      // A room that is new after a break begins with what is unread. Offsets grow across epochs, except by a merge. Either
+      // position is valid then.
+      room.at ??= room.behind && read.offset < first.offset ? read : first;
       if (!room.behind || room.wanted) continue;
-      // Offsets grow across epochs, except by a merge. Either position is valid then.
-      room.at ??= read.offset < start.offset ? read : start;
       if (isReached(room.at, top)) release(room, room.at);
       else room.wanted = true;
     }
-    const isOnePage = !list?.after;
-    const partial = list?.partial || unavailable?.length > 0;
     list = next ? { after: next, partial } : partial ? {} : undefined;
     if (!next && partial) askLater();
     if (list) return;
     for (const [name, room] of known) {
       if (!room.behind || room.wanted) continue;
-      // A list of several pages lacks a room that moves to its front meanwhile. Then entries of that room come.
-      room.wanted = room.held.length > 0;
+      // A list lacks a room whose membership has begun after it. One of several pages also lacks a room that moves to its
+      // front meanwhile. Then entries of that room come.
+      room.wanted = !room.at && !!room.start;
       room.at ??= room.start;
-      if (room.at && !isOnePage) continue;
+      if (room.wanted || (room.at && !isOnePage)) continue;
       known.delete(name);
       release(room);
     }
@@ -120,8 +126,6 @@ export function createCatchUp(host, joined, deliver) {
   function paged(name, room, said) {
     const { messages = [], more, recovered, error, top = positionOf(said) } = said;
     retry.reset();
-    room.start ??= top;
-    if (!room.behind) return release(room);
     if (error || recovered === false) host.tell("gap", { stream: `room:${name}` });
     if (error) return release(room);
     if (!messages.every(deliver)) return;
@@ -162,8 +166,7 @@ export function createCatchUp(host, joined, deliver) {
         room.round += 1;
         room.spilled = false;
         notBefore = host.now() + PACE_MS;
-        // A room that is not behind needs only its position.
-        ask(name, { type: "history", stream: `room:${name}`, ...(room.behind ? { since: room.at, changes: true, limit: PAGE_ITEMS } : { limit: 0 }) });
+        ask(name, { type: "history", stream: `room:${name}`, since: room.at, changes: true, limit: PAGE_ITEMS });
       }
     },
 
@@ -204,10 +207,17 @@ export function createCatchUp(host, joined, deliver) {
 
     memberOf,
 
-    /** Handles a change of the user's own membership, or of its rights. @param {string} name @param {boolean} isMember */
-    member(name, isMember) {
-      if (isMember) want(known.get(name) ?? add(name));
-      else known.delete(name);
+    /**
+     * Handles a change of the user's own membership, or of its rights.
+     * @param {string} name @param {Position} [start] missing if the user is no member
+     */
+    member(name, start) {
+      if (!start) return known.delete(name);
+      const room = known.get(name) ?? add(name);
+      room.start ??= start;
+      // Otherwise the membership may be from the break, and the list says what is unread.
+      if (!room.behind) room.at ??= start;
+      want(room);
     },
 
     /**

@@ -162,7 +162,7 @@ export function createMachine(settings, host) {
       watches.learn(keyOf(said), said.online ?? said.count);
       host.tell(type, untyped(said));
     } else if (type === "member" || type === "read") {
-      if (type === "member" && said.user === user && settings.catchUp) catchUp.member(room, said.member);
+      if (type === "member" && said.user === user && settings.catchUp) catchUp.member(room, said.start);
       host.tell(type, untyped(said));
     } else if (type === "token_expiring") {
       host.tell(type, { inMs: said.in_ms });
@@ -282,7 +282,7 @@ export function createMachine(settings, host) {
     }
     if (kind === "leave") {
       // Entries that were on their way have left a position.
-      if (!catchUp.memberOf(room)) catchUp.member(room, false);
+      if (!catchUp.memberOf(room)) catchUp.member(room);
       return resolve();
     }
     if (kind !== "join" || !position) return resolve(untyped(said));

@@ -9,6 +9,9 @@ import { scripted } from "./support/fakes.js";
 const at = (offset, epoch = "r") => ({ epoch, offset });
 const inRoom = (offset, from = "bob") => ({ type: "message", stream: "room:a", ...at(offset), from, id: `m${offset}`, body: "" });
 const appended = (stream, position) => ({ type: "appended", stream, ...position, from: "bob", target: "m1", text: "x" });
+/** A room in a list. The session gets its entries after `start`. */
+const listed = (room, read, top, start = top) => ({ room, read: at(read), top: at(top), start: at(start) });
+const added = (room, start) => ({ type: "member", room, user: "alice", member: true, start: at(start) });
 /** Returns the offsets of the messages and changes that the program has got since the last call. */
 const offsets = (script) => script.done("message").map(([, { message }]) => message.offset);
 
@@ -26,7 +29,7 @@ function member(options) {
   const script = scripted({ catchUp: true, ...options });
   const link = script.connect();
   const [{ type, id }] = script.at(0).written();
-  script.said(link, { type, id, rooms: [{ room: "a", read: at(1), top: at(5) }] });
+  script.said(link, { type, id, rooms: [listed("a", 1, 5, 4)] });
   assert.deepEqual([type, script.at(0).written()], ["rooms", []]);
   script.said(link, inRoom(5));
   script.machine.taken(script.done("message")[0][1]);
@@ -99,7 +102,7 @@ describe("a member", () => {
     assert.deepEqual(offsets(script), [6]);
     const [next, [list]] = reconnect(script, link);
     script.said(next, inRoom(9));
-    script.said(next, { type: "rooms", id: list.id, rooms: [{ room: "a", read: at(9), top: at(9) }] });
+    script.said(next, { type: "rooms", id: list.id, rooms: [listed("a", 9, 9)] });
     const [page] = script.at(script.now).written();
     assert.deepEqual([page.type, page.stream, page.since], ["history", "room:a", at(6)]);
     script.said(next, inRoom(10));
@@ -111,14 +114,14 @@ describe("a member", () => {
   it("asks for no history of a quiet room, and for the unread messages of a new one", () => {
     const { script, link } = member();
     const [next, [{ id }]] = reconnect(script, link);
-    script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(5) }, { room: "b", read: at(3), top: at(8) }] });
+    script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 5), listed("b", 3, 8)] });
     assert.deepEqual(script.at(script.now).written().map(({ stream, since }) => [stream, since]), [["room:b", at(3)]]);
   });
 
   it("with many rooms asks for their histories at a bounded rate", () => {
     const { script, link } = member();
     const [next, [{ id }]] = reconnect(script, link);
-    script.said(next, { type: "rooms", id, rooms: Array.from({ length: 500 }, (_, room) => ({ room: `r${room}`, read: at(1), top: at(2) })) });
+    script.said(next, { type: "rooms", id, rooms: Array.from({ length: 500 }, (_, room) => listed(`r${room}`, 1, 2)) });
     const start = script.now;
     let asked = 0;
     for (; script.now < start + 1000; script.now += 1) {
@@ -133,7 +136,7 @@ describe("a member", () => {
   it("with many rooms first catches up on those whose live messages wait", () => {
     const { script, link } = member();
     const [next, [{ id }]] = reconnect(script, link);
-    script.said(next, { type: "rooms", id, rooms: Array.from({ length: 2000 }, (_, room) => ({ room: `r${room}`, read: at(1), top: at(2) })) });
+    script.said(next, { type: "rooms", id, rooms: Array.from({ length: 2000 }, (_, room) => listed(`r${room}`, 1, 2)) });
     script.said(next, { ...inRoom(3), stream: "room:r1999" });
     assert.equal(script.at(script.now).written()[0].stream, "room:r1999");
   });
@@ -141,7 +144,7 @@ describe("a member", () => {
   it("asks for no history while its buffer is full, and catches up once the program reads", () => {
     const { script, link } = member({ bufferMax: 2 });
     const [next, [{ id }]] = reconnect(script, link);
-    script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(8) }] });
+    script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 8)] });
     const [page] = script.at(script.now).written();
     script.said(next, { type: "history", id: page.id, ...at(8), top: at(8), messages: [6, 7, 8].map((offset) => inRoom(offset)) });
     const items = script.done("message").map(([, item]) => item);
@@ -155,19 +158,33 @@ describe("a member", () => {
     assert.deepEqual(script.at(script.now).written().at(-1).since, at(7));
   });
 
-  it("does not take the top of its first list for what has arrived", () => {
-    // The messages that arrive before the list and after it, the read position after the break, and where to resume.
-    for (const [before, after, read, since] of [[[], [], 2, 2], [[], [], 9, 7], [[6], [], 2, 6], [[], [6], 9, 6]]) {
+  it("takes neither the top of its first list nor a read position for what has arrived", () => {
+    // The messages that arrive before the list and after it, the read position in the list, and where to resume.
+    for (const [before, after, read, since] of [[[], [], 2, 5], [[], [], 7, 5], [[6], [], 2, 6], [[], [6], 7, 6]]) {
       const script = scripted({ catchUp: true });
       const link = script.connect();
       const [first] = script.at(0).written();
       for (const offset of before) script.said(link, inRoom(offset));
-      script.said(link, { type: "rooms", id: first.id, rooms: [{ room: "a", read: at(2), top: at(7) }] });
+      script.said(link, { type: "rooms", id: first.id, rooms: [listed("a", read, 7, 5)] });
       for (const offset of after) script.said(link, inRoom(offset));
       const [next, [{ id }]] = reconnect(script, link);
-      script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(read), top: at(9) }] });
+      script.said(next, { type: "rooms", id, rooms: [listed("a", 7, 7)] });
       assert.deepEqual(script.at(script.now).written().map((page) => page.since), [at(since)]);
     }
+  });
+
+  it("gets the messages of a new room that a later list has overtaken, although the user has read them", () => {
+    const { script, link } = member();
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [listed("b", 7, 7, 5)] });
+    assert.deepEqual(script.at(script.now).written().map((page) => page.since), [at(5)]);
+  });
+
+  it("asks for the list again while its session does not listen in a room", () => {
+    const script = scripted({ catchUp: true });
+    const link = script.connect();
+    script.said(link, { type: "rooms", id: script.at(0).written()[0].id, rooms: [{ ...listed("a", 7, 7), start: undefined }] });
+    assert.deepEqual(script.at(100).written().map(({ type }) => type), ["rooms"]);
   });
 
   for (const order of [["join", "rooms"], ["rooms", "join"]]) {
@@ -178,7 +195,7 @@ describe("a member", () => {
       const [next, [join, list]] = reconnect(script, link);
       const replies = {
         join: { type: "receipt", id: join.id, status: "joined", ...at(8) },
-        rooms: { type: "rooms", id: list.id, rooms: [{ room: "a", read: at(1), top: at(8) }] },
+        rooms: { type: "rooms", id: list.id, rooms: [listed("a", 1, 8)] },
       };
       for (const name of order) script.said(next, replies[name]);
       assert.deepEqual(script.machine.roomHanded("a"), at(5));
@@ -206,7 +223,7 @@ describe("a member", () => {
     script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", ...at(5) });
     const [next, [join, list]] = reconnect(script, link);
     script.said(next, { type: "receipt", id: join.id, status: "failed", error: { code: "unreachable", retry: true } });
-    script.said(next, { type: "rooms", id: list.id, rooms: [{ room: "a", read: at(1), top: at(8) }] });
+    script.said(next, { type: "rooms", id: list.id, rooms: [listed("a", 1, 8)] });
     void script.machine.leave("a");
     assert.deepEqual(script.at(script.now).written().map(({ type, since }) => [type, since]), [["leave", undefined], ["history", at(5)]]);
   });
@@ -225,7 +242,7 @@ describe("a member", () => {
 
   it("keeps its position when it gets other rights, also in a room that a list of several pages has lacked", () => {
     const { script, link } = member();
-    const rights = { type: "member", room: "a", user: "alice", member: true };
+    const rights = added("a", 4);
     script.said(link, rights);
     assert.deepEqual(script.at(0).written(), []);
     const [next, [{ id }]] = reconnect(script, link);
@@ -239,7 +256,7 @@ describe("a member", () => {
     const { script, link } = member();
     const edit = (position) => ({ type: "changed", stream: "room:a", ...position, message: inRoom(5) });
     const [next, [{ id }]] = reconnect(script, link);
-    script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(6) }] });
+    script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 6)] });
     const top = at(8, "s");
     script.said(next, { type: "history", id: script.at(script.now).written()[0].id, ...top, top, messages: [edit(top)] });
     for (const position of [at(7), top]) script.said(next, edit(position));
@@ -251,7 +268,7 @@ describe("a member", () => {
     for (const reply of [refused, { type: "history", ...at(7), top: at(7), messages: [], recovered: false }]) {
       const { script, link } = member();
       const [next, [{ id }]] = reconnect(script, link);
-      script.said(next, { type: "rooms", id, rooms: [{ room: "a", read: at(1), top: at(7) }] });
+      script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 7)] });
       const [page] = script.at(script.now).written();
       script.said(next, inRoom(8));
       script.said(next, { ...reply, id: page.id });
@@ -289,7 +306,7 @@ describe("a member", () => {
     const { script, link } = member();
     void script.machine.request({ type: "send" }, { id: "m6", silentIn: "a" });
     const [next, written] = reconnect(script, link);
-    script.said(next, { type: "rooms", id: written.at(-1).id, rooms: [{ room: "a", read: at(6), top: at(7) }] });
+    script.said(next, { type: "rooms", id: written.at(-1).id, rooms: [listed("a", 6, 7)] });
     const [{ id }] = script.at(script.now).written();
     script.said(next, { type: "history", id, ...at(7), top: at(7), messages: [inRoom(6, "alice"), inRoom(7)] });
     assert.deepEqual(offsets(script), [7]);
@@ -297,21 +314,21 @@ describe("a member", () => {
 
   it("learns the position of a room to which it is added, and forgets one from which it is removed", () => {
     const { script, link } = member();
-    script.said(link, { type: "member", room: "b", user: "alice", member: true });
+    script.said(link, added("b", 4));
     script.said(link, { type: "member", room: "a", user: "alice", member: false });
     assert.deepEqual(script.done("tell").map(([, name, { room }]) => [name, room]), [["member", "b"], ["member", "a"]]);
-    script.said(link, { type: "history", id: script.at(0).written()[0].id, ...at(4), top: at(4), messages: [] });
     const [next, [{ id }]] = reconnect(script, link);
-    script.said(next, { type: "rooms", id, rooms: ["a", "b"].map((room) => ({ room, read: at(8), top: at(9) })) });
+    script.said(next, { type: "rooms", id, rooms: ["a", "b"].map((room) => listed(room, 8, 9)) });
     assert.deepEqual(script.at(script.now + 100).written().map(({ stream, since }) => [stream, since.offset]), [["room:b", 4], ["room:a", 8]]);
   });
 
-  it("gets the first messages of a new room, although the reply with its position has overtaken them", () => {
+  it("keeps a room to which it is added while a list without it is on its way", () => {
     const { script, link } = member();
-    script.said(link, { type: "member", room: "b", user: "alice", member: true });
-    script.said(link, { type: "history", id: script.at(0).written()[0].id, ...at(4), top: at(4), messages: [] });
     const [next, [{ id }]] = reconnect(script, link);
-    script.said(next, { type: "rooms", id, rooms: [{ room: "b", read: at(2), top: at(4) }] });
-    assert.deepEqual(script.at(script.now + 100).written().map(({ since }) => since), [at(2)]);
+    script.said(next, added("b", 4));
+    script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 5)] });
+    const [last, [list]] = reconnect(script, next);
+    script.said(last, { type: "rooms", id: list.id, rooms: [listed("b", 9, 9)] });
+    assert.deepEqual(script.at(script.now).written().map(({ since }) => since), [at(4)]);
   });
 });

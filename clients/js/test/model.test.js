@@ -51,7 +51,7 @@ class World {
   }
 
   connect() {
-    for (const room of this.rooms) room.live = [];
+    for (const room of this.rooms) room.connect();
     Object.assign(this, { requests: [], replies: [], isConnected: true });
     this.session.online();
   }
@@ -261,8 +261,17 @@ function followAsMember(world, { isRushed, joins }) {
     const room = world.rooms.find(({ stream }) => stream === detail.stream);
     if (messages?.has(id)) assert.ok(room.bodies.get(id).has(messages.get(id).body), `a wrong text of ${id}`);
   });
-  // The client may miss what the user reads elsewhere before the client has a position in that room.
-  world.mayRead = (room) => !isRushed || got.get(room.stream).size > 0;
+  // A client whose first connection ends before a list has shown a room can only begin at the read position there. So the
+  // user reads elsewhere only in rooms that have brought something, or if the first connection lasts that long.
+  const listed = new Set();
+  const { reply } = world.session;
+  world.session.reply = (said) => {
+    if (said.type === "rooms") for (const { room } of said.rooms) listed.add(room);
+    reply(said);
+  };
+  const awaitsList = isRushed && world.chance(0.5);
+  world.mayRead = (room) => !isRushed || awaitsList || got.get(room.stream).size > 0;
+  const disconnect = () => (!awaitsList || listed.size === world.rooms.length) && world.disconnect();
   // Nor can it catch up on a room that it has never seen, and that moves between the pages of its list.
   if (isRushed) Object.assign(world, { listMax: 1000 }).connect();
   else world.settle(5_000);
@@ -272,7 +281,7 @@ function followAsMember(world, { isRushed, joins }) {
     const room = world.pick(world.rooms);
     if (world.chance(isRushed && step < 30 ? 0.8 : 0.2)) world.write();
     if (world.chance(0.02)) room.fold();
-    if (world.chance(0.03)) world.pick([() => world.disconnect(), () => room.failOver(), () => room.changeRights("alice")])();
+    if (world.chance(0.03)) world.pick([disconnect, () => room.failOver(), () => room.changeRights("alice")])();
     if (joins && step % 300 === 150) machine[machine.roomHanded("a") ? "leave" : "join"]("a").catch(() => {});
     world.transport();
     if (step % 300) continue;
@@ -290,7 +299,7 @@ it("a member gets each message once and in order, with all its changes, through 
   forEachSeed((world) => followAsMember(world, {}));
 });
 
-it("a member misses no unread message if its first list overtakes live messages, or never comes", () => {
+it("a member misses nothing if its first list overtakes live messages, and no unread message if that never comes", () => {
   forEachSeed((world) => followAsMember(world, { isRushed: true }));
 });
 

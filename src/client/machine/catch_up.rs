@@ -7,9 +7,9 @@
 //! While a room is behind, its live entries are skipped: the history has them, too. The room is live again after a page that
 //! has reached the end and covers all that was skipped. The newest skipped entries are held, in case the history is refused.
 //!
-//! A reply can overtake live entries, so a room's `top` in a reply does not say that all up to there has arrived. Until an
-//! entry arrives the position is the user's read position. A *barrier*, a ping some time later, moves it to `top`. Without
-//! that each quiet room would bring all its unread messages from before the first connection.
+//! A reply can overtake live entries, and the user may read them elsewhere. So neither a room's `top` nor its read position
+//! says what has arrived. Until an entry arrives the position is the `start` that the node names, in the list or in the event
+//! `member`: the session gets everything after it.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -37,9 +37,6 @@ const PAGE_ENTRIES: u32 = 256;
 const SEEN_MAX: usize = 256;
 /// Maximum number of held entries of all rooms. Beyond it the oldest goes; it is part of the gap if the history is refused.
 const HELD_MAX: usize = 1024;
-/// Time in which an entry that a room's owner has committed reaches the queue of a session. A guess: twice as long as a
-/// change of owner takes.
-const IN_FLIGHT_MAX: Duration = Duration::from_secs(10);
 
 /// The rooms whose entries come without a `join`, and the requests that keep them complete.
 #[derive(Debug)]
@@ -59,23 +56,6 @@ pub(super) struct CatchUp {
     not_before: Instant,
     /// Time at which to call [`Self::requests`].
     pub due: Option<Instant>,
-    /// Time at which to call [`Self::barrier`].
-    pub barrier_at: Option<Instant>,
-    barrier: Option<Barrier>,
-}
-
-/// A barrier that has no reply yet.
-#[derive(Debug)]
-struct Barrier {
-    id: String,
-    written: Instant,
-}
-
-/// The end of a room according to a reply. Live entries up to there may still be on their way.
-#[derive(Debug)]
-struct Top {
-    position: Position,
-    heard: Instant,
 }
 
 /// Progress in the list of rooms.
@@ -84,7 +64,7 @@ struct Listing {
     after: Option<String>,
     /// The id of the request that has no reply yet.
     asked: Option<String>,
-    /// An earlier page has named unavailable rooms.
+    /// An earlier page has named unavailable rooms, or had one without a `start`.
     is_partial: bool,
 }
 
@@ -93,8 +73,6 @@ struct Followed {
     stream: Stream,
     /// Stands for the position until an entry has arrived.
     start: Option<Position>,
-    /// Replaces `start` after a barrier on the same connection.
-    top: Option<Top>,
     state: State,
     /// Live entries were skipped since the room was last live, so the program is waiting for it.
     has_skipped: bool,
@@ -104,12 +82,9 @@ struct Followed {
 enum State {
     /// Live entries go to the program, except those up to `shown`, which it has.
     Live { shown: Option<Position> },
-    /// Live, but the user has just become a member, and nothing has arrived. An empty page of history will give the
-    /// room's top. `asked` is the id of its request.
-    Added { asked: Option<String> },
     /// The list will tell whether the client has missed something.
     Unlisted,
-    /// Live entries of an unknown room were skipped. The list will tell where the user has stopped reading.
+    /// An entry or an event has named an unknown room. The list will tell where the user has stopped reading.
     Discovered,
     /// A page of history is needed.
     Behind,
@@ -127,7 +102,6 @@ impl Followed {
     fn asked(&self) -> Option<&str> {
         match &self.state {
             State::Asked { id, .. } => Some(id),
-            State::Added { asked } => asked.as_deref(),
             State::Live { .. } | State::Unlisted | State::Discovered | State::Behind => None,
         }
     }
@@ -137,37 +111,30 @@ impl Followed {
     }
 
     fn is_behind(&self) -> bool {
-        !matches!(self.state, State::Live { .. } | State::Added { .. })
+        !matches!(self.state, State::Live { .. })
     }
 
     /// Lets the room start at a position, or at one that it has if that is earlier: the user may have read on another device
     /// what this client lacks. Offsets go on rising when the epoch changes, so they decide.
     fn start_by(&mut self, latest: Position) {
-        let top = self.top.take().map(|top| top.position);
-        let known = self.start.take().into_iter().chain(top);
+        let known = self.start.take().into_iter();
         self.start = known.chain([latest]).min_by_key(|it| it.offset);
     }
 
-    /// Handles the room's entry in the list.
-    fn listed(&mut self, now: Instant, listed: Conversation) {
+    /// Handles the room's entry in the list. The session gets the entries after `start`.
+    fn listed(&mut self, listed: Conversation, start: Position) {
         let top = listed.top;
-        // Nothing can be on its way in a room without messages, and its read position may be too old to resume from.
+        // The read position in a room without messages may be too old to resume from.
         let is_empty = listed.last.is_none() && listed.unread == 0;
         let read = if is_empty { top.clone() } else { listed.read };
         match (&self.state, self.position().cloned()) {
-            (State::Live { .. } | State::Added { .. }, None) => {
-                self.start_by(read);
-                if self.start.as_ref() != Some(&top) {
-                    let (position, heard) = (top, now);
-                    self.top = Some(Top { position, heard });
-                }
-            }
+            (State::Live { .. }, None) => self.start = Some(start),
             (State::Unlisted, shown) => {
                 // In a room without a position the client has missed what the user has not read.
                 if shown.is_none() {
+                    self.start_by(start);
                     self.start_by(read);
                 }
-                self.top = None;
                 self.state = if self.position().is_some_and(|it| it.covers(&top)) {
                     State::Live { shown }
                 } else {
@@ -178,16 +145,8 @@ impl Followed {
                 self.start_by(read);
                 self.state = State::Behind;
             }
-            (State::Live { .. } | State::Added { .. } | State::Behind | State::Asked { .. }, _) => {
-            }
+            (State::Live { .. } | State::Behind | State::Asked { .. }, _) => {}
         }
-    }
-
-    /// Returns the time at which a barrier can confirm the room's top, if that is needed.
-    fn barrier_at(&self) -> Option<Instant> {
-        let is_needed = !self.is_behind() && self.stream.arrived.is_none();
-        let top = self.top.as_ref().filter(|_| is_needed)?;
-        Some(top.heard + IN_FLIGHT_MAX)
     }
 }
 
@@ -209,8 +168,6 @@ impl CatchUp {
             retry: Backoff::spread(PACE, PACE, RETRY_MAX),
             not_before: now,
             due: None,
-            barrier_at: None,
-            barrier: None,
         }
     }
 
@@ -223,7 +180,6 @@ impl CatchUp {
                 _ => State::Unlisted,
             };
         }
-        (self.barrier_at, self.barrier) = (None, None);
         for is_confirmed in self.memberships.values_mut() {
             *is_confirmed = false;
         }
@@ -247,7 +203,7 @@ impl CatchUp {
     pub fn position(&self, room: &str) -> Option<&Position> {
         let room = self.rooms.get(room)?;
         match room.state {
-            State::Live { .. } | State::Added { .. } => room.stream.arrived.as_ref(),
+            State::Live { .. } => room.stream.arrived.as_ref(),
             State::Unlisted | State::Behind | State::Asked { .. } => room.position(),
             // Unread messages may precede its start.
             State::Discovered => None,
@@ -263,7 +219,6 @@ impl CatchUp {
         let new = || Followed {
             stream: Stream::new(self.seen_max, None),
             start: None,
-            top: None,
             state,
             has_skipped: false,
         };
@@ -294,7 +249,6 @@ impl CatchUp {
                     return true;
                 }
             },
-            State::Added { .. } => return true,
             State::Unlisted if has_position => room.state = State::Behind,
             State::Unlisted => {
                 room.start_by(Position::new(&at.epoch, at.offset.saturating_sub(1)));
@@ -337,25 +291,30 @@ impl CatchUp {
         released
     }
 
-    /// Handles a change of the user's own membership, or of its rights.
-    pub fn membership_changed(&mut self, room: &str, is_member: bool, is_joined: bool) {
-        if !is_member {
-            self.memberships.remove(room);
-            self.take(room);
-            return;
-        }
-        if !is_joined && self.state_of_unknown() == State::Unlisted {
-            // The membership may be from the break, and only its rights new.
-            self.follow(room, State::Unlisted);
-        } else if !is_joined {
-            self.subscribed(room);
-            let room = self.follow(room, LIVE);
-            if room.state == LIVE && room.position().is_none() && room.top.is_none() {
-                room.state = State::Added { asked: None };
-                self.ask_soon();
+    /// Handles the start of the user's own membership, or a change of its rights. The session gets the entries after
+    /// `start`, which is `None` for a room that is joined.
+    pub fn added(&mut self, name: &str, start: Option<Position>) {
+        if let Some(start) = start {
+            let state = self.state_of_unknown();
+            if state == LIVE {
+                self.subscribed(name);
+            }
+            let room = self.follow(name, state);
+            if room.position().is_none() {
+                room.start = Some(start);
+                if room.state == State::Unlisted {
+                    // The membership may be from the break, and only its rights new.
+                    room.state = State::Discovered;
+                }
             }
         }
-        self.memberships.insert(room.to_owned(), true);
+        self.memberships.insert(name.to_owned(), true);
+    }
+
+    /// Handles the end of the user's own membership.
+    pub fn removed(&mut self, room: &str) {
+        self.memberships.remove(room);
+        self.take(room);
     }
 
     /// Records that the entries of a room that is not joined begin here, unless the session has had the room before.
@@ -408,58 +367,23 @@ impl CatchUp {
         }
         let free = REQUESTS_MAX - self.rooms.values().filter_map(Followed::asked).count();
         let (active, quiet): (Vec<_>, Vec<_>) = (self.rooms.iter_mut())
-            .filter(|(_, room)| matches!(room.state, State::Behind | State::Added { asked: None }))
+            .filter(|(_, room)| room.state == State::Behind)
             .partition(|(_, room)| room.has_skipped);
         for (name, room) in active.into_iter().chain(quiet).take(free) {
-            let (id, is_behind) = (id_from(random.random()), room.state == State::Behind);
+            let id = id_from(random.random());
             let request = Request::History {
                 id: &id,
                 stream: &format!("room:{name}"),
                 before: None,
-                since: room.position().filter(|_| is_behind),
-                changes: is_behind.then_some(true),
-                limit: if is_behind { PAGE_ENTRIES } else { 0 },
+                since: room.position(),
+                changes: Some(true),
+                limit: PAGE_ENTRIES,
             };
             texts.push(request.encode());
-            room.state = if is_behind {
-                State::Asked { id, skipped: None }
-            } else {
-                State::Added { asked: Some(id) }
-            };
+            room.state = State::Asked { id, skipped: None };
             self.not_before = now + PACE;
         }
         texts
-    }
-
-    /// Returns the request for a barrier.
-    pub fn barrier(&mut self, now: Instant, random: &mut StdRng) -> Vec<u8> {
-        let id = id_from(random.random());
-        let text = Request::Barrier { id: &id }.encode();
-        (self.barrier_at, self.barrier) = (None, Some(Barrier { id, written: now }));
-        text
-    }
-
-    /// Handles a `pong`. That of the barrier comes behind the live entries up to each top that was old enough.
-    pub fn passed(&mut self, now: Instant, id: &str) {
-        let Some(Barrier { written, .. }) = self.barrier.take_if(|it| it.id == id) else {
-            return;
-        };
-        for room in self.rooms.values_mut() {
-            if room.barrier_at().is_some_and(|at| at <= written) {
-                room.start = room.top.take().map(|top| top.position);
-            }
-        }
-        self.plan_barrier(now);
-    }
-
-    /// Sets the time of a barrier if a room needs one. There is one at a time.
-    fn plan_barrier(&mut self, now: Instant) {
-        if self.barrier.is_none()
-            && self.barrier_at.is_none()
-            && self.rooms.values().any(|room| room.barrier_at().is_some())
-        {
-            self.barrier_at = Some(now + IN_FLIGHT_MAX);
-        }
     }
 
     /// Returns whether this is the id of the request for the list.
@@ -477,10 +401,7 @@ impl CatchUp {
     /// Handles a temporary refusal of the request for a room's history, or for the list.
     pub fn repeat(&mut self, now: Instant, room: Option<&str>, random: &mut StdRng) {
         if let Some(room) = room.and_then(|room| self.rooms.get_mut(room)) {
-            room.state = match room.state {
-                State::Added { .. } => State::Added { asked: None },
-                _ => State::Behind,
-            };
+            room.state = State::Behind;
         } else if let Some(listing) = &mut self.listing {
             listing.asked = None;
         }
@@ -504,13 +425,14 @@ impl CatchUp {
             next.is_partial |= !page.unavailable.is_empty();
             for room in page.rooms {
                 self.memberships.insert(room.room.clone(), true);
-                if !is_joined(&room.room) {
+                // Without a `start` the session does not listen in the room yet.
+                next.is_partial |= room.start.is_none();
+                if let Some(start) = room.start.clone().filter(|_| !is_joined(&room.room)) {
                     let state = self.state_of_unknown();
-                    self.follow(&room.room, state).listed(now, room);
+                    self.follow(&room.room, state).listed(room, start);
                 }
             }
         }
-        self.plan_barrier(now);
         self.ask_soon();
         if next.after.is_some() {
             self.listing = Some(next);
@@ -526,13 +448,6 @@ impl CatchUp {
             return self.ask_later(now, random);
         }
         self.listing = None;
-        for (name, room) in &mut self.rooms {
-            // Only an event has confirmed the membership, so it has begun after the list.
-            let is_new = room.state == State::Unlisted && self.memberships.get(name) == Some(&true);
-            if is_new && room.position().is_none() {
-                (room.state, room.top) = (State::Added { asked: None }, None);
-            }
-        }
         // A list lacks a room that moves to an earlier page meanwhile. So its position stays until the next list.
         let memberships = &mut self.memberships;
         (self.rooms)
@@ -560,18 +475,5 @@ impl CatchUp {
         } else {
             State::Live { shown: Some(end) }
         };
-    }
-
-    /// Handles the reply to the request for the top of a room that the user was added to. A refusal has no `top`.
-    pub fn found_top(&mut self, now: Instant, room: &str, top: Option<Position>) {
-        self.ask_soon();
-        if let Some(room) = self.rooms.get_mut(room) {
-            room.state = LIVE;
-            let heard = now;
-            room.top = top
-                .map(|position| Top { position, heard })
-                .or(room.top.take());
-        }
-        self.plan_barrier(now);
     }
 }

@@ -346,7 +346,7 @@ impl Machine {
         (self.events.len(), self.welcomed, closed, ended)
     }
 
-    fn timers(&self) -> [Timer; 10] {
+    fn timers(&self) -> [Timer; 9] {
         let welcome_by = self.trial.as_ref().and_then(|it| it.answer_by);
         let moving = self.current.as_ref().and_then(|it| it.moving.as_ref());
         [
@@ -358,7 +358,6 @@ impl Machine {
             (welcome_by, Self::time_out),
             (self.rejoin_at, |it, _| it.rejoin()),
             (self.catch_up.due, Self::ask_to_catch_up),
-            (self.catch_up.barrier_at, Self::write_barrier),
             (self.acks.due, |it, _| it.write_ack()),
         ]
     }
@@ -502,14 +501,18 @@ impl Machine {
                 room,
                 user,
                 member: is_member,
+                start,
             } => {
                 if user == self.user && self.catches_up() {
-                    if !is_member && self.catch_up.is_behind(&room) {
-                        self.give_up(&room);
+                    if is_member {
+                        let start = start.filter(|_| !self.rooms.contains_key(&room));
+                        self.catch_up.added(&room, start);
+                    } else {
+                        if self.catch_up.is_behind(&room) {
+                            self.give_up(&room);
+                        }
+                        self.catch_up.removed(&room);
                     }
-                    let is_joined = self.rooms.contains_key(&room);
-                    self.catch_up
-                        .membership_changed(&room, is_member, is_joined);
                 }
                 self.notice(Event::Member {
                     room,
@@ -556,8 +559,7 @@ impl Machine {
                 }
             },
             ServerMessage::Other => self.notice(Event::Other(text)),
-            ServerMessage::Pong { id: Some(id) } => self.catch_up.passed(now, &id),
-            ServerMessage::Welcome(_) | ServerMessage::Pong { id: None } => {}
+            ServerMessage::Welcome(_) | ServerMessage::Pong => {}
         }
     }
 
@@ -1165,11 +1167,6 @@ impl Machine {
         }
     }
 
-    fn write_barrier(&mut self, now: Instant) {
-        let text = self.catch_up.barrier(now, &mut self.random);
-        self.write(text);
-    }
-
     /// Goes on without what the client has missed in a room: reports the gap, and queues the live entries that were held.
     fn give_up(&mut self, room: &str) {
         let gap = Event::RoomGap {
@@ -1201,9 +1198,6 @@ impl Machine {
         }
         if reply.error.is_some_and(|error| error.retry) {
             return self.catch_up.repeat(now, Some(room), &mut self.random);
-        }
-        if !self.catch_up.is_behind(room) {
-            return self.catch_up.found_top(now, room, reply.top);
         }
         let (Some(entries), Some(end)) = (reply.messages, reply.joined) else {
             return self.give_up(room);

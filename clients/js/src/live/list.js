@@ -65,7 +65,7 @@ export class List extends View {
     let page;
     do {
       page = /** @type {import("../../index.d.ts").RoomList} */ (yield { type: "rooms", limit: PAGE_ROOMS, after: page?.next });
-      for (const { top, last, ...fields } of page.rooms) {
+      for (const { top, start, last, ...fields } of page.rooms) {
         const shown = last ? { ...fields, last: untyped(last) } : fields;
         rows.set(fields.room, { shown, top, counted: [], older: fields.unread, olderUpTo: (last ?? top).offset });
         this.#strangers.delete(fields.room);

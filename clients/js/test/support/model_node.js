@@ -22,6 +22,8 @@ export class Room {
   members = new Map();
   /** Frames that the session has not got yet. */
   live = [];
+  /** The session gets the frames after this position. */
+  start;
   /** Every body that a message has had, by id. */
   bodies = new Map();
   /** Positions from which a client can resume have one of these epochs. */
@@ -43,6 +45,15 @@ export class Room {
     if (this.members.has(this.user)) this.live.push(frame);
   }
 
+  #emitMember(user) {
+    this.#emit({ type: "member", room: this.name, user, member: true, ...(user === this.user && { start: this.start }) });
+  }
+
+  /** Begins a new session. */
+  connect() {
+    Object.assign(this, { live: [], start: at(this) });
+  }
+
   #isVisible = ({ now }) => now.offset > (this.members.get(this.user)?.hiddenUpTo ?? Infinity);
 
   /** Returns the messages that the user may see. */
@@ -54,7 +65,8 @@ export class Room {
     if (this.members.has(user)) return;
     const read = this.#next();
     this.members.set(user, { rights: "rw", read, hiddenUpTo: hides ? read.offset : 0 });
-    this.#emit({ type: "member", room: this.name, user, member: true });
+    if (user === this.user) this.start = read;
+    this.#emitMember(user);
   }
 
   /** Gives a member the other rights. Only that user hears of it. */
@@ -63,7 +75,7 @@ export class Room {
     if (!member) return;
     member.rights = member.rights === "r" ? "rw" : "r";
     this.#next();
-    this.#emit({ type: "member", room: this.name, user, member: true });
+    this.#emitMember(user);
   }
 
   remove(user) {
@@ -196,7 +208,7 @@ export function answer(rooms, request, { pageMax, listMax = pageMax, isDown }) {
   if (type === "rooms") {
     const down = mine.filter(isDown);
     const keyOf = ({ room, last }) => `${(2e9 - (last?.ts ?? 0)).toFixed(6)} ${room}`;
-    const all = mine.filter((room) => !down.includes(room)).map((room) => ({ ...room.summary(), top: at(room) }));
+    const all = mine.filter((room) => !down.includes(room)).map((room) => ({ ...room.summary(), top: at(room), start: room.start }));
     const rest = all.filter((room) => !after || keyOf(room) > after).sort((one, other) => (keyOf(one) < keyOf(other) ? -1 : 1));
     const next = rest.length > listMax ? keyOf(rest[listMax - 1]) : undefined;
     return { type, id, rooms: rest.slice(0, listMax), next, unavailable: down.length ? down.map(({ name }) => name) : undefined };

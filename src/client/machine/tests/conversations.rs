@@ -24,8 +24,14 @@ fn appended(offset: u64) -> Value {
     json!({"type": "appended", "stream": "room:r", "epoch": "e", "offset": offset, "from": "bob", "target": "1", "text": "x"})
 }
 
+/// Returns a room in a list that has overtaken nothing.
 fn listed(room: &str, read: u64, top: u64) -> Value {
-    json!({"room": room, "rights": "rw", "unread": 0, "read": at(read), "top": at(top), "last": message(room, top)})
+    listed_from(room, read, top, top)
+}
+
+fn listed_from(room: &str, read: u64, top: u64, start: u64) -> Value {
+    json!({"room": room, "rights": "rw", "unread": 0, "read": at(read), "top": at(top), "start": at(start),
+        "last": message(room, top)})
 }
 
 /// A client that catches up, and its current connection.
@@ -59,17 +65,13 @@ impl Member {
         self.script.text(self.connection, &said.to_string());
     }
 
-    /// Tells the client about its own membership.
-    fn is_member(&mut self, room: &str, is_member: bool) {
-        self.gets(&json!({"type": "member", "room": room, "user": "alice", "member": is_member}));
+    /// Tells the client that the user is a member, and that the session gets the entries after `start`.
+    fn is_added(&mut self, room: &str, start: u64) {
+        self.gets(&json!({"type": "member", "room": room, "user": "alice", "member": true, "start": at(start)}));
     }
 
-    /// Adds the user to a room, and answers the request for its top.
-    fn is_added(&mut self, room: &str, top: u64) {
-        self.is_member(room, true);
-        let request = self.request("history");
-        let page = json!({"epoch": "e", "offset": top, "messages": [], "top": at(top)});
-        self.answer(&request, page);
+    fn is_removed(&mut self, room: &str) {
+        self.gets(&json!({"type": "member", "room": room, "user": "alice", "member": false}));
     }
 
     fn requests(&mut self) -> Vec<Value> {
@@ -257,9 +259,11 @@ fn a_new_member_and_a_subscriber_by_a_backend_get_their_messages_at_once() {
     member.gets(&json!({"type": "subscribed", "room": "b", "epoch": "e", "offset": 1}));
     member.gets(&message("b", 2));
     // Until the list lacks the room, this event may be about the rights of an older membership.
-    member.is_member("a", true);
+    member.is_added("a", 6);
     member.list(json!({"rooms": []}));
-    member.is_member("c", true);
+    let request = member.asks_since(6);
+    member.page(&request, &[], 6, false);
+    member.is_added("c", 6);
     member.gets(&message("a", 7));
     member.gets(&message("c", 8));
     assert_eq!(member.entries(), "m2 m7 m8");
@@ -268,13 +272,8 @@ fn a_new_member_and_a_subscriber_by_a_backend_get_their_messages_at_once() {
 #[test]
 fn a_new_member_gets_what_it_has_missed_although_the_user_has_read_it() {
     let mut member = Member::new();
-    member.gets(&json!({"type": "member", "room": "a", "user": "alice", "member": true}));
-    let request = member.request("history");
-    member.refuse(&request, true);
-    let request = member.request("history");
-    assert_eq!(request["limit"], 0);
-    let page = json!({"epoch": "e", "offset": 3, "messages": [], "top": at(3)});
-    member.answer(&request, page);
+    member.is_added("a", 3);
+    assert!(member.requests().is_empty());
     member.reconnect();
     member.list(json!({"rooms": [listed("a", 7, 7), listed("r", 0, 4)]}));
     let request = member.asks_since(3);
@@ -364,34 +363,45 @@ fn only_the_newest_skipped_entries_are_held_and_a_removal_releases_them() {
     for offset in 5..=1030 {
         member.gets(&message("r", offset));
     }
-    member.is_member("r", false);
+    member.is_removed("r");
     let held: Vec<_> = (7..=1030).map(|offset| format!("m{offset}")).collect();
     assert_eq!(member.entries(), format!("gap {}", held.join(" ")));
 }
 
 #[test]
-fn a_top_counts_as_arrived_only_after_a_barrier() {
-    for (is_answered, [first, added]) in [(false, [2, 1]), (true, [4, 3])] {
-        let mut member = Member::having_read(2);
-        member.is_added("a", 3);
-        assert!(member.requests().is_empty());
-        // The second top was too young for the first barrier.
-        for _ in 0..=u8::from(is_answered) {
-            member.script.pass_to_deadline();
-            let ping = member.request("ping");
-            let id = if is_answered {
-                &ping["id"]
-            } else {
-                &json!("x")
-            };
-            member.gets(&json!({"type": "pong", "id": id}));
-        }
+fn messages_that_the_first_list_has_overtaken_come_although_the_user_has_read_them() {
+    // The user has read them on another device before the list, or after it.
+    for read in [7, 2] {
+        let (script, connection) = Script::welcomed(|options| options.catch_up = true);
+        let mut member = Member { script, connection };
+        member.list(json!({"rooms": [listed_from("r", read, 7, 5)]}));
         member.reconnect();
-        member.list(json!({"rooms": [listed("a", 1, 9), listed("r", 9, 9)]}));
-        let requests = member.requests();
-        let since: Vec<_> = requests.iter().map(|it| it["since"].clone()).collect();
-        assert_eq!(since, [at(added), at(first)]);
+        member.list(json!({"rooms": [listed("r", 7, 7)]}));
+        let request = member.asks_since(5);
+        member.page(&request, &[message("r", 6), message("r", 7)], 7, false);
+        assert_eq!(member.entries(), "m6 m7");
     }
+}
+
+#[test]
+fn a_later_list_hides_no_message_of_a_new_room_that_it_has_overtaken() {
+    let mut member = Member::new();
+    member.reconnect();
+    member.list(json!({"rooms": [listed_from("new", 7, 7, 5)]}));
+    member.asks_since(5);
+}
+
+#[test]
+fn the_list_is_read_again_while_the_session_does_not_listen_in_a_room() {
+    let (script, connection) = Script::welcomed(|options| options.catch_up = true);
+    let mut member = Member { script, connection };
+    let mut room = listed("r", 7, 7);
+    room["start"].take();
+    member.list(json!({"rooms": [room]}));
+    member.list(json!({"rooms": [listed_from("r", 7, 7, 5)]}));
+    member.reconnect();
+    member.list(json!({"rooms": [listed("r", 7, 7)]}));
+    member.asks_since(5);
 }
 
 #[test]
@@ -400,7 +410,7 @@ fn a_join_names_a_position_only_if_the_member_has_one_or_is_behind() {
     member.script.join("j", "r", None);
     assert_eq!(member.request("join")["since"], Value::Null);
     member.reconnect();
-    assert_eq!(member.requests()[0]["since"], at(2));
+    assert_eq!(member.requests()[0]["since"], at(4));
 }
 
 #[test]
@@ -430,11 +440,11 @@ fn rooms_with_live_entries_catch_up_before_quiet_ones() {
 #[test]
 fn a_change_of_rights_costs_no_request_and_loses_nothing() {
     let mut member = Member::new();
-    member.is_member("r", true);
+    member.is_added("r", 4);
     assert!(member.requests().is_empty());
     member.reconnect();
     for room in ["r", "new"] {
-        member.is_member(room, true);
+        member.is_added(room, 9);
     }
     member.list(json!({"rooms": [listed("new", 2, 9), listed("r", 0, 9)]}));
     let requests = member.requests();

@@ -331,15 +331,17 @@ impl World {
                 self.peers.get_mut(&connection).unwrap().in_chat.leave();
                 json!({"type": "receipt", "id": id, "status": "left"})
             }
-            "ping" => {
-                // A barrier comes so late that nothing is on its way any more.
-                while self.deliver_in_chat(connection) {}
-                json!({"type": "pong", "id": id})
-            }
             "rooms" | "history" if self.random.random_bool(0.1) => {
                 return self.script.refused(connection, id, true);
             }
-            "rooms" => self.chat.list(id, top),
+            "rooms" => {
+                // A client that has had no list on its first connection can only begin at the read position.
+                let current = self.script.machine.current.as_ref();
+                let is_first = self.script.machine.stats.reconnects == 0;
+                self.chat.reads_elsewhere |=
+                    is_first && current.is_some_and(|it| it.id == connection);
+                self.chat.list(id, top, &self.peers[&connection].in_chat)
+            }
             "history" if self.setting == Setting::NoHistory => {
                 return self.script.refused(connection, id, false);
             }

@@ -12,6 +12,8 @@ pub(super) const ROOM: &str = "chat";
 /// A session's place in the room.
 #[derive(Debug, Default)]
 pub(super) struct Listener {
+    /// The top at the session's welcome.
+    start: u64,
     /// The last offset that was sent.
     cursor: u64,
     /// The session was here before a replay began.
@@ -44,8 +46,10 @@ impl Listener {
 pub(super) struct Conversation {
     /// For each offset from 1 the message that begins or grows there.
     log: Vec<u64>,
-    /// The top at the first welcome, which is also the user's read position. The program needs all after it.
+    /// The top at the first welcome. The program needs all after it.
     first: Option<u64>,
+    /// The user reads everything at once on another device. Otherwise its read position stays at `first`.
+    pub reads_elsewhere: bool,
     /// Messages that have reached the client live, on its current connection.
     pub received: BTreeSet<u64>,
     /// The program's messages.
@@ -81,6 +85,7 @@ impl Conversation {
         let cursor = self.top();
         self.first.get_or_insert(cursor);
         Listener {
+            start: cursor,
             cursor,
             ..Listener::default()
         }
@@ -132,14 +137,19 @@ impl Conversation {
     }
 
     /// Returns the reply to `rooms`, as it was at an offset.
-    pub fn list(&self, id: &str, top: u64) -> Value {
-        let read = self.first.unwrap();
+    pub fn list(&self, id: &str, top: u64, listener: &Listener) -> Value {
+        let read = if self.reads_elsewhere {
+            top
+        } else {
+            self.first.unwrap()
+        };
         let last = self
             .entries()
             .filter(|(it, id)| it == id && *it <= top)
             .last();
         let last = last.and_then(|(offset, _)| self.entry(offset, top));
-        let room = json!({"room": ROOM, "rights": "rw", "unread": 0, "read": at(read), "top": at(top), "last": last});
+        let room = json!({"room": ROOM, "rights": "rw", "unread": 0, "read": at(read), "top": at(top),
+            "start": at(listener.start), "last": last});
         json!({"type": "rooms", "id": id, "unread": 0, "rooms": [room]})
     }
 
