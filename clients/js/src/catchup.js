@@ -17,15 +17,13 @@ import { newId, take } from "./wire.js";
  * A room of which the user is a member, or which has brought entries without a `join`.
  * - `at`: everything up to here has arrived
  * - `start`: the `start` of the first session that has had the membership
- * - `top`: the history has shown everything up to here on this connection
+ * - `top`: live entries up to here are repeats
  * - `behind`: the entries after `at` have to come from the history first
  * - `wanted`: a request for the history is due or pending. Not so for a room that this connection has not heard of
- * - `held`: live entries that wait, each with the number of the last request before it
- * - `round`: the number of the last request
- * - `spilled`: a held entry was dropped since the last request
+ * - `held`: live entries that wait
+ * - `fresh`: the number of live entries since the last request
  * @typedef {{
- *   at?: Position, start?: Position, top?: Position, behind?: boolean, wanted?: boolean,
- *   held: {entry: any, round: number}[], round: number, spilled?: boolean,
+ *   name: string, at?: Position, start?: Position, top?: Position, behind?: boolean, wanted?: boolean, held: any[], fresh: number,
  * }} Conversation
  */
 
@@ -46,7 +44,7 @@ const PAGE_ITEMS = 1000;
 export function createCatchUp(host, joined, deliver) {
   /** @type {Map<string, Conversation>} */
   const known = new Map();
-  /** Pending requests by id: the room whose history they ask for, or "" for the list. @type {Map<string, string>} */
+  /** Pending requests by id: the room whose history they ask for, or `null` for the list. @type {Map<string, Conversation | null>} */
   const asked = new Map();
   const retry = createBackoff(PACE_MS, PACE_MS, RETRY_MAX_MS);
   /** The next page of the list, and whether an earlier one lacked rooms or starts. @type {{after?: string, partial?: boolean} | undefined} */
@@ -65,7 +63,7 @@ export function createCatchUp(host, joined, deliver) {
   /** Begins a room on this connection. @param {string} name @param {Partial<Conversation>} [before] */
   function add(name, { at, start } = {}, behind = welcomes > 1 && list && !joined.has(name)) {
     /** @type {Conversation} */
-    const room = { at, start, behind, held: [], round: 0 };
+    const room = { name, at, start, behind, held: [], fresh: 0 };
     known.set(name, room);
     return room;
   }
@@ -83,12 +81,15 @@ export function createCatchUp(host, joined, deliver) {
     return list || room?.start || room?.wanted ? room : undefined;
   }
 
-  /** Makes a room live: its held entries follow. @param {Conversation} room @param {Position} [top] */
-  function release(room, top) {
-    room.top = top;
+  /** Makes a room live: its held entries follow. @param {Conversation} room */
+  function release(room) {
     room.behind = room.wanted = false;
-    for (const { entry } of room.held.splice(0)) if (!isReached(top, entry)) deliver(entry);
+    for (const entry of room.held.splice(0)) if (!isReached(room.at, entry)) deliver(entry);
+    room.top = room.at;
   }
+
+  /** @param {Conversation} room */
+  const tellGap = ({ name }) => host.tell("gap", { stream: `room:${name}` });
 
   /** Handles a page of the list. @param {any} said */
   function listed({ rooms = [], unavailable, next }) {
@@ -104,7 +105,7 @@ export function createCatchUp(host, joined, deliver) {
       // position is valid then.
       room.at ??= room.behind && read.offset < first.offset ? read : first;
       if (!room.behind || room.wanted) continue;
-      if (isReached(room.at, top)) release(room, room.at);
+      if (isReached(room.at, top)) release(room);
       else room.wanted = true;
     }
     list = next ? { after: next, partial } : partial ? {} : undefined;
@@ -114,25 +115,26 @@ export function createCatchUp(host, joined, deliver) {
       if (!room.behind || room.wanted) continue;
       // A list lacks a room whose membership has begun after it. One of several pages also lacks a room that moves to its
       // front meanwhile. Then entries of that room come.
-      room.wanted = !room.at && !!room.start;
-      room.at ??= room.start;
-      if (room.wanted || (room.at && !isOnePage)) continue;
-      known.delete(name);
-      release(room);
+      if (!room.at && room.start) {
+        room.at = room.start;
+        want(room);
+      } else if (room.held.length) release(room);
+      else if (isOnePage) known.delete(name);
     }
   }
 
-  /** Handles a page of a room's history. @param {string} name @param {Conversation} room @param {any} said */
-  function paged(name, room, said) {
-    const { messages = [], more, recovered, error, top = positionOf(said) } = said;
+  /** Handles a page of a room's history. @param {Conversation} room @param {any} said */
+  function paged(room, said) {
+    const { messages, more, recovered, error, top } = said;
+    const { held, fresh } = room;
     retry.reset();
-    if (error || recovered === false) host.tell("gap", { stream: `room:${name}` });
+    if (error || recovered === false) tellGap(room);
     if (error) return release(room);
     if (!messages.every(deliver)) return;
     room.at = more ? positionOf(said) : top;
     // The page covers what came before its request. Later entries can be compared with it only within an epoch.
-    room.held = room.held.filter(({ round }) => round === room.round);
-    if (!more && !room.spilled && room.held.every(({ entry }) => entry.epoch === top.epoch)) release(room, top);
+    held.splice(0, held.length - fresh);
+    if (!more && fresh <= HELD_MAX && held.every(({ epoch }) => epoch === top.epoch)) release(room);
   }
 
   return {
@@ -153,34 +155,31 @@ export function createCatchUp(host, joined, deliver) {
     ask(write) {
       const pending = new Set(asked.values());
       dueAt = Infinity;
-      /** @param {string} name @param {object} request */
-      const ask = (name, request) => {
+      /** @param {Conversation | null} room @param {object} request */
+      const ask = (room, request) => {
         const id = newId();
-        asked.set(id, name);
-        write({ ...request, id });
+        asked.set(id, room);
+        write({ ...request, limit: PAGE_ITEMS, id });
       };
-      if (list && !pending.has("")) ask("", { type: "rooms", limit: PAGE_ITEMS, after: list.after });
+      if (list && !pending.has(null)) ask(null, { type: "rooms", after: list.after });
       // Rooms whose live entries wait go first.
-      for (const [name, room] of [...known].sort(([, one], [, other]) => other.held.length - one.held.length)) {
-        if (!room.wanted || pending.has(name) || asked.size >= REQUESTS_MAX) continue;
-        room.round += 1;
-        room.spilled = false;
+      for (const room of [...known.values()].sort((one, other) => other.held.length - one.held.length)) {
+        if (!room.wanted || pending.has(room) || asked.size >= REQUESTS_MAX) continue;
+        room.fresh = 0;
         notBefore = host.now() + PACE_MS;
-        ask(name, { type: "history", stream: `room:${name}`, since: room.at, changes: true, limit: PAGE_ITEMS });
+        ask(room, { type: "history", stream: `room:${room.name}`, since: room.at, changes: true });
       }
     },
 
     /** Handles a reply. Returns `false` if it belongs to another request. @param {any} said */
     reply(said) {
-      const name = take(asked, said.id);
-      if (name === undefined) return false;
-      const room = known.get(name);
+      const room = take(asked, said.id);
+      if (room === undefined) return false;
+      askSoon();
       if (said.error?.retry) askLater();
-      else {
-        askSoon();
-        if (!name) listed(said);
-        else if (room?.wanted) paged(name, room, said);
-      }
+      else if (!room) listed(said);
+      // The room may have begun anew since the request.
+      else if (room === known.get(room.name)) paged(room, said);
       return true;
     },
 
@@ -189,12 +188,15 @@ export function createCatchUp(host, joined, deliver) {
       const room = known.get(name) ?? (welcomes && (list || !joined.has(name)) && add(name));
       if (!room) return false;
       if (!room.behind) {
+        if (isReached(room.top, entry)) return true;
+        // Once the live entries have passed the top, all later ones are new.
+        if (room.top?.epoch === entry.epoch) room.top = undefined;
         if (!room.top) return false;
-        // Nothing says whether the history had a change of another epoch already, or a later one.
-        if (entry.type === "message" || entry.epoch === room.top.epoch) return isReached(room.top, entry);
+        // Nothing says whether the history has had an entry of another epoch.
         room.behind = true;
       }
-      if (room.held.push({ entry, round: room.round }) > HELD_MAX) room.spilled = !!room.held.shift();
+      room.fresh += 1;
+      if (room.held.push(entry) > HELD_MAX) room.held.shift();
       want(room);
       return true;
     },
@@ -212,8 +214,12 @@ export function createCatchUp(host, joined, deliver) {
      * @param {string} name @param {Position} [start] missing if the user is no member
      */
     member(name, start) {
-      if (!start) return known.delete(name);
       const room = known.get(name) ?? add(name);
+      if (!start) {
+        if (room.behind && memberOf(name)) tellGap(room);
+        release(room);
+        return known.delete(name);
+      }
       room.start ??= start;
       // Otherwise the membership may be from the break, and the list says what is unread.
       if (!room.behind) room.at ??= start;
@@ -221,13 +227,15 @@ export function createCatchUp(host, joined, deliver) {
     },
 
     /**
-     * Begins a room anew at a position. The history brings what is `behind` it; otherwise a join does.
-     * @param {string} name @param {Position} at @param {boolean} behind
+     * Begins a room anew at a position. If it is `behind`, a member reads on from the history; otherwise a join brings the rest.
+     * @param {string} name @param {Position} at @param {boolean} [behind]
      */
     restart(name, at, behind) {
-      const room = memberOf(name);
-      if (room) add(name, { ...room, at }, behind).wanted = behind;
-      askSoon();
+      const before = known.get(name);
+      if (!before) return;
+      const room = add(name, { ...before, at }, !!(behind && memberOf(name)));
+      // Otherwise the list will tell whether the user is a member.
+      if (room.start) want(room);
     },
   };
 }

@@ -8,6 +8,7 @@ import { createConnections } from "./connections.js";
 import { outcomeUnknown, refusal, RingpostError } from "./errors.js";
 import { Inbox } from "./inbox.js";
 import { isReached, positionOf } from "./position.js";
+import { Rooms } from "./rooms.js";
 import { Seen } from "./seen.js";
 import { createSubscriptions } from "./subscriptions.js";
 import { keyOf } from "./watches.js";
@@ -75,8 +76,10 @@ export function createMachine(settings, host) {
   /** Pending requests by id, in the order of their creation. @type {Map<string, Request>} */
   const requests = new Map();
   let requestNumber = 0;
-  const subscriptions = createSubscriptions(host);
-  const { rooms, watches } = subscriptions;
+  // A member goes on getting the messages, also those that the replay of a join was to bring.
+  const rooms = new Rooms((name, arrived) => catchUp.restart(name, arrived, true));
+  const subscriptions = createSubscriptions(host, rooms);
+  const { watches } = subscriptions;
   const catchUp = createCatchUp(host, rooms, deliver);
   const inbox = new Inbox(settings, host.now);
   /** @type {"running" | "closing" | "ended"} */
@@ -277,7 +280,8 @@ export function createMachine(settings, host) {
       const failure = refusal(error);
       // An earlier attempt may have been accepted although its receipt was lost.
       failure.definite &&= !repeated;
-      if (kind === "join") subscriptions.fellOut(room, failure);
+      // The client may have lost a room that it was in.
+      if (kind === "join" && failure.retry) subscriptions.ended(rooms, room, true);
       return fail(request, failure);
     }
     if (kind === "leave") {
@@ -292,7 +296,7 @@ export function createMachine(settings, host) {
       rooms.join(room, (member && (member.at ??= member.start)) || position, settings.seenMax, rewinds);
       if (rewinds) {
         inbox.forget(`room:${room}`);
-        catchUp.restart(room, position, false);
+        catchUp.restart(room, position);
       }
     }
     resolve({ ...position, recovered });
@@ -455,9 +459,7 @@ export function createMachine(settings, host) {
     /** Leaves a room, and drops its waiting messages. @param {string} room */
     leave(room) {
       const reply = this.request({ type: "leave", room }, { room });
-      const left = take(rooms, room);
-      // A member goes on getting the messages, also those that a join after a reconnect was to bring.
-      if (left && left.stage !== "in") catchUp.restart(room, left.arrived, true);
+      rooms.delete(room);
       if (!catchUp.memberOf(room)) inbox.forget(`room:${room}`);
       return reply;
     },

@@ -15,6 +15,21 @@ import { Standing } from "./standing.js";
  * @extends {Standing<Room>}
  */
 export class Rooms extends Standing {
+  #ended;
+
+  /** @param {(name: string, arrived: Position) => void} ended called when a room is left, or lost for good */
+  constructor(ended) {
+    super();
+    this.#ended = ended;
+  }
+
+  /** @param {string} name */
+  delete(name) {
+    const room = this.get(name);
+    if (room) this.#ended(name, room.arrived);
+    return super.delete(name);
+  }
+
   /**
    * Records a joined room. A room that was joined before keeps its state, unless the program `rewinds` it.
    * @param {string} name @param {Position} position @param {number} seenMax @param {boolean} [rewinds]

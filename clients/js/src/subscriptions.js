@@ -4,12 +4,11 @@
 import { createBackoff } from "./backoff.js";
 import { refusal } from "./errors.js";
 import { positionOf } from "./position.js";
-import { Rooms } from "./rooms.js";
 import { keyOf, Watches } from "./watches.js";
 import { byteLength, newId, take, textOf } from "./wire.js";
 
-/** @typedef {import("./errors.js").RingpostError} RingpostError */
 /** @typedef {import("./machine.js").Host} Host */
+/** @typedef {import("./rooms.js").Rooms} Rooms */
 
 /** Bounds of the wait before the next request, with full jitter. A new owner of a room needs about a second. */
 const RETRY_MIN_MS = 100;
@@ -19,9 +18,8 @@ const LIST_BYTES = 128;
 /** Initial number of items in a list; halved if a node refuses it. By default nodes accept 256 users. */
 const LIST_ITEMS = 100;
 
-/** @param {Host} host */
-export function createSubscriptions(host) {
-  const rooms = new Rooms();
+/** @param {Host} host @param {Rooms} rooms */
+export function createSubscriptions(host, rooms) {
   const watches = new Watches();
   const retry = createBackoff(RETRY_MIN_MS, RETRY_MIN_MS, RETRY_MAX_MS);
   /** Maximum number of items in a list. */
@@ -53,7 +51,6 @@ export function createSubscriptions(host) {
   }
 
   return {
-    rooms,
     watches,
     ended,
     retryLater,
@@ -127,14 +124,6 @@ export function createSubscriptions(host) {
         }
       }
       return true;
-    },
-
-    /**
-     * Handles a refused join. The client may have lost a room that it was in.
-     * @param {string} room @param {RingpostError} error
-     */
-    fellOut(room, error) {
-      if (error.retry) ended(rooms, room, true);
     },
 
     /**

@@ -12,6 +12,9 @@ const appended = (stream, position) => ({ type: "appended", stream, ...position,
 /** A room in a list. The session gets its entries after `start`. */
 const listed = (room, read, top, start = top) => ({ room, read: at(read), top: at(top), start: at(start) });
 const added = (room, start) => ({ type: "member", room, user: "alice", member: true, start: at(start) });
+const pageFor = ({ id }, top, messages = []) => ({ type: "history", id, ...at(top), top: at(top), messages });
+const edited = (position) => ({ type: "changed", stream: "room:a", ...position, message: inRoom(5) });
+const refused = ({ id }) => ({ type: "receipt", id, status: "failed", error: { code: "not_allowed", retry: false } });
 /** Returns the offsets of the messages and changes that the program has got since the last call. */
 const offsets = (script) => script.done("message").map(([, { message }]) => message.offset);
 
@@ -33,6 +36,14 @@ function member(options) {
   assert.deepEqual([type, script.at(0).written()], ["rooms", []]);
   script.said(link, inRoom(5));
   script.machine.taken(script.done("message")[0][1]);
+  return { script, link };
+}
+
+/** Like `member`, but the program has also joined the room. */
+function subscriber() {
+  const { script, link } = member();
+  void script.machine.join("a");
+  script.said(link, { type: "receipt", id: script.written()[0].id, status: "joined", ...at(5) });
   return { script, link };
 }
 
@@ -228,6 +239,100 @@ describe("a member", () => {
     assert.deepEqual(script.at(script.now).written().map(({ type, since }) => [type, since]), [["leave", undefined], ["history", at(5)]]);
   });
 
+  it("that leaves during the replay of its join reads the rest from the history", () => {
+    const { script, link } = subscriber();
+    const [next, [join, list]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id: list.id, rooms: [listed("a", 1, 7)] });
+    script.said(next, { type: "receipt", id: join.id, status: "joined", rooms: [{ room: "a", ...at(5) }] });
+    void script.machine.leave("a");
+    const request = script.at(script.now).written().at(-1);
+    assert.deepEqual(request.since, at(5));
+    // The node ends the replay, and goes on with the live messages.
+    for (const offset of [6, 8]) script.said(next, inRoom(offset));
+    script.said(next, pageFor(request, 7, [inRoom(6), inRoom(7)]));
+    assert.deepEqual(offsets(script), [6, 7, 8]);
+  });
+
+  it("that leaves while a page is on its way does not take that page for the end of the room", () => {
+    const { script, link } = member();
+    const [next, [list]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id: list.id, rooms: [listed("a", 1, 6)] });
+    const [early] = script.at(script.now).written();
+    void script.machine.join("a");
+    script.said(next, { type: "receipt", id: script.written()[0].id, status: "joined", ...at(6) });
+    script.said(next, { type: "error", room: "a", code: "unreachable", retry: true });
+    script.said(next, inRoom(7));
+    void script.machine.leave("a");
+    script.said(next, pageFor(early, 6, [inRoom(6)]));
+    const again = script.at(script.now + 100).written().at(-1);
+    script.said(next, pageFor(again, 7, [inRoom(6), inRoom(7)]));
+    assert.deepEqual(offsets(script), [6, 7]);
+  });
+
+  it("whose subscription is refused or ended for good reads the history instead", () => {
+    for (const isEnded of [false, true]) {
+      const { script, link } = subscriber();
+      const [next, [join, list]] = reconnect(script, link);
+      script.said(next, { type: "rooms", id: list.id, rooms: [listed("a", 1, 7)] });
+      script.said(next, isEnded ? { type: "receipt", id: join.id, status: "joined", rooms: [{ room: "a", ...at(5) }] } : refused(join));
+      if (isEnded) script.said(next, { type: "error", room: "a", code: "not_allowed", retry: false });
+      assert.deepEqual(script.at(script.now).written().map(({ since }) => since), [at(5)]);
+    }
+  });
+
+  it("that is removed while it catches up hears of the gap, and gets the messages that were held", () => {
+    const { script, link } = member();
+    const [next] = reconnect(script, link);
+    script.said(next, inRoom(8));
+    script.said(next, { type: "member", room: "a", user: "alice", member: false });
+    assert.deepEqual(script.done().map(([, what]) => what.message?.offset ?? what), ["gap", 8, "member"]);
+  });
+
+  it("gets no change twice from two sessions that overlap, although the history is refused", () => {
+    const { script, link } = member();
+    for (const offset of [6, 7]) script.said(link, appended("room:a", at(offset)));
+    const [next] = reconnect(script, link);
+    script.said(next, appended("room:a", at(6)));
+    script.said(next, refused(script.at(script.now).written()[0]));
+    for (const offset of [7, 8]) script.said(next, appended("room:a", at(offset)));
+    assert.deepEqual(offsets(script), [8]);
+  });
+
+  it("does not go back to the position of an overtaken message of an earlier epoch", () => {
+    const { script, link } = member();
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 6, 5)] });
+    const top = at(8, "s");
+    script.said(next, { ...pageFor(script.at(script.now).written()[0], 8, [inRoom(6), edited(top)]), ...top, top });
+    for (const entry of [inRoom(6), edited(top)]) script.said(next, entry);
+    const [last] = reconnect(script, next);
+    script.said(last, inRoom(9));
+    assert.deepEqual(script.at(script.now).written().map(({ since }) => since), [top]);
+  });
+
+  it("keeps the position of a new room that a list of several pages has lacked", () => {
+    const { script, link } = member();
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 5)], next: "a" });
+    script.said(next, { ...inRoom(3), stream: "room:b" });
+    script.said(next, { type: "rooms", id: script.at(script.now).written()[0].id, rooms: [] });
+    const [last, [list]] = reconnect(script, next);
+    script.said(last, { type: "rooms", id: list.id, rooms: [listed("b", 9, 9)] });
+    assert.deepEqual(script.at(script.now).written().map(({ since }) => since), [at(3)]);
+  });
+
+  it("gets the whole replay of a join, also in a room that a backend has added the session to", () => {
+    const { script, link } = member();
+    const other = (offset) => ({ ...inRoom(offset), stream: "room:b" });
+    const [next, [{ id }]] = reconnect(script, link);
+    script.said(next, other(3));
+    script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 5)] });
+    void script.machine.join("b", at(1));
+    script.said(next, { type: "receipt", id: script.written()[0].id, status: "joined", ...at(1) });
+    for (const offset of [2, 3]) script.said(next, other(offset));
+    assert.deepEqual(offsets(script), [2, 3]);
+  });
+
   it("keeps no position of another room that it has left", () => {
     const { script, link } = member();
     void script.machine.leave("b");
@@ -254,18 +359,16 @@ describe("a member", () => {
 
   it("does not undo a page of the history by an overtaken change of an earlier epoch", () => {
     const { script, link } = member();
-    const edit = (position) => ({ type: "changed", stream: "room:a", ...position, message: inRoom(5) });
     const [next, [{ id }]] = reconnect(script, link);
     script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 6)] });
     const top = at(8, "s");
-    script.said(next, { type: "history", id: script.at(script.now).written()[0].id, ...top, top, messages: [edit(top)] });
-    for (const position of [at(7), top]) script.said(next, edit(position));
+    script.said(next, { type: "history", id: script.at(script.now).written()[0].id, ...top, top, messages: [edited(top)] });
+    for (const position of [at(7), top]) script.said(next, edited(position));
     assert.deepEqual(offsets(script), [8]);
   });
 
   it("hears of a gap if the history is incomplete or refused, and then gets the live messages", () => {
-    const refused = { type: "receipt", status: "failed", error: { code: "not_allowed", retry: false } };
-    for (const reply of [refused, { type: "history", ...at(7), top: at(7), messages: [], recovered: false }]) {
+    for (const reply of [refused({}), { type: "history", ...at(7), top: at(7), messages: [], recovered: false }]) {
       const { script, link } = member();
       const [next, [{ id }]] = reconnect(script, link);
       script.said(next, { type: "rooms", id, rooms: [listed("a", 1, 7)] });
@@ -298,7 +401,9 @@ describe("a member", () => {
     assert.deepEqual(offsets(script), [7, 8]);
     // A member goes on getting messages while and after it leaves.
     void script.machine.leave("a");
+    const request = script.at(script.now).written().at(-1);
     script.said(next, inRoom(9));
+    script.said(next, pageFor(request, 8));
     assert.deepEqual(offsets(script), [9]);
   });
 
