@@ -73,8 +73,13 @@ impl<'a> Side<'a> {
         // A room without a tally begins again at 1 whenever it is empty.
         let is_alike = match (tally_version(copy, room), tally_version(other, room)) {
             (Some(ours), Some(theirs)) => ours == theirs,
-            // The tally has not changed there, so it was not sent.
-            (Some(_), None) => other.count_live(room) > 0,
+            // The tally has not changed there, so it was not sent. Or it is from the common history, and in that copy's gap.
+            (Some(created), None) => {
+                let last = copy.last_message(room, common).map(|entry| entry.version);
+                let is_common =
+                    Some(created) <= last || copy.keyed_offset(room, &Key::Tally) <= common;
+                other.count_live(room) > 0 || (is_common && !other.is_complete())
+            }
             // The owner's copy may be the other one, cut at its gap.
             (None, created) => {
                 let last = copy.last_message(room, common).map(|entry| entry.version);

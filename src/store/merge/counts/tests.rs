@@ -569,6 +569,16 @@ fn messages_that_both_sides_have_dropped_are_counted_once() {
 }
 
 #[test]
+fn a_new_replica_without_the_tally_adds_only_its_own_messages() {
+    let (mut owner, mut clock) = (Node::new(0), 0);
+    owner.run(&mut clock, &[Action::Add(0), Action::Send(USERS, 1000)]);
+    let (mut next, start) = (owner.fork(1), owner.events.len());
+    owner.run(&mut clock, &[Action::Send(USERS, 2)]);
+    next.merge(&[with_gap(&owner.events, Gap::new([1, start, 0], false))]);
+    assert_eq!(next.counts(), owner.counts());
+}
+
+#[test]
 fn a_thinned_trail_does_not_make_read_messages_unread() {
     let (mut owner, mut clock) = (Node::new(0), 0);
     let (send, drop) = (Action::Send(USERS, 150), Action::Drop(1));
