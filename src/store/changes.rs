@@ -159,6 +159,17 @@ impl Entry {
         }
     }
 
+    /// Returns the author of a change, and the bytes that it adds to the author's account; see [`Self::author_as_of`].
+    pub(crate) fn charge_of(&self, change: &Message) -> (Author, usize) {
+        let (author, bytes) = change.charge();
+        let takes_over =
+            !change.is_of_backend() && self.author_as_of(Offset::MAX) == Author::BACKEND;
+        (
+            author,
+            bytes + usize::from(takes_over) * self.size_with_changes(),
+        )
+    }
+
     /// Returns the message with its changes up to an offset. Without unfolded changes that copies no text.
     pub fn as_of(&self, through: Offset) -> Message {
         let steps = self.steps_through(through);

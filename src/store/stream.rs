@@ -372,7 +372,7 @@ impl Stream {
         } else {
             self.recent(None) - backend_ids
         };
-        let stays_backends = is_of_backend && target.message.is_of_backend();
+        let stays_backends = is_of_backend && author_of(target) == Author::BACKEND;
         if !fits(limits, ids, &|it| (it == Author::BACKEND) == stays_backends) {
             return Err(refusal(Outcome::InboxFull));
         }

@@ -119,7 +119,7 @@ pub(super) fn check<T>(
     }
     // A message is deleted or cancelled only once, so these need no limit, and a full node must not keep a text readable.
     if !matches!(kind, Some(ChangeKind::Delete | ChangeKind::Cancel)) {
-        copy.budget.takes(change.charge())?;
+        copy.budget.takes(entry.charge_of(change))?;
         stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
     }
     Ok(Target {

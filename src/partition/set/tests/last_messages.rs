@@ -231,6 +231,19 @@ fn a_message_of_a_backend_stays_out_of_the_share_unless_the_user_writes_into_it(
 }
 
 #[test]
+fn a_user_takes_over_a_large_message_of_a_backend_only_if_all_of_it_fits_the_share() {
+    let mut node = Node::new();
+    node.deliver(0, in_anns_name());
+    let mut append = node.change(Append, "m", 50_000);
+    append.mark_of_backend();
+    assert_eq!(node.deliver(0, append), Outcome::Done);
+    node.fill("ann", 1);
+    assert_eq!(node.send("bob", 1, 10), Outcome::Done);
+    let append = node.change(Append, "m", 1);
+    assert_eq!(node.deliver(0, append), Outcome::OverNodeShare);
+}
+
+#[test]
 fn a_full_share_is_freed_by_an_answer_by_a_shorter_message_and_by_a_delete() {
     let mut node = Node::new();
     let (count, _) = node.fill("ann", 0);
