@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Key, Membership, Millis, Offset, Operation, PartitionLog, Run, Version, Versioned, membership,
+    Key, Membership, Millis, Offset, Operation, PartitionLog, Run, Value, Version, Versioned,
+    membership,
 };
 
 /// Time for which a change is remembered. A reader that is further behind checks its members again.
@@ -147,8 +148,10 @@ impl MemberLog {
             self.rooms
                 .insert(room.clone(), ActiveRoom { from, last_ms });
         }
-        if *key == Key::Members && copy.count_live(room) > CHANGES_MAX {
-            // So many removals would push each other out, and the changes of all other rooms.
+        // Sessions keep a membership that the owner has lost.
+        let may_lack_members = copy.history().has_loss();
+        if *key == Key::Members && (may_lack_members || copy.count_live(room) > CHANGES_MAX) {
+            // Readers check all their members. Too many removals would push each other out, and the changes of all other rooms.
             self.from = offset;
             (self.rooms.entry(room.clone())).and_modify(|known| known.from = offset);
             return;
@@ -172,6 +175,7 @@ impl MemberLog {
             return;
         };
         match (copy.member(room, user), membership(Some(state), erased)) {
+            (None, None) if may_lack_members && state.value == Value::Leaving => add(user, removed),
             (None, None) => {}
             (None, Some(after)) => add(user, MemberChangeKind::Added(after)),
             (Some(_), None) => add(user, removed),
@@ -250,5 +254,39 @@ impl MemberLog {
         let own = within.filter(|(_, of, _)| of == room);
         let from = self.rooms.get(room).map_or(self.from, |it| it.from);
         (after >= from.min(self.from)).then(|| own.map(|(.., it)| it.clone()).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::id::RoomName;
+    use crate::store::{Ballot, Process};
+
+    /// Returns the number of changes that readers get for a removal which the owner of an empty copy makes.
+    fn changes_for(key: Key, is_after_loss: bool) -> Option<usize> {
+        let room = StreamKey::Room(RoomName::new("r").unwrap());
+        let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+        copy.open(Ballot::after(1, Process::default()), is_after_loss);
+        let removal = Operation::Put {
+            stream: room.clone(),
+            key,
+            state: Versioned::leaving(Version(1)),
+            through: 0,
+        };
+        let mut log = MemberLog::new(0);
+        log.note(0, &copy, &removal);
+        log.between(&room, 0, 1).map(|changes| changes.len())
+    }
+
+    #[test]
+    fn after_a_loss_a_removal_reaches_the_sessions_of_members_that_the_owner_does_not_know() {
+        let member = Key::Member(UserId::new("ann").unwrap());
+        assert_eq!(changes_for(member.clone(), false), Some(0));
+        assert_eq!(changes_for(member, true), Some(1));
+        assert_eq!(changes_for(Key::Members, false), Some(0));
+        assert_eq!(changes_for(Key::Members, true), None);
     }
 }

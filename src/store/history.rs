@@ -262,6 +262,11 @@ impl History {
         self.0.last().is_some_and(|epoch| epoch.lossy)
     }
 
+    /// Returns true if some epoch began after a loss.
+    pub fn has_loss(&self) -> bool {
+        self.0.iter().any(|epoch| epoch.lossy)
+    }
+
     /// Returns true if messages may have been lost since a client got this position.
     pub fn has_loss_after(&self, at: Position) -> bool {
         let mut later = self.0.iter().rev().take_while(|epoch| epoch.id != at.epoch);
