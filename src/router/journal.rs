@@ -35,7 +35,8 @@ impl Router {
     }
 
     /// Records all changes in a journal from now on. `has_loss` is true if `copies` may lack the last messages.
-    pub(crate) fn with_journal(
+    #[must_use]
+    pub fn with_journal(
         mut self,
         handle: JournalHandle,
         mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,

@@ -97,11 +97,7 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
         tracing::warn!(node = %config.id, path = %path.display(), %reason,
             "the data directory may lack messages; clients hear recovered:false unless another node has everything");
     }
-    let handle = JournalHandle {
-        journal: Arc::clone(&journal),
-        urgent: Arc::default(),
-        compactions: Arc::default(),
-    };
+    let handle = JournalHandle::new(Arc::clone(&journal));
     let settings = Settings {
         directory: path.to_owned(),
         header,

@@ -9,11 +9,11 @@ use crate::store::Journal;
 
 /// The journal in which the shards record their changes, and the way to wake its writer.
 #[derive(Debug)]
-pub(crate) struct JournalHandle {
-    pub journal: Arc<Journal>,
+pub struct JournalHandle {
+    pub(crate) journal: Arc<Journal>,
     /// Notified when something must be written at once.
-    pub urgent: Arc<Notify>,
-    pub compactions: Arc<Compactions>,
+    pub(crate) urgent: Arc<Notify>,
+    pub(crate) compactions: Arc<Compactions>,
 }
 
 /// The compactions that operators have asked for, by their numbers from 1.
@@ -26,8 +26,17 @@ pub(crate) struct Compactions {
 }
 
 impl JournalHandle {
+    /// Creates the handle of a journal for which no compaction was requested yet.
+    pub fn new(journal: Arc<Journal>) -> Self {
+        Self {
+            journal,
+            urgent: Arc::default(),
+            compactions: Arc::default(),
+        }
+    }
+
     /// Wakes the writer if the changes that wait must be written at once.
-    pub fn wake_writer(&self) {
+    pub(crate) fn wake_writer(&self) {
         if self.journal.take_urgency() {
             self.urgent.notify_one();
         }
