@@ -433,6 +433,8 @@ pub enum Answer {
         recovered: Option<bool>,
         /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by the reader.
         checks_members: bool,
+        /// The reader's position is in a branch that the owner has merged.
+        was_merged: bool,
     },
     /// Answers [`Question::Membership`], and a [`Question::History`] whose reader is wrong about its membership.
     Membership(Box<MemberCheck>),

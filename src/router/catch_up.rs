@@ -270,6 +270,29 @@ impl Router {
         self.send_gap(name, listeners.map(|(session, _)| session));
     }
 
+    /// Notes the position of a page or of a list that a member's session gets. The caller holds no shard's lock.
+    ///
+    /// The client relies on the node for all that follows. But in a split the answer may be of one side, while the node reads
+    /// the other one, and has passed over its messages from before the session.
+    pub(super) fn note_answer(&self, session: &Session, room: &RoomName, top: Position) {
+        let key = StreamKey::Room(room.clone());
+        let shard = &mut *self.shard(&key);
+        if (shard.directory.position(&key)).is_some_and(|node| node.epoch != top.epoch)
+            && let Some(known) = shard.rooms.by_name.get_mut(room)
+        {
+            known.note_other_epoch(session.id());
+        }
+    }
+
+    /// Tells the members that have had an [answer of another epoch](Self::note_answer) that messages may be missing, because
+    /// the node has read a branch that is merged now.
+    pub(super) fn branch_was_merged(&self, rooms: &mut LocalRooms, room: &RoomName) {
+        let noted = rooms.by_name.get_mut(room).map(Room::take_other_epochs);
+        if let Some(noted) = noted.filter(|it| !it.is_empty()) {
+            self.send_gap(room, &noted);
+        }
+    }
+
     fn send_gap<'a>(&self, room: &RoomName, listeners: impl IntoIterator<Item = &'a Arc<Session>>) {
         let message = format!("messages of the room {room} may be missing");
         let error = Outgoing::from(Event::RoomError {

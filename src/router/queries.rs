@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 
 use super::anonymous::check_exists;
 use super::member_updates::no_member;
+use super::memberships::MemberStatus;
 use super::pages::{Span, check_member, index_names, read_page};
 use super::session::Session;
 use super::state::Router;
@@ -142,10 +143,19 @@ impl Router {
         };
         let estimate = work::of_stored(messages as usize, PAGE_BYTES);
         let estimate = self.user_work.begin_page(&session, estimate);
-        let user_work = self.user_work.clone();
+        let (user_work, jobs) = (
+            self.user_work.clone(),
+            Arc::downgrade(&self.conversations.jobs),
+        );
         let origin = Origin::callback(move |_, answer| {
             let mut cost = 0;
             if let Answer::History(history) = &answer {
+                if let (StreamKey::Room(room), Some(jobs)) = (&key, jobs.upgrade())
+                    && session.member_status(room) != MemberStatus::NoMember
+                {
+                    let (session, room, upto) = (Arc::clone(&session), room.clone(), history.upto);
+                    jobs.push(move |router| router.note_answer(&session, &room, upto));
+                }
                 let (id, page) = (RequestId::new(id), page.of(history));
                 let messages = page.messages.len();
                 let reply = Reply::History {
@@ -167,6 +177,7 @@ impl Router {
             user_work.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
+        self.run_jobs();
     }
 
     /// Asks an owner, which may be this node. The caller must not hold a shard's lock.

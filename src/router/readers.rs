@@ -140,6 +140,9 @@ impl Router {
                         position: begun.confirmed(),
                         recovered,
                         checks_members,
+                        was_merged: recovered == Some(true)
+                            && (resume.position())
+                                .is_some_and(|at| !served.copy.history().knows(at)),
                     };
                     progress = Some(begun);
                 }
@@ -262,6 +265,7 @@ impl Router {
             position,
             recovered,
             checks_members,
+            ..
         } = *answer
         {
             has_members = checks_members;
@@ -298,29 +302,52 @@ impl Router {
                     self.find_rooms(shard, &session, None);
                 }
             }
-            None => {
-                if let (Some(before), Some((position, _))) = (before, start) {
-                    listeners_moved(&mut shard.rooms, key, before, position);
-                }
-                if has_gap {
-                    self.room_has_gap(&shard.rooms, key);
-                } else if let Some(room) = room_at(&mut shard.rooms, key).filter(|it| it.is_quiet())
-                {
-                    send_position(ctx, key, start, room.live().map(|(session, _)| session));
-                } else if let (StreamKey::Room(room), Some(before), Some((position, _))) =
-                    (key, before.and_then(Resume::position), start)
-                    && before.epoch != position.epoch
-                {
-                    // Followers learn of the new owner from their position, but messages still wait before it.
-                    self.offer_gap(shard, room);
-                }
-                if let Some(room) = room_at(&mut shard.rooms, key).filter(|_| has_members) {
-                    room.doubt_all(start.map(|(position, _)| position));
-                }
-            }
+            None => self.room_registered(shard, ctx, key, before, answer),
         }
         if let StreamKey::Room(room) = key {
             self.settle_room(shard, ctx, room, None);
+        }
+    }
+
+    /// Lets the listeners of a room go on from the owner's answer to a registration at `before`.
+    fn room_registered(
+        &self,
+        shard: &mut Shard,
+        ctx: &Context<'_>,
+        key: &StreamKey,
+        before: Option<Resume>,
+        answer: &Answer,
+    ) {
+        let (
+            StreamKey::Room(name),
+            &Answer::Registered {
+                position,
+                recovered,
+                checks_members,
+                was_merged,
+            },
+        ) = (key, answer)
+        else {
+            return;
+        };
+        if let Some(before) = before {
+            listeners_moved(&mut shard.rooms, key, before, position);
+        }
+        let before = before.and_then(Resume::position);
+        if recovered == Some(false) {
+            self.room_has_gap(&shard.rooms, key);
+        } else if let Some(room) = room_at(&mut shard.rooms, key).filter(|it| it.is_quiet()) {
+            let sessions = room.live().map(|(session, _)| session);
+            send_position(ctx, key, Some((position, recovered)), sessions);
+        } else if before.is_some_and(|it| it.epoch != position.epoch) {
+            // Followers learn of the new owner from their position, but messages still wait before it.
+            self.offer_gap(shard, name);
+        }
+        if was_merged {
+            self.branch_was_merged(&mut shard.rooms, name);
+        }
+        if let Some(room) = room_at(&mut shard.rooms, key).filter(|_| checks_members) {
+            room.doubt_all(Some(position));
         }
     }
 

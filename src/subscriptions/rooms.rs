@@ -128,6 +128,8 @@ struct Member {
     needs_check: bool,
     /// The membership brings the session no messages, although it gives rights and events.
     is_muted: bool,
+    /// Since the last merge, the session has got a page or a list from another epoch than the node read.
+    has_other_epoch: bool,
     /// The session wants no message up to this version. It stands for the start of the session.
     not_before: Version,
     /// Where the member goes on after a `join` without a position, or when a replay ends early.

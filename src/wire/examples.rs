@@ -573,7 +573,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
     ]
 }
 
-fn answers_for_listeners() -> [(&'static str, Answer); 5] {
+fn answers_for_listeners() -> [(&'static str, Answer); 6] {
     let check = |check| Answer::Membership(Box::new(check));
     let member = MemberCheck::Member {
         grant: GRANT,
@@ -585,9 +585,17 @@ fn answers_for_listeners() -> [(&'static str, Answer); 5] {
         position: position(17),
         recovered: None,
         checks_members: true,
+        was_merged: false,
+    };
+    let merged = Answer::Registered {
+        position: position(17),
+        recovered: None,
+        checks_members: true,
+        was_merged: true,
     };
     [
         ("registered with members", registered),
+        ("registered after a merge", merged),
         ("unknown member", check(MemberCheck::Unknown)),
         ("removed member", check(MemberCheck::Removed)),
         ("confirmed member", check(member)),
@@ -762,6 +770,7 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             position: position(17),
             recovered,
             checks_members: false,
+            was_merged: false,
         })
     };
     let known = |sessions, inbox| done(Answer::Sessions(UserReport { sessions, inbox }));

@@ -39,6 +39,7 @@ impl Router {
                     let (mut page, rooms) = (listed.page, listed.asked);
                     for it in &mut page.rooms {
                         it.start = session.member_start(&it.room);
+                        router.note_answer(&session, &it.room, it.top);
                     }
                     cost = work::of_conversations(rooms + page.rooms.len())
                         .saturating_add(work::of_stored(page.rooms.len(), page.size()));

@@ -880,6 +880,27 @@ fn an_open_session_finds_a_room_that_only_a_merge_brings_into_the_index() {
 }
 
 #[test]
+fn a_member_with_an_answer_of_the_other_side_hears_of_a_gap_when_the_side_of_its_node_is_merged() {
+    let (mut chat, session) = Chat::with_member(Arc::default(), false);
+    let (node, key) = (Arc::clone(&chat.pair.nodes[1]), chat.key());
+    let own = node.shard(&key).directory.position(&key).unwrap();
+    let stream = format!("room:{}", chat.room);
+    for request in [
+        json!({"type": "rooms"}),
+        json!({"type": "history", "stream": stream}),
+    ] {
+        for position in [Position::START, own] {
+            node.shard(&key).directory.set_position(&key, position);
+            chat.request(&session, request.clone());
+            chat.pair.run(SECOND);
+            node.branch_was_merged(&mut node.shard(&key).rooms, &chat.room);
+            let has_gap = read(&session).iter().any(|it| it["code"] == "unknown");
+            assert_eq!(has_gap, position != own, "{request}");
+        }
+    }
+}
+
+#[test]
 fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() {
     let mut chat = Chat::new();
     let node = Arc::clone(&chat.pair.nodes[0]);

@@ -224,6 +224,7 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
                     position: at(5),
                     recovered: None,
                     checks_members: false,
+                    was_merged: false,
                 },
                 Request::Members { .. } => Answer::None,
                 Request::Ask(Question::History { .. }) => {

@@ -54,6 +54,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             grant: None,
             needs_check: false,
             is_muted: terms.is_muted,
+            has_other_epoch: false,
             not_before: terms.not_before,
             start: None,
         }));
@@ -94,6 +95,22 @@ impl<H: Clone, J, R> Room<H, J, R> {
         if let Some(member) = (self.listeners.get_mut(&id)).and_then(|it| it.member.as_mut()) {
             member.is_muted = is_muted;
         }
+    }
+
+    /// Notes that a member has got a page or a list from another epoch than the node reads.
+    pub fn note_other_epoch(&mut self, id: SessionId) {
+        if let Some(member) = (self.listeners.get_mut(&id)).and_then(|it| it.member.as_mut()) {
+            member.has_other_epoch = true;
+        }
+    }
+
+    /// Returns the members for which [`Self::note_other_epoch`] was called since the last call.
+    pub fn take_other_epochs(&mut self) -> Vec<H> {
+        let noted = self.listeners.values_mut().filter_map(|it| {
+            let is_noted = std::mem::take(&mut it.member.as_mut()?.has_other_epoch);
+            is_noted.then(|| it.handle.clone())
+        });
+        noted.collect()
     }
 
     /// Gives a live member all that is queued for it, out of turn. Then it is at the position of the node.
