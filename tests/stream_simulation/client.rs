@@ -9,6 +9,7 @@ use rand::RngExt as _;
 use ringpost::id::StreamKey;
 use ringpost::router::Session;
 
+use super::conversations::Ask;
 use super::ledger::{Sent, Target};
 use super::rooms::{Membership, Place};
 use super::scenario::{MS, SECOND};
@@ -118,6 +119,7 @@ pub enum Say {
     Ack(String, u64),
     Join(String, Vec<Wanted>),
     Leave(String, usize),
+    Chat(String, Ask),
     Bye,
 }
 
@@ -182,7 +184,11 @@ impl World {
             self.cut(client);
             return;
         }
-        self.write_something(client, id);
+        if self.scenario.conversations > 0 {
+            self.chat_wake(client);
+        } else {
+            self.write_something(client, id);
+        }
     }
 
     fn write_something(&mut self, client: usize, id: usize) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use ringpost::config::MinCopies;
 use ringpost::id::StreamKey;
-use ringpost::partition::Configuration;
+use ringpost::partition::{Configuration, Partition};
 use ringpost::ring::PartitionId;
 use ringpost::router::Router;
 use ringpost::store::{MessageKey, PartitionLog, Process};
@@ -28,6 +28,8 @@ pub enum Excuse {
     GapAfterLoneOwner,
     /// `recovered:false`: a node that needs two copies sees no other one, so the others may have gone on without it.
     GapWhileCutOff,
+    /// `recovered:false`: a node has missed so many members with disks that these may have had more.
+    GapWhileAbsent,
     /// `recovered:false`: the stream has dropped messages: for its limits, for lack of memory, or by a removal.
     GapAfterDrop,
     /// A repeat: the client was told `recovered:false`, or came without a position, since it got the message.
@@ -61,6 +63,24 @@ pub enum Excuse {
     /// A message has no outcome yet: it may be in a lost copy and has found its stream full since, so it waits for its
     /// deadline.
     WaitsWhileFull,
+    /// A list or a page is not that of the model: it was asked for while the partition was divided.
+    AnswerOfOneSide,
+    /// A send or a change has an outcome that the model does not allow: it was on its way while the partition was divided.
+    OutcomeOfOneSide,
+    /// A text lacks appends or a cancel: one of them was on its way while the partition was divided, and one side has won.
+    TextOfOneSide,
+    /// An edit has replaced a later one: it was on its way while the partition was divided, so an owner may have got it late.
+    ChangeRepeatedLate,
+    /// A text lacks changes, or a client has lost ones: the partition's last complete copy has died since it was sent.
+    TextLost,
+    /// A list lacks a room: the last copy of the user's index has died. The last list of a run must have the room.
+    IndexLost,
+    /// `unread` is too high: the room drops messages, and a merge has estimated them since the user last sent or was added.
+    DroppedCountedTwice,
+    /// `unread` is too high: the last complete copy has died since the user last sent or was added.
+    CountLost,
+    /// A member has missed a message: the room has dropped it, and the client was told of the gap.
+    MissedDropped,
 }
 
 /// How often each excuse was used.
@@ -69,7 +89,8 @@ pub type Excuses = BTreeMap<Excuse, u64>;
 /// What a fault has done to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Harm {
-    /// An owner cannot talk to a running node whose copy does not follow it.
+    /// An owner cannot talk to a running node whose copy does not follow it. Or it has not waited for all
+    /// machines after a power cut.
     Divided,
     /// A holder has crashed while nodes were mistaken about each other. The next owner may begin empty.
     Torn,
@@ -99,6 +120,8 @@ pub struct Harms {
     estranged: BTreeMap<Pid, u64>,
     /// Last time when a node saw no other one, and needed two copies.
     pub lone_at: Option<u64>,
+    /// Last time when a node missed members that may have accepted messages among themselves.
+    lacking_at: Option<u64>,
     /// Last time when a node knew fewer than three members.
     pub small_at: Option<u64>,
 }
@@ -115,8 +138,43 @@ impl World {
     /// Returns whether the partition of a stream has suffered this harm at some time from `since` on.
     pub fn is_harmed(&mut self, stream: Target, harm: Harm, since: u64) -> bool {
         self.look_for_harm();
+        self.harmed_until(stream, harm) >= Some(since)
+    }
+
+    /// Returns when the partition of a stream last suffered this harm, as of the last look. `u64::MAX` if it still does.
+    pub fn harmed_until(&self, stream: Target, harm: Harm) -> Option<u64> {
         let key = (self.rings.partition(&stream.key()), harm);
-        self.harms.open.contains(&key) || self.harms.ended.get(&key) >= Some(&since)
+        let open = self.harms.open.contains(&key).then_some(u64::MAX);
+        open.or(self.harms.ended.get(&key).copied())
+    }
+
+    /// Returns whether some copy of a stream's partition is being filled, is cut off from another one, or is on a disk
+    /// without a node.
+    pub fn has_stale_copy(&self, stream: Target) -> bool {
+        let id = self.rings.partition(&stream.key());
+        let mut holders = Vec::new();
+        for machine in &self.machines {
+            let Some(process) = &machine.process else {
+                if machine.disk.is_used() {
+                    return true;
+                }
+                continue;
+            };
+            match process
+                .router
+                .look_at(id, |it| it.copy().map(PartitionLog::is_complete))
+            {
+                Some(false) => return true,
+                Some(true) => holders.push(process.pid),
+                None => {}
+            }
+        }
+        let is_cut_off = |one: &Pid| {
+            holders
+                .iter()
+                .any(|it| it != one && !self.can_talk(*one, *it))
+        };
+        holders.len() > self.scenario.replicas || holders.iter().any(is_cut_off)
     }
 
     /// Returns whether a node could not talk to another running one at some time from `since` on.
@@ -129,6 +187,9 @@ impl World {
         let Some(census) = self.process(pid).map(|it| it.router.topology().view.census) else {
             return;
         };
+        if census.may_lack {
+            self.harms.lacking_at = Some(self.now);
+        }
         if census.known < 3 {
             self.harms.small_at = Some(self.now);
         } else if self.scenario.min_copies == MinCopies::Auto && census.known - census.absent < 2 {
@@ -160,6 +221,16 @@ impl World {
             };
             let divided: Vec<PartitionId> = one.partitions().filter(is_divided).collect();
             (self.harms.open).extend(divided.into_iter().map(|id| (id, Harm::Divided)));
+        }
+        if self.machines.iter().any(|it| it.is_dark) {
+            for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
+                let owned = process
+                    .router
+                    .partitions()
+                    .filter(|id| process.router.look_at(*id, Partition::is_owner));
+                self.harms.open.extend(owned.map(|id| (id, Harm::Divided)));
+            }
+            return;
         }
         let open = self.harms.open.iter().copied();
         let healed: Vec<_> = open.filter(|(id, _)| self.is_united(*id)).collect();
@@ -251,6 +322,7 @@ impl World {
             || self.excuse(Excuse::GapAfterLoss, is_lost)
             || self.excuse(Excuse::GapAfterLoneOwner, is_orphaned)
             || self.excuse(Excuse::GapWhileCutOff, self.harms.lone_at >= Some(since))
+            || self.excuse(Excuse::GapWhileAbsent, self.harms.lacking_at >= Some(since))
             || self.excuse(Excuse::GapAfterDrop, has_dropped)
     }
 

@@ -17,6 +17,13 @@ impl World {
         if self.wounded && self.is_whole() {
             self.wounded = false;
         }
+        let ends_node = matches!(
+            fault,
+            Fault::Crash { .. } | Fault::ZoneFails { .. } | Fault::Drain { .. } | Fault::PowerCut
+        );
+        if ends_node && self.now < self.recovers_until {
+            return;
+        }
         match fault.clone() {
             Fault::Crash {
                 machine,
@@ -51,6 +58,7 @@ impl World {
                 self.block(ways, time);
             }
             Fault::ZoneFails { zone, restart } => self.fail_zone(fault, zone, restart),
+            Fault::PowerCut => self.cut_power(),
             Fault::Removal => self.begin_removal(),
             Fault::FalseDown { machine } => self.slander(machine),
             Fault::Start { machine } => self.start(machine),
@@ -131,7 +139,7 @@ impl World {
         }
     }
 
-    fn kill(&mut self, pid: Pid, silent: bool, restart: Option<u64>) {
+    pub fn kill(&mut self, pid: Pid, silent: bool, restart: Option<u64>) {
         let machine = pid.machine;
         self.wounded = true;
         self.ledger.acks_are_lost(pid, self.now);

@@ -1,21 +1,26 @@
 //! Simulated membership. Every node learns of every change after a random time. A live node that is reported as down
 //! denies that as soon as it hears of the report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use rand::RngExt as _;
+use ringpost::config::MinCopies;
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
-use ringpost::ring::view::{Member, MemberState, View};
+use ringpost::ring::view::{Disk, DiskState, Member, MemberState, View};
 use ringpost::ring::{PartitionId, Partitions, Seed};
 
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
 
 const SEED: Seed = Seed(7);
-/// 16 partitions: a few for each node, and several streams in most. Each costs its ticks, whether it has streams or not.
-const PARTITIONS: Partitions = Partitions(4);
+
+/// No simulated disk fails or loses what it has confirmed.
+const DISK: Disk = Disk {
+    id: 1,
+    state: DiskState::Working,
+};
 
 /// Difference between the generations of two starts on a machine. More than the milliseconds of a run.
 const STARTS_APART: u64 = 1_000_000;
@@ -61,9 +66,12 @@ pub type Known = BTreeMap<usize, Record>;
 
 /// Views by the nodes on their ring, so that each ring is built only once.
 pub struct Rings {
+    pub partitions: Partitions,
     pub replicas: usize,
     /// See [`super::scenario::Scenario::zones`].
     pub zones: usize,
+    pub has_disks: bool,
+    pub min_copies: MinCopies,
     pub views: BTreeMap<Vec<usize>, Arc<View>>,
 }
 
@@ -82,7 +90,14 @@ impl Rings {
         view.partition(key.as_str())
     }
 
-    pub fn view(&mut self, me: usize, known: &Known, accepted: bool) -> Arc<View> {
+    /// Returns the view of a node. Its disk has `remembered` some machines as members.
+    pub fn view(
+        &mut self,
+        me: usize,
+        known: &Known,
+        remembered: &BTreeSet<usize>,
+        accepted: bool,
+    ) -> Arc<View> {
         let replicas = u8::try_from(self.replicas).expect("few replicas");
         let members = known.iter().map(|(machine, record)| Member {
             id: node_id(*machine),
@@ -95,7 +110,7 @@ impl Rings {
             replicas,
             draining: record.draining,
             leaving: record.leaving,
-            disk: None,
+            disk: self.has_disks.then_some(DISK),
             state: if record.down {
                 MemberState::Down
             } else {
@@ -109,14 +124,24 @@ impl Rings {
         let members = members.collect();
         let mut view = match self.views.get(&on_ring) {
             Some(before) => before.with_members(members),
-            None => View::new(node_id(me), SEED, PARTITIONS, members),
+            None => View::new(node_id(me), SEED, self.partitions, members),
         };
         view.me = node_id(me);
         view.accepted = accepted;
         // A member that has left by a drain no longer belongs to the cluster.
         let belong = known.values().filter(|it| !(it.down && it.draining));
-        view.census.known = belong.clone().count();
-        view.census.absent = belong.filter(|it| it.down).count();
+        let awaited = remembered
+            .iter()
+            .filter(|it| !known.contains_key(it))
+            .count();
+        view.census.known = belong.clone().count() + awaited;
+        view.census.absent = belong.filter(|it| it.down).count() + awaited;
+        let fewest = if self.min_copies == MinCopies::Auto {
+            2
+        } else {
+            1
+        };
+        view.census.may_lack = self.has_disks && view.census.absent >= fewest;
         let view = Arc::new(view);
         self.views
             .entry(on_ring)

@@ -1,15 +1,17 @@
 //! Simulates whole clusters in one thread: the real router of every node, with simulated links, clients, clocks and
 //! membership, all from one seed. No accepted message may be lost, repeated or reordered, and in the end all nodes must
-//! agree. `excuses` has every exception, and a run prints how often each was used.
+//! agree. A second workload has `conversations`. `excuses` has every exception, and a run prints how often each was used.
 //!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its events.
 
 mod client;
 mod clock;
+mod conversations;
 mod copies;
 #[path = "../support/difference.rs"]
 mod difference;
+mod disks;
 mod excuses;
 mod faults;
 mod gossip;
@@ -32,6 +34,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use run::{Run, run};
+use scenario::Workload;
 
 /// The allocator of a node.
 #[global_allocator]
@@ -40,13 +43,16 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Number of seeds in a normal run, which takes a few seconds.
 const RUNS: u64 = if cfg!(debug_assertions) { 8 } else { 100 };
 
+/// A seed makes about five times as many checks of each kind.
+const CHECKS_MIN: u64 = 20;
+
 fn number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok();
     value.map(|value| value.parse().expect("a number"))
 }
 
 /// Runs all seeds, several at a time. Returns the sums of their results, and the failed seeds.
-fn run_all(seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>) {
+fn run_all(workload: Workload, seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>) {
     let next = AtomicU64::new(seeds.start);
     let all = Mutex::new((Run::default(), Vec::new()));
     let work = || {
@@ -55,7 +61,7 @@ fn run_all(seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>) {
             if seed >= seeds.end {
                 return;
             }
-            let run = run(seed, shown);
+            let run = run(workload, seed, shown);
             let mut all = all.lock().expect("no thread has panicked");
             match run {
                 Ok(run) => all.0.add(run),
@@ -75,8 +81,8 @@ fn run_all(seeds: Range<u64>, shown: bool) -> (Run, Vec<u64>) {
     all.into_inner().expect("no thread has panicked")
 }
 
-#[test]
-fn accepted_messages_arrive_despite_faults() {
+/// Runs the seeds that the environment selects, and prints their sums.
+fn simulate(workload: Workload) {
     let shown = number("RINGPOST_SIM_SEED");
     let first = number("RINGPOST_SIM_FIRST").unwrap_or(1);
     let seeds = match shown {
@@ -84,11 +90,17 @@ fn accepted_messages_arrive_despite_faults() {
         None => first..first + number("RINGPOST_SIM_RUNS").unwrap_or(RUNS),
     };
     let count = seeds.end - seeds.start;
-    let (sum, failed) = run_all(seeds, shown.is_some());
+    let (sum, failed) = run_all(workload, seeds, shown.is_some());
     println!(
         "{count} seeds: {} messages, {} of them accepted",
         sum.messages, sum.accepted
     );
+    if workload == Workload::Conversations {
+        println!("{:?}", sum.checks);
+        // A cluster that refuses everything would agree with the model.
+        let is_typical = count >= RUNS && failed.is_empty();
+        assert!(!is_typical || sum.checks.exact_counts.min(sum.checks.texts) >= CHECKS_MIN * count);
+    }
     println!("excuses: {:#?}", sum.excuses);
     assert!(
         failed.is_empty(),
@@ -97,6 +109,18 @@ fn accepted_messages_arrive_despite_faults() {
 }
 
 #[test]
+fn accepted_messages_arrive_despite_faults() {
+    simulate(Workload::Messages);
+}
+
+#[test]
+fn conversations_agree_with_their_model_despite_faults() {
+    simulate(Workload::Conversations);
+}
+
+#[test]
 fn the_same_seed_gives_the_same_run() {
-    assert_eq!(run(1, false), run(1, false));
+    for workload in [Workload::Messages, Workload::Conversations] {
+        assert_eq!(run(workload, 1, false), run(workload, 1, false));
+    }
 }

@@ -8,8 +8,9 @@ use rand::RngExt as _;
 use ringpost::config::{Config, Shares};
 use ringpost::partition::PartitionConfig;
 use ringpost::router::{PeerLink, Router, RouterConfig, TICK};
-use ringpost::store::StreamLimits;
+use ringpost::store::{Journal, StreamLimits};
 
+use super::disks::Disk;
 use super::excuses::End;
 use super::gossip::{Known, Record, node_id};
 use super::scenario::{MS, SECOND, Scenario};
@@ -26,12 +27,20 @@ pub struct Machine {
     pub starts: u32,
     /// Time when the last node of this machine ended.
     pub ended: u64,
+    /// The machine has not started again since a power cut.
+    pub is_dark: bool,
+    /// Stays empty in a scenario without disks.
+    pub disk: Disk,
 }
 
 /// A node from its start to its end.
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Process {
     pub pid: Pid,
     pub router: Arc<Router>,
+    pub journal: Option<Arc<Journal>>,
+    /// A write to the disk is scheduled.
+    pub is_syncing: bool,
     pub known: Known,
     /// Time of the last news about each other machine.
     pub heard_at: BTreeMap<usize, u64>,
@@ -123,22 +132,34 @@ impl World {
         if self.machines[number].process.is_some() {
             return;
         }
+        if self.machines[number].is_dark {
+            self.look_for_harm();
+        }
         let machine = &mut self.machines[number];
         machine.starts += 1;
+        machine.is_dark = false;
         let pid = Pid {
             machine: number,
             start: machine.starts,
         };
         let me = Record::new(pid, self.now);
         let known = Known::from([(number, me)]);
-        let view = self.rings.view(number, &known, false);
+        let view = self
+            .rings
+            .view(number, &known, &machine.disk.members, false);
         let first_session = self.rng.random_range(0..1 << 40);
         let clock = Arc::clone(&self.clock);
         let config = config(&self.scenario);
-        let router = Router::new(view, config, first_session, clock);
+        let (mut router, mut journal) = (Router::new(view, config, first_session, clock), None);
+        if self.scenario.has_disks {
+            let opened = machine.disk.open(router);
+            (router, journal) = (opened.0, Some(opened.1));
+        }
         self.machines[number].process = Some(Process {
             pid,
             router: Arc::new(router),
+            journal,
+            is_syncing: false,
             known,
             heard_at: BTreeMap::new(),
             joined: false,
@@ -225,10 +246,17 @@ impl World {
     /// Publishes a view after the records of a node have changed.
     pub fn publish(&mut self, pid: Pid) {
         self.note_census(pid);
-        let Some(process) = self.machines[pid.machine].process.as_mut() else {
+        let Machine {
+            process: Some(process),
+            disk,
+            ..
+        } = &mut self.machines[pid.machine]
+        else {
             return;
         };
-        let view = self.rings.view(pid.machine, &process.known, process.joined);
+        let view = self
+            .rings
+            .view(pid.machine, &process.known, &disk.members, process.joined);
         self.looks.published = self.now;
         self.trace
             .say(format_args!("{pid:?} sees {:?}", process.known));
@@ -275,6 +303,8 @@ impl World {
 
     /// Schedules a flush, because something may wait to be sent.
     pub fn touch(&mut self, pid: Pid) {
+        self.note_orders(pid);
+        self.begin_sync(pid);
         if let Some(process) = self.process_mut(pid)
             && !process.flushing
         {
@@ -327,6 +357,16 @@ impl World {
             return;
         };
         self.machines[pid.machine].ended = self.now;
+        if self.scenario.has_disks {
+            let members = &mut self.machines[pid.machine].disk.members;
+            members.extend(process.known.keys());
+            members.retain(|it| {
+                !process
+                    .known
+                    .get(it)
+                    .is_some_and(|it| it.down && it.draining)
+            });
+        }
         self.trace.say(format_args!("{pid:?} ends"));
         let streams = 0..self.streams.len();
         let touched: Vec<usize> = streams
@@ -420,6 +460,7 @@ impl World {
         self.send_replies(pid);
         self.write_clients(pid);
         self.spread(pid.machine, pid.machine, me);
+        self.sync(pid);
         self.note_end(pid, End::Drain);
         self.end_process(pid, false);
         if let Some(after) = restart {

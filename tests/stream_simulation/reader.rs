@@ -5,6 +5,7 @@ use rand::RngExt as _;
 use ringpost::config::MinCopies;
 use serde_json::Value;
 
+use super::conversations::PADDING;
 use super::excuses::{Excuse, Harm};
 use super::ledger::Target;
 use super::world::World;
@@ -45,12 +46,16 @@ impl World {
         let kind = value["type"].as_str().unwrap_or_default();
         if self.trace.is_shown() {
             let mut text = value.to_string();
-            text.truncate(200);
+            text.retain(|it| it != PADDING);
+            text.truncate(1000);
             self.trace.say(format_args!("client {client} hears {text}"));
         }
         let welcomed = self.connections[id].welcomed;
         if welcomed == (kind == "welcome") && kind != "error" {
             self.wrong(id, "a second welcome, or no welcome", value);
+        }
+        if self.chat_hears(id, value) {
+            return;
         }
         match kind {
             "welcome" => self.welcome(id, value),
@@ -103,6 +108,9 @@ impl World {
         }
         self.connections[id].last.clone_from(&position);
         self.clients[client].position = position;
+        if self.scenario.conversations > 0 {
+            self.chat_welcomed(client);
+        }
         let rooms_first = self.rng.random_bool(0.5);
         if rooms_first {
             self.join_again(client, id);

@@ -5,13 +5,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
+use super::conversations::Checks;
 use super::excuses::Excuses;
-use super::scenario::{SECOND, Scenario};
+use super::scenario::{SECOND, Scenario, Workload};
 use super::trace::Trace;
 use super::world::World;
 
 /// Time after the last fault until everything must have settled.
-const CALM: u64 = 20 * SECOND;
+pub const CALM: u64 = 20 * SECOND;
 /// Clients stop sending this long before the end of [`CALM`].
 const QUIET: u64 = 8 * SECOND;
 /// Maximum delivery time of a message without faults.
@@ -23,6 +24,7 @@ pub struct Run {
     pub hash: u64,
     pub messages: usize,
     pub accepted: usize,
+    pub checks: Checks,
     pub excuses: Excuses,
 }
 
@@ -31,6 +33,7 @@ impl Run {
     pub fn add(&mut self, other: Self) {
         self.messages += other.messages;
         self.accepted += other.accepted;
+        self.checks.add(other.checks);
         for (excuse, count) in other.excuses {
             *self.excuses.entry(excuse).or_default() += count;
         }
@@ -41,8 +44,8 @@ impl Run {
 ///
 /// # Errors
 /// Describes the first violation and its scenario.
-pub fn run(seed: u64, shown: bool) -> Result<Run, String> {
-    let scenario = Scenario::random(&mut StdRng::seed_from_u64(seed));
+pub fn run(workload: Workload, seed: u64, shown: bool) -> Result<Run, String> {
+    let scenario = Scenario::random(workload, &mut StdRng::seed_from_u64(seed));
     if shown {
         println!("{scenario}");
     }
@@ -64,14 +67,18 @@ type Step = fn(&mut World);
 fn simulate(scenario: Scenario, seed: u64, shown: bool) -> Result<Run, String> {
     let end = scenario.end;
     let mut world = World::new(scenario, seed, Trace::new(shown));
-    let steps: [(u64, Step); 5] = [
+    let steps: [(u64, Step); 8] = [
         (end, World::calm_down),
         (end + CALM - QUIET, |world| world.quiet = true),
         (end + CALM, World::check_settled),
         (end + CALM, World::last_words),
+        (end + CALM, World::list_all),
+        (end + CALM + SECOND, World::read_and_send),
+        (end + CALM + 2 * SECOND, World::list_all),
         (end + CALM + LAST_WORDS, |world| {
             world.check_last_words();
             world.check_received();
+            world.check_conversations(world.now - SECOND);
             world.check_copies_are_equal();
             world.check_memory();
         }),
@@ -86,10 +93,12 @@ fn simulate(scenario: Scenario, seed: u64, shown: bool) -> Result<Run, String> {
         }
     }
     let accepted = world.ledger.messages.iter().filter(|m| m.accepted);
+    let (sent, confirmed) = world.chat.messages();
     Ok(Run {
         hash: world.trace.hash(),
-        accepted: accepted.count(),
-        messages: world.ledger.messages.len(),
+        accepted: accepted.count() + confirmed,
+        messages: world.ledger.messages.len() + sent,
+        checks: world.chat.checks,
         excuses: world.excuses,
     })
 }

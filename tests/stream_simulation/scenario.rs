@@ -6,6 +6,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use ringpost::config::MinCopies;
+use ringpost::ring::Partitions;
 
 /// A millisecond. All simulated times are in microseconds.
 pub const MS: u64 = 1_000;
@@ -24,6 +25,8 @@ pub enum Fault {
     },
     /// All nodes of a zone lose their power, and others start on their machines after a while.
     ZoneFails { zone: usize, restart: u64 },
+    /// All machines lose their power, and start again.
+    PowerCut,
     /// A backend removes messages.
     Removal,
     /// A node does nothing for a while.
@@ -76,6 +79,7 @@ impl fmt::Display for Fault {
             Self::ZoneFails { zone, restart } => {
                 write!(f, "zone {zone} fails for {} ms", restart / MS)
             }
+            Self::PowerCut => f.write_str("all machines lose their power"),
             Self::Removal => f.write_str("a backend removes messages"),
             Self::Pause { machine, time } => write!(f, "m{machine} pauses for {} ms", time / MS),
             Self::Break { from, to } => write!(f, "the stream from m{from} to m{to} breaks"),
@@ -118,6 +122,7 @@ impl Fault {
             }
             Self::Crash { .. }
             | Self::ZoneFails { .. }
+            | Self::PowerCut
             | Self::Removal
             | Self::Break { .. }
             | Self::FalseDown { .. }
@@ -128,8 +133,18 @@ impl Fault {
     }
 }
 
+/// What the clients of a scenario do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Workload {
+    /// They send to users and rooms, and join rooms.
+    Messages,
+    /// They are members of rooms, and their messages change.
+    Conversations,
+}
+
 /// A cluster, its clients and its faults.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Scenario {
     /// Number of machines that run a node from the start. Others may join.
     pub nodes: usize,
@@ -143,6 +158,10 @@ pub struct Scenario {
     pub inbox_max: usize,
     /// Number of rooms. Some clients join them.
     pub rooms: usize,
+    /// Number of rooms with members. A scenario that has some has no other rooms.
+    pub conversations: usize,
+    /// Nodes have data directories.
+    pub has_disks: bool,
     /// Maximum number of messages in a room.
     pub room_max: usize,
     /// Memory of each node for its copies, in bytes.
@@ -175,6 +194,12 @@ const BODY_LARGE: usize = 60_000;
 const MEMORY_AMPLE: usize = 1 << 32;
 
 impl Scenario {
+    /// Returns so many partitions that most have several streams: 16, or 4 for the few streams of conversations. Each
+    /// costs its ticks, whether it has streams or not.
+    pub fn partitions(&self) -> Partitions {
+        Partitions(if self.conversations > 0 { 2 } else { 4 })
+    }
+
     /// Returns whether inboxes may be full, and may drop acked messages.
     pub fn may_fill(&self) -> bool {
         self.inbox_max == INBOX_SMALL || self.memory < MEMORY_AMPLE
@@ -195,7 +220,7 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms of {}, careful: {}, splits: {}, \
+            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms and {} conversations of {}, disks: {}, careful: {}, splits: {}, \
              slander: {}, {} bytes of memory, one in {} bodies of {} bytes",
             self.nodes,
             self.replicas,
@@ -204,7 +229,9 @@ impl fmt::Display for Scenario {
             self.users,
             self.inbox_max,
             self.rooms,
+            self.conversations,
             self.room_max,
+            self.has_disks,
             self.careful,
             self.splits,
             self.slander,
@@ -221,7 +248,7 @@ impl fmt::Display for Scenario {
 
 impl Scenario {
     /// Returns a random scenario.
-    pub fn random(rng: &mut StdRng) -> Self {
+    pub fn random(workload: Workload, rng: &mut StdRng) -> Self {
         let nodes = rng.random_range(3..=7);
         let machines = nodes + rng.random_range(0..=2);
         let splits = rng.random_bool(0.4);
@@ -240,6 +267,8 @@ impl Scenario {
             min_copies: MinCopies::Fixed(1),
             zones: 0,
             rooms: 0,
+            conversations: 0,
+            has_disks: false,
             room_max: 10_000,
             memory: MEMORY_AMPLE,
             large_one_in: 50,
@@ -294,6 +323,9 @@ impl Scenario {
             }
         }
         scenario.vary_storage(rng);
+        if workload == Workload::Conversations {
+            scenario.converse(rng);
+        }
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario.faults.retain(|(at, _)| *at < end);
         scenario
@@ -322,6 +354,21 @@ impl Scenario {
             for _ in 0..rng.random_range(1..=8) {
                 self.faults
                     .push((rng.random_range(2 * SECOND..self.end), Fault::Removal));
+            }
+        }
+    }
+
+    /// Replaces the rooms by conversations. Some of these scenarios have disks and power cuts.
+    fn converse(&mut self, rng: &mut StdRng) {
+        (self.rooms, self.conversations) = (0, rng.random_range(1..=3));
+        self.users = rng.random_range(3..=8);
+        self.faults
+            .retain(|(_, fault)| !matches!(fault, Fault::Removal));
+        self.has_disks = self.careful && rng.random_bool(0.4);
+        if self.has_disks {
+            for _ in 0..rng.random_range(0..=2) {
+                let at = rng.random_range(3 * SECOND..self.end - 4 * SECOND);
+                self.faults.push((at, Fault::PowerCut));
             }
         }
     }

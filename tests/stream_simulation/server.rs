@@ -70,6 +70,7 @@ impl World {
                     router.leave_room(session, &name, &room_name(room));
                 }
             }
+            Say::Chat(name, ask) => self.chat_request(id, &router, &name, ask),
             Say::Bye => self.close(id),
         }
         self.touch(pid);
@@ -207,7 +208,9 @@ impl World {
             };
             let reads_every = self.clients[connection.client].reads_every;
             // A slow client cannot read many large messages in the time that is left at the end, so it hurries then.
-            let hurries = self.quiet && self.scenario.has_large_bodies();
+            // Nor can it wait for one reply after the other.
+            let hurries =
+                self.quiet && (self.scenario.has_large_bodies() || self.scenario.conversations > 0);
             connection.next_read = self.now + if hurries { 0 } else { reads_every };
             let is_last = taken.is_last;
             let queued = session.outbox().written(taken.bytes);

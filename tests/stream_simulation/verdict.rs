@@ -53,7 +53,10 @@ impl World {
         if digests.len() != 1 {
             return Some(format!("{} different rings", digests.len()));
         }
-        self.lost_guests().or_else(|| self.wrong_rooms())
+        // `wrong_rooms` knows only the listeners that have joined.
+        let has_members = self.scenario.conversations > 0;
+        self.lost_guests()
+            .or_else(|| self.wrong_rooms().filter(|_| !has_members))
     }
 
     /// Checks that history has given way on every node whose memory is short.

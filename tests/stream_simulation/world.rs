@@ -11,6 +11,7 @@ use ringpost::router::PeerLink;
 
 use super::client::{Client, Connection};
 use super::clock::VirtualClock;
+use super::conversations::Chat;
 use super::excuses::{Excuses, Harms};
 use super::gossip::{Record, Rings};
 use super::ledger::Ledger;
@@ -46,9 +47,11 @@ pub enum Event {
     Detect(usize),
     Removal(usize),
     CheckRemoved,
+    Backend,
     // A node.
     Tick(Pid),
     Flush(Pid),
+    Sync(Pid),
     Join(Pid),
     Alone(Pid),
     Exchange(Pid),
@@ -120,6 +123,7 @@ pub struct World {
     pub clients: Vec<Client>,
     pub connections: Vec<Connection>,
     pub ledger: Ledger,
+    pub chat: Chat,
     pub looks: Looks,
     pub removals: Vec<Removal>,
     pub harms: Harms,
@@ -128,6 +132,8 @@ pub struct World {
     pub budget: usize,
     /// True from a crash until all copies have been made again.
     pub wounded: bool,
+    /// No node ends before this time, because the cluster has had a power cut.
+    pub recovers_until: u64,
     /// True after the last fault. Clients then stay connected.
     pub calm: bool,
     /// True when clients send no new messages.
@@ -147,8 +153,11 @@ impl World {
             trace,
             machines: machines.map(|_| Machine::default()).collect(),
             rings: Rings {
+                partitions: scenario.partitions(),
                 replicas: scenario.replicas,
                 zones: scenario.zones,
+                has_disks: scenario.has_disks,
+                min_copies: scenario.min_copies,
                 views: BTreeMap::new(),
             },
             blocked: BTreeSet::new(),
@@ -158,12 +167,14 @@ impl World {
             clients: Vec::new(),
             connections: Vec::new(),
             ledger: Ledger::default(),
+            chat: Chat::default(),
             looks: Looks::default(),
             removals: Vec::new(),
             harms: Harms::default(),
             excuses: Excuses::new(),
             budget: 0,
             wounded: false,
+            recovers_until: 0,
             calm: false,
             quiet: false,
             queue: BinaryHeap::new(),
@@ -179,6 +190,7 @@ impl World {
         }
         world.after(SECOND, Event::CheckRemoved);
         world.make_clients();
+        world.make_conversations();
         world
     }
 
@@ -234,6 +246,8 @@ impl World {
                 self.check_removed();
                 self.after(SECOND, Event::CheckRemoved);
             }
+            Event::Backend => self.run_backends(),
+            Event::Sync(pid) => self.sync(pid),
             Event::Tick(pid) => self.tick(pid),
             Event::Flush(pid) => self.flush(pid),
             Event::Join(pid) => self.find_seed(pid),
@@ -274,6 +288,7 @@ impl World {
         match event {
             Event::Tick(pid)
             | Event::Flush(pid)
+            | Event::Sync(pid)
             | Event::Join(pid)
             | Event::Alone(pid)
             | Event::Exchange(pid)
@@ -297,6 +312,7 @@ impl World {
             | Event::Detect(_)
             | Event::Removal(_)
             | Event::CheckRemoved
+            | Event::Backend
             | Event::Silent(_)
             | Event::Wake(_)
             | Event::Leave(_)

@@ -1,0 +1,197 @@
+//! A message with its changes, and the texts that it may have.
+//!
+//! A body says what has made it. `m7` is message 7, ` 2` is what its change 2 has appended, and `e3` is the text of its change 3.
+
+use serde_json::Value;
+
+use super::fact::{Damage, Fact};
+use crate::excuses::Excuse;
+use crate::scenario::SECOND;
+
+/// An owner cancels an open message that has had no append for this long.
+const IDLE: u64 = 60 * SECOND;
+/// Fills large bodies.
+pub const PADDING: char = '_';
+
+/// What the author does to a message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Revision {
+    Append,
+    Finish,
+    Edit,
+    Delete,
+}
+
+#[derive(Debug)]
+pub struct Message {
+    pub client: usize,
+    pub user: usize,
+    /// The body that it is sent with, as in [`Text::body`].
+    pub first_word: String,
+    /// It is sent as a text that will grow.
+    pub is_open: bool,
+    /// The right to send it rests on the membership.
+    pub needs_membership: bool,
+    pub sent: Fact,
+    /// The author begins one only when the one before is confirmed.
+    pub revisions: Vec<(Revision, Fact)>,
+    /// Anybody's `cancel`.
+    pub cancel: Option<Fact>,
+}
+
+/// A message as a client is shown it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Text {
+    /// Empty for a complete message.
+    pub state: String,
+    /// With the length of its padding in place of that. Empty for `null`.
+    pub body: String,
+}
+
+impl Text {
+    pub fn new(state: &str, body: &str) -> Self {
+        let (start, end) = (body.find(PADDING), body.rfind(PADDING));
+        let body = match start.zip(end) {
+            Some((start, end)) => {
+                format!("{}+{}{}", &body[..start], end + 1 - start, &body[end + 1..])
+            }
+            None => body.to_owned(),
+        };
+        Self {
+            state: state.to_owned(),
+            body,
+        }
+    }
+
+    pub fn of(message: &Value) -> Self {
+        let field = |name: &str| message[name].as_str().unwrap_or_default();
+        Self::new(field("state"), field("body"))
+    }
+}
+
+/// Why the model does not allow a text.
+pub enum WrongText {
+    /// No changes can have made it.
+    Impossible,
+    /// It lacks changes, which this may excuse.
+    Stale(Option<Excuse>),
+}
+
+impl Message {
+    pub fn deletion(&self) -> Option<&Fact> {
+        let last = self.revisions.last();
+        last.filter(|it| it.0 == Revision::Delete).map(|it| &it.1)
+    }
+
+    pub fn may_be_deleted(&self) -> bool {
+        self.deletion().is_some()
+    }
+
+    /// Returns whether the author may begin another change.
+    pub fn is_at_rest(&self) -> bool {
+        let last = self.revisions.last().map_or(&self.sent, |it| &it.1);
+        last.is_confirmed && !self.may_be_deleted()
+    }
+
+    /// Returns whether the author has not closed the message.
+    pub fn grows(&self) -> bool {
+        self.is_open && self.revisions.iter().all(|it| it.0 == Revision::Append)
+    }
+
+    /// Returns whether anybody but the author may have closed the message.
+    pub fn may_be_cancelled(&self, now: u64) -> bool {
+        self.is_open && (self.cancel.is_some() || self.is_idle(now))
+    }
+
+    /// Returns whether an owner may have cancelled the message by itself.
+    pub fn is_idle(&self, now: u64) -> bool {
+        self.sent.began + IDLE <= now
+    }
+
+    /// Checks a text that was asked for at `asked`, when the partition was not divided.
+    pub fn check(
+        &self,
+        text: &Text,
+        (asked, now): (u64, u64),
+        damage: Damage,
+    ) -> Result<(), WrongText> {
+        if text.state == "deleted" {
+            return require(
+                self.may_be_deleted() && text.body.is_empty(),
+                WrongText::Impossible,
+            );
+        }
+        if self.deletion().is_some_and(|it| it.holds(asked, damage)) {
+            return Err(WrongText::Stale(None));
+        }
+        // The text has at least so many revisions.
+        let least = self
+            .revisions
+            .iter()
+            .rposition(|it| it.1.holds(asked, damage));
+        let least = least.map_or(0, |last| last + 1);
+        if text.state == "edited" {
+            let number = text
+                .body
+                .strip_prefix('e')
+                .and_then(|it| it.parse::<usize>().ok());
+            let edit = number.and_then(|it| Some((it, self.revisions.get(it)?)));
+            let Some((number, (Revision::Edit, fact))) = edit else {
+                return Err(WrongText::Impossible);
+            };
+            let excuse = fact
+                .has_met_split(damage)
+                .then_some(Excuse::ChangeRepeatedLate);
+            require(number + 1 >= least, WrongText::Stale(excuse))
+        } else {
+            self.check_appends(text, least, (asked, now), damage)
+        }
+    }
+
+    fn check_appends(
+        &self,
+        text: &Text,
+        least: usize,
+        (asked, now): (u64, u64),
+        damage: Damage,
+    ) -> Result<(), WrongText> {
+        let appends = self.revisions.iter();
+        let appends = appends.take_while(|it| matches!(it.0, Revision::Append | Revision::Finish));
+        let appends: Vec<&(Revision, Fact)> = appends.collect();
+        let mut words = text.body.split(' ');
+        require(
+            words.next() == Some(&self.first_word),
+            WrongText::Impossible,
+        )?;
+        let words: Result<Vec<usize>, _> = words.map(str::parse).collect();
+        let words = words.map_err(|_| WrongText::Impossible)?;
+        let is_in_order = words.is_sorted_by(|one, next| one < next);
+        require(
+            is_in_order && words.last() < Some(&appends.len()),
+            WrongText::Impossible,
+        )?;
+        let is_finished = words
+            .last()
+            .is_some_and(|it| appends[*it].0 == Revision::Finish);
+        let is_cancelled = self.cancel.is_some_and(|it| it.holds(asked, damage));
+        let (is_possible, is_right) = match text.state.as_str() {
+            "" => (!self.is_open || is_finished, !is_cancelled),
+            "open" => (self.is_open && !is_finished, !is_cancelled),
+            "cancelled" => (self.may_be_cancelled(now), !is_finished),
+            _ => (false, false),
+        };
+        require(is_possible, WrongText::Impossible)?;
+        let mut facts = appends.iter().map(|it| &it.1).chain(&self.cancel);
+        let excuse = if damage.is_lost_since(self.sent.began) {
+            Some(Excuse::TextLost)
+        } else {
+            (facts.any(|it| it.has_met_split(damage))).then_some(Excuse::TextOfOneSide)
+        };
+        let is_whole = words.len() >= least && words.iter().copied().eq(0..words.len());
+        require(is_whole && is_right, WrongText::Stale(excuse))
+    }
+}
+
+fn require(is_right: bool, otherwise: WrongText) -> Result<(), WrongText> {
+    is_right.then_some(()).ok_or(otherwise)
+}

@@ -1,0 +1,208 @@
+//! The last requests of a run, and the checks of what the owners and the clients have in the end.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
+use ringpost::store::{Key, MessageState, PartitionLog};
+
+use super::Ask;
+use super::lists::entry_for;
+use super::text::Text;
+use super::viewer::Stage;
+use crate::excuses::Excuse;
+use crate::ledger::Target;
+use crate::server::{owned, user_id};
+use crate::world::World;
+
+/// What the owner of a room has.
+struct Stored {
+    texts: BTreeMap<usize, Text>,
+    members: BTreeSet<usize>,
+}
+
+impl World {
+    /// Lets all clients ask for their rooms.
+    pub fn list_all(&mut self) {
+        for client in 0..self.chat.devices.len() {
+            self.ask(client, Ask::Rooms);
+        }
+    }
+
+    /// Lets half of the clients read their rooms, and one send to each.
+    pub fn read_and_send(&mut self) {
+        for room in 0..self.chat.rooms.len() {
+            for client in (0..self.chat.devices.len()).step_by(2) {
+                self.read(client, room);
+            }
+            self.send_message(room % self.clients.len(), room, false);
+        }
+    }
+
+    /// Compares the owners with the model, and the clients with the owners.
+    pub fn check_conversations(&mut self, listed_since: u64) {
+        for room in 0..self.chat.rooms.len() {
+            let checked = self.stored(room).and_then(|stored| {
+                self.check_stored(room, &stored)?;
+                (0..self.clients.len()).try_for_each(|client| {
+                    let checked = self.check_client(client, room, &stored, listed_since);
+                    checked.map_err(|wrong| {
+                        self.show_room(room, self.clients[client].user);
+                        format!("client {client} (u{}) {wrong}", self.clients[client].user)
+                    })
+                })
+            });
+            if let Err(wrong) = checked {
+                return self.ledger.fail(format!("r{room}: {wrong}"));
+            }
+        }
+    }
+
+    /// Prints what the model and the owners have of a room and one user, if the run is shown.
+    pub(super) fn show_room(&self, room: usize, user: usize) {
+        let room = &self.chat.rooms[room];
+        let say = |text: &dyn Debug| self.trace.say(format_args!("u{user}: {text:?}"));
+        room.calls
+            .get(&user)
+            .into_iter()
+            .flatten()
+            .for_each(|it| say(it));
+        room.reads
+            .iter()
+            .filter(|it| it.user == user)
+            .for_each(|it| say(it));
+        (room.messages.iter().enumerate())
+            .for_each(|(number, it)| say(&(number, it.user, it.sent, it.deletion())));
+        for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
+            owned(&process.router, &room.key, |copy| {
+                say(&(
+                    copy.tally(&room.key),
+                    copy.keyed(&room.key, &Key::Member(user_id(user))),
+                ));
+                for it in copy.messages(&room.key) {
+                    say(&(
+                        it.message.id(),
+                        it.number,
+                        it.offset,
+                        it.version,
+                        it.earlier(),
+                    ));
+                }
+            });
+        }
+    }
+
+    fn stored(&self, room: usize) -> Result<Stored, String> {
+        let key = Target::Room(room).key();
+        let read = |copy: &PartitionLog| {
+            let mut texts = BTreeMap::new();
+            for entry in copy.messages(&key) {
+                let message = entry.as_of(u64::MAX);
+                let body: Option<String> =
+                    serde_json::from_str(message.body()).expect("a string or null");
+                let text = Text::new(
+                    message.state().map_or("", MessageState::as_str),
+                    &body.unwrap_or_default(),
+                );
+                let number = message.id()[1..].parse().expect("a number");
+                if texts.insert(number, text).is_some() {
+                    return Err(format!("message {number} is stored twice"));
+                }
+            }
+            let users = 0..self.scenario.users;
+            let members = users.filter(|it| copy.member(&key, &user_id(*it)).is_some());
+            Ok(Stored {
+                texts,
+                members: members.collect(),
+            })
+        };
+        let mut processes = self.machines.iter().filter_map(|it| it.process.as_ref());
+        let stored = processes.find_map(|it| owned(&it.router, &key, read));
+        stored.unwrap_or_else(|| Err("no owner".to_owned()))
+    }
+
+    fn check_stored(&mut self, number: usize, stored: &Stored) -> Result<(), String> {
+        let (now, damage) = (self.now, self.damage(Target::Room(number)));
+        for (message, text) in &stored.texts {
+            if !self.allows_text(number, *message, now, text) {
+                let known = &self.chat.rooms[number].messages[*message];
+                return Err(format!("message {message} is {text:?}: {known:?}"));
+            }
+        }
+        let room = &self.chat.rooms[number];
+        for user in 0..self.scenario.users {
+            let standing = room.standing(user, (now, now), damage);
+            let is_member = stored.members.contains(&user);
+            if is_member && !standing.may_be_member || !is_member && standing.is_member {
+                return Err(format!(
+                    "u{user} is a member: {is_member}, after {:?}",
+                    room.calls.get(&user)
+                ));
+            }
+        }
+        let has_dropped = room.may_drop && self.has_floor(Target::Room(number));
+        // A room drops its oldest messages. Those that a merge has brought may be after newer ones.
+        let stays = stored.texts.keys().map(|it| room.messages[*it].sent);
+        let stays = stays.filter(|it| !damage.is_split_since(it.began));
+        let first = stays.map(|it| it.ended).min().unwrap_or(u64::MAX);
+        let lacking = room.messages.iter().enumerate().find(|(number, it)| {
+            let may_be_dropped = has_dropped && it.sent.began <= first;
+            room.keeps(it, now, damage) && !may_be_dropped && !stored.texts.contains_key(number)
+        });
+        lacking.map_or(Ok(()), |it| {
+            Err(format!("this message is not stored: {it:?}"))
+        })
+    }
+
+    fn check_client(
+        &mut self,
+        client: usize,
+        number: usize,
+        stored: &Stored,
+        listed_since: u64,
+    ) -> Result<(), String> {
+        let damage = self.damage(Target::Room(number));
+        let (user, device) = (self.clients[client].user, &self.chat.devices[client]);
+        let list = device.list.as_ref().filter(|it| it.1 >= listed_since);
+        let (list, _) = list.ok_or("has got no list")?;
+        if !device.writes.is_empty() {
+            return Err(format!("still waits for {:?}", device.writes));
+        }
+        let is_member = stored.members.contains(&user);
+        if entry_for(list, number).is_some() != is_member {
+            return Err(format!("is a member: {is_member}, and has the list {list}"));
+        }
+        if !is_member {
+            return Ok(());
+        }
+        let view = device
+            .views
+            .get(&number)
+            .filter(|it| matches!(it.stage, Stage::Live { .. }));
+        let (view, room) = (view.ok_or("has not caught up")?, &self.chat.rooms[number]);
+        let mut excuses = Vec::new();
+        for (number, message) in room.messages.iter().enumerate() {
+            let (has, text) = (view.texts.get(&number), stored.texts.get(&number));
+            let is_right = match text {
+                Some(_) => has == text,
+                None => has.is_some() || !room.keeps(message, self.now, damage),
+            };
+            if is_right || room.may_be_hidden(user, message) {
+                continue;
+            }
+            let was_told = view.gap_at >= Some(message.sent.began);
+            if was_told && text.is_none() {
+                excuses.push(Excuse::MissedDropped);
+            } else if was_told && damage.is_lost_since(message.sent.began) {
+                excuses.push(Excuse::TextLost);
+            } else {
+                return Err(format!(
+                    "has {has:?} for {text:?} as message {number}: {message:?}"
+                ));
+            }
+        }
+        for excuse in excuses {
+            self.excuse(excuse, true);
+        }
+        Ok(())
+    }
+}
