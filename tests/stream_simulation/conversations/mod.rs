@@ -257,7 +257,7 @@ impl World {
             },
             "member" => self.hears_of_member(id, value),
             "error" => match number_in(&value["room"], "r") {
-                Some(room) if value["code"] == "unknown" => self.hears_of_gap(id, room, value),
+                Some(room) if value["code"] == "unknown" => self.hears_of_live_gap(id, room, value),
                 _ => return false,
             },
             "read" | "joined" | "left" => {}

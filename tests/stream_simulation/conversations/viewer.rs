@@ -131,6 +131,8 @@ impl World {
         else {
             return;
         };
+        // A gap that was reported meanwhile may be behind this page.
+        let is_outdated = self.view(client, room).gap_at > Some(asked);
         if page["recovered"] == false {
             self.hears_of_gap(id, room, page);
         }
@@ -142,7 +144,7 @@ impl World {
         }
         let view = self.view(client, room);
         view.at_since = asked;
-        if page["more"] == true {
+        if page["more"] == true || is_outdated {
             view.at = position_of(page).expect("a page has a position");
         } else if let Stage::Behind { held } = &mut view.stage {
             let held = std::mem::take(held);
@@ -243,7 +245,17 @@ impl World {
         }
     }
 
-    pub(super) fn hears_of_gap(&mut self, id: usize, room: usize, value: &Value) {
+    /// Handles an `error` about a room. What is still stored of the missing messages is behind the client's position.
+    pub(super) fn hears_of_live_gap(&mut self, id: usize, room: usize, error: &Value) {
+        let client = self.connections[id].client;
+        self.hears_of_gap(id, room, error);
+        if !self.chat.devices[client].joins {
+            self.view(client, room).stage = Stage::Behind { held: Vec::new() };
+            self.catch_up(client);
+        }
+    }
+
+    fn hears_of_gap(&mut self, id: usize, room: usize, value: &Value) {
         let (now, client) = (self.now, self.connections[id].client);
         let view = self.view(client, room);
         view.gap_at = Some(now);
