@@ -147,7 +147,7 @@ impl World {
     pub(super) fn request_for(&self, write: Write) -> SendRequest<'static> {
         let message = &self.chat.rooms[write.room].messages[write.message];
         let target = RequestId::new(
-            &Write {
+            Write {
                 part: Part::Send,
                 ..write
             }
