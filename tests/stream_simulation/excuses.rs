@@ -71,6 +71,8 @@ pub enum Excuse {
     TextOfOneSide,
     /// An edit has replaced a later one: it was on its way while the partition was divided, so an owner may have got it late.
     ChangeRepeatedLate,
+    /// A text lacks changes: one side of a split has had them and has dropped the message, and the other one has kept it.
+    ChangeDroppedInSplit,
     /// A text lacks changes, or a client has lost ones: the partition's last complete copy has died since it was sent.
     TextLost,
     /// A list lacks a room: the last copy of the user's index has died. The last list of a run must have the room.

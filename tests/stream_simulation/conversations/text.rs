@@ -87,6 +87,14 @@ impl Message {
         self.deletion().is_some()
     }
 
+    /// Returns whether a side of a split may have had the message without all of its changes. A delete leaves a mark,
+    /// and does not count.
+    pub fn has_one_sided_change(&self, at: u64, damage: Damage) -> bool {
+        let mut facts = self.revisions.iter().map(|it| &it.1).chain(&self.cancel);
+        facts.any(|it| it.is_confirmed && it.is_one_sided(damage))
+            && !self.deletion().is_some_and(|it| it.holds(at, damage))
+    }
+
     /// Returns whether the author may begin another change.
     pub fn is_at_rest(&self) -> bool {
         let last = self.revisions.last().map_or(&self.sent, |it| &it.1);

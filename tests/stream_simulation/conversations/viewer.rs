@@ -308,20 +308,20 @@ impl World {
         text: &Text,
     ) -> bool {
         let damage = self.damage(Target::Room(room));
-        let room = &self.chat.rooms[room];
-        let message = &room.messages[number];
         self.chat.checks.texts += 1;
-        let verdict = if room.is_erased(message, asked, damage) {
-            Err(WrongText::Stale(None))
-        } else {
-            message.check(text, (asked, self.now), damage)
-        };
-        match verdict {
-            Ok(()) => true,
+        let message = &self.chat.rooms[room].messages[number];
+        let is_erased = self.chat.rooms[room].is_erased(message, asked, damage);
+        match message.check(text, (asked, self.now), damage) {
             Err(WrongText::Impossible) => false,
-            Err(WrongText::Stale(Some(excuse))) => self.excuse(excuse, true),
-            Err(WrongText::Stale(None)) => {
+            Ok(()) if !is_erased => true,
+            Err(WrongText::Stale(Some(excuse))) if !is_erased => self.excuse(excuse, true),
+            Ok(()) | Err(WrongText::Stale(_)) => {
+                let was_dropped = !is_erased
+                    && message.has_one_sided_change(asked, damage)
+                    && self.chat.rooms[room].may_drop
+                    && self.has_floor(Target::Room(room));
                 self.excuse(Excuse::AnswerOfOneSide, damage.is_split_since(asked))
+                    || self.excuse(Excuse::ChangeDroppedInSplit, was_dropped)
             }
         }
     }
