@@ -46,6 +46,8 @@ pub struct StreamCounts {
     pub owned: usize,
     /// Number of marks of removal in these copies.
     pub marks: usize,
+    /// True if these copies have keyed entries, such as members or marks. A stream may have them without any message.
+    pub has_keyed: bool,
 }
 
 /// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
@@ -456,6 +458,9 @@ impl<T> PartitionSet<T> {
             let streams = partition.copy().map_or(0, |copy| copy.streams().len());
             counts.held += streams;
             counts.marks += partition.copy().map_or(0, PartitionLog::marks);
+            counts.has_keyed |= partition
+                .copy()
+                .is_some_and(|copy| copy.keyed_entries(None).next().is_some());
             if partition.is_owner() {
                 counts.owned += streams;
             }

@@ -24,6 +24,7 @@ use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
     Event, Input, Join, JoinRoom, Outgoing, Page, Qos, Recipient, SendKind, json,
 };
+use crate::ring::view::MemberState;
 use crate::router::state::origin::Waiter;
 use crate::router::state::replies::ReplyTo;
 use crate::router::state::shard::LISTENERS;
@@ -898,6 +899,21 @@ fn a_member_with_an_answer_of_the_other_side_hears_of_a_gap_when_the_side_of_its
             assert_eq!(has_gap, position != own, "{request}");
         }
     }
+}
+
+#[test]
+fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
+    let mut chat = Chat::new();
+    let node = Arc::clone(&chat.pair.nodes[0]);
+    let view = Arc::clone(&node.topology().view);
+    let mut members = view.members.clone();
+    (members[0].draining, members[1].state) = (true, MemberState::Down);
+    chat.pair.is_silent = true;
+    node.apply_view(Arc::new(view.with_members(members)));
+    chat.pair.run(10 * SECOND);
+    assert!(!node.is_needed());
+    chat.remove();
+    assert!(node.is_needed());
 }
 
 #[test]
