@@ -77,8 +77,9 @@ pub enum Excuse {
     TextLost,
     /// A list lacks a room: the last copy of the user's index has died. The last list of a run must have the room.
     IndexLost,
-    /// `unread` is too high: the room drops messages, and a merge has estimated them since the user last sent or was added.
-    DroppedCountedTwice,
+    /// `unread` is too high: since the user last sent or was added, a merge after a split has estimated messages that a side
+    /// had dropped, or that were in the gap of a copy.
+    CountEstimated,
     /// `unread` is too high: the last complete copy has died since the user last sent or was added.
     CountLost,
     /// A member has missed a message: the room has dropped it, and the client was told of the gap.

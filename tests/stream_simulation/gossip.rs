@@ -262,6 +262,12 @@ impl World {
     /// Lets all nodes that have lost contact with a machine report its node as down.
     pub fn detect(&mut self, machine: usize) {
         let alive = self.pids().into_iter().find(|pid| pid.machine == machine);
+        if alive.is_none()
+            && self.pids().iter().all(|pid| self.is_paused(*pid))
+            && !self.pids().is_empty()
+        {
+            return self.after(SECOND, Event::Detect(machine));
+        }
         // Without splits, no pause is long enough to be noticed.
         let splits = self.scenario.splits;
         let silent = alive.is_none_or(|pid| splits && self.is_paused(pid));

@@ -1,5 +1,6 @@
 //! Checks each list of a user's rooms: which rooms it has, their order, their counts and their last messages.
 
+use ringpost::store::PartitionLog;
 use serde_json::Value;
 
 use super::fact::Damage;
@@ -7,6 +8,7 @@ use super::number_in;
 use super::viewer::message_number;
 use crate::excuses::Excuse;
 use crate::ledger::Target;
+use crate::server::owned;
 use crate::world::World;
 
 /// Returns the entry of a list for a room.
@@ -102,6 +104,15 @@ impl World {
         })
     }
 
+    /// Returns whether an owner has counted messages that it does not store.
+    fn has_counted_unstored(&self, room: usize) -> bool {
+        let key = &self.chat.rooms[room].key;
+        let has_trail =
+            |copy: &PartitionLog| copy.tally(key).is_some_and(|it| !it.trail.is_empty());
+        let mut processes = self.machines.iter().filter_map(|it| it.process.as_ref());
+        processes.any(|it| owned(&it.router, key, has_trail) == Some(true))
+    }
+
     fn check_unread(
         &mut self,
         (room, damage): (usize, Damage),
@@ -109,6 +120,7 @@ impl World {
         asked: u64,
         unread: usize,
     ) -> Result<(), String> {
+        let has_unstored = self.has_counted_unstored(room);
         let room = &self.chat.rooms[room];
         let allowed = room.unread(user, asked, damage);
         if !damage.is_split_since(asked) {
@@ -117,11 +129,11 @@ impl World {
         }
         let standing = room.standing(user, (asked, self.now), damage);
         let read_before = room.read_before(user, standing, asked, damage);
-        let is_estimate = room.may_drop && damage.is_split_since(read_before);
+        let is_estimate = has_unstored && damage.is_split_since(read_before);
         let is_right = allowed.contains(&unread)
             // No message is counted more often than each machine can have had it.
             || (*allowed.end()..=room.messages.len() * self.machines.len()).contains(&unread)
-                && (self.excuse(Excuse::DroppedCountedTwice, is_estimate)
+                && (self.excuse(Excuse::CountEstimated, is_estimate)
                     || self.excuse(Excuse::CountLost, damage.is_lost_since(read_before)));
         is_right
             .then_some(())

@@ -25,6 +25,8 @@ pub enum Change {
 pub struct Read {
     pub user: usize,
     pub position: Position,
+    /// The node has sent the position after this time.
+    pub position_since: u64,
     pub fact: Fact,
 }
 

@@ -20,7 +20,7 @@ pub struct View {
     /// The client has everything up to here.
     pub at: Position,
     /// The node sent `at` after this time.
-    at_since: u64,
+    pub at_since: u64,
     pub stage: Stage,
     pub texts: BTreeMap<usize, Text>,
     /// The last time when the client was told that messages may be missing.
@@ -247,7 +247,10 @@ impl World {
 
     /// Handles an `error` about a room. What is still stored of the missing messages is behind the client's position.
     pub(super) fn hears_of_live_gap(&mut self, id: usize, room: usize, error: &Value) {
-        let client = self.connections[id].client;
+        let (client, made_at) = (self.connections[id].client, self.connections[id].made_at);
+        // The gap is behind the position of the node, which may be older than the client's last page.
+        let view = self.view(client, room);
+        view.at_since = view.at_since.min(made_at);
         self.hears_of_gap(id, room, error);
         if !self.chat.devices[client].joins {
             self.view(client, room).stage = Stage::Behind { held: Vec::new() };

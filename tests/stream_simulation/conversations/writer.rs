@@ -258,6 +258,7 @@ impl World {
         reads.push(Read {
             user: self.clients[client].user,
             position: parsed(&view.at),
+            position_since: view.at_since,
             fact: Fact::begin(self.now),
         });
         let number = reads.len() - 1;
@@ -267,12 +268,17 @@ impl World {
     pub(super) fn has_read(&mut self, id: usize, room: usize, number: usize, value: &Value) {
         let (damage, key) = (self.damage(Target::Room(room)), Target::Room(room).key());
         if let Some(code) = value["error"]["code"].as_str() {
-            let Read { user, fact, .. } = self.chat.rooms[room].reads[number];
+            let Read {
+                user,
+                fact,
+                position_since,
+                ..
+            } = self.chat.rooms[room].reads[number];
             let standing = self.chat.rooms[room].standing(user, (fact.began, self.now), damage);
             let is_due = match code {
                 "not_allowed" => !standing.is_member,
-                // The position may be one of a copy that is lost.
-                "bad_request" => damage.lost_until.is_some(),
+                // A position that is not known is a gap for a client that resumes from it.
+                "bad_request" => self.may_have_gap(Target::Room(room), position_since),
                 _ => fact.began < self.scenario.end + CALM,
             };
             if !is_due && !self.excuse(Excuse::OutcomeOfOneSide, damage.is_split_since(fact.began))
