@@ -588,11 +588,18 @@ impl PartitionLog {
             if there.changes.is_none() && self.marks() == 0 {
                 continue;
             }
-            for theirs in other.messages(&key).filter(|it| is_new(it.last_change())) {
+            let has_changed = |it: &Entry| it.revision().is_some() && it.last_change() > since;
+            for theirs in other
+                .messages(&key)
+                .filter(|it| is_new(it.last_change()) || has_changed(it))
+            {
                 let Some(own) = counterpart(here, there, theirs) else {
                     continue;
                 };
-                if theirs.revision().is_some() || own.is_deleted() {
+                // A copy with a gap claims a change that it has skipped, so an operation may be known and not be here.
+                let lacks =
+                    is_new(theirs.last_change()) || theirs.change_version() > own.change_version();
+                if lacks && (theirs.revision().is_some() || own.is_deleted()) {
                     let version = own.change_version().max(theirs.change_version());
                     let message = self.unless_deleted(&key, merged(own, theirs), own.version);
                     operations.push(own.replacing(&key, &message, version));

@@ -407,6 +407,38 @@ fn a_users_edit_of_a_backends_message_counts_in_the_users_share_after_a_merge_in
 }
 
 #[test]
+fn a_change_that_a_merged_replica_has_skipped_comes_with_the_next_copy_that_has_it() {
+    let mut node = Node::new();
+    node.send(&room(), &[open("m", r#""a""#)]);
+    let (mut own, mut other) = (node.copy().before_gap(), node.copy().before_gap());
+    let mut gapped = PartitionLog::new(Process::default(), &Arc::default());
+    gapped.follow(Process::default(), own.history().clone(), 0);
+    let edit = Operation::Change {
+        stream: room(),
+        key: None,
+        target: node.first().offset,
+        after: node.first().offset,
+        change: change("1", Edit, "m", "1"),
+        version: Version(u64::MAX / 2),
+    };
+    gapped.apply(1, &edit);
+    other.apply(1, &edit);
+    let (stream, through) = (StreamKey::Inbox(UserId::new("bob").unwrap()), 0);
+    other.apply(1, &Operation::Read { stream, through });
+    own.open(Ballot::after(8, Process::default()), false);
+    for others in [[gapped], [other]] {
+        let mut merge = Merge::new(&own, &others, 1, Millis::MAX);
+        while let Some(operations) = merge.next_stage(&own) {
+            for operation in &operations {
+                own.apply(1, operation);
+            }
+        }
+    }
+    let message = own.messages(&room()).next().unwrap().as_of(Offset::MAX);
+    assert_eq!(message.body(), "1");
+}
+
+#[test]
 fn a_user_takes_over_the_unread_messages_of_a_backend_only_within_its_share_of_the_inbox() {
     for (bytes, count, fitting) in [(1, 30, 20), (30_000, 3, 2)] {
         let mut node = Node::new();
