@@ -75,7 +75,7 @@ pub enum Excuse {
     ChangeDroppedInSplit,
     /// A text lacks changes, or a client has lost ones: the partition's last complete copy has died since it was sent.
     TextLost,
-    /// A list lacks a room: the last copy of the user's index has died. The last list of a run must have the room.
+    /// A list lacks a room: the last copy of the user's index has died. The last list of a run must have the room, unless a split may have kept the notice of the loss from its owner.
     IndexLost,
     /// `unread` is too high: since the user last sent or was added, a merge after a split has estimated messages that a side
     /// had dropped, or that were in the gap of a copy.

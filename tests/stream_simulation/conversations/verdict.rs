@@ -169,6 +169,13 @@ impl World {
         }
         let is_member = stored.members.contains(&user);
         if entry_for(list, number).is_some() != is_member {
+            let list = list.to_string();
+            // A node that was cut off has not heard of the loss, and repairs the index only with its daily walk.
+            let lost_until = self.damage(Target::User(user)).lost_until;
+            let is_unheard = lost_until.is_some() && self.scenario.splits;
+            if self.excuse(Excuse::IndexLost, is_member && is_unheard) {
+                return Ok(());
+            }
             return Err(format!("is a member: {is_member}, and has the list {list}"));
         }
         if !is_member {
