@@ -59,8 +59,8 @@ pub struct Conversation {
     pub reads: Vec<Read>,
     orders: BTreeMap<Ballot, Order>,
     acceptances: Vec<Acceptance>,
-    /// The messages with the offsets at which they have been seen.
-    places: BTreeSet<(usize, u64)>,
+    /// The messages with the versions that copies have had. Each side of a split may give one.
+    versions: BTreeSet<(usize, u64)>,
 }
 
 /// What the calls about a user prove.
@@ -87,7 +87,7 @@ impl Conversation {
             reads: Vec::new(),
             orders: BTreeMap::new(),
             acceptances: Vec::new(),
-            places: BTreeSet::new(),
+            versions: BTreeSet::new(),
         }
     }
 
@@ -108,7 +108,7 @@ impl Conversation {
                 break;
             }
             order.offsets.insert(number, entry.offset);
-            if self.places.insert((number, entry.offset)) && entry.earlier().is_empty() {
+            if self.versions.insert((number, entry.version.0)) && entry.earlier().is_empty() {
                 self.acceptances.push(Acceptance {
                     user: self.messages[number].user,
                     epoch,
@@ -211,7 +211,7 @@ impl Conversation {
             let is_deleted = it.deletion().is_some_and(|it| it.holds(asked, damage));
             let is_earlier = it.sent.ended < read_before && !damage.is_lost_since(it.sent.began);
             let was_stored = self
-                .places
+                .versions
                 .range((*number, 0)..(number + 1, 0))
                 .next()
                 .is_some();

@@ -143,11 +143,12 @@ impl World {
             self.view(client, room).apply(entry);
         }
         let view = self.view(client, room);
-        view.at_since = asked;
         if page["more"] == true || is_outdated {
             view.at = position_of(page).expect("a page has a position");
         } else if let Stage::Behind { held } = &mut view.stage {
             let held = std::mem::take(held);
+            // Each page before the last one may report the same gap.
+            view.at_since = asked;
             (view.at, view.stage) = (top.clone(), Stage::Live { top: Some(top) });
             for entry in &held {
                 view.take_live(entry, asked);
