@@ -908,12 +908,22 @@ fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
     let view = Arc::clone(&node.topology().view);
     let mut members = view.members.clone();
     (members[0].draining, members[1].state) = (true, MemberState::Down);
-    chat.pair.is_silent = true;
-    node.apply_view(Arc::new(view.with_members(members)));
-    chat.pair.run(10 * SECOND);
-    assert!(!node.is_needed());
-    chat.remove();
-    assert!(node.is_needed());
+    let (key, update) = (
+        chat.key(),
+        MemberUpdate {
+            remove: vec![chat.user.clone()],
+            ..MemberUpdate::default()
+        },
+    );
+    chat.pair.split(|_| {
+        node.apply_view(Arc::new(view.with_members(members)));
+        assert!(!node.is_needed());
+        let written = node.with_shard(&key, |shard, ctx, _| {
+            (shard.streams).change_members(ctx, &chat.room, &update, |_| nobody())
+        });
+        written.unwrap();
+        assert!(node.is_needed());
+    });
 }
 
 #[test]
