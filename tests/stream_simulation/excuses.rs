@@ -56,7 +56,7 @@ pub enum Excuse {
     RemovedBehindSplit,
     /// A removed message is served: an owner that did not know its id has stored a repeat after the removal.
     RemovedStoredAgain,
-    /// A removed message is served: the last copy of the mark has died.
+    /// A removed message is served, or only the index knows that a member was removed: the last copy of the mark has died.
     RemovalLost,
     /// One copy with `--min-copies auto`: some node has known fewer than three members while the message was on its way.
     AloneInSmallCluster,

@@ -7,6 +7,7 @@ use ringpost::store::{Key, MessageState, PartitionLog};
 
 use super::Ask;
 use super::lists::entry_for;
+use super::model::Change;
 use super::text::Text;
 use super::viewer::Stage;
 use crate::excuses::Excuse;
@@ -173,7 +174,16 @@ impl World {
             // A node that was cut off has not heard of the loss, and repairs the index only with its daily walk.
             let lost_until = self.damage(Target::User(user)).lost_until;
             let is_unheard = lost_until.is_some() && self.scenario.splits;
-            if self.excuse(Excuse::IndexLost, is_member && is_unheard) {
+            let calls = self.chat.rooms[number]
+                .calls
+                .get(&user)
+                .into_iter()
+                .flatten();
+            let mut removals = calls.filter(|it| it.0 == Change::Remove);
+            let is_undone = removals.any(|it| damage.is_lost_since(it.1.began));
+            if self.excuse(Excuse::IndexLost, is_member && is_unheard)
+                || self.excuse(Excuse::RemovalLost, is_member && is_undone)
+            {
                 return Ok(());
             }
             return Err(format!("is a member: {is_member}, and has the list {list}"));

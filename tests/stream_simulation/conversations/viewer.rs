@@ -12,7 +12,11 @@ use super::{Ask, Position, number_in};
 use crate::excuses::Excuse;
 use crate::ledger::Target;
 use crate::reader::position_of;
+use crate::scenario::SECOND;
 use crate::world::World;
+
+/// After a fault has ended, a node may take this long to read a room from its owner again.
+const NODE_LAG: u64 = 3 * SECOND;
 
 /// What a client has of one room.
 #[derive(Debug)]
@@ -251,7 +255,7 @@ impl World {
         let (client, made_at) = (self.connections[id].client, self.connections[id].made_at);
         // The gap is behind the position of the node, which may be older than the client's last page.
         let view = self.view(client, room);
-        view.at_since = view.at_since.min(made_at);
+        view.at_since = view.at_since.min(made_at.saturating_sub(NODE_LAG));
         self.hears_of_gap(id, room, error);
         if !self.chat.devices[client].joins {
             self.view(client, room).stage = Stage::Behind { held: Vec::new() };
