@@ -226,6 +226,8 @@ impl World {
         let message = &room.messages[write.message];
         let standing = room.standing(message.user, (began, self.now), damage);
         let is_lost = damage.is_lost_since(message.sent.began);
+        // A receipt may arrive when the power has failed, and no copy can be looked at.
+        let is_dark = self.machines.iter().any(|it| it.is_dark);
         let is_cancel = write.part == Part::Cancel;
         match (write.part, code) {
             (Part::Send, None) => !message.needs_membership || standing.removal.is_none(),
@@ -233,7 +235,7 @@ impl World {
             (_, None) => true,
             (_, Some("inbox_full")) => room.may_drop,
             (Part::Revision(_) | Part::Cancel, Some("not_found")) => {
-                room.may_drop && self.has_floor(Target::Room(write.room))
+                room.may_drop && (self.has_floor(Target::Room(write.room)) || is_dark)
                     || is_lost
                     || room.may_be_erased(message)
                     || is_cancel && message.may_be_deleted()
