@@ -1,7 +1,8 @@
 //! What faults have touched, and the reasons for which a check accepts something that it otherwise rejects.
 //!
-//! No check is turned off for a run. An excuse holds for one message, client or partition, and only for the time in which a
-//! fault has touched it. Each use is counted, so an excuse that grows is seen.
+//! An excuse holds for one message, client or partition, and only for the time in which a fault has touched it. Each use is
+//! counted, so an excuse that grows is seen. The workload of conversations has two exceptions: `IndexLost` holds from a loss
+//! to the end of the run, and the check of the rooms' listeners is off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
