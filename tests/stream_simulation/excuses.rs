@@ -1,8 +1,8 @@
 //! What faults have touched, and the reasons for which a check accepts something that it otherwise rejects.
 //!
 //! An excuse holds for one message, client or partition, and only for the time in which a fault has touched it. Each use is
-//! counted, so an excuse that grows is seen. The workload of conversations has two exceptions: `IndexLost` holds from a loss
-//! to the end of the run, and the check of the rooms' listeners is off.
+//! counted, so an excuse that grows is seen. The workload of conversations has two exceptions: `IndexLost` holds for as long
+//! as the membership that the loss has touched, and the check of the rooms' listeners is off.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,7 +76,8 @@ pub enum Excuse {
     ChangeDroppedInSplit,
     /// A text lacks changes, or a client has lost ones: the partition's last complete copy has died since it was sent.
     TextLost,
-    /// A list lacks a room: the last copy of the user's index has died. The last list of a run must have the room, unless a split may have kept the notice of the loss from its owner.
+    /// A list lacks a room: the last copy of the user's index has died since the membership began. The last list of a run
+    /// must have the room, unless a split may have kept the notice of the loss from its owner.
     IndexLost,
     /// `unread` is too high: since the user last sent or was added, a merge after a split has estimated messages that a side
     /// had dropped, or that were in the gap of a copy.

@@ -62,7 +62,7 @@ impl World {
             let index = self.damage(Target::User(user));
             let is_right = !standing.is_member
                 || self.excuse(Excuse::AnswerOfOneSide, index.is_split_since(asked))
-                || self.excuse(Excuse::IndexLost, index.lost_until.is_some());
+                || self.excuse(Excuse::IndexLost, standing.may_be_lost_in(index));
             return is_right
                 .then_some(())
                 .ok_or_else(|| "a member lacks the room".to_owned());

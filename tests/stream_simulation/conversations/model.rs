@@ -76,6 +76,13 @@ pub struct Standing {
     began_with: Option<Fact>,
 }
 
+impl Standing {
+    /// Returns whether the user's index, which has suffered this damage, may have lost its entry for the membership.
+    pub fn may_be_lost_in(self, index: Damage) -> bool {
+        index.is_lost_since(self.began_with.map_or(0, |it| it.began))
+    }
+}
+
 impl Conversation {
     pub fn new(key: StreamKey, may_drop: bool) -> Self {
         Self {

@@ -172,8 +172,9 @@ impl World {
         if entry_for(list, number).is_some() != is_member {
             let list = list.to_string();
             // A node that was cut off has not heard of the loss, and repairs the index only with its daily walk.
-            let lost_until = self.damage(Target::User(user)).lost_until;
-            let is_unheard = lost_until.is_some() && self.scenario.splits;
+            let index = self.damage(Target::User(user));
+            let standing = self.chat.rooms[number].standing(user, (self.now, self.now), damage);
+            let is_unheard = standing.may_be_lost_in(index) && self.scenario.splits;
             let calls = self.chat.rooms[number]
                 .calls
                 .get(&user)
