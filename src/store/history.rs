@@ -362,6 +362,11 @@ impl Branch {
             && (!self.has_gap() || self.history.is_in(known, 0, self.whole))
     }
 
+    /// Returns true if one of the branches in `known` has everything that this copy has, or this copy has nothing.
+    pub fn is_covered_by_one(&self, known: &[Self]) -> bool {
+        known.chunks(1).any(|one| self.is_covered_by(one)) || self.is_covered_by(&[])
+    }
+
     /// Returns true if `history` begins with all operations of this branch.
     pub fn is_continued_by(&self, history: &History) -> bool {
         self.history.common(history) == self.history.end()

@@ -27,11 +27,14 @@ use crate::id::StreamKey;
 impl PartitionLog {
     /// Returns the branches of this copy that have operations which are not in `known`, its main one first. A copy that has
     /// the operation which merged a branch has had that branch, even if it has forgotten it since.
+    ///
+    /// One known branch must have all of a branch. Two parts do not add up to it, because a copy with a gap skips the changes
+    /// of the messages in its gap.
     pub fn news_for<'a>(&'a self, known: &'a [Branch]) -> impl Iterator<Item = &'a Branch> {
         let covered = self.history().covered_by(known);
         let forks = self.forks.iter().filter(move |fork| fork.merged > covered);
         let branches = std::iter::once(&self.branch).chain(forks.map(|fork| &fork.branch));
-        branches.filter(|branch| !branch.is_covered_by(known))
+        branches.filter(|branch| !branch.is_covered_by_one(known))
     }
 
     /// Returns the last offset up to which this copy has nothing new for a copy with the branches `known`, its main one

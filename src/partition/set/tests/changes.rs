@@ -423,8 +423,6 @@ fn a_change_that_a_merged_replica_has_skipped_comes_with_the_next_copy_that_has_
     };
     gapped.apply(1, &edit);
     other.apply(1, &edit);
-    let (stream, through) = (StreamKey::Inbox(UserId::new("bob").unwrap()), 0);
-    other.apply(1, &Operation::Read { stream, through });
     own.open(Ballot::after(8, Process::default()), false);
     for others in [[gapped], [other]] {
         let mut merge = Merge::new(&own, &others, 1, Millis::MAX);
