@@ -147,6 +147,7 @@ impl Router {
             self.user_work.clone(),
             Arc::downgrade(&self.conversations.jobs),
         );
+        let asked = self.now();
         let origin = Origin::callback(move |_, answer| {
             let mut cost = 0;
             if let Answer::History(history) = &answer {
@@ -154,7 +155,7 @@ impl Router {
                     && session.member_status(room) != MemberStatus::NoMember
                 {
                     let (session, room, upto) = (Arc::clone(&session), room.clone(), history.upto);
-                    jobs.push(move |router| router.note_answer(&session, &room, upto));
+                    jobs.push(move |router| router.note_answer(&session, &room, upto, asked));
                 }
                 let (id, page) = (RequestId::new(id), page.of(history));
                 let messages = page.messages.len();

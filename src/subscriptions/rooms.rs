@@ -23,6 +23,7 @@ pub mod members;
 
 use std::collections::VecDeque;
 use std::hash::RandomState;
+use std::time::Instant;
 
 use smallvec::SmallVec;
 
@@ -86,6 +87,8 @@ pub struct Room<H, J, R = ()> {
     members: Map<UserId, SmallVec<[SessionId; 1]>>,
     /// The nodes that know the users in the room, the owner first. Empty until the room has had a subscriber.
     pub holders: Vec<NodeId>,
+    /// When the node has last heard that the branch which it read is merged.
+    pub merged_at: Option<Instant>,
     fetches: u64,
     /// Messages that some listeners still need.
     queue: VecDeque<Posted<R>>,
@@ -264,6 +267,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             holders: Vec::new(),
             fetches: 0,
             queue: VecDeque::new(),
+            merged_at: None,
             fan_out: FanOut::default(),
         })
     }

@@ -902,6 +902,21 @@ fn a_member_with_an_answer_of_the_other_side_hears_of_a_gap_when_the_side_of_its
 }
 
 #[test]
+fn a_member_hears_of_a_gap_if_the_news_of_a_merge_overtakes_its_answer() {
+    let (mut chat, session) = Chat::with_member(Arc::default(), false);
+    let (node, key) = (Arc::clone(&chat.pair.nodes[1]), chat.key());
+    let top = node.shard(&key).directory.position(&key).unwrap();
+    let before = node.now();
+    chat.pair.run(SECOND);
+    node.branch_was_merged(&mut node.shard(&key).rooms, &chat.room);
+    for (asked, is_overtaken) in [(before, true), (node.now(), false)] {
+        node.note_answer(&session, &chat.room, top, asked);
+        let has_gap = read(&session).iter().any(|it| it["code"] == "unknown");
+        assert_eq!(has_gap, is_overtaken);
+    }
+}
+
+#[test]
 fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
     let mut chat = Chat::new();
     let node = Arc::clone(&chat.pair.nodes[0]);
