@@ -46,8 +46,6 @@ pub struct StreamCounts {
     pub owned: usize,
     /// Number of marks of removal in these copies.
     pub marks: usize,
-    /// True if these copies have keyed entries, such as members or marks. A stream may have them without any message.
-    pub has_keyed: bool,
 }
 
 /// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
@@ -458,13 +456,15 @@ impl<T> PartitionSet<T> {
             let streams = partition.copy().map_or(0, |copy| copy.streams().len());
             counts.held += streams;
             counts.marks += partition.copy().map_or(0, PartitionLog::marks);
-            counts.has_keyed |= partition
-                .copy()
-                .is_some_and(|copy| copy.keyed_entries(None).next().is_some());
             if partition.is_owner() {
                 counts.owned += streams;
             }
         }
+    }
+
+    /// Returns the inboxes and rooms of which this node has messages, members or marks.
+    pub fn streams_with_data(&self) -> impl Iterator<Item = &StreamKey> {
+        self.copies().flat_map(|(_, copy)| copy.streams_with_data())
     }
 
     /// Returns this node's copies, without those that are set aside.

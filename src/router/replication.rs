@@ -121,12 +121,12 @@ impl Router {
 
     /// Returns whether a partition would be without its owner, or messages would be lost, if this node stopped now.
     pub fn is_needed(&self) -> bool {
+        let mut shards = self.shards.iter();
         if self.topology.load().view.ring.is_empty() {
             // A node that is down may come back in time to take the messages, the members and the marks.
-            let counts = self.stream_counts();
-            return self.topology.load().others_stay() && (counts.held > 0 || counts.has_keyed);
+            return self.topology.load().others_stay()
+                && shards.any(|it| locked(it).streams.streams_with_data().next().is_some());
         }
-        let mut shards = self.shards.iter();
         shards.any(|shard| locked(shard).streams.has_any())
     }
 }

@@ -44,6 +44,12 @@ impl Router {
         counts
     }
 
+    /// Counts the inboxes and rooms of which this node has messages, members or marks. It visits each of them.
+    pub fn count_streams_with_data(&self) -> usize {
+        let shards = self.shards.iter();
+        (shards.map(|it| locked(it).streams.streams_with_data().count())).sum()
+    }
+
     /// Returns the memory that the copies on this node take.
     pub fn memory(&self) -> Usage {
         self.budget.usage()

@@ -144,6 +144,12 @@ impl PartitionLog {
         self.streams.iter()
     }
 
+    /// Returns the streams that have messages or keyed entries, such as members or marks.
+    pub fn streams_with_data(&self) -> impl Iterator<Item = &StreamKey> {
+        let others = self.keyed.streams().filter(|it| self.stream(it).is_none());
+        self.streams().map(|(key, _)| key).chain(others)
+    }
+
     /// Returns the messages of a stream, the oldest first.
     pub fn messages(&self, key: &StreamKey) -> impl Iterator<Item = &Entry> + use<'_> {
         let stream = self.stream(key).into_iter();

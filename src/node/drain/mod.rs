@@ -151,12 +151,12 @@ impl Drain {
     pub async fn give_copies_away(&self, deadline: Instant) {
         self.wait(deadline, || self.why_needed(), || self.may_stop())
             .await;
-        let left = self.router.stream_counts().held;
+        let left = self.router.count_streams_with_data();
         // With a data directory, the next process of this node has them again.
         if left > 0 && self.router.config.node.data_dir.is_none() {
             self.router.counters().left_behind.add_many(left as u64);
             tracing::warn!(node = %self.router.me(),
-                "stopped before {left} inboxes and rooms were handed over; messages that only this node had are lost");
+                "stopped before {left} inboxes and rooms were handed over; messages and members that only this node had are lost");
         }
     }
 }

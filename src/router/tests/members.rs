@@ -938,6 +938,7 @@ fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
         });
         written.unwrap();
         assert!(node.is_needed());
+        assert_eq!(node.count_streams_with_data(), 1);
     });
 }
 
