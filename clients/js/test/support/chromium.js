@@ -48,19 +48,34 @@ export class Browser {
     }
   }
 
-  /** @param {string} url */
-  async #load(url) {
+  /** Starts the browser's process, and returns the URL of its DevTools. An error has all that the process has printed. */
+  async #launch() {
     this.#profile = await mkdtemp(join(tmpdir(), "ringpost-browser-"));
     const flags = [...FLAGS, `--user-data-dir=${this.#profile}`, "about:blank"];
     this.#process = spawn(chromium, flags, { stdio: ["ignore", "ignore", "pipe"] });
-    const lines = createInterface({ input: this.#process.stderr });
-    const listening = new Promise((resolve) => {
-      lines.on("line", (line) => {
-        const url = /^DevTools listening on (\S+)/.exec(line)?.[1];
+    const printed = [];
+    const listening = new Promise((resolve, reject) => {
+      createInterface({ input: this.#process.stderr }).on("line", (line) => {
+        printed.push(line);
+        const url = /DevTools listening on (\S+)/.exec(line)?.[1];
         if (url) resolve(url);
       });
+      this.#process.once("exit", (code, signal) => reject(new Error(`the browser has ended with ${signal ?? code}`)));
     });
-    this.#socket = new WebSocket(await within("the browser", listening, START_MS));
+    return within("the browser", listening, START_MS).catch(({ message }) => {
+      throw new Error([message, ...printed].join("\n"));
+    });
+  }
+
+  /** @param {string} url */
+  async #load(url) {
+    // Very rarely Chromium does not come up. It has loaded nothing of ours by then, so a second start hides no fault of a page.
+    const devTools = await this.#launch().catch(async ({ message }) => {
+      console.error(`the browser is started again: ${message}`);
+      await this.stop();
+      return this.#launch();
+    });
+    this.#socket = new WebSocket(devTools);
     this.#socket.onmessage = ({ data }) => this.#hear(JSON.parse(data));
     const opened = new Promise((resolve, reject) => {
       this.#socket.onopen = resolve;
