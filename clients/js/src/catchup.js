@@ -118,8 +118,10 @@ export function createCatchUp(host, joined, deliver) {
       if (!room.at && room.start) {
         room.at = room.start;
         want(room);
-      } else if (room.held.length) release(room);
-      else if (isOnePage) known.delete(name);
+      } else if (room.held.length) {
+        if (room.fresh > HELD_MAX) tellGap(room);
+        release(room);
+      } else if (isOnePage) known.delete(name);
     }
   }
 

@@ -390,6 +390,16 @@ describe("a member", () => {
     }
   });
 
+  it("hears of a gap in another room if more of its messages have waited for the list than are held", () => {
+    for (const [count, gaps] of [[256, 0], [257, 1]]) {
+      const { script, link } = member();
+      const [next, [{ id }]] = reconnect(script, link);
+      for (let offset = 1; offset <= count; offset += 1) script.said(next, { ...inRoom(offset), stream: "room:other" });
+      script.said(next, { type: "rooms", rooms: [], id });
+      assert.equal(script.done("tell").filter(([, name]) => name === "gap").length, gaps);
+    }
+  });
+
   it("that has also joined takes the replay of its join, and not the live messages before it", () => {
     const { script, link } = member();
     void script.machine.join("a");
