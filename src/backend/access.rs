@@ -16,9 +16,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 use tokio::time::{Instant, timeout};
 
-use super::http::{BackendConnection, RequestError, read};
+use super::http::{ANSWER_BYTES_MAX, BackendConnection, RequestError, read_at_most};
 use super::signed::Receiver;
-use crate::auth::access::{Answer, Answered, Answers, Lease, Question};
+use crate::auth::access::{Answer, AnswerError, Answered, Answers, CheckAnswer, Lease, Question};
 use crate::auth::login::LoginAnswer;
 use crate::config::Config;
 use crate::credentials::Trust;
@@ -31,7 +31,7 @@ use crate::runtime::log_throttle::LogThrottle;
 use crate::session::{Backend, QUESTIONS_OF_USER_MAX};
 use crate::util::lock::locked;
 
-/// Most questions of a node at the backend at a time, and as many calls, renewals and logins; more wait. A guess: enough for 6,000 a second at 10 ms each.
+/// Most questions of a node at the backend at a time, and as many calls, checks, renewals and logins; more wait. A guess: enough for 6,000 a second at 10 ms each.
 const UNDER_WAY_MAX: usize = 64;
 /// Number of groups of users that share a limit of [`QUESTIONS_OF_USER_MAX`], so that no state per user is needed.
 const GROUPS: u64 = 1024;
@@ -67,6 +67,19 @@ enum BackendError {
         "its answer to a login is not {{\"allow\":true,\"claims\":{{…}}}} or {{\"allow\":false}}"
     )]
     InvalidLogin,
+    #[error("its answer to a check is not valid: {0}")]
+    InvalidCheck(AnswerError),
+}
+
+/// The kinds of requests that are sent in different ways.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RequestKind {
+    /// May be repeated, and has a short answer.
+    Question,
+    /// May be repeated. Its answer may have a whole message.
+    Check,
+    /// Must not be repeated.
+    Call,
 }
 
 /// The backend at `--access-url`: its cached answers, the connections to it, and the limits for requests.
@@ -77,6 +90,8 @@ pub(crate) struct AccessBackend {
     turns: Arc<Semaphore>,
     /// The turns of clients' calls. They may take long, and must not hold up questions.
     calls: Arc<Semaphore>,
+    /// The turns of checks of messages, for the same reason.
+    checks: Arc<Semaphore>,
     of_users: Vec<Arc<Semaphore>>,
     /// The turns of renewals that are due by their `for_ms`, in all and for each group of users. No request of a client can hold them up.
     renewals: Arc<Semaphore>,
@@ -98,10 +113,12 @@ impl AccessBackend {
             pool: Arc::new(Pool {
                 receiver: Receiver::new(url, trust),
                 timeout: config.access.timeout,
+                message_bytes_max: config.limits.message_bytes_max,
                 idle: Mutex::default(),
             }),
             turns: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             calls: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
+            checks: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             of_users: (0..GROUPS)
                 .map(|_| Arc::new(Semaphore::new(QUESTIONS_OF_USER_MAX)))
                 .collect(),
@@ -168,7 +185,9 @@ impl AccessBackend {
     /// Asks the backend, and caches its answer.
     async fn answer(&self, turn: &Turn, question: &Question) -> Result<Answered, BackendError> {
         let asked_at = Instant::now().into();
-        let body = self.post(turn, &question.body, true).await?;
+        let body = self
+            .post(turn, &question.body, RequestKind::Question)
+            .await?;
         let answer: Result<Answer, _> = serde_json::from_slice(&body);
         let answered = Answered {
             answer: answer.map_err(BackendError::InvalidAnswer)?,
@@ -214,11 +233,11 @@ impl AccessBackend {
         &self,
         turn: &Turn,
         question: &Bytes,
-        repeatable: bool,
+        kind: RequestKind,
     ) -> Result<Bytes, BackendError> {
         let (pool, turn, question) = (Arc::clone(&self.pool), turn.clone(), question.clone());
         let request = tokio::spawn(async move {
-            let answer = pool.post(&question, repeatable).await;
+            let answer = pool.post(&question, kind).await;
             drop(turn);
             answer
         });
@@ -235,15 +254,22 @@ impl AccessBackend {
 struct Pool {
     receiver: Receiver,
     timeout: Duration,
+    message_bytes_max: usize,
     /// At most one for each turn.
     idle: Mutex<Vec<BackendConnection>>,
 }
 
 impl Pool {
-    /// Returns the body of the backend's answer. A question that is not `repeatable` gets a new
-    /// connection: the backend may be closing an idle one, and then nobody knows whether it has read the question.
-    async fn post(&self, question: &Bytes, repeatable: bool) -> Result<Bytes, BackendError> {
+    /// Returns the body of the backend's answer. A call gets a new connection: the backend may be closing an idle one, and
+    /// then nobody knows whether it has read the question.
+    async fn post(&self, question: &Bytes, kind: RequestKind) -> Result<Bytes, BackendError> {
         let deadline = Instant::now() + self.timeout;
+        let repeatable = kind != RequestKind::Call;
+        let bytes_max = match kind {
+            RequestKind::Question | RequestKind::Call => ANSWER_BYTES_MAX,
+            // A backend may escape each character, in up to six bytes. Its answer is valid then, and the body too large.
+            RequestKind::Check => ANSWER_BYTES_MAX + 6 * self.message_bytes_max,
+        };
         let idle = locked(&self.idle).pop_if(|_| repeatable);
         let body = question.clone();
         let mut posted = self.receiver.post(body.clone(), idle, deadline).await;
@@ -253,7 +279,7 @@ impl Pool {
         }
         let (answer, connection) = posted.map_err(BackendError::Transport)?;
         let status = answer.status();
-        let body = read(answer.into_body(), deadline).await;
+        let body = read_at_most(answer.into_body(), bytes_max, deadline).await;
         let body = body.ok_or(BackendError::Incomplete)?;
         if repeatable {
             locked(&self.idle).push(connection);
@@ -285,6 +311,21 @@ impl Backend for AccessBackend {
         self.lease(question, answered.await)
     }
 
+    /// Caches nothing, because no two messages are the same.
+    async fn check(&self, question: &Question) -> Result<CheckAnswer, Refusal> {
+        let answer = async {
+            let turn = self
+                .client_turn(&question.user.account(), &self.checks)
+                .await?;
+            let body = self.post(&turn, &question.body, RequestKind::Check).await?;
+            CheckAnswer::parse(&body).map_err(BackendError::InvalidCheck)
+        };
+        answer.await.map_err(|reason| {
+            self.complain(&reason);
+            question.unanswered()
+        })
+    }
+
     /// Passes a client's call on to the backend. Returns the result, a JSON value.
     async fn call(&self, question: &Question) -> Result<Box<str>, Refusal> {
         let turn = self.client_turn(&question.user, &self.calls).await;
@@ -293,7 +334,7 @@ impl Backend for AccessBackend {
             let message = "too many calls wait for the backend; this one was not sent";
             Refusal::new(ErrorCode::Unreachable, message)
         })?;
-        let answer = self.post(&turn, &question.body, false).await;
+        let answer = self.post(&turn, &question.body, RequestKind::Call).await;
         let called = answer.and_then(|answer| {
             let fields: HashMap<String, &RawValue> =
                 serde_json::from_slice(&answer).unwrap_or_default();
@@ -320,7 +361,7 @@ impl Backend for AccessBackend {
             let turn = self.turn(group, &self.logins_of_addresses, &self.logins);
             let turn =
                 (timeout(self.pool.timeout, turn).await).map_err(|_| BackendError::Overloaded)?;
-            let body = self.post(&turn, question, true).await?;
+            let body = self.post(&turn, question, RequestKind::Question).await?;
             // The parser's text may quote the answer, and that may quote a header.
             LoginAnswer::parse(&body).map_err(|_| BackendError::InvalidLogin)
         };

@@ -23,6 +23,9 @@ const ADVICE: Advice = Advice {
     plain: "http://",
 };
 
+/// Maximum size of an answer that has no message.
+pub(super) const ANSWER_BYTES_MAX: usize = 64 * 1024;
+
 /// Makes requests to one URL.
 pub(crate) struct HttpClient {
     url: Uri,
@@ -139,9 +142,9 @@ impl HttpClient {
     }
 }
 
-/// Reads the body of an answer, at most 64 KiB.
+/// Reads the body of an answer, at most [`ANSWER_BYTES_MAX`].
 pub(crate) async fn read(body: Incoming, deadline: Instant) -> Option<Bytes> {
-    read_at_most(body, 64 * 1024, deadline).await
+    read_at_most(body, ANSWER_BYTES_MAX, deadline).await
 }
 
 /// Reads the body of an answer. `None`: it is incomplete at the deadline, or longer.

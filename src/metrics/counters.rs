@@ -173,6 +173,10 @@ counters! {
     rooms_unavailable,
     /// Access questions to the backend without a valid answer in time.
     access_unanswered,
+    /// Messages and edits that the backend has refused in its check.
+    moderation_refused,
+    /// Messages and edits to which the backend has given another body in its check.
+    moderation_replaced,
     /// Memberships and presence subscriptions ended because the backend did not confirm the right in time.
     access_expired,
     /// Messages refused because their session had sent too many in a short time.

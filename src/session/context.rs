@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::rights::Rights;
-use crate::auth::access::{Lease, Question};
+use crate::auth::access::{CheckAnswer, Lease, Question};
 use crate::auth::login::{LoginAnswer, SignedClaims, TokenError};
 use crate::config::{Config, UserTrust};
 use crate::error::Refusal;
@@ -27,6 +27,9 @@ pub(crate) trait Backend: Send + Sync {
 
     /// Returns the lease for an action that the backend allows. Fails if it refuses, or gives no valid answer in time.
     async fn ask(&self, question: &Question) -> Result<Lease, Refusal>;
+
+    /// Shows a client's message to the backend. Fails if there is no valid answer in time.
+    async fn check(&self, question: &Question) -> Result<CheckAnswer, Refusal>;
 
     /// Passes on a client's call. Returns the result, a checked JSON value.
     async fn call(&self, question: &Question) -> Result<Box<str>, Refusal>;

@@ -183,17 +183,23 @@ impl ClientSession<'_> {
             Some(Err(why)) => denial = Some(why),
             None => {}
         }
-        if denial.is_none() && self.hooks.is_none() {
+        let moderation = self.moderation_question(&send);
+        if denial.is_none() && moderation.is_none() && self.hooks.is_none() {
             (self.router()).enqueue(self.session, &send, &mut self.batches);
             return None;
         }
         self.flush();
-        Some(self.send_if_approved(send, denial).boxed())
+        Some(self.send_if_approved(send, denial, moderation).boxed())
     }
 
-    async fn send_if_approved(&mut self, mut send: SendRequest<'_>, denial: Option<Denial>) {
+    async fn send_if_approved(
+        &mut self,
+        mut send: SendRequest<'_>,
+        denial: Option<Denial>,
+        moderation: Option<Question>,
+    ) {
         let (router, session) = (self.router(), self.session);
-        match self.decide(&send, denial).await {
+        match self.decide(&mut send, denial, moderation).await {
             None => {}
             Some(Decision::Pass) => router.enqueue(session, &send, &mut self.batches),
             Some(Decision::Rewrite { body, .. }) if self.is_too_large(&body) => {
@@ -212,10 +218,21 @@ impl ClientSession<'_> {
         }
     }
 
-    /// Asks the backend and then the handler about a message. Returns `None` if the session has been closed meanwhile.
-    async fn decide(&mut self, send: &SendRequest<'_>, denial: Option<Denial>) -> Option<Decision> {
+    /// Asks the backend about the right and the text, and then the handler. Returns `None` if the session has been closed
+    /// meanwhile.
+    async fn decide(
+        &mut self,
+        send: &mut SendRequest<'_>,
+        denial: Option<Denial>,
+        moderation: Option<Question>,
+    ) -> Option<Decision> {
         if let Some(denial) = denial
             && let Err(refusal) = self.appeal(denial).await?
+        {
+            return Some(Decision::Refuse(refusal));
+        }
+        if let Some(question) = moderation
+            && let Err(refusal) = self.moderate(send, &question).await?
         {
             return Some(Decision::Refuse(refusal));
         }
@@ -556,9 +573,5 @@ impl ClientSession<'_> {
         if let Some(hooks) = self.hooks.clone() {
             self.call(hooks.on_raw(message)).await;
         }
-    }
-
-    fn is_too_large(&self, body: &str) -> bool {
-        body.len() > self.context.config.limits.message_bytes_max
     }
 }

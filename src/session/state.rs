@@ -166,6 +166,11 @@ impl<'a> ClientSession<'a> {
         }
     }
 
+    /// Returns whether a body that a handler or the backend has made is larger than a message may be.
+    pub(super) fn is_too_large(&self, body: &str) -> bool {
+        body.len() > self.context.config.limits.message_bytes_max
+    }
+
     pub(super) fn read_clock(&mut self) {
         self.usage.now = self.context.started.elapsed();
     }

@@ -8,6 +8,7 @@
 //! An anonymous client may do only what a rule gives to `public`, and join a room for which it has a subscription token.
 
 mod lease;
+mod moderation;
 mod name;
 mod pattern;
 
@@ -21,6 +22,7 @@ use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::Value;
 
 pub use self::lease::{Basis, Change, Lease, Leased};
+pub use self::moderation::{AnswerError, Check, CheckAnswer};
 
 use self::name::Restriction;
 use super::login::{Claims, Rights, SessionClaims};
@@ -28,6 +30,7 @@ use crate::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::json::objects::{self, CheckedJson};
+use crate::protocol::{SendKind, SendRequest};
 use crate::store::{self, LimitRules, Millis, SendCondition, StreamLimits, WhenFull};
 use crate::util::json::Verbatim;
 use crate::util::map::Map;
@@ -542,6 +545,7 @@ pub struct RoomRule {
     /// Clients of Centrifugo's protocol are told who joins and leaves, even if they have not asked.
     #[serde(default)]
     pub push_join_leave: bool,
+    check: Option<Check>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -554,6 +558,7 @@ struct UserRule {
     #[serde(default)]
     presence: Source,
     when_full: Option<WhenFull>,
+    check: Option<Check>,
     /// Clients of Centrifugo's protocol are told when sessions of their user begin and end.
     #[serde(default)]
     push_join_leave: bool,
@@ -626,14 +631,17 @@ impl Rules {
             let has_limits = rule.messages.or(rule.bytes).is_some() || rule.age.is_some();
             (
                 &*rule.name,
-                has_limits || rule.announce.is_some() || rule.push_join_leave,
+                has_limits
+                    || rule.announce.is_some()
+                    || rule.push_join_leave
+                    || rule.check.is_some(),
             )
         });
         let users = self.user.iter();
         let users = users.map(|rule| {
             (
                 &*rule.name,
-                rule.when_full.is_some() || rule.push_join_leave,
+                rule.when_full.is_some() || rule.push_join_leave || rule.check.is_some(),
             )
         });
         let mut warnings = hidden_options("rooms", &rooms.collect::<Vec<_>>(), covers_room);
@@ -654,18 +662,40 @@ impl Rules {
         rules.find(|rule| covers_room(&rule.name, room, None))
     }
 
-    /// The option of a user's inbox. It is the same for all senders, so placeholders match any text.
-    pub fn when_full(&self, user: &str) -> WhenFull {
+    /// The options of a user. They are the same for all senders, so placeholders match any text.
+    fn options_of_user(&self, user: &str) -> Option<&UserRule> {
         let mut rules = self.user.iter();
-        let rule = rules.find(|rule| pattern::matches(&rule.name, user, None));
+        rules.find(|rule| pattern::matches(&rule.name, user, None))
+    }
+
+    /// The option `when_full` of a user's inbox.
+    pub fn when_full(&self, user: &str) -> WhenFull {
+        let rule = self.options_of_user(user);
         rule.and_then(|rule| rule.when_full).unwrap_or_default()
     }
 
-    /// The option `push_join_leave` of a user. Placeholders match any text.
+    /// The option `push_join_leave` of a user.
     pub fn pushes_join_leave(&self, user: &str) -> bool {
-        let mut rules = self.user.iter();
-        let rule = rules.find(|rule| pattern::matches(&rule.name, user, None));
-        rule.is_some_and(|rule| rule.push_join_leave)
+        (self.options_of_user(user)).is_some_and(|rule| rule.push_join_leave)
+    }
+
+    /// Returns whether the backend checks the stored messages that clients send to a stream.
+    pub fn is_moderated(&self, stream: &StreamKey) -> bool {
+        // Each message asks, so no pattern is matched without need.
+        self.has_checks()
+            && match stream {
+                StreamKey::Inbox(user) => self
+                    .options_of_user(user.as_str())
+                    .is_some_and(|it| it.check.is_some()),
+                StreamKey::Room(room) => self
+                    .options_of(room.as_str())
+                    .is_some_and(|it| it.check.is_some()),
+            }
+    }
+
+    fn has_checks(&self) -> bool {
+        self.room.iter().any(|it| it.check.is_some())
+            || self.user.iter().any(|it| it.check.is_some())
     }
 
     /// Returns what the first matching rule says about an action.
@@ -699,9 +729,9 @@ impl Rules {
         Some(Matched { name, key, source })
     }
 
-    /// Returns whether the backend decides about some action.
+    /// Returns whether the backend decides about some action or message.
     pub fn ask_the_backend(&self) -> bool {
-        self.sources().any(|source| source == Source::Backend)
+        self.has_checks() || self.sources().any(|source| source == Source::Backend)
     }
 
     /// Returns all that the rules name for an action.
@@ -828,6 +858,21 @@ enum ObjectJson<'a> {
         method: &'a str,
         body: Verbatim<'a>,
     },
+    Message {
+        to: RecipientJson<'a>,
+        id: &'a str,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        target: Option<&'a str>,
+        body: Verbatim<'a>,
+    },
+}
+
+/// The recipient of a message, as in a `send`.
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum RecipientJson<'a> {
+    User(&'a str),
+    Room(&'a str),
 }
 
 impl Question {
@@ -856,6 +901,28 @@ impl Question {
         let body = Verbatim(argument);
         let object = Some(ObjectJson::Call { method, body });
         Self::about(subject, "call", object, "call a method".to_owned())
+    }
+
+    /// Asks the backend to check a message or an edit. It answers with a [`CheckAnswer`].
+    pub fn check(subject: &Subject<'_>, stream: &StreamKey, send: &SendRequest<'_>) -> Self {
+        let message = ObjectJson::Message {
+            to: match stream {
+                StreamKey::Inbox(user) => RecipientJson::User(user.as_str()),
+                StreamKey::Room(room) => RecipientJson::Room(room.as_str()),
+            },
+            id: &send.id,
+            target: match &send.meta.kind {
+                SendKind::Edit { target } => Some(target),
+                _ => None,
+            },
+            body: Verbatim(&send.body),
+        };
+        Self::about(
+            subject,
+            "check",
+            Some(message),
+            "send this message".to_owned(),
+        )
     }
 
     fn about(

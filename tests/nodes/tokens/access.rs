@@ -298,7 +298,22 @@ fn serve(mut stream: &TcpStream, asked: &Asked, answer: &dyn Fn(&Value) -> Strin
 
 /// Starts a node that asks a backend about every join.
 pub(super) fn asking(keys: &KeyFile, backend: SocketAddr, args: &[&str]) -> Cluster {
-    let reserved = Cluster::reserve(1).with_rules("[[room]]\nname = \"*\"\njoin = \"backend\"");
+    with_backend(
+        "[[room]]\nname = \"*\"\njoin = \"backend\"",
+        keys,
+        backend,
+        args,
+    )
+}
+
+/// Starts a node with rules that need a backend.
+pub(super) fn with_backend(
+    rules: &str,
+    keys: &KeyFile,
+    backend: SocketAddr,
+    args: &[&str],
+) -> Cluster {
+    let reserved = Cluster::reserve(1).with_rules(rules);
     let secret = reserved.directory.join("secret");
     std::fs::write(&secret, "a secret of the backend").expect("the file can be written");
     let secret = secret.to_str().expect("the path is UTF-8");

@@ -7,6 +7,7 @@ mod expiry;
 pub mod issuer;
 mod libraries;
 pub mod logins;
+mod moderation;
 mod program;
 pub mod provider;
 mod urls;

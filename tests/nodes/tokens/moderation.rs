@@ -1,0 +1,165 @@
+//! Rules with `check = "backend"`: the backend sees the messages of clients before they are accepted.
+
+use std::thread;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::access::{Asked, ask, assert_refused, backend, session, with_backend};
+use super::issuer::{Issuer, KeyFile};
+use crate::support::{Client, Cluster, PATIENCE};
+
+const RULES: &str = r#"
+[[room]]
+name = "checked*"
+check = "backend"
+[[user]]
+name = "child"
+check = "backend"
+"#;
+
+/// A node, its moderating backend, and a session of a member of the room `checked`.
+struct Moderated {
+    cluster: Cluster,
+    alice: Client,
+    asked: Asked,
+    _keys: KeyFile,
+}
+
+impl Moderated {
+    fn start() -> Self {
+        let (address, asked) = backend(|question| match question["body"].as_str() {
+            Some("spam") => json!({"allow": false, "reason": "no spam"}).to_string(),
+            Some("rude") => json!({"allow": true, "body": "***"}).to_string(),
+            Some("huge") => json!({"allow": true, "body": "x".repeat(70_000)}).to_string(),
+            Some("odd") => "yes".to_owned(),
+            Some("silence") => String::new(),
+            body => {
+                if body == Some("slow") {
+                    thread::sleep(Duration::from_millis(100));
+                }
+                json!({"allow": true}).to_string()
+            }
+        });
+        let issuer = Issuer::new("k");
+        let keys = KeyFile::of(&[&issuer]);
+        let cluster = with_backend(RULES, &keys, address, &[]);
+        cluster.nodes[0].call_admin("PUT", "/v1/rooms/checked/members/alice", "{}");
+        let claims = json!({"rooms": {"free": "w"}, "users": {"*": "w"}});
+        let alice = session(&cluster, 0, &issuer, "alice", &claims);
+        Self {
+            cluster,
+            alice,
+            asked,
+            _keys: keys,
+        }
+    }
+
+    /// Makes a request, by default a `send` to the room `checked`, and returns the reply.
+    fn request(&mut self, fields: &Value) -> Value {
+        ask(&mut self.alice, request(fields))
+    }
+
+    /// Returns the bodies in the room `checked`.
+    fn stored(&self) -> Vec<Value> {
+        let page = self.cluster.nodes[0]
+            .get_admin("/v1/rooms/checked/messages")
+            .json();
+        let messages = page["messages"].as_array().expect("a list");
+        messages.iter().map(|it| it["body"].clone()).collect()
+    }
+
+    fn questions(&self) -> Vec<Value> {
+        self.asked.lock().expect("no thread has panicked").clone()
+    }
+}
+
+fn request(fields: &Value) -> Value {
+    let mut request = json!({"type": "send", "to": {"room": "checked"}});
+    for (name, value) in fields.as_object().expect("an object") {
+        request[name] = value.clone();
+    }
+    request
+}
+
+#[test]
+fn the_backend_allows_refuses_or_replaces_messages_and_edits() {
+    let mut chat = Moderated::start();
+    let first = chat.request(&json!({"body": "hello"}))["id"].clone();
+    assert_refused(&chat.request(&json!({"body": "spam"})), "no spam");
+    assert_eq!(chat.request(&json!({"body": "rude"}))["status"], "accepted");
+    assert_eq!(
+        chat.request(&json!({"body": "huge"}))["error"]["code"],
+        "too_large"
+    );
+    let edit = |body| json!({"type": "edit", "target": first, "body": body});
+    assert_refused(&chat.request(&edit("spam")), "no spam");
+    assert_eq!(chat.stored(), ["hello", "***"]);
+    chat.request(&edit("rude"));
+    assert_eq!(chat.stored(), ["***", "***"]);
+    assert_refused(
+        &chat.request(&json!({"to": {"user": "child"}, "body": "spam"})),
+        "no spam",
+    );
+
+    let mut questions = chat.questions();
+    assert_eq!(questions[0]["claims"].take()["sub"], "alice");
+    let expected = json!({"action": "check", "user": "alice", "to": {"room": "checked"}, "id": first, "body": "hello", "claims": null});
+    assert_eq!(questions[0], expected);
+    assert_eq!(questions[4]["target"], first);
+    assert_eq!(questions[6]["to"], json!({"user": "child"}));
+    let node = &chat.cluster.nodes[0];
+    assert_eq!(node.metric("ringpost_moderation_refused_total"), 3);
+    assert_eq!(node.metric("ringpost_moderation_replaced_total"), 2);
+}
+
+#[test]
+fn a_message_without_a_valid_answer_fails_with_retry_and_the_others_keep_their_order() {
+    let mut chat = Moderated::start();
+    let bodies = ["slow", "quick", "silence", "odd", "last"];
+    (chat.alice).send_texts(&bodies.map(|it| request(&json!({"id": it, "body": it})).to_string()));
+    for id in ["silence", "odd"] {
+        let error = &chat.alice.reply_to(id, PATIENCE)["error"];
+        assert!(
+            error["code"] == "unreachable" && error["retry"] == true,
+            "{error}"
+        );
+    }
+    chat.alice.reply_to("last", PATIENCE);
+    assert_eq!(chat.stored(), ["slow", "quick", "last"]);
+}
+
+#[test]
+fn a_client_cannot_get_text_past_the_backend_by_appends() {
+    let mut chat = Moderated::start();
+    assert_refused(
+        &chat.request(&json!({"body": "", "open": true})),
+        "cannot grow",
+    );
+    let open = request(&json!({"from": "alice", "id": "m", "body": "sp", "open": true}));
+    chat.cluster.nodes[0].call_admin("POST", "/v1/send", &open.to_string());
+    let append = json!({"type": "append", "target": "m", "text": "am"});
+    assert_refused(&chat.request(&append), "cannot grow");
+    assert_eq!(chat.stored(), ["sp"]);
+}
+
+#[test]
+fn the_backend_sees_only_the_stored_text_of_clients_that_may_send_to_a_moderated_stream() {
+    let mut chat = Moderated::start();
+    let open = request(&json!({"from": "alice", "id": "m", "body": "spam", "open": true}));
+    chat.cluster.nodes[0].call_admin("POST", "/v1/send", &open.to_string());
+    for (fields, status) in [
+        (json!({"type": "cancel", "target": "m"}), "accepted"),
+        (json!({"type": "delete", "target": "m"}), "accepted"),
+        (json!({"body": "spam", "qos": 0}), "sent"),
+        (json!({"body": "spam", "to": {"room": "free"}}), "accepted"),
+        (json!({"body": "spam", "to": {"user": "bob"}}), "accepted"),
+        (
+            json!({"body": "hello", "to": {"room": "checked-2"}}),
+            "failed",
+        ),
+    ] {
+        assert_eq!(chat.request(&fields)["status"], status, "{fields}");
+    }
+    assert_eq!(chat.questions(), [] as [Value; 0]);
+}
