@@ -18,7 +18,8 @@
 //!
 //! - `client`: the module `client`, with which a program connects to a cluster as a user.
 //! - `server`: `Node` and all else that runs a node in a program.
-//! - `cli`, the default: both of them, and the command `ringpost`.
+//! - `cli`, on by default: both of them, and the command `ringpost`.
+//! - `postgres`, on by default: `server`, and the outbox in PostgreSQL.
 //!
 //! The modules that the documentation hides are public only for this package's command, tests and benches.
 

@@ -358,3 +358,32 @@ groups:
           summary: "{{ $labels.instance }} drops room messages with qos 0"
           description: "A room gets more messages than this node can pass on to its members."
           runbook_url: docs/operations.md#alert-ringpostroommessagesdropped
+
+      - alert: RingpostPostgresFailing
+        expr: increase(ringpost_postgres_errors_total[2m]) > 0
+        for: 3m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot use PostgreSQL"
+          description: "The database is away, slow or full. Rows of the outbox may wait."
+          runbook_url: docs/operations.md#alert-ringpostpostgresfailing
+
+      - alert: RingpostOutboxLags
+        expr: ringpost_postgres_outbox_lag_seconds > 60
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A message of the outbox has waited for {{ $value }} s"
+          description: "An inbox is full, or rows come faster than they are sent."
+          runbook_url: docs/operations.md#alert-ringpostoutboxlags
+
+      - alert: RingpostOutboxFailed
+        expr: increase(ringpost_postgres_outbox_failed_total[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has set aside messages of the outbox"
+          description: "They can never be sent. The database has the reasons."
+          runbook_url: docs/operations.md#alert-ringpostoutboxfailed

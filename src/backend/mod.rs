@@ -1,4 +1,5 @@
-//! Requests to the operator's backend: webhooks, and questions about rights. And to identity providers, for their keys.
+//! Requests to the operator's backend: webhooks, and questions about rights. To its database. And to identity providers, for
+//! their keys.
 //!
 //! The other direction, the calls that a backend makes, is in `service` and `admin`.
 
@@ -6,5 +7,7 @@ pub(crate) mod access;
 mod http;
 pub(crate) mod keys;
 pub(crate) mod leases;
+#[cfg(feature = "postgres")]
+pub(crate) mod postgres;
 pub(crate) mod signed;
 pub(crate) mod webhook;

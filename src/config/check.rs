@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::{Config, ConfigError, InboxConfig, MinCopies, PeerTrust, Redirect, UserTrust, address};
+use super::{
+    Config, ConfigError, InboxConfig, MinCopies, PeerTrust, PostgresConfig, Redirect, UserTrust,
+    address,
+};
 use crate::util::networks::permits;
 
 const MOMENT: Duration = Duration::from_millis(1);
@@ -29,6 +32,7 @@ impl Config {
         self.check_trust()?;
         self.users.check_key_urls()?;
         self.check_peers()?;
+        self.check_postgres()?;
         self.check_files()
     }
 
@@ -272,6 +276,37 @@ impl Config {
     }
 
     /// Refuses files that are of no use without another setting.
+    fn check_postgres(&self) -> Checked {
+        let PostgresConfig {
+            url_file,
+            ca,
+            outbox,
+        } = &self.postgres;
+        match (url_file, ca) {
+            _ if *outbox && !cfg!(feature = "postgres") => refuse(
+                "outbox",
+                outbox,
+                "this program was built without the Cargo feature \"postgres\"",
+            ),
+            (None, _) if *outbox => refuse(
+                "outbox",
+                outbox,
+                "name its database with --postgres-url-file",
+            ),
+            (None, Some(file)) => refuse(
+                "postgres-ca",
+                file.display(),
+                "it is of no use without --postgres-url-file",
+            ),
+            (Some(file), _) if !outbox => refuse(
+                "postgres-url-file",
+                file.display(),
+                "it is of no use without --outbox",
+            ),
+            _ => Ok(()),
+        }
+    }
+
     fn check_files(&self) -> Checked {
         let PeerTrust { ca, cert, key, .. } = &self.peers;
         let (admin_cert, admin_key) = (&self.admin_tls_cert, &self.admin_tls_key);

@@ -278,6 +278,10 @@ pub struct Config {
     #[command(flatten, next_help_heading = "Webhooks")]
     pub webhook: WebhookConfig,
 
+    /// The operator's database.
+    #[command(flatten, next_help_heading = "PostgreSQL")]
+    pub postgres: PostgresConfig,
+
     /// The failure detector.
     #[command(flatten, next_help_heading = "Failure detector")]
     pub gossip: GossipConfig,
@@ -623,6 +627,27 @@ pub struct WebhookConfig {
     /// Drop an event that could not be delivered for this long. Default: 10m
     #[arg(id = "webhook_retry_for", value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub retry_for: Duration,
+}
+
+/// The operator's PostgreSQL database, and what the node uses it for. It needs the Cargo feature `postgres`.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub struct PostgresConfig {
+    /// A file with the URL of a database, `postgres://user:password@host/name?sslmode=require`. Default: none
+    ///
+    /// PostgreSQL 14 or later. Nodes create their tables. A changed file counts for the next connection.
+    #[arg(id = "postgres_url_file", value_name = "FILE")]
+    pub url_file: Option<PathBuf>,
+
+    /// Root certificates for TLS to the database, PEM. Default: the system's
+    #[arg(id = "postgres_ca", value_name = "FILE")]
+    pub ca: Option<PathBuf>,
+
+    /// Send the messages that backends insert into the table `ringpost_outbox`. Default: false
+    ///
+    /// Give it to every node. One of them sends at a time.
+    #[arg(value_name = "BOOL", value_parser = BoolishValueParser::new(), default_value = "false",
+          action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub outbox: bool,
 }
 
 /// Settings of the failure detector. With the defaults a killed node is down everywhere after 2.0 s (the median of 330

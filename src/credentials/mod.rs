@@ -4,6 +4,8 @@ mod api_keys;
 mod certificates;
 mod files;
 mod peers;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod tls;
 mod tokens;
 
@@ -13,6 +15,8 @@ pub(crate) use self::api_keys::ApiKeys;
 pub(crate) use self::certificates::check_certificates;
 pub(crate) use self::files::{Files, Reloaded};
 pub(crate) use self::peers::{Admitted, PeerTls, reason};
+#[cfg(feature = "postgres")]
+pub(crate) use self::postgres::PostgresLogin;
 pub(crate) use self::tls::{ServerTls, speaks_plain_http};
 pub(crate) use self::tokens::{KeyStore, Provider, TokenKeys};
 
@@ -39,6 +43,9 @@ pub(crate) struct Trust {
     pub roots: Arc<Reloaded<RootCertificates>>,
     /// Signs requests to the backend; empty if the node makes none.
     pub backend_secret: Arc<Reloaded<Vec<u8>>>,
+    /// `None` without `--postgres-url-file`.
+    #[cfg(feature = "postgres")]
+    pub postgres: Option<Arc<Reloaded<PostgresLogin>>>,
     /// The files behind these values, which change only while [`Files::follow`] runs.
     pub files: Files,
 }
@@ -68,6 +75,8 @@ impl Trust {
             access: access(config, &mut files)?,
             roots: roots(config, &mut files)?,
             backend_secret: backend_secret(config, &mut files)?,
+            #[cfg(feature = "postgres")]
+            postgres: PostgresLogin::load(&config.postgres, &mut files)?,
             files,
         })
     }

@@ -216,6 +216,14 @@ counters! {
     webhook_requests_retried,
     /// Webhook events dropped because they were refused or too old, or the queue was full.
     webhook_dropped,
+    /// Connections to PostgreSQL that could not be made, or that an error or a timeout has ended.
+    postgres_errors,
+    /// Messages of the outbox table that were sent.
+    postgres_outbox_sent,
+    /// Failed tries to send a message of the outbox table, which is tried again.
+    postgres_outbox_retries,
+    /// Messages of the outbox table that can never be sent, and were set aside.
+    postgres_outbox_failed,
     /// Connections that could not be accepted.
     accept_errors,
 }

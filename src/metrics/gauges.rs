@@ -16,6 +16,10 @@ readings! {
         gauge key_urls_without_keys: Gauge,
         /// Webhook events that the receiver does not have yet.
         gauge webhook_queued: Gauge,
+        /// 1 on the node that sends the messages of the outbox table.
+        gauge postgres_outbox_relay: Gauge,
+        /// Age of the first message of the outbox table that is not sent yet; 0 on all other nodes.
+        gauge postgres_outbox_lag_seconds: Gauge,
     }
 }
 
@@ -27,6 +31,12 @@ impl Gauge {
     /// Records that one part has changed from `before` to `after`.
     pub fn replace(&self, before: usize, after: usize) {
         (self.0).fetch_add(after.wrapping_sub(before), Ordering::Relaxed);
+    }
+
+    /// Sets a gauge that has only one part.
+    #[cfg(feature = "postgres")]
+    pub fn set(&self, value: usize) {
+        self.0.store(value, Ordering::Relaxed);
     }
 
     /// Returns the sum.

@@ -153,7 +153,8 @@ fn reason(error: &io::Error, advice: &Advice) -> String {
     }
 }
 
-fn certificate_reason(error: &CertificateError, ca: &str) -> String {
+/// Explains why a server's certificate is refused. `ca` is the flag for root certificates.
+pub(crate) fn certificate_reason(error: &CertificateError, ca: &str) -> String {
     match error {
         // A bad signature usually comes from another CA with the same name.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => format!(

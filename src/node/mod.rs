@@ -219,6 +219,8 @@ impl Node {
         let _inside = node.control.handle.enter();
         node.spawn_background(trust.files);
         node.fetch_keys(key_fetchers);
+        #[cfg(feature = "postgres")]
+        node.relay_outbox(trust.postgres);
         node.spawn_writers(journal_writer.zip(members_file), driver.known.subscribe());
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
@@ -351,6 +353,21 @@ impl Node {
             let fetching = fetcher.run(store.clone(), Arc::clone(counters), gauges, reloads);
             self.tasks.spawn_essential("keys", fetching);
         }
+    }
+
+    /// Sends the messages of the outbox table, on the present runtime.
+    #[cfg(feature = "postgres")]
+    fn relay_outbox(&self, login: Option<Arc<Reloaded<credentials::PostgresLogin>>>) {
+        let Some(login) = login else { return };
+        let relay = crate::backend::postgres::OutboxRelay {
+            login,
+            router: Arc::clone(&self.parts.router),
+            service: Arc::clone(&self.parts.service),
+            readiness: Arc::clone(&self.parts.readiness),
+            gauges: Arc::clone(&self.parts.gauges),
+            failure_warnings: Mutex::default(),
+        };
+        self.tasks.spawn_essential("outbox", relay.run());
     }
 
     /// Writes the journal and the known members to the data directory, and watches its disk, on the present runtime.

@@ -21,6 +21,8 @@ mod limits;
 mod log_spans;
 mod metrics;
 mod peer_trust;
+#[cfg(feature = "postgres")]
+mod postgres;
 mod presence;
 mod removals;
 mod rooms;

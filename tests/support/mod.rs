@@ -15,6 +15,7 @@ pub mod herd;
 pub mod http;
 pub mod namespaces;
 pub mod node;
+pub mod postgres;
 pub mod process;
 pub mod python;
 pub mod raw_ws;

@@ -10,10 +10,10 @@ show() {
     "$@"
 }
 
-if ! [[ -d $tools/node_modules/ws && -d $tools/node_modules/centrifuge && -d $tools/node_modules/esbuild && -d $tools/node_modules/typescript ]]; then
+if ! [[ -d $tools/node_modules/ws && -d $tools/node_modules/centrifuge && -d $tools/node_modules/esbuild && -d $tools/node_modules/typescript && -d $tools/node_modules/pg ]]; then
     [[ -f $tools/package.json ]] || echo '{"private":true}' >"$tools/package.json"
     show npm install --prefix "$tools" --no-audit --no-fund --no-package-lock --loglevel=error \
-        ws@8 centrifuge@5 esbuild@0.28 typescript@7
+        ws@8 centrifuge@5 esbuild@0.28 typescript@7 pg@8
 fi
 
 export RINGPOST_JS_TOOLS="$tools"

@@ -18,6 +18,16 @@ pub enum Order<'a> {
     Many(Vec<Result<Item<'a>, Refused>>),
 }
 
+impl<'a> Order<'a> {
+    /// Returns the messages, whether they came in a list or not.
+    pub fn into_items(self) -> Vec<Result<Item<'a>, Refused>> {
+        match self {
+            Self::One(item) => vec![item],
+            Self::Many(items) => items,
+        }
+    }
+}
+
 /// A valid message, and the user in whose name it is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Item<'a> {
@@ -33,9 +43,7 @@ pub type Refused = (Option<String>, Fault);
 /// # Errors
 /// [`Fault`] if the body is not JSON or the list is too long. Other errors concern one message only.
 pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> {
-    let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
-    let value: &RawValue = serde_json::from_str(text).map_err(|_| bad("the body is not JSON"))?;
-    let text = value.get();
+    let text = json_of(body)?.get();
     let mut items = Vec::new();
     if text.starts_with('{') {
         return Ok(match item(text, message_bytes_max) {
@@ -64,6 +72,38 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
     }
     check_count(items.len())?;
     Ok(Order::Many(items))
+}
+
+/// Splits a body into bodies with one message for one recipient each, in the order of [`parse`]. An invalid message stays
+/// as it is.
+///
+/// # Errors
+/// Those of [`parse`].
+pub fn split(body: &[u8], message_bytes_max: usize) -> Result<Vec<String>, Fault> {
+    parse(body, message_bytes_max)?;
+    let whole = json_of(body)?;
+    let list = serde_json::from_str(whole.get()).unwrap_or_else(|_| vec![whole]);
+    let mut bodies = Vec::new();
+    for text in list.into_iter().map(RawValue::get) {
+        if let (Ok(_), Some(users)) = item(text, message_bytes_max) {
+            // The list is a part of the text. A search could find an equal one in the message's body.
+            let start = users.as_ptr().addr() - text.as_ptr().addr();
+            let (before, after) = (&text[..start], &text[start + users.len()..]);
+            let each = users_in(users)?.into_iter();
+            bodies.extend(each.map(|user| format!("{before}[{user}]{after}")));
+        } else if text.starts_with('{') {
+            bodies.push(text.to_owned());
+        } else {
+            // A list in a list is invalid, and must not become a valid body.
+            bodies.push(format!("[{text}]"));
+        }
+    }
+    Ok(bodies)
+}
+
+fn json_of(body: &[u8]) -> Result<&RawValue, Fault> {
+    let text = std::str::from_utf8(body).map_err(|_| bad("the body is not UTF-8"))?;
+    serde_json::from_str(text).map_err(|_| bad("the body is not JSON"))
 }
 
 /// Parses a message. Also returns its JSON list of users, if it has one. That list does not count in its size.
@@ -241,6 +281,22 @@ mod tests {
         assert_eq!(parse(short.as_bytes(), 1000), parse(long.as_bytes(), 1000));
         let nobody = to(r#"{"users":[]}"#);
         assert_eq!(parse(nobody.as_bytes(), 1000), Ok(Order::Many(Vec::new())));
+    }
+
+    #[test]
+    fn the_parts_of_a_split_body_have_its_messages_one_by_one() {
+        let several = r#"{"body":["b","","c"],"from":"a","id":"1","to":{"users":["b","","c"]}}"#;
+        let one = to(r#"{"room":"r"}"#);
+        let list = format!(" [{one}, 7, {several}, [{one}], {{}}] ");
+        for body in [several, &one, &list, "[]"] {
+            let parts = split(body.as_bytes(), 1000).unwrap();
+            let parts = parts
+                .iter()
+                .map(|it| parse(it.as_bytes(), 1000).unwrap().into_items());
+            let whole = parse(body.as_bytes(), 1000).unwrap().into_items();
+            assert!(parts.eq(whole.chunks(1)), "{body}");
+        }
+        assert!(split(b"7", 1000).is_err());
     }
 
     #[test]

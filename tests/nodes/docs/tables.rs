@@ -210,10 +210,14 @@ fn the_protocol_reference_has_the_close_codes_of_the_program() {
 }
 
 #[test]
-fn every_metric_in_the_documents_exists() {
+fn every_metric_and_table_in_the_documents_exists() {
     let cluster = Cluster::of(1, &[]);
     let metrics = cluster.nodes[0].get_admin("/metrics").text();
-    let names: BTreeSet<&str> = metrics
+    // The tables in PostgreSQL have the same prefix.
+    let known = metrics
+        + include_str!("../../../src/backend/postgres/schema.rs")
+        + include_str!("../../../src/backend/postgres/migrations/1_outbox.sql");
+    let names: BTreeSet<&str> = known
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .collect();
     let mut count = 0;

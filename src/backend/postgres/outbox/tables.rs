@@ -1,0 +1,152 @@
+//! The statements on the tables of the outbox. Each is a transaction of its own.
+
+use tokio_postgres::types::Type;
+
+use super::round::{BYTES_MAX, MESSAGES_MAX, OutboxRow, Round, RowMessage, Status};
+use crate::backend::postgres::connection::{Connection, DatabaseError};
+
+/// A table with messages to send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Table {
+    /// `ringpost_outbox`
+    New,
+    /// `ringpost_outbox_waiting`
+    Waiting,
+}
+
+/// No cursor: a transaction that commits late has lower ids than rows that are sent already.
+const NEXT_NEW: &str = "SELECT id, message, id AS turn FROM ringpost_outbox ORDER BY id";
+
+/// Skips through the index from one stream's first message to the next. A message that has failed before is tried alone.
+const NEXT_WAITING: &str = "
+    WITH RECURSIVE heads AS (
+        (SELECT stream, retries, retry_at FROM ringpost_outbox_waiting ORDER BY stream, id LIMIT 1)
+        UNION ALL
+        SELECT next.* FROM heads, LATERAL (
+            SELECT stream, retries, retry_at FROM ringpost_outbox_waiting
+            WHERE stream > heads.stream ORDER BY stream, id LIMIT 1) next)
+    SELECT id, message, retry_at AS turn
+    FROM (SELECT * FROM heads WHERE retry_at <= now() ORDER BY retry_at LIMIT 250) due, LATERAL (
+        SELECT id, message FROM ringpost_outbox_waiting WHERE stream = due.stream
+        ORDER BY id LIMIT CASE retries WHEN 0 THEN 250 ELSE 1 END) messages
+    ORDER BY retry_at, id";
+
+/// The messages of a round that are not sent. `$1` has the ids of all its rows.
+const UNSENT: &str = "
+    SELECT * FROM unnest($2, $3, $4, $5, $6, $7) WITH ORDINALITY unsent (id, stream, body, code, reason, has_failed, place)";
+
+const SETTLE_NEW: &str = "
+    taken AS (DELETE FROM ringpost_outbox WHERE id = ANY ($1) RETURNING *),
+    failed AS (
+        INSERT INTO ringpost_outbox_failed (outbox_id, message, created_at, code, reason)
+        SELECT id, coalesce(body, message), created_at, code, reason FROM unsent JOIN taken USING (id)
+        WHERE has_failed ORDER BY place)
+    INSERT INTO ringpost_outbox_waiting (outbox_id, stream, message, created_at, code, reason)
+    SELECT id, stream, body, created_at, code, reason FROM unsent JOIN taken USING (id)
+    WHERE NOT has_failed ORDER BY place";
+
+/// The pause before a retry doubles from 0.1 s to 12.8 s.
+const SETTLE_WAITING: &str = "
+    taken AS (
+        DELETE FROM ringpost_outbox_waiting
+        WHERE id = ANY ($1) AND id NOT IN (SELECT id FROM unsent WHERE NOT has_failed)
+        RETURNING id, outbox_id, message, created_at),
+    failed AS (
+        INSERT INTO ringpost_outbox_failed (outbox_id, message, created_at, code, reason)
+        SELECT outbox_id, message, created_at, code, reason FROM unsent JOIN taken USING (id) ORDER BY place)
+    UPDATE ringpost_outbox_waiting waiting
+    SET code = unsent.code, reason = unsent.reason, retries = retries + 1,
+        retry_at = now() + interval '0.1 s' * 2 ^ least(retries, 7)
+    FROM unsent WHERE waiting.id = unsent.id AND NOT has_failed AND unsent.code IS NOT NULL";
+
+impl Table {
+    /// Reads the rows for the next round. Those of a stream begin with its first one, and are in order.
+    pub async fn next_rows(
+        self,
+        database: &Connection,
+        row_bytes_max: usize,
+    ) -> Result<Vec<OutboxRow>, DatabaseError> {
+        let next = match self {
+            Self::New => NEXT_NEW,
+            Self::Waiting => NEXT_WAITING,
+        };
+        // As bytes, because in a database without an encoding one invalid text would fail the statement.
+        let statement = format!(
+            "SELECT id, CASE WHEN bytes <= {row_bytes_max} THEN convert_to(message, getdatabaseencoding()) END
+             FROM (SELECT *, octet_length(message) AS bytes, sum(octet_length(message)) OVER (ORDER BY turn, id) AS total
+                   FROM ({next} LIMIT {MESSAGES_MAX}) next) sized
+             WHERE total - bytes < {BYTES_MAX} ORDER BY turn, id"
+        );
+        let rows = database.query(&statement, &[]).await?;
+        let row = |it: &tokio_postgres::Row| {
+            Ok(OutboxRow {
+                id: it.try_get(0)?,
+                body: it.try_get(1)?,
+            })
+        };
+        rows.iter().map(row).collect()
+    }
+
+    /// Deletes what a round has sent, sets aside what has failed, and leaves the rest in `ringpost_outbox_waiting`.
+    pub async fn settle(self, database: &Connection, round: &Round) -> Result<(), DatabaseError> {
+        fn column<'a, T>(round: &'a Round, of: impl Fn(&'a RowMessage) -> T) -> Vec<T> {
+            let unsent = round.messages.iter().filter(|it| it.status != Status::Sent);
+            unsent.map(of).collect()
+        }
+        let settle = match self {
+            Self::New => SETTLE_NEW,
+            Self::Waiting => SETTLE_WAITING,
+        };
+        let ids = column(round, |it| it.row);
+        let streams = column(round, |it| &it.stream);
+        let bodies = column(round, |it| it.body.as_ref().filter(|_| self == Self::New));
+        let codes = column(round, |it| Some(it.status.fault()?.code.as_str()));
+        // A reason may quote the name of a field, and PostgreSQL stores no NUL.
+        let reasons = column(round, |it| {
+            Some(it.status.fault()?.message.replace('\0', ""))
+        });
+        let failures = column(round, |it| matches!(it.status, Status::Failed(_)));
+        let parameters = [
+            (&round.rows as _, Type::INT8_ARRAY),
+            (&ids as _, Type::INT8_ARRAY),
+            (&streams as _, Type::TEXT_ARRAY),
+            (&bodies as _, Type::TEXT_ARRAY),
+            (&codes as _, Type::TEXT_ARRAY),
+            (&reasons as _, Type::TEXT_ARRAY),
+            (&failures as _, Type::BOOL_ARRAY),
+        ];
+        let statement = format!("WITH unsent AS ({UNSENT}), {settle}");
+        database.query(&statement, &parameters).await.map(drop)
+    }
+}
+
+/// Takes the lock of the relay until the session ends. Returns false if another session has it.
+pub(super) async fn try_lock(database: &Connection) -> Result<bool, DatabaseError> {
+    // The table is part of the key, so that clusters with different schemas can share a database.
+    let class = i32::from_be_bytes(*b"ring");
+    let statement =
+        format!("SELECT pg_try_advisory_lock({class}, 'ringpost_outbox'::regclass::oid::integer)");
+    database.value(&statement).await
+}
+
+/// Returns those of these streams that have waiting messages.
+pub(super) async fn waiting_streams(
+    database: &Connection,
+    streams: Vec<&String>,
+) -> Result<Vec<String>, DatabaseError> {
+    let statement = "SELECT name FROM unnest($1) name, LATERAL (SELECT FROM ringpost_outbox_waiting WHERE stream = name LIMIT 1) one";
+    let rows = database
+        .query(statement, &[(&streams, Type::TEXT_ARRAY)])
+        .await?;
+    rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+}
+
+/// Returns the age of the first message that is still to be sent, in seconds.
+pub(super) async fn lag(database: &Connection) -> Result<usize, DatabaseError> {
+    let statement = "
+        SELECT extract(epoch FROM now() - greatest('epoch', least(now(),
+            (SELECT created_at FROM ringpost_outbox ORDER BY id LIMIT 1),
+            (SELECT created_at FROM ringpost_outbox_waiting ORDER BY id LIMIT 1))))::bigint";
+    let seconds: i64 = database.value(statement).await?;
+    Ok(seconds.try_into().unwrap_or_default())
+}
