@@ -15,18 +15,14 @@ impl ClientSession<'_> {
             SendKind::Delete { .. } | SendKind::Cancel { .. }
         );
         let stream = (send.to.key()).filter(|_| has_text && send.qos == Qos::AtLeastOnce)?;
-        let is_moderated = self
-            .router()
-            .config
-            .access
-            .load()
-            .rules
-            .is_moderated(stream);
-        is_moderated.then(|| {
-            let claims = self.session.claims();
-            let subject = Subject::new(self.session.user(), claims.as_deref());
-            Question::check(&subject, stream, send)
-        })
+        let access = self.router().config.access.load();
+        if !access.rules.has_checks() {
+            return None;
+        }
+        let claims = self.session.claims();
+        let subject = Subject::new(self.session.user(), claims.as_deref());
+        (access.rules.is_moderated(&subject, stream))
+            .then(|| Question::check(&subject, stream, send))
     }
 
     /// Asks the backend, and gives the message the body that the backend wants. Returns `None` if the session loses its

@@ -679,21 +679,29 @@ impl Rules {
         (self.options_of_user(user)).is_some_and(|rule| rule.push_join_leave)
     }
 
-    /// Returns whether the backend checks the stored messages that clients send to a stream.
-    pub fn is_moderated(&self, stream: &StreamKey) -> bool {
-        // Each message asks, so no pattern is matched without need.
-        self.has_checks()
-            && match stream {
-                StreamKey::Inbox(user) => self
-                    .options_of_user(user.as_str())
-                    .is_some_and(|it| it.check.is_some()),
-                StreamKey::Room(room) => self
-                    .options_of(room.as_str())
-                    .is_some_and(|it| it.check.is_some()),
+    /// Returns whether the backend checks the stored messages that a client sends to a stream. The rule with the stream's
+    /// options may say so, or the one with the client's rights: a placeholder in an earlier rule must not turn a check off.
+    pub fn is_moderated(&self, subject: &Subject<'_>, stream: &StreamKey) -> bool {
+        let name = stream.as_str();
+        let check = |subject| match stream {
+            StreamKey::Inbox(_) => {
+                self.user
+                    .iter()
+                    .find(|it| pattern::matches(&it.name, name, subject))?
+                    .check
             }
+            StreamKey::Room(_) => {
+                self.room
+                    .iter()
+                    .find(|it| covers_room(&it.name, name, subject))?
+                    .check
+            }
+        };
+        check(None).or_else(|| check(Some(subject))).is_some()
     }
 
-    fn has_checks(&self) -> bool {
+    /// Returns whether any rule has `check`.
+    pub fn has_checks(&self) -> bool {
         self.room.iter().any(|it| it.check.is_some())
             || self.user.iter().any(|it| it.check.is_some())
     }

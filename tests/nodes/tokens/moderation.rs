@@ -11,6 +11,8 @@ use crate::support::{Client, Cluster, PATIENCE};
 
 const RULES: &str = r#"
 [[room]]
+name = "{user}ed" # has the options of `checked`, but not alice's rights there
+[[room]]
 name = "checked*"
 check = "backend"
 [[user]]
