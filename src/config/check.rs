@@ -275,7 +275,6 @@ impl Config {
         peers.try_for_each(|(key, peer)| check(key, peer, ip_of(peer)))
     }
 
-    /// Refuses files that are of no use without another setting.
     fn check_postgres(&self) -> Checked {
         let PostgresConfig {
             url_file,
@@ -307,6 +306,7 @@ impl Config {
         }
     }
 
+    /// Refuses files that are of no use without another setting.
     fn check_files(&self) -> Checked {
         let PeerTrust { ca, cert, key, .. } = &self.peers;
         let (admin_cert, admin_key) = (&self.admin_tls_cert, &self.admin_tls_key);

@@ -9,6 +9,9 @@ use crate::protocol::json::{BackendMessage, parse_of_backend};
 use crate::protocol::message::Recipient;
 use crate::protocol::request::SendRequest;
 
+/// Maximum size of the copies that [`split`] makes. A message of the default size to 1,000 users fits.
+pub const COPIES_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 /// The messages in one request, each valid or refused.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Order<'a> {
@@ -78,18 +81,24 @@ pub fn parse(body: &[u8], message_bytes_max: usize) -> Result<Order<'_>, Fault> 
 /// as it is.
 ///
 /// # Errors
-/// Those of [`parse`].
+/// Those of [`parse`], and `too_large` if the copies for several users exceed [`COPIES_BYTES_MAX`].
 pub fn split(body: &[u8], message_bytes_max: usize) -> Result<Vec<String>, Fault> {
     parse(body, message_bytes_max)?;
     let whole = json_of(body)?;
     let list = serde_json::from_str(whole.get()).unwrap_or_else(|_| vec![whole]);
-    let mut bodies = Vec::new();
+    let (mut bodies, mut copied) = (Vec::new(), 0);
     for text in list.into_iter().map(RawValue::get) {
         if let (Ok(_), Some(users)) = item(text, message_bytes_max) {
             // The list is a part of the text. A search could find an equal one in the message's body.
             let start = users.as_ptr().addr() - text.as_ptr().addr();
             let (before, after) = (&text[..start], &text[start + users.len()..]);
             let each = users_in(users)?.into_iter();
+            copied += each.len() * (before.len() + after.len());
+            if copied > COPIES_BYTES_MAX {
+                let message =
+                    format!("the copies for all `users` may have {COPIES_BYTES_MAX} bytes");
+                return Err(Fault::new(ErrorCode::TooLarge, message));
+            }
             bodies.extend(each.map(|user| format!("{before}[{user}]{after}")));
         } else if text.starts_with('{') {
             bodies.push(text.to_owned());
@@ -297,6 +306,12 @@ mod tests {
             assert!(parts.eq(whole.chunks(1)), "{body}");
         }
         assert!(split(b"7", 1000).is_err());
+        let padded = to(&format!(
+            r#"{{"users":{:?}}}{}"#,
+            ["b"; 1000],
+            " ".repeat(70_000)
+        ));
+        assert_eq!(split(padded.as_bytes(), 100_000).unwrap_err().status, 413);
     }
 
     #[test]

@@ -228,7 +228,7 @@ fn python() -> Option<PathBuf> {
 }
 
 /// Returns the directory with `ws` and `centrifuge` if `node` is installed.
-fn node_modules() -> Option<PathBuf> {
+pub fn node_modules() -> Option<PathBuf> {
     let beside = super::markdown::root().join("target/js-tools");
     let tools = std::env::var("RINGPOST_JS_TOOLS").map_or(beside, PathBuf::from);
     let modules = tools.join("node_modules");

@@ -80,6 +80,31 @@ fn another_node_takes_over_from_a_relay_that_stands_still() {
 }
 
 #[test]
+fn a_long_backlog_does_not_starve_a_short_one() {
+    let Some((cluster, database)) = with_outbox(1, &[]) else {
+        return;
+    };
+    let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
+    // The trigger notes how many messages still wait when bob's is settled.
+    sql.run(&format!(
+        "CREATE TABLE remaining (messages bigint);
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS
+             'BEGIN INSERT INTO remaining SELECT count(*) FROM ringpost_outbox_waiting; RETURN NULL; END';
+         CREATE TRIGGER note AFTER DELETE ON ringpost_outbox_waiting FOR EACH ROW WHEN (OLD.outbox_id = 0) EXECUTE FUNCTION note();
+         INSERT INTO ringpost_outbox_waiting (outbox_id, created_at, stream, message)
+         SELECT n, now(), 'room:r', json_build_object('from', 's', 'to', json_build_object('room', 'r'), 'id', n::text, 'body', n)
+         FROM generate_series(1, 20000) n UNION ALL SELECT 0, now(), 'inbox:bob', '{}'",
+        message("bob", "short")
+    ));
+    bob.expect_messages(&["short"]);
+    wait_until(
+        PATIENCE,
+        "bob's message has left before most others",
+        || sql.run("SELECT messages > 10000 FROM remaining") == ["t"],
+    );
+}
+
+#[test]
 fn a_row_that_cannot_be_deleted_for_a_while_is_delivered_once() {
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;

@@ -3,8 +3,8 @@
 //! The node that holds an advisory lock is the *relay*. It works in *rounds*: it reads some rows, sends their messages, and
 //! settles the rows by one statement. After a crash the next relay repeats the round, and the owners recognise the repeats.
 //!
-//! A message that cannot be sent at once moves to `ringpost_outbox_waiting`, which has rounds of its own. So a full inbox or a
-//! dead owner holds up only its own streams, and the backlog takes no memory of the node.
+//! A message that cannot be sent at once moves to `ringpost_outbox_waiting`, which has rounds of its own; see [`Queue`]. So
+//! a full inbox or a dead owner does not stop other streams, and the backlog takes no memory of the node.
 //!
 //! *Invariant:* a message is sent only when all before it in its stream have a final receipt. New messages of a stream that
 //! has waiting ones join these.
@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use self::round::{Round, RowMessage, Status};
-use self::tables::Table;
+use self::tables::Queue;
 use super::connection::{Connection, DatabaseError};
 use super::schema::migrate;
 use crate::credentials::{PostgresLogin, Reloaded};
@@ -35,8 +35,10 @@ use crate::util::lock::locked;
 
 /// Pause between two tries to connect or to take the lock, and between two looks at an idle table.
 const POLL: Duration = Duration::from_secs(1);
-/// Time after which a round sends no further message. It is the longest that a slow stream delays a round of new rows.
-const ROUND_TIME: Duration = Duration::from_millis(500);
+/// Time after which a round sends no further message.
+const SEND_TIME: Duration = Duration::from_millis(250);
+/// Time for which a round then waits for the last receipts, unless it is one of retries.
+const RECEIPT_TIME: Duration = Duration::from_millis(250);
 
 /// Sends the outbox while this node is ready and has the lock.
 pub(crate) struct OutboxRelay {
@@ -82,7 +84,8 @@ impl OutboxRelay {
         let deferred = Notify::new();
         tokio::select! {
             ended = self.send_new(&database, &deferred) => ended,
-            ended = self.send_waiting(&database, &deferred) => ended,
+            ended = self.send_backlog(&database, &deferred) => ended,
+            ended = self.retry(&database, &deferred) => ended,
             ended = self.measure_lag(&database) => ended,
         }
     }
@@ -102,7 +105,7 @@ impl OutboxRelay {
         deferred: &Notify,
     ) -> Result<(), DatabaseError> {
         while self.is_ready() {
-            let mut round = self.next_round(database, Table::New).await?;
+            let mut round = self.next_round(database, Queue::New).await?;
             if round.rows.is_empty() {
                 database.wait_for_notification(POLL).await;
                 continue;
@@ -111,8 +114,8 @@ impl OutboxRelay {
             for stream in tables::waiting_streams(database, streams.keys().collect()).await? {
                 streams.remove(&stream);
             }
-            self.send_streams(streams.into_values(), Table::New).await;
-            self.settle(database, Table::New, &round).await?;
+            self.send_streams(streams.into_values(), Queue::New).await;
+            self.settle(database, Queue::New, &round).await?;
             let waits = |it: &RowMessage| matches!(it.status, Status::Untried | Status::Retry(_));
             if round.messages.iter().any(waits) {
                 deferred.notify_one();
@@ -121,26 +124,48 @@ impl OutboxRelay {
         Ok(())
     }
 
-    /// Sends the waiting messages that are due, until the session fails.
-    async fn send_waiting(
+    /// Sends the backlog, until the session fails.
+    async fn send_backlog(
         &self,
         database: &Connection,
         deferred: &Notify,
     ) -> Result<(), DatabaseError> {
         loop {
-            let began = Instant::now();
-            let mut round = self.next_round(database, Table::Waiting).await?;
-            // The search visits every waiting stream. It gets a third of the session's time at most.
-            let next_search = began + 3 * began.elapsed();
-            if round.rows.is_empty() {
+            if !self.send_waiting(database, Queue::Backlog).await? {
                 _ = timeout(POLL, deferred.notified()).await;
-            } else {
-                self.send_streams(round.by_stream().into_values(), Table::Waiting)
-                    .await;
-                self.settle(database, Table::Waiting, &round).await?;
             }
-            tokio::time::sleep_until(next_search).await;
         }
+    }
+
+    /// Repeats failed messages, until the session fails. Notifies `deferred`, because their backlog may be free then.
+    async fn retry(&self, database: &Connection, deferred: &Notify) -> Result<(), DatabaseError> {
+        loop {
+            if self.send_waiting(database, Queue::Retries).await? {
+                deferred.notify_one();
+            } else {
+                sleep(POLL).await;
+            }
+        }
+    }
+
+    /// Runs one round of waiting messages. Returns false if none was due.
+    async fn send_waiting(
+        &self,
+        database: &Connection,
+        queue: Queue,
+    ) -> Result<bool, DatabaseError> {
+        let began = Instant::now();
+        let mut round = self.next_round(database, queue).await?;
+        // The search visits every waiting stream. It gets a quarter of the session's time at most.
+        let next_search = began + 4 * began.elapsed();
+        let has_rows = !round.rows.is_empty();
+        if has_rows {
+            self.send_streams(round.by_stream().into_values(), queue)
+                .await;
+            self.settle(database, queue, &round).await?;
+        }
+        sleep_until(next_search).await;
+        Ok(has_rows)
     }
 
     async fn measure_lag(&self, database: &Connection) -> Result<(), DatabaseError> {
@@ -154,10 +179,10 @@ impl OutboxRelay {
     async fn next_round(
         &self,
         database: &Connection,
-        table: Table,
+        queue: Queue,
     ) -> Result<Round, DatabaseError> {
         let bytes_max = self.message_bytes_max();
-        let rows = table.next_rows(database, body_bytes_max(bytes_max)).await?;
+        let rows = queue.next_rows(database, body_bytes_max(bytes_max)).await?;
         Ok(Round::new(rows, bytes_max))
     }
 
@@ -165,13 +190,13 @@ impl OutboxRelay {
     async fn send_streams(
         &self,
         streams: impl Iterator<Item = Vec<&mut RowMessage>>,
-        table: Table,
+        queue: Queue,
     ) {
-        let end = Instant::now() + ROUND_TIME;
-        let deadline = match table {
-            Table::New => end,
+        let end = Instant::now() + SEND_TIME;
+        let deadline = match queue {
+            Queue::New | Queue::Backlog => end + RECEIPT_TIME,
             // Otherwise a slow cluster would never get a message out.
-            Table::Waiting => end + self.router.config.node.limits.request_timeout,
+            Queue::Retries => end + self.router.config.node.limits.request_timeout,
         };
         let mut sending = Vec::new();
         for messages in streams {
@@ -195,8 +220,11 @@ impl OutboxRelay {
             Ok(item) => item,
             Err(fault) => return Status::Failed(fault),
         };
-        let answer = timeout_at(deadline, self.service.send_paced(&from, &send, None)).await;
-        let receipt = answer.map_or_else(|_| ErrorCode::Unknown.into(), |it| it.receipt);
+        let answer = timeout_at(deadline, self.service.send(&from, &send, None)).await;
+        let receipt = match answer {
+            Ok(Ok(answer)) => answer.receipt,
+            _ => ErrorCode::Unknown.into(),
+        };
         Status::of(receipt, send.qos)
     }
 
@@ -204,10 +232,10 @@ impl OutboxRelay {
     async fn settle(
         &self,
         database: &Connection,
-        table: Table,
+        queue: Queue,
         round: &Round,
     ) -> Result<(), DatabaseError> {
-        table.settle(database, round).await?;
+        queue.settle(database, round).await?;
         let counters = self.router.counters();
         for message in &round.messages {
             match &message.status {

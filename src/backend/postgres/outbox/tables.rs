@@ -5,41 +5,51 @@ use tokio_postgres::types::Type;
 use super::round::{BYTES_MAX, MESSAGES_MAX, OutboxRow, Round, RowMessage, Status};
 use crate::backend::postgres::connection::{Connection, DatabaseError};
 
-/// A table with messages to send.
+/// Messages that have rounds of their own, so that the slower ones do not hold up the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Table {
-    /// `ringpost_outbox`
+pub(super) enum Queue {
+    /// The rows of `ringpost_outbox`.
     New,
-    /// `ringpost_outbox_waiting`
-    Waiting,
+    /// The streams in `ringpost_outbox_waiting` whose first message has not been tried there.
+    Backlog,
+    /// The first messages of all other streams there.
+    Retries,
 }
 
 /// No cursor: a transaction that commits late has lower ids than rows that are sent already.
 const NEXT_NEW: &str = "SELECT id, message, id AS turn FROM ringpost_outbox ORDER BY id";
 
-/// Skips through the index from one stream's first message to the next. A message that has failed before is tried alone.
-const NEXT_WAITING: &str = "
+/// The first waiting message of each stream. It skips through the index from one to the next.
+const HEADS: &str = "
     WITH RECURSIVE heads AS (
-        (SELECT stream, retries, retry_at FROM ringpost_outbox_waiting ORDER BY stream, id LIMIT 1)
+        (SELECT stream, id, retries, retry_at FROM ringpost_outbox_waiting ORDER BY stream, id LIMIT 1)
         UNION ALL
         SELECT next.* FROM heads, LATERAL (
-            SELECT stream, retries, retry_at FROM ringpost_outbox_waiting
-            WHERE stream > heads.stream ORDER BY stream, id LIMIT 1) next)
-    SELECT id, message, retry_at AS turn
-    FROM (SELECT * FROM heads WHERE retry_at <= now() ORDER BY retry_at LIMIT 250) due, LATERAL (
+            SELECT stream, id, retries, retry_at FROM ringpost_outbox_waiting
+            WHERE stream > heads.stream ORDER BY stream, id LIMIT 1) next)";
+
+/// Streams get equal parts of a round, so that a long backlog does not starve a short one.
+const NEXT_BACKLOG: &str = "
+    SELECT id, message, row_number() OVER (PARTITION BY stream ORDER BY id) AS turn
+    FROM (SELECT stream, count(*) OVER () AS streams FROM heads WHERE retries = 0 ORDER BY random() LIMIT 250) due, LATERAL (
         SELECT id, message FROM ringpost_outbox_waiting WHERE stream = due.stream
-        ORDER BY id LIMIT CASE retries WHEN 0 THEN 250 ELSE 1 END) messages
-    ORDER BY retry_at, id";
+        ORDER BY id LIMIT 1000 / least(due.streams, 250)) messages
+    ORDER BY turn, id";
+
+const NEXT_RETRIES: &str = "
+    SELECT id, (SELECT message FROM ringpost_outbox_waiting WHERE id = heads.id), retry_at AS turn
+    FROM heads WHERE retries > 0 AND retry_at <= now() ORDER BY turn, id";
 
 /// The messages of a round that are not sent. `$1` has the ids of all its rows.
 const UNSENT: &str = "
     SELECT * FROM unnest($2, $3, $4, $5, $6, $7) WITH ORDINALITY unsent (id, stream, body, code, reason, has_failed, place)";
 
+/// A row that is too large is cut, because its copy might never finish in time.
 const SETTLE_NEW: &str = "
     taken AS (DELETE FROM ringpost_outbox WHERE id = ANY ($1) RETURNING *),
     failed AS (
         INSERT INTO ringpost_outbox_failed (outbox_id, message, created_at, code, reason)
-        SELECT id, coalesce(body, message), created_at, code, reason FROM unsent JOIN taken USING (id)
+        SELECT id, coalesce(body, substr(message, 1, 4194304)), created_at, code, reason FROM unsent JOIN taken USING (id)
         WHERE has_failed ORDER BY place)
     INSERT INTO ringpost_outbox_waiting (outbox_id, stream, message, created_at, code, reason)
     SELECT id, stream, body, created_at, code, reason FROM unsent JOIN taken USING (id)
@@ -59,7 +69,7 @@ const SETTLE_WAITING: &str = "
         retry_at = now() + interval '0.1 s' * 2 ^ least(retries, 7)
     FROM unsent WHERE waiting.id = unsent.id AND NOT has_failed AND unsent.code IS NOT NULL";
 
-impl Table {
+impl Queue {
     /// Reads the rows for the next round. Those of a stream begin with its first one, and are in order.
     pub async fn next_rows(
         self,
@@ -67,8 +77,9 @@ impl Table {
         row_bytes_max: usize,
     ) -> Result<Vec<OutboxRow>, DatabaseError> {
         let next = match self {
-            Self::New => NEXT_NEW,
-            Self::Waiting => NEXT_WAITING,
+            Self::New => NEXT_NEW.to_owned(),
+            Self::Backlog => format!("{HEADS} {NEXT_BACKLOG}"),
+            Self::Retries => format!("{HEADS} {NEXT_RETRIES}"),
         };
         // As bytes, because in a database without an encoding one invalid text would fail the statement.
         let statement = format!(
@@ -95,7 +106,7 @@ impl Table {
         }
         let settle = match self {
             Self::New => SETTLE_NEW,
-            Self::Waiting => SETTLE_WAITING,
+            Self::Backlog | Self::Retries => SETTLE_WAITING,
         };
         let ids = column(round, |it| it.row);
         let streams = column(round, |it| &it.stream);
