@@ -282,6 +282,12 @@ impl Config {
             outbox,
         } = &self.postgres;
         match (url_file, ca) {
+            // Any other error would show the path, and with it the password.
+            (Some(file), _) if file.to_string_lossy().contains("://") => refuse(
+                "postgres-url-file",
+                "a URL",
+                "write the URL into a file, and give the name of that",
+            ),
             _ if *outbox && !cfg!(feature = "postgres") => refuse(
                 "outbox",
                 outbox,

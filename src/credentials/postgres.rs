@@ -26,7 +26,9 @@ enum UrlError {
     Malformed,
     #[error("its sslmode must be disable, prefer, require or verify-full")]
     SslMode,
-    #[error("it has a parameter that is not supported; in place of sslrootcert give --postgres-ca")]
+    #[error(
+        "it has an unknown parameter, such as sslrootcert (give --postgres-ca) or schema (set the search_path of the user)"
+    )]
     UnknownParameter,
 }
 

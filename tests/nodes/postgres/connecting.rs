@@ -9,6 +9,21 @@ use crate::support::Cluster;
 use crate::support::postgres::{PASSWORD, Postgres, relay_of};
 
 #[test]
+fn a_url_in_place_of_its_file_is_refused_without_its_password() {
+    let url = format!("postgres://app:{PASSWORD}@127.0.0.1/shop");
+    let cluster = Cluster::reserve(1).with(&["--check", "--outbox", "--postgres-url-file", &url]);
+    let output = cluster.nodes[0]
+        .command()
+        .output()
+        .expect("the program starts");
+    let printed = format!("{output:?}");
+    assert!(
+        printed.contains("into a file") && !printed.contains(PASSWORD),
+        "{printed}"
+    );
+}
+
+#[test]
 fn a_node_serves_without_its_database_says_why_and_uses_it_once_its_certificate_is_trusted() {
     let cluster = Cluster::reserve(1);
     let Some(database) = Postgres::beside(&cluster) else {

@@ -5,7 +5,8 @@ CREATE TABLE ringpost_outbox (
     created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
-CREATE FUNCTION ringpost_outbox_notify() RETURNS trigger LANGUAGE plpgsql AS $$
+-- The function is still there if an operator has dropped the tables to begin anew.
+CREATE OR REPLACE FUNCTION ringpost_outbox_notify() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     NOTIFY ringpost_outbox;
     RETURN NULL;
