@@ -92,6 +92,8 @@ pub(crate) struct AccessBackend {
     calls: Arc<Semaphore>,
     /// The turns of checks of messages, for the same reason.
     checks: Arc<Semaphore>,
+    /// Those of anonymous clients. Strangers cause them, so they share none with users.
+    anonymous_checks: Arc<Semaphore>,
     of_users: Vec<Arc<Semaphore>>,
     /// The turns of renewals that are due by their `for_ms`, in all and for each group of users. No request of a client can hold them up.
     renewals: Arc<Semaphore>,
@@ -119,6 +121,7 @@ impl AccessBackend {
             turns: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             calls: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             checks: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
+            anonymous_checks: Arc::new(Semaphore::new(UNDER_WAY_MAX)),
             of_users: (0..GROUPS)
                 .map(|_| Arc::new(Semaphore::new(QUESTIONS_OF_USER_MAX)))
                 .collect(),
@@ -313,10 +316,13 @@ impl Backend for AccessBackend {
 
     /// Caches nothing, because no two messages are the same.
     async fn check(&self, question: &Question) -> Result<CheckAnswer, Refusal> {
+        let turns = if question.user.is_anonymous() {
+            &self.anonymous_checks
+        } else {
+            &self.checks
+        };
         let answer = async {
-            let turn = self
-                .client_turn(&question.user.account(), &self.checks)
-                .await?;
+            let turn = self.client_turn(&question.user.account(), turns).await?;
             let body = self.post(&turn, &question.body, RequestKind::Check).await?;
             CheckAnswer::parse(&body).map_err(BackendError::InvalidCheck)
         };

@@ -34,7 +34,7 @@ pub enum CheckAnswer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AnswerError {
     /// The text is not JSON, or a field is missing or has a wrong type.
-    #[error("it needs \"allow\" as true or false, and \"reason\" must be a string")]
+    #[error("it needs \"allow\" as true or false")]
     Malformed,
     /// No message may have the new body.
     #[error(transparent)]
@@ -46,7 +46,8 @@ struct AnswerJson<'a> {
     allow: bool,
     #[serde(borrow, default, deserialize_with = "present")]
     body: Option<&'a RawValue>,
-    reason: Option<String>,
+    #[serde(borrow)]
+    reason: Option<&'a RawValue>,
 }
 
 /// Reads `null` as a value. A backend that blanks a message must not let its text through.
@@ -63,7 +64,10 @@ impl CheckAnswer {
             (true, None) => Self::Allow,
             (true, Some(body)) => Self::Replace(check_body(body.get())?.to_owned()),
             (false, _) => Self::Refuse {
-                reason: (answer.reason).map(|it| it.chars().take(REASON_CHARS_MAX).collect()),
+                // A refusal holds even if its reason is no valid string.
+                reason: (answer.reason)
+                    .and_then(|it| serde_json::from_str::<String>(it.get()).ok())
+                    .map(|it| it.chars().take(REASON_CHARS_MAX).collect()),
             },
         })
     }
@@ -83,7 +87,7 @@ mod tests {
             (r#"{"allow":true,"for_ms":5}"#, Ok(CheckAnswer::Allow)),
             (r#"{"allow":true,"body": [1.0, 2] }"#, replace("[1.0, 2]")),
             (r#"{"allow":true,"body":null}"#, replace("null")),
-            (r#"{"allow":false,"body":1}"#, refuse(None)),
+            (r#"{"allow":false,"body":1,"reason":5}"#, refuse(None)),
             (&long_reason, refuse(Some("é".repeat(500)))),
             (&long_number, Err(BodyError::LongNumber.into())),
             (r#"{"allow":"yes"}"#, Err(AnswerError::Malformed)),
