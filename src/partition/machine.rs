@@ -27,6 +27,9 @@ const YIELD_MS: Millis = 6000;
 const FETCH_MS: Millis = 10_000;
 /// Time that a follower waits for the news of a live owner before it passes the configuration on, and between repeats.
 const PASS_MS: Millis = 400;
+/// Least round of a root that begins without any knowledge of a past that absent members may have. Roots are ordered by their
+/// rounds, and that of the past need not be 1. Each change of a configuration takes a round, so few partitions ever get here.
+const LATE_ROOT_ROUND: u32 = 1 << 20;
 
 /// What a node is for a partition.
 #[derive(Debug)]
@@ -1102,6 +1105,9 @@ impl<T> Partition<T> {
         };
         if let (None, Some((journal, id))) = (&copy.recorder, &self.journal) {
             copy.record(step.now, journal, *id);
+        }
+        if step.may_lack && self.newest.is_none() && copy.history().root().is_none() {
+            self.promised.round = self.promised.round.max(LATE_ROOT_ROUND);
         }
         copy.open(self.promised, lossy);
         let is_strict = self.journal.as_ref().map(|(journal, _)| journal.is_strict);

@@ -1010,3 +1010,29 @@ fn a_disk_whose_copy_is_removed_does_not_count_for_a_removal() {
     });
     assert_eq!(cluster.accepted, []);
 }
+
+#[test]
+fn an_owner_that_began_empty_after_a_restart_gives_way_to_a_past_from_a_later_round() {
+    let mut cluster = Cluster::new(1);
+    cluster.kill(1);
+    cluster.start(2);
+    // Two candidates have met when the cluster was new.
+    cluster.nodes.get_mut(&2).unwrap().1.promised.round = 1;
+    cluster.see_all();
+    cluster.run(5000);
+    cluster.send(1);
+    cluster.run(100);
+    let past = cluster.stop(2);
+    let root = past.history().root();
+
+    cluster.may_lack = true;
+    cluster.start(1);
+    cluster.see_all();
+    cluster.run(5000);
+    cluster.send(2);
+    cluster.start_with(2, past);
+    cluster.run(10_000);
+    let copy = cluster.stop(1);
+    assert_eq!(copy.history().root(), root);
+    assert_eq!(copy.messages(&inbox()).count(), 2);
+}
