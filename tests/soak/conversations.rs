@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hyper::Request;
 use ringpost::client::{Change, ChangeOptions, Changed, Client, Error, Event, Failure, Members};
-use ringpost::client::{Message, Options, Recipient, SendError, SendOptions, Target, http};
+use ringpost::client::{Message, Recipient, SendError, SendOptions, Target, http};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::value::to_raw_value;
@@ -19,10 +19,10 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::NODES;
 use crate::ledger::{Connection, SharedLedger, User, index_of};
 use crate::room::{Action, Author, CANCEL_TIME, Checks, Delivery, Listed, Room, Shown, Step};
 use crate::support::{Cluster, promised};
+use crate::{NODES, login};
 
 /// Time between two actions of a desk.
 const PACE: Duration = Duration::from_millis(500);
@@ -183,7 +183,8 @@ fn shown(message: &Message) -> Shown {
 }
 
 async fn connect(urls: &[String], user: User) -> Client {
-    let mut options = Options::for_user(user_name(user).as_str());
+    // Memberships are its only rights.
+    let mut options = login::options(&json!({"sub": user_name(user)}));
     options.also = urls.to_vec();
     options.keep_trying = true;
     options.backoff_max = Duration::from_secs(2);

@@ -4,15 +4,16 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ringpost::client::{Client, Event, Options, Position, Recipient, SendOptions};
+use ringpost::client::{Client, Event, Position, Recipient, SendOptions};
+use serde_json::json;
 use serde_json::value::to_raw_value;
 use tokio::runtime::{Builder, Runtime};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::NODES;
 use crate::ledger::{Connection, Message, SharedLedger, Stream, User, index_of};
 use crate::support::{Cluster, PATIENCE, promised, wait_until};
+use crate::{NODES, login};
 
 /// Size of a body, in bytes.
 const BODY_BYTES: usize = 1000;
@@ -30,9 +31,15 @@ pub struct Names(Vec<String>);
 
 impl Names {
     fn spread_over(cluster: &Cluster, count: usize) -> Self {
+        let owner = |name: &str| {
+            cluster.nodes[0]
+                .get_admin(&format!("/v1/users/{name}"))
+                .json()["owner"]
+                .take()
+        };
         let name = |user: User| {
             let mut names = (0..).map(|attempt| format!("u{user}-{attempt}"));
-            let name = names.find(|name| cluster.owner(name) == user % NODES);
+            let name = names.find(|name| owner(name) == cluster.nodes[user % NODES].id);
             name.expect("each node owns users")
         };
         Self((0..count.next_multiple_of(NODES)).map(name).collect())
@@ -241,7 +248,9 @@ impl Users {
     }
 
     async fn connect(&self, user: User, resume: Option<Position>) -> Client {
-        let mut options = Options::for_user(self.names.user(user));
+        let claims =
+            json!({"sub": self.names.user(user), "rooms": {"*": "rw"}, "users": {"*": "w"}});
+        let mut options = login::options(&claims);
         options.also.clone_from(&self.urls);
         options.resume = resume;
         options.keep_trying = true;

@@ -16,8 +16,12 @@
 mod conversations;
 mod faults;
 mod growth;
+#[expect(dead_code, reason = "the soak needs only a shared secret")]
+#[path = "../nodes/tokens/issuer.rs"]
+mod issuer;
 mod ledger;
 mod load;
+mod login;
 mod network;
 mod plot;
 mod removals;
@@ -87,7 +91,7 @@ fn variable<T: FromStr>(name: &str, default: T) -> T {
 /// Starts nodes that reach each other only through `network`.
 fn start_cluster(settings: &Settings) -> (Cluster, Network) {
     let flags: Vec<&str> = settings.flags.split_whitespace().collect();
-    let mut cluster = Cluster::reserve(NODES).with(&flags);
+    let mut cluster = login::with_tokens(Cluster::reserve(NODES)).with(&flags);
     let network = Network::between(cluster.nodes.iter().map(|node| node.peer).collect());
     let seeds: Vec<String> = network.addresses.iter().map(ToString::to_string).collect();
     for (node, address) in cluster.nodes.iter_mut().zip(&seeds) {
