@@ -3,7 +3,8 @@
 import re
 
 LENGTH_MAX = 2000
-CARD_NUMBER = re.compile(r"\b(?:\d[\s.-]{0,2}){12,18}\d\b")
+# Any run of 13 or more digits, even two dates. With an upper bound, a number before a card would leave its end visible.
+CARD_NUMBER = re.compile(r"\b(?:\d[\s.-]{0,2}){12,}\d\b")
 LINK = re.compile(r"https?://|\bwww\.", re.IGNORECASE)
 
 
