@@ -159,6 +159,15 @@ describe("the dashboard", { skip: withoutBrowser }, () => {
       await page.shows("#nodes tr", /^n2 alive .* of 1 GiB/);
     });
 
+    it("soon asks again for a list of rooms that has failed", async () => {
+      await page.call("Network.enable");
+      await page.call("Network.setBlockedURLs", { urls: ["*/v1/rooms*"] });
+      await page.run(`location.hash = "rooms"`);
+      await page.shows("#fault", /keeps trying/);
+      await page.call("Network.setBlockedURLs", { urls: [] });
+      await page.shows("#status", /live/);
+    });
+
     it("lists and follows a room, and takes hostile names and bodies as text", async (test) => {
       const [user, room] = ["<img src=x onerror=alert(1)>", "<i>a/../b?c=d&e#f+%41 ü"];
       const client = clientOf(test, user);

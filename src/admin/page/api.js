@@ -40,12 +40,12 @@ export async function call(path, signal, body) {
 
 /**
  * Runs a task again and again, with a pause after each run, until `signal` aborts. A hidden tab starts no run.
- * @param {number} pauseMs @param {AbortSignal} signal @param {() => Promise<void>} task @param {(error: unknown) => void} onError
+ * @param {() => number} pauseMs @param {AbortSignal} signal @param {() => Promise<void>} task @param {(error: unknown) => void} onError
  */
 export async function repeat(pauseMs, signal, task, onError) {
   while (!signal.aborted) {
     await task().catch((error) => signal.aborted || onError(error));
-    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    await new Promise((resolve) => setTimeout(resolve, pauseMs()));
     if (document.hidden) await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
   }
 }

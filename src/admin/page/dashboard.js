@@ -68,15 +68,17 @@ function drawView({ summary, details, missing = [] }) {
 
 /** @template T @param {number} pauseMs @param {AbortSignal} signal @param {() => Promise<T>} load @param {(loaded: T) => void} draw */
 function refresh(pauseMs, signal, load, draw) {
+  let hasFailed = false;
   async function once() {
     const slow = setTimeout(setStatus, SLOW_MS, "warning", "waiting for the node");
     const loaded = await load().catch((error) => void (signal.aborted || showFailure(error)));
     clearTimeout(slow);
+    hasFailed = !loaded;
     if (!loaded || signal.aborted) return;
     setStatus("good", "live");
     draw(loaded);
   }
-  void repeat(pauseMs, signal, once, reportError);
+  void repeat(() => (hasFailed ? REFRESH_MS : pauseMs), signal, once, reportError);
 }
 
 /** @param {string} tone @param {string} text */

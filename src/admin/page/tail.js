@@ -88,7 +88,7 @@ export function follow(target, signal) {
     connection = new AbortController();
     const either = AbortSignal.any([signal, connection.signal]);
     setState(status, "soft", "connecting");
-    void repeat(RETRY_MS, either, () => listen(either), (error) => setState(status, "bad", reasonOf(error)));
+    void repeat(() => RETRY_MS, either, () => listen(either), (error) => setState(status, "bad", reasonOf(error)));
   }
 
   // Bodies are private, so the operator asks for them for each user and room.
