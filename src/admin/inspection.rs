@@ -185,7 +185,7 @@ impl Admin {
         let wanted = serde_json::from_slice::<Wanted>(&body).ok();
         let Some(Wanted { filter }) = wanted.filter(|it| controls.is_log_filter(&it.filter)) else {
             return Err(bad(
-                r#"the body must have a filter as in RUST_LOG: {"filter":"info,ringpost=debug"}"#,
+                r#"the body must have a filter with a level in each part: {"filter":"info,ringpost=debug"}"#,
             ));
         };
         let mut nodes = self.router.live_nodes();
