@@ -90,7 +90,8 @@ pub enum Excuse {
     EventInGap,
     /// A consumer lacks an event, or has one that no copy has any more: the partition's last complete copy has died since.
     EventLost,
-    /// A consumer gets messages in another order: the partition was divided since, and each side keeps its own.
+    /// A consumer gets messages in another order: the partition was divided, torn or lost since. The order within each
+    /// side is not checked.
     EventOrderAfterDivision,
 }
 
