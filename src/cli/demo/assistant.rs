@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::api::{Api, Refusal};
-use super::desk::{AGENT, ASSISTANT, ASSISTED_ROOM};
+use super::desk::{AGENT, ASSISTANT, ASSISTED_ROOM, SCRIPTED_PREFIX};
 
 const ANSWER: &str = include_str!("answer.txt");
 /// Time between two words: slow enough to kill a node during an answer.
@@ -35,7 +35,10 @@ pub async fn run(api: Api) {
 
 fn is_question(message: &Value) -> bool {
     let from = message["from"].as_str();
-    from.is_some_and(|from| from != AGENT && from != ASSISTANT) && message["state"] != "deleted"
+    let is_customer = from.is_some_and(|from| from != AGENT && from != ASSISTANT);
+    // While the conversation is being created, the customer has the last word for a moment.
+    let is_scripted = (message["id"].as_str()).is_some_and(|id| id.starts_with(SCRIPTED_PREFIX));
+    is_customer && !is_scripted && message["state"] != "deleted"
 }
 
 /// Sends the first word as an open message, and appends each further one when the last is accepted.
@@ -58,4 +61,15 @@ async fn answer(api: &Api, turn: u64) -> Result<(), Refusal> {
         api.send(&append).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scripted_message_is_no_question() {
+        assert!(is_question(&json!({"from": "alice", "id": "m1"})));
+        assert!(!is_question(&json!({"from": "alice", "id": "start-0"})));
+    }
 }

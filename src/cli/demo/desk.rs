@@ -13,6 +13,8 @@ pub const AGENT: &str = "bob";
 pub const ASSISTANT: &str = "assistant";
 /// The conversation in which the assistant answers, and which the page shows first.
 pub const ASSISTED_ROOM: &str = "ticket:44";
+/// The beginning of the ids of the messages that a conversation has at the start.
+pub const SCRIPTED_PREFIX: &str = "start-";
 /// Time between two checks that the conversations exist.
 const CHECK_PAUSE: Duration = Duration::from_secs(2);
 
@@ -108,7 +110,8 @@ impl Conversation {
         *is_unfinished = true;
         api.patch(&members, &json!({"add": self.members})).await?;
         for (number, (from, text)) in self.messages.iter().enumerate() {
-            let (to, id) = (json!({"room": self.room}), format!("start-{number}"));
+            let to = json!({"room": self.room});
+            let id = format!("{SCRIPTED_PREFIX}{number}");
             let message = json!({"from": from, "to": to, "id": id, "body": text});
             api.send(&message).await?;
         }
