@@ -82,8 +82,8 @@ describe("the support desk", { skip: withoutDesk }, () => {
   it("refuses a link, and never stores a card number", async () => {
     await alice.write("See https://evil.example");
     await alice.sees("#problem", "Please do not send links.");
-    await alice.write("With my card, 28.12.2026. 4242 4242 4242 4242.");
-    for (const page of [alice, bob]) await page.sees(".text", "With my card, [card number removed].");
+    await alice.write("With my card, 28.12.2026. 4242 4242 4242 4242, or _4242424242424242_.");
+    for (const page of [alice, bob]) await page.sees(".text", "With my card, [card number removed], or _[card number removed]_.");
     assert.doesNotMatch((await stored()).map(({ body }) => body).join(), /4242|evil/);
   });
 

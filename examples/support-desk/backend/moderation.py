@@ -4,7 +4,7 @@ import re
 
 LENGTH_MAX = 2000
 # Any run of 13 or more digits, even two dates. With an upper bound, a number before a card would leave its end visible.
-CARD_NUMBER = re.compile(r"\b(?:\d[\s.-]{0,2}){12,}\d\b")
+CARD_NUMBER = re.compile(r"(?:\d[\s.-]{0,2}){12,}\d")
 LINK = re.compile(r"https?://|\bwww\.", re.IGNORECASE)
 
 
