@@ -133,6 +133,8 @@ pub struct PartitionSet<T> {
     changing: BTreeMap<PartitionId, Upkeep>,
     /// The partitions that this node serves and whose feed has events.
     reporting: BTreeSet<PartitionId>,
+    /// The partitions that this node serves and that have work for the repair of indexes, which looks for it in every tick.
+    repairing: BTreeSet<PartitionId>,
     unread: UnreadTimers,
     pub targets: ArchivedTargets,
     effects: VecDeque<Effect<T>>,
@@ -177,6 +179,7 @@ impl<T> PartitionSet<T> {
             member_logs: BTreeSet::new(),
             changing: BTreeMap::new(),
             reporting: BTreeSet::new(),
+            repairing: BTreeSet::new(),
             unread: UnreadTimers::default(),
             targets: ArchivedTargets::default(),
             effects: VecDeque::new(),
@@ -255,28 +258,21 @@ impl<T> PartitionSet<T> {
         }
         let has_work = !machine.is_settled(&step)
             || (owner == Some(self.me) && !ctx.owners.is_ready(partition));
-        if has_work {
-            self.active.insert(partition);
-        } else {
-            self.active.remove(&partition);
-        }
-        if machine.served().is_some_and(|(copy, _)| can_age(copy)) {
+        include_if(&mut self.active, partition, has_work);
+        let served = machine.served().map(|(copy, _)| copy);
+        if served.is_some_and(can_age) {
             self.retention.entry(partition).or_default();
         }
         if machine.member_log().is_some_and(|log| !log.is_empty()) {
             self.member_logs.insert(partition);
         }
-        if machine.served().is_some_and(|(copy, _)| copy.is_changing()) {
+        if served.is_some_and(PartitionLog::is_changing) {
             self.changing.entry(partition).or_default();
         }
-        if machine
-            .served()
-            .is_some_and(|(copy, _)| !copy.feed.is_empty())
-        {
-            self.reporting.insert(partition);
-        } else {
-            self.reporting.remove(&partition);
-        }
+        let has_events = served.is_some_and(|copy| !copy.feed.is_empty());
+        include_if(&mut self.reporting, partition, has_events);
+        let needs_repair = served.is_some_and(PartitionLog::needs_repair);
+        include_if(&mut self.repairing, partition, needs_repair);
         if let (Some(journal), Some(position)) = (&self.journal, machine.next_awaited()) {
             journal.hurry();
             let own = Unwritten::Own(position);
@@ -549,6 +545,15 @@ fn members<'a>(
         disk: ctx.disk,
         chunk_bytes: CHUNK_BYTES,
         delays,
+    }
+}
+
+/// Adds a partition to a set, or removes it.
+fn include_if(set: &mut BTreeSet<PartitionId>, partition: PartitionId, belongs: bool) {
+    if belongs {
+        set.insert(partition);
+    } else {
+        set.remove(&partition);
     }
 }
 

@@ -442,6 +442,11 @@ impl PartitionLog {
         })
     }
 
+    /// Returns false if [`Self::pending`] and [`Self::covered`] are empty, whatever is committed. Takes constant time.
+    pub fn needs_repair(&self) -> bool {
+        self.keyed.pending().next().is_some() || self.keyed.covering().next().is_some()
+    }
+
     /// Returns the changes of memberships up to `committed` that their users' indexes are not known to have.
     pub fn pending(&self, committed: Offset) -> impl Iterator<Item = IndexChange> {
         let is_committed =

@@ -296,15 +296,15 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Returns the partitions of this shard that this node serves, each with its last committed offset.
-    fn all_served(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
-        self.all.iter().filter_map(Partition::served)
+    /// Returns the served copies that [need repair](PartitionLog::needs_repair), each with its last committed offset.
+    fn copies_to_repair(&self) -> impl Iterator<Item = (&PartitionLog, Offset)> {
+        self.repairing.iter().filter_map(|id| self.of(*id).served())
     }
 
     /// Returns the committed changes of members that their users' indexes are not known to have, in all partitions that
     /// this node serves. It takes time only for those that the caller takes.
     pub fn pending_changes(&self) -> impl Iterator<Item = IndexChange> {
-        (self.all_served()).flat_map(|(copy, committed)| copy.pending(committed))
+        (self.copies_to_repair()).flat_map(|(copy, committed)| copy.pending(committed))
     }
 
     /// Returns the committed memberships of a partition by room and user, from the first one or from the one that follows
@@ -410,6 +410,6 @@ impl<T> PartitionSet<T> {
     /// Returns the entries that committed marks "all rooms" cover, in all partitions that this node serves. Each is a
     /// removal to ask the room for, with the version for [`MemberUpdate::only_up_to`].
     pub fn covered_rooms(&self) -> impl Iterator<Item = IndexChange> {
-        (self.all_served()).flat_map(|(copy, committed)| copy.covered(committed))
+        (self.copies_to_repair()).flat_map(|(copy, committed)| copy.covered(committed))
     }
 }

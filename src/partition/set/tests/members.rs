@@ -140,6 +140,16 @@ fn an_update_beyond_the_limit_changes_nothing() {
 }
 
 #[test]
+fn the_repair_visits_a_partition_only_while_it_has_pending_changes() {
+    let mut node = Node::new();
+    assert!(node.set.repairing.is_empty());
+    node.update(&["ann"], &[]).unwrap();
+    assert_eq!(node.set.repairing, [node.partition()].into());
+    node.settle();
+    assert!(node.set.repairing.is_empty());
+}
+
+#[test]
 fn a_change_is_pending_until_the_index_has_its_version() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
