@@ -5,6 +5,7 @@ mod cleanup;
 mod counting;
 mod fan_out;
 mod followers;
+mod lost_nodes;
 mod members;
 mod moves;
 mod new_owner;
