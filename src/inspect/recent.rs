@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use super::activity::{Activity, ActivityKind};
+use crate::error::ErrorCode;
 use crate::id::StreamKey;
 
 /// Maximum number of entries; then the oldest goes. They take about 6 MB, and 20 MB with the longest names.
@@ -12,7 +13,7 @@ const ENTRIES_MAX: usize = 10_000;
 const ACCOUNT_ENTRIES_MAX: usize = 16;
 /// Age at which an entry goes: the default of `--inbox-age`.
 const AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of refusals in an answer, and of closes.
+/// Maximum number of closes in an answer, of refusals with `offline`, and of other refusals.
 const REPORTED_MAX: usize = 25;
 
 #[derive(Debug)]
@@ -103,17 +104,24 @@ impl RecentActivity {
     }
 }
 
-/// Sorts the entries of several sources by their time, and keeps the latest. Refusals, which others can cause, hide no close.
+/// Sorts the entries of several sources by their time, and keeps the latest. Refusals, which others can cause, hide no close,
+/// and those with `offline`, which are routine, hide no other refusal.
 pub(crate) fn keep_latest(entries: &mut Vec<Activity>) {
     entries.sort_by_key(|it| it.at);
-    for kind in [ActivityKind::Refused, ActivityKind::Closed] {
-        let mut left = entries.iter().filter(|it| it.event == kind).count();
-        entries.retain(|it| {
-            let goes = it.event == kind && left > REPORTED_MAX;
-            left -= usize::from(goes);
-            !goes
-        });
-    }
+    let (mut closes, mut offline, mut failures) = (0, 0, 0);
+    entries.reverse();
+    entries.retain(|it| {
+        let count = if it.event == ActivityKind::Closed {
+            &mut closes
+        } else if it.code.as_deref() == Some(ErrorCode::Offline.as_str()) {
+            &mut offline
+        } else {
+            &mut failures
+        };
+        *count += 1;
+        *count <= REPORTED_MAX
+    });
+    entries.reverse();
 }
 
 #[cfg(test)]
@@ -148,6 +156,21 @@ mod tests {
         let found = recent.about(&user("bob"));
         assert_eq!((found.len(), found[0].at, found[0].count), (1, 3, Some(3)));
         assert_eq!(recent.about(&user("eve")).len(), ACCOUNT_ENTRIES_MAX);
+    }
+
+    #[test]
+    fn many_refusals_with_offline_hide_no_other_refusal_and_no_close() {
+        let (node, seen) = (NodeId::new("n1").unwrap(), Observation::default());
+        let refusal = |code, at| {
+            let seen = seen.with_refusal(code, "why");
+            seen.to_activity(ActivityKind::Refused, &node, at)
+        };
+        let mut entries: Vec<_> = (2..100).map(|at| refusal(ErrorCode::Offline, at)).collect();
+        entries.push(refusal(ErrorCode::InboxFull, 1));
+        entries.push(seen.to_activity(ActivityKind::Closed, &node, 0));
+        keep_latest(&mut entries);
+        let times: Vec<_> = entries.iter().map(|it| it.at).collect();
+        assert_eq!(times, (0..2).chain(75..100).collect::<Vec<_>>());
     }
 
     #[test]
