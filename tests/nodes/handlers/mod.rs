@@ -7,5 +7,5 @@ mod blocking;
 mod examples;
 mod failing;
 mod judging;
-mod ring;
+pub mod ring;
 mod script;

@@ -9,13 +9,16 @@ use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::{connected, hasty, soon_true};
+use crate::support::{Turn, turn};
 
 /// Held by the cluster that runs. Several at once would overload the machine.
-static TURN: Mutex<()> = Mutex::const_new(());
+static ONLY_ONE: Mutex<()> = Mutex::const_new(());
 
 pub struct Cluster {
     nodes: Vec<Option<Node>>,
-    _turn: MutexGuard<'static, ()>,
+    _only_one: MutexGuard<'static, ()>,
+    /// It counts among the clusters of other tests, too.
+    _turn: Turn,
 }
 
 impl Cluster {
@@ -28,7 +31,8 @@ impl Cluster {
     pub async fn start_with(change: impl Fn(&mut Config)) -> Self {
         let mut cluster = Self {
             nodes: Vec::new(),
-            _turn: TURN.lock().await,
+            _only_one: ONLY_ONE.lock().await,
+            _turn: tokio::task::spawn_blocking(turn).await.unwrap(),
         };
         let mut seeds = Vec::new();
         for id in ["n1", "n2", "n3"] {

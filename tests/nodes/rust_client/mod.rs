@@ -26,10 +26,10 @@ async fn soon<T>(what: &str, happens: impl Future<Output = T>) -> T {
 
 /// Waits until a condition holds, up to [`PATIENCE`].
 async fn soon_true(what: &str, condition: impl AsyncFn() -> bool) {
-    let mut looks = tokio::time::interval(Duration::from_millis(10));
     soon(what, async {
         while !condition().await {
-            looks.tick().await;
+            // An interval would leave no pause to a node that answers slowly.
+            tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
     .await;
