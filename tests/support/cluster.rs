@@ -10,6 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use ringpost::Config;
+use ringpost::id::NodeId;
+
 use super::node::Node;
 use super::view::agree;
 use super::wait::{PATIENCE, Turn, turn, wait_until, within};
@@ -267,6 +270,22 @@ fn fresh_loopback() -> IpAddr {
     }
     let [a, b, c, ..] = RandomState::new().hash_one("an address").to_be_bytes();
     Ipv4Addr::new(127, a.max(1), b, c.clamp(1, 254)).into()
+}
+
+/// Returns the settings of nodes `n1`, `n2`, … for this process. They have each other as seeds: a first node without
+/// seeds would take all partitions, and handing them over doubles the work of a start.
+pub fn embedded_configs(count: usize) -> Vec<Config> {
+    let ip = fresh_loopback();
+    let peers: Vec<_> = (0..count).map(|_| free_addresses(ip)[0]).collect();
+    let config = |(peer, number): (&SocketAddr, usize)| {
+        let mut config = Config::new(NodeId::new(&format!("n{number}")).expect("an id"));
+        let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        (config.listen, config.peer_listen, config.admin_listen) = (any, *peer, any);
+        config.insecure_users = true;
+        config.seeds = peers.iter().map(ToString::to_string).collect();
+        config
+    };
+    peers.iter().zip(1..).map(config).collect()
 }
 
 /// Addresses that were given to nodes. Such a node may not have started yet.

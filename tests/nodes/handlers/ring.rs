@@ -1,13 +1,12 @@
 //! Nodes in this process, all with the same handler.
 
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use ringpost::handler::{Handle, Handler, RawHandler};
-use ringpost::id::NodeId;
 use ringpost::{Config, Node};
 use tokio::runtime::Runtime;
 
+use crate::support::cluster::embedded_configs;
 use crate::support::{Client, Turn, http, turn, wait_until};
 
 /// Maximum time until all nodes have found each other.
@@ -54,19 +53,10 @@ impl Ring {
     pub fn of(count: usize, start: impl AsyncFn(Config) -> Node) -> Self {
         let turn = turn();
         let runtime = Runtime::new().unwrap();
-        let (mut nodes, mut seeds) = (Vec::new(), Vec::new());
-        for number in 1..=count {
-            let any = SocketAddr::from(([127, 0, 0, 1], 0));
-            let mut config = Config::new(NodeId::new(&format!("n{number}")).unwrap());
-            config.listen = any;
-            config.peer_listen = any;
-            config.admin_listen = any;
-            config.insecure_users = true;
-            config.trusted_proxies = vec![any.ip().into()];
-            config.seeds.clone_from(&seeds);
-            let node = runtime.block_on(start(config));
-            seeds.push(node.ready().peer.clone());
-            nodes.push(node);
+        let mut nodes = Vec::new();
+        for mut config in embedded_configs(count) {
+            config.trusted_proxies = vec![config.listen.ip().into()];
+            nodes.push(runtime.block_on(start(config)));
         }
         let ring = Self {
             nodes,

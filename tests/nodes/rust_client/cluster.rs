@@ -1,14 +1,12 @@
 //! A cluster of three real nodes in this process.
 
-use std::net::SocketAddr;
-
 use ringpost::client::{Client, http};
-use ringpost::id::NodeId;
 use ringpost::{Config, Node};
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::{connected, hasty, soon_true};
+use crate::support::cluster::embedded_configs;
 use crate::support::{Turn, turn};
 
 /// Held by the cluster that runs. Several at once would overload the machine.
@@ -34,24 +32,15 @@ impl Cluster {
             _only_one: ONLY_ONE.lock().await,
             _turn: tokio::task::spawn_blocking(turn).await.unwrap(),
         };
-        let mut seeds = Vec::new();
-        for id in ["n1", "n2", "n3"] {
-            let any = SocketAddr::from(([127, 0, 0, 1], 0));
-            let mut config = Config::new(NodeId::new(id).unwrap());
-            config.listen = any;
-            config.peer_listen = any;
-            config.admin_listen = any;
-            config.insecure_users = true;
+        for mut config in embedded_configs(3) {
             // Tests send as fast as possible.
             config.limits.message_rate = 1_000_000;
             config.limits.message_burst = 1_000_000;
             // Enough history for members that reconnect under load.
             config.room.messages_max = 100_000;
             config.room.bytes_max = 16 * 1024 * 1024;
-            config.seeds.clone_from(&seeds);
             change(&mut config);
             let node = Node::start(config).await.unwrap();
-            seeds.push(node.ready().peer.clone());
             cluster.nodes.push(Some(node));
         }
         cluster.settled(3).await;
