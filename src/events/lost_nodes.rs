@@ -22,12 +22,13 @@ impl LostNodes {
         }
     }
 
-    /// Forgets the nodes that are back, and takes those that are to be reported. A node that `is_apart` from most others waits.
+    /// Forgets the nodes that are back or have drained (`is_refuted`), and takes those that are to be reported. A node that
+    /// `is_apart` from most others waits.
     pub fn take_dead(
         &mut self,
         now: Duration,
         is_apart: bool,
-        is_back: impl Fn(&PeerId) -> bool,
+        is_refuted: impl Fn(&PeerId) -> bool,
     ) -> Vec<PeerId> {
         let mut dead = Vec::new();
         self.0.retain(|node, since| {
@@ -36,8 +37,8 @@ impl LostNodes {
                 *since = now;
             }
             let is_due = now >= *since + PATIENCE;
-            dead.extend((is_due && !is_back(node)).then(|| node.clone()));
-            !is_due && !is_back(node)
+            dead.extend((is_due && !is_refuted(node)).then(|| node.clone()));
+            !is_due && !is_refuted(node)
         });
         dead
     }

@@ -10,6 +10,7 @@ use crate::error::Outcome;
 use crate::events::Payload;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, PeerId};
+use crate::ring::view::MemberState;
 use crate::store::Message;
 use crate::util::lock::locked;
 
@@ -61,12 +62,13 @@ impl Router {
     pub(super) fn emit_deaths(&self) {
         let (now, topology) = (self.clock.since_start(), self.topology.load());
         let is_apart = self.is_cut_off() || topology.view.census.is_minority;
-        let is_back = |peer: &PeerId| {
-            topology
-                .link(&peer.node)
-                .is_some_and(|it| it.member == *peer)
+        // A busy node skips views, and may find a slow one down. So it may hear of a drain only with the loss, or later.
+        let is_refuted = |peer: &PeerId| {
+            let record = topology.view.member(&peer.node);
+            let record = record.filter(|it| it.generation == peer.generation);
+            record.is_some_and(|it| it.state != MemberState::Down || it.leaving)
         };
-        let dead = locked(&self.lost_nodes).take_dead(now, is_apart, is_back);
+        let dead = locked(&self.lost_nodes).take_dead(now, is_apart, is_refuted);
         for PeerId { node, generation } in dead {
             let lane = UserId::new(node.as_str()).expect("every node id is a valid user id");
             self.emit(&lane, Payload::NodeDown(generation));

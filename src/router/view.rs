@@ -59,11 +59,8 @@ impl Router {
             }
             if current.is_none_or(|current| !Arc::ptr_eq(current, link)) {
                 self.retire(link);
-                // A node that drains has reported the end of each session. A busy node skips views, so it may
-                // hear of the drain only together with its end.
-                let records = [&old, &new].map(|it| it.view.member(link.node()));
-                let has_drained = |it: &Member| link.is_for(it) && it.leaving;
-                if !records.into_iter().flatten().any(has_drained) {
+                // A node that drains has reported the end of each session.
+                if old.view.member(link.node()).is_some_and(|it| !it.leaving) {
                     locked(&self.lost_nodes).lose(self.clock.since_start(), link.member.clone());
                 }
             }
