@@ -1,7 +1,7 @@
 //! Support for the integration tests: clusters of real processes, plain HTTP, a low-level WebSocket client, and
 //! waiting for conditions.
 //!
-//! This code is blocking and shares nothing with the program, so it does not repeat the mistakes of the program.
+//! This code is blocking and shares only the settings with the program, so it does not repeat its mistakes.
 
 // Every test program compiles this module and uses a part of it.
 #![allow(dead_code, unused_imports)]
