@@ -1,8 +1,16 @@
-# Recipes for the steps of .ci/run. `just` without a recipe runs all steps.
+# Recipes for the steps of .ci/run. `just` without a recipe is the quick run.
 
-# Runs all checks of CI.
-all:
+# Runs the lints, `cargo test`, the JavaScript client's tests and the long tests that matter most.
+quick:
     .ci/run
+
+# Runs the checks that `quick` leaves out.
+rest:
+    .ci/run rest
+
+# Runs all checks of CI, as each night and before a release.
+all:
+    .ci/run all
 
 # Installs the tools of the other steps: ip and nft (as root), Python packages, helm, proxies, a browser.
 tools:

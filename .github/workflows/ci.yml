@@ -1,16 +1,25 @@
+# A push and a pull request get the quick run. All checks run each night, on request, and before a release.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
   workflow_call:
+    inputs:
+      all:
+        description: Runs all checks, not only the quick run.
+        type: boolean
+        default: false
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.workflow }}-${{ github.ref }}
+  group: ci-${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
@@ -27,7 +36,7 @@ jobs:
         - /usr/local/lib/android:/unused/android
         - /usr/share/dotnet:/unused/dotnet
     env:
-      CARGO_INCREMENTAL: "0"
+      RUNS_ALL: ${{ inputs.all || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
     steps:
       # The builds and tools take about 15 GB, and a runner promises 14.
       - name: Free disk space
@@ -41,17 +50,22 @@ jobs:
           node-version: 20
           package-manager-cache: false
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+        if: env.RUNS_ALL == 'true'
         with:
           init-shell: none
       - name: Let root use the runner's checkout
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # Without the oldest Rust and cargo-deny, .ci/run skips their checks.
-      - name: Install the tools for Rust
+      - run: rustup component add clippy rustfmt
+      # Without them, .ci/run skips their checks.
+      - name: Install the oldest Rust and cargo-deny
+        if: env.RUNS_ALL == 'true'
         run: |
-          rustup component add clippy rustfmt
           rustup toolchain install --profile minimal --no-self-update "$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
           cargo install --locked cargo-deny
       - run: .ci/run
+        if: env.RUNS_ALL != 'true'
+      - run: .ci/run all
+        if: env.RUNS_ALL == 'true'
       - name: Keep the screenshots and the plot of the soak
         if: failure()
         uses: actions/upload-artifact@v7

@@ -25,6 +25,8 @@ jobs:
   ci:
     needs: versions
     uses: ./.github/workflows/ci.yml
+    with:
+      all: true
 
   program:
     needs: versions
