@@ -346,8 +346,8 @@ pub struct History {
     pub messages: Vec<Message>,
     /// True if there are older ones.
     pub more: bool,
-    /// The page shows all changes up to here, so an [`Appended`] up to here is in it already. `None` from older nodes.
-    pub top: Option<Position>,
+    /// The page shows all changes up to here, so an [`Appended`] up to here is in it already.
+    pub top: Position,
 }
 
 /// A position in a stream: after the entry with this offset.
@@ -513,7 +513,7 @@ impl Reply {
         Some(History {
             messages: messages.collect(),
             more: self.more,
-            top: self.top,
+            top: self.top?,
         })
     }
 

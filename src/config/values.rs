@@ -93,10 +93,7 @@ impl FromStr for WebhookEvent {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut events = Self::value_variants().iter().copied();
         let event = events.find(|event| event.as_str() == text);
-        event.ok_or(match text {
-            "offline_message" => "unread has replaced offline_message",
-            _ => "there are connected, disconnected, inbox_full, node_down, unread, message, changed, member, read and removed",
-        })
+        event.ok_or("there are connected, disconnected, inbox_full, node_down, unread, message, changed, member, read and removed")
     }
 }
 

@@ -257,18 +257,12 @@ pub struct MemberReport {
     pub user: UserId,
     /// The standing of the user, over all of its sessions on the node.
     pub standing: Standing,
-    /// `None` from an older node, which reports only users.
-    pub client: Option<ClientReport>,
+    pub client: ClientReport,
 }
 
 impl MemberReport {
-    /// Returns the session, if the report names one.
-    pub fn session(&self) -> Option<SessionId> {
-        self.client.as_ref().map(|client| client.session)
-    }
-
     fn info_bytes(&self) -> usize {
-        let profile = self.client.as_ref().and_then(|it| it.profile.as_ref());
+        let profile = self.client.profile.as_ref();
         profile.map_or(0, |profile| profile.info_bytes())
     }
 }
@@ -434,7 +428,7 @@ pub enum Answer {
     Appended {
         copies: u8,
         outcomes: Vec<Outcome>,
-        /// For messages of backends, one for each outcome. Else none, and none from an older node.
+        /// For messages of backends, one for each outcome. Else none.
         positions: Vec<Position>,
     },
     Registered {

@@ -41,11 +41,11 @@ use crate::credentials::PeerTls;
 use crate::id::{Generation, NodeId, Shown};
 use crate::link::PeerId;
 use crate::ring::Partitions;
-use crate::router::{Feature, Router};
+use crate::router::Router;
 use crate::runtime::log_throttle::LogThrottle;
 use crate::util::lock::locked;
+use crate::wire::PROTOCOL_VERSION;
 use crate::wire::proto::Caller;
-use crate::wire::{PROTOCOL_VERSION, PROTOCOL_VERSIONS};
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
@@ -111,12 +111,10 @@ impl Gate {
             node: self.router.me().as_str().to_owned(),
             generation: self.router.generation().0,
             partitions: Partitions::DEFAULT.count().into(),
-            knows_conversations: true,
-            knows_feed: true,
         }
     }
 
-    /// Refuses callers of another cluster, with an unsupported protocol version or another number of partitions, and
+    /// Refuses callers of another cluster, with another protocol version or another number of partitions, and
     /// those whose certificate does not name their id, or who speak for another node.
     fn check(
         &self,
@@ -136,12 +134,10 @@ impl Gate {
             let (theirs, ours) = (Shown::new(&caller.cluster), &self.cluster);
             let reason = format!("node {node} is of cluster {theirs}, this is cluster {ours:?}");
             Status::failed_precondition(reason)
-        } else if !PROTOCOL_VERSIONS.contains(&caller.protocol_version) {
+        } else if caller.protocol_version != PROTOCOL_VERSION {
+            let theirs = caller.protocol_version;
             Status::failed_precondition(format!(
-                "node {node} speaks version {} of the protocol, this node {} to {}",
-                caller.protocol_version,
-                PROTOCOL_VERSIONS.start(),
-                PROTOCOL_VERSIONS.end(),
+                "node {node} speaks version {theirs} of the protocol, this node {PROTOCOL_VERSION}"
             ))
         } else if caller.partitions != partitions {
             let theirs = caller.partitions;
@@ -153,14 +149,7 @@ impl Gate {
             let generation = Generation(caller.generation);
             let node = NodeId::new(&caller.node)
                 .map_err(|error| Status::invalid_argument(format!("the caller's id: {error}")))?;
-            let peer = PeerId { node, generation };
-            if !caller.knows_conversations {
-                self.router.note_older_peer(&peer, Feature::Conversations);
-            }
-            if !caller.knows_feed {
-                self.router.note_older_peer(&peer, Feature::Feed);
-            }
-            return Ok(peer);
+            return Ok(PeerId { node, generation });
         };
         self.refuse(info.remote, refused.message());
         Err(refused)

@@ -89,8 +89,7 @@ impl Deref for Profile {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientEntry {
     pub user: UserId,
-    /// `None` stands for all sessions of the user on a node that is too old to report sessions.
-    pub session: Option<SessionId>,
+    pub session: SessionId,
     pub profile: Profile,
 }
 

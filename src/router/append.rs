@@ -47,7 +47,7 @@ impl Router {
         if let Some(trace) = &append.trace {
             self.log_trace(ctx.partition(&append.to), trace, append.messages[0].id());
         }
-        (shard.streams).skip_archived_offsets(ctx, &append.to, || self.all_know_feed());
+        (shard.streams).skip_archived_offsets(ctx, &append.to);
         let waiter = self.watched(&append.to, &append.messages, waiter);
         let missing = (shard.streams).first_missing(ctx, &append.to, &append.failed);
         (shard.streams).append(

@@ -75,7 +75,7 @@ impl Router {
                 .first()
                 .filter(|it| ctx.partition(&it.stream) == partition)
             {
-                (shard.streams).skip_archived_offsets(ctx, &first.stream, || self.all_know_feed());
+                (shard.streams).skip_archived_offsets(ctx, &first.stream);
             }
             shard.streams.restore(ctx, partition, streams, waiter);
         });

@@ -139,13 +139,12 @@ impl Router {
         if changes.is_gap() {
             return self.offer_gap(shard, room);
         }
-        let is_new = |client: &&ClientEntry| {
-            (client.session).is_none_or(|it| !shard.repeats.is_repeat(owner, room, it, joined))
-        };
+        let is_new =
+            |client: &&ClientEntry| !(shard.repeats).is_repeat(owner, room, client.session, joined);
         let clients: Vec<_> = changes.clients.iter().filter(is_new).cloned().collect();
         let subject = match &clients[..] {
             [] => return,
-            [only] => only.session,
+            [only] => Some(only.session),
             _ => None,
         };
         if clients.len() < changes.clients.len() {
@@ -194,7 +193,7 @@ impl Router {
             if !is_live(&subscriber.node) && access.rules.pushes_join_leave(user.as_str()) {
                 let client = ClientEntry {
                     user: user.clone(),
-                    session: Some(subscriber.session),
+                    session: subscriber.session,
                     profile: Profile::default(),
                 };
                 shard.notices.push(notice(client, false));

@@ -25,7 +25,7 @@
 //! | `append`, `deliver` | stored messages: to the owner, and from there to the readers |
 //! | `transient`, `fan_out` | transient messages; any message to the listeners of a room |
 //! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
-//! | `anonymous`, `upgrade` | the limits of anonymous clients; what waits until all nodes are upgraded |
+//! | `anonymous` | the limits of anonymous clients |
 //! | `state/` | [`Router`] and its parts |
 //! | `session`, `outbox`, `backlog`, `room_turns`, `memberships`, `config` | one client, and the settings |
 //! | `observer` | what happens to messages and sessions, for operators |
@@ -78,7 +78,6 @@ mod state;
 mod stats;
 mod tick;
 mod transient;
-mod upgrade;
 mod view;
 
 #[cfg(feature = "postgres")]
@@ -95,8 +94,6 @@ pub use self::state::hooks::{ArchiveRequest, ProgramControls};
 pub use self::state::join::Joining;
 pub(crate) use self::state::journal::Compactions;
 pub use self::state::journal::JournalHandle;
-pub(crate) use self::state::origin::NotUnderstood;
-pub(crate) use self::state::peer_link::Feature;
 pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::{BackendReceipt, PendingReceipt};

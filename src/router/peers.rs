@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::state::Router;
-use super::state::origin::{NotUnderstood, Origin, Waiter};
+use super::state::origin::Waiter;
 use super::state::peer_link::PeerLink;
 use super::state::replies::{ReplyQueue, ReplyTo};
 use super::state::reports::UnderReplicated;
@@ -224,15 +224,8 @@ impl Router {
     /// Handles a peer's reply to a request of this node.
     pub fn link_reply(&self, link: &Arc<PeerLink>, reply: Reply) {
         let origin = link.with_window(|link| link.reply(reply.seq));
-        match (origin, reply.outcome, reply.answer) {
-            (None, ..) => {}
-            // A node answers so to a request that it cannot read. The caller may have stopped waiting.
-            (Some(Origin::Call(caller)), Outcome::Unreachable, Answer::None) => {
-                _ = caller.send(Err(NotUnderstood));
-            }
-            (Some(origin), outcome, answer) => {
-                self.settle_with(origin, outcome, answer, Some(link.node()));
-            }
+        if let Some(origin) = origin {
+            self.settle_with(origin, reply.outcome, reply.answer, Some(link.node()));
         }
         self.run_jobs();
     }

@@ -46,7 +46,7 @@ impl Router {
         self.count_received(1, send.body.len());
         match &send.to {
             Recipient::Stream(to) => {
-                if let Err(refusal) = check_exists(to).and(self.check_kind(&send.meta.kind)) {
+                if let Err(refusal) = check_exists(to) {
                     session.fail_send(send, refusal);
                 } else if session.may_use(&send.id, to) {
                     if !send.echo {
@@ -115,8 +115,7 @@ impl Router {
         let pending = Box::new(pending);
         match (&send.to, send.qos) {
             (Recipient::Stream(to), Qos::AtLeastOnce) => {
-                let checked = check_exists(to).and(self.check_kind(&send.meta.kind));
-                if let Err(Refusal { code, message }) = checked {
+                if let Err(Refusal { code, message }) = check_exists(to) {
                     let seen = Observation::default().with_send(from, send);
                     self.observer.refused(&seen, code, &message);
                     return pending.settle(Receipt::Failed { code, message });

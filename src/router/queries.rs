@@ -12,7 +12,7 @@ use super::memberships::MemberStatus;
 use super::pages::{Span, check_member, index_names, read_page};
 use super::session::Session;
 use super::state::Router;
-use super::state::origin::{NotUnderstood, Origin};
+use super::state::origin::Origin;
 use super::state::replies::ReplyTo;
 use super::state::shard::Shard;
 use crate::error::Outcome;
@@ -295,19 +295,6 @@ impl Router {
         let origin = Origin::ReplyTo(ReplyTo::Task(reply_to));
         self.request(node, request, origin, deadline);
         answer
-    }
-
-    /// Like [`Self::request_and_wait`], but tells a node that cannot read the request from one that cannot be reached. Only
-    /// for requests to which no node answers a bare `Unreachable` otherwise.
-    pub(crate) async fn call(
-        &self,
-        node: &NodeId,
-        request: Request,
-        deadline: Instant,
-    ) -> Result<(Outcome, Answer), NotUnderstood> {
-        let (caller, answer) = oneshot::channel();
-        self.request(node, request, Origin::Call(caller), deadline);
-        answer.await.unwrap_or(Ok((Outcome::Unknown, Answer::None)))
     }
 
     /// Answers a question about users or a room, if this node may serve them.

@@ -314,12 +314,12 @@ impl Router {
             let listener = MemberReport {
                 user: session.user().clone(),
                 standing: (known.and_then(|it| it.standing(session.user()))).unwrap_or(standing),
-                client: Some(ClientReport {
+                client: ClientReport {
                     session: session.id(),
                     standing,
                     profile: None,
                     infos_follow: false,
-                }),
+                },
             };
             self.report_listener(shard, ctx, room, (session.id(), &listener));
         }

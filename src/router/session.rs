@@ -300,7 +300,7 @@ impl Session {
         };
         ClientEntry {
             user: self.user.clone(),
-            session: Some(self.id),
+            session: self.id,
             profile: profile.into(),
         }
     }

@@ -66,8 +66,6 @@ impl Router {
             }
             Origin::Missed(_) => {}
             Origin::ReplyTo(reply_to) => reply_to.answer(outcome, answer),
-            // The caller may have stopped waiting.
-            Origin::Call(caller) => _ = caller.send(Ok((outcome, answer))),
             Origin::Callback(callback) => callback.call(outcome, answer),
         }
     }

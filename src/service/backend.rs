@@ -17,7 +17,7 @@ use crate::protocol::api::user::{Removal, UserReport};
 use crate::protocol::presence::{Clients, LIST_BYTES_MAX};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Messages, Page, SendRequest};
-use crate::router::{BackendReceipt, NotUnderstood, PendingReceipt, Router};
+use crate::router::{BackendReceipt, PendingReceipt, Router};
 use crate::store::{Key, SentMark};
 use crate::util::trace::TraceContext;
 
@@ -189,8 +189,8 @@ impl BackendService {
     /// Carries out an order on all members, because right after a ring change the owner of a user may not know all sessions
     /// yet. It has taken effect on return. Returns the number of sessions that it has closed.
     ///
-    /// Fails with [`ErrorCode::Unknown`] if a member has not finished in time, with [`ErrorCode::Unsupported`] if one is too
-    /// old for the order, and with [`ErrorCode::TooLarge`] if a session would be in too many rooms. All other sessions have followed the order.
+    /// Fails with [`ErrorCode::Unknown`] if a member has not finished in time, and with [`ErrorCode::TooLarge`] if a
+    /// session would be in too many rooms. All other sessions have followed the order.
     pub async fn order(&self, order: &SessionOrder) -> Result<u64, ErrorCode> {
         let (nodes, deadline) = (self.router.live_nodes(), self.router.deadline());
         let results = join_all(
@@ -207,21 +207,16 @@ impl BackendService {
         order: &SessionOrder,
         deadline: Instant,
     ) -> Result<u64, ErrorCode> {
-        let mut order = order.clone();
         loop {
             let answer = if node == self.router.me() {
-                let answer = self.router.order_and_wait(order.clone()).await;
-                Ok(answer.unwrap_or((Outcome::Unknown, Answer::None)))
+                self.router.order_and_wait(order.clone())
             } else {
                 let request = Request::Order(Box::new(order.clone()));
-                self.router.call(node, request, deadline).await
+                self.router.request_and_wait(node, request, deadline)
             };
-            match answer {
+            match answer.await {
                 Ok((Outcome::Done, Answer::Closed(sessions))) => return Ok(sessions),
                 Ok((Outcome::TooMany, _)) => return Err(ErrorCode::TooLarge),
-                Err(NotUnderstood) => {
-                    order = order.for_older_node().ok_or(ErrorCode::Unsupported)?;
-                }
                 _ if self.is_down(node) => return Ok(0),
                 _ => self.pause(deadline, ErrorCode::Unknown).await?,
             }
@@ -282,20 +277,12 @@ impl BackendService {
     }
 
     /// Asks a member until it answers or the request timeout is over. One that has gone down answers [`Answer::None`].
-    /// Fails with [`ErrorCode::Unsupported`] if it is too old for the question.
     async fn ask_node(&self, node: &NodeId, question: Question) -> Result<Answer, ErrorCode> {
         let deadline = self.router.deadline();
         loop {
-            let answer = if node == self.router.me() {
-                let answer = (self.router).ask_node_and_wait(node, question.clone(), deadline);
-                Ok(answer.await.unwrap_or((Outcome::Unknown, Answer::None)))
-            } else {
-                let request = Request::Ask(question.clone());
-                self.router.call(node, request, deadline).await
-            };
-            match answer {
+            let answer = (self.router).ask_node_and_wait(node, question.clone(), deadline);
+            match answer.await {
                 Ok((Outcome::Done, answer)) => return Ok(answer),
-                Err(NotUnderstood) => return Err(ErrorCode::Unsupported),
                 _ if self.is_down(node) => return Ok(Answer::None),
                 _ => self.pause(deadline, ErrorCode::Unreachable).await?,
             }

@@ -32,7 +32,7 @@ const SURVEYS_MAX: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Survey<T> {
     pub found: T,
-    /// The ids of those that have not answered, or are too old for the question.
+    /// The ids of those that have not answered.
     pub missing: Vec<String>,
 }
 

@@ -5,10 +5,8 @@ use std::path::PathBuf;
 
 use crate::wire::WireError;
 
-/// The format of `proto/ringpost/disk/v1`. It is raised when this version could misread older files.
-pub(super) const FORMAT: u32 = 3;
-/// The only file of the formats 1 and 2.
-pub(super) const OLD_DATABASE: &str = "ringpost.redb";
+/// The format of `proto/ringpost/disk/v1`. Each change of the files raises it, and a node reads no other one.
+pub(super) const FORMAT: u32 = 4;
 
 /// Why a node must not use a directory. Its files are as they were, and only the operator can help. A disk that is full
 /// and files that are damaged are no such reasons.
@@ -24,16 +22,11 @@ pub(crate) enum Unusable {
     OtherPartitions(u32),
     #[error(
         "another version has written it in format {0}, and this version reads only format {FORMAT}; \
-         use that version, or move the files away and start without their messages"
+         make a backup with that version, move the files away, and restore the backup"
     )]
     OtherFormat(u32),
-    #[error(
-        "an earlier version has written {OLD_DATABASE}, which this version does not read; \
-         use that version, or move the file away and start without its messages"
-    )]
-    OldDatabase,
-    #[error("{file} has {error}; a newer version may have written it")]
-    Newer { file: String, error: WireError },
+    #[error("{file} has {error}; another build may have written it")]
+    UnknownContent { file: String, error: WireError },
     #[error("{file} cannot be opened ({error})")]
     File { file: String, error: io::Error },
     #[error(transparent)]

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use prost::Message as _;
 
-use super::error::{OLD_DATABASE, Unusable, is_fault_of_disk};
+use super::error::{Unusable, is_fault_of_disk};
 use super::manifest::{self, COMPLETE, FileName, Files, MANIFEST, RESTORED, group_of};
 use super::record::{Flaw, RecordReader};
 use crate::store::{Changes, Replay};
@@ -147,7 +147,7 @@ impl Recovered {
                 }
                 Some(Ok(Err(error @ WireError::UnknownKind(_)))) => {
                     let file = name.to_string();
-                    return Err(Unusable::Newer { file, error });
+                    return Err(Unusable::UnknownContent { file, error });
                 }
                 Some(Err(flaw)) if bytes.is_none() && at >= synced => {
                     // A crash has interrupted this write. Or it was synced, the power failed before the header said
@@ -182,9 +182,6 @@ struct Listing {
 }
 
 fn read_manifest(directory: &Path, own: &FileHeader) -> Result<Result<Listing, Damage>, Unusable> {
-    if directory.join(OLD_DATABASE).exists() {
-        return Err(Unusable::OldDatabase);
-    }
     let mut reader = match open(directory, MANIFEST, 0)? {
         Ok(reader) => reader,
         Err(damage) => return Ok(Err(damage)),

@@ -137,15 +137,17 @@ fn a_data_directory_of_another_format_is_refused_and_left_as_it_is() {
         }
         assert_eq!(directory.contents(), before);
     };
-    let newer = FileHeader {
-        format: 4,
-        ..FileHeader::default()
-    };
-    let manifest = RecordWriter::create(&directory.0.join("manifest"), 0, &newer);
-    manifest.unwrap().sync().unwrap();
-    assert_refused("in format 4, and this version reads only format 3");
-    std::fs::write(directory.0.join("ringpost.redb"), "redb").unwrap();
-    assert_refused("an earlier version has written ringpost.redb");
+    for format in [FORMAT - 1, FORMAT + 1] {
+        let other = FileHeader {
+            format,
+            ..FileHeader::default()
+        };
+        let manifest = RecordWriter::create(&directory.0.join("manifest"), 0, &other);
+        manifest.unwrap().sync().unwrap();
+        assert_refused(&format!(
+            "in format {format}, and this version reads only format {FORMAT}"
+        ));
+    }
 }
 
 #[test]

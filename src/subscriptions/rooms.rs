@@ -547,12 +547,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
         MemberReport {
             user: listener.user.clone(),
             standing: self.standing(&listener.user).unwrap_or_default(),
-            client: Some(ClientReport {
+            client: ClientReport {
                 session,
                 standing: listener.standing,
                 profile: Some(profile),
                 infos_follow,
-            }),
+            },
         }
     }
 

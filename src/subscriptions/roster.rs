@@ -66,8 +66,7 @@ struct Seat {
 struct Client {
     node: NodeId,
     generation: Generation,
-    /// As in [`ClientEntry`].
-    session: Option<SessionId>,
+    session: SessionId,
     profile: Profile,
     /// Set while the client is in doubt.
     leaves_at: Option<Duration>,
@@ -111,7 +110,9 @@ impl Rosters {
     ) -> Vec<Change> {
         self.recounted.insert(room.clone());
         let (node, mut changes) = (&peer.node, Vec::new());
-        let told = members.iter().map(|it| (&it.user, it.session()));
+        let told = members
+            .iter()
+            .map(|member| (&member.user, member.client.session));
         let told: Set<_> = told.filter(|_| extent != Extent::Changes).collect();
         let is_missing =
             |user: &UserId, it: &Client| it.node == *node && !told.contains(&(user, it.session));
@@ -125,12 +126,12 @@ impl Rosters {
             changes.clear();
         }
         for member in members {
-            let standing = (member.client.as_ref()).map_or(member.standing, |it| it.standing);
+            let standing = member.client.standing;
             if matches!(standing, Standing::Came | Standing::There) {
                 self.add(now, (room, is_served), peer, member, &mut changes);
                 continue;
             }
-            let is_it = |it: &Client| it.node == *node && it.session == member.session();
+            let is_it = |it: &Client| it.node == *node && it.session == member.client.session;
             changes.extend(self.remove(now, room, &member.user, is_it));
             if standing == Standing::Left {
                 changes.extend(self.forget_if_gone(room, &member.user));
@@ -149,7 +150,7 @@ impl Rosters {
         member: &MemberReport,
         changes: &mut Vec<Change>,
     ) {
-        let (user, session) = (&member.user, member.session());
+        let (user, session) = (&member.user, member.client.session);
         let roster = self.by_room.entry(room.clone()).or_default();
         if !roster.users.contains_key(user) {
             roster.users.insert(user.clone(), Box::default());
@@ -157,9 +158,7 @@ impl Rosters {
                 changes.push(Change::new(room, Who::User(user.clone()), true));
             }
         }
-        let report = member.client.as_ref();
-        let standing = report.map_or(member.standing, |it| it.standing);
-        let infos_follow = report.is_some_and(|it| it.infos_follow);
+        let report = &member.client;
         self.change_seat(now, room, user, |clients| {
             let is_it = |it: &Client| it.session == session && it.node == *node;
             let place = clients.iter().position(is_it).unwrap_or_else(|| {
@@ -171,20 +170,20 @@ impl Rosters {
                     session,
                     profile: Profile::default(),
                     leaves_at: None,
-                    is_join_due: is_served || standing == Standing::Came,
+                    is_join_due: is_served || report.standing == Standing::Came,
                 });
                 clients.len() - 1
             });
             let client = &mut clients[place];
             (client.generation, client.leaves_at) = (*generation, None);
-            match report.and_then(|it| it.profile.as_ref()) {
-                Some(flags) if infos_follow => {
+            match &report.profile {
+                Some(flags) if report.infos_follow => {
                     client.profile = flags.with_infos_of(&client.profile);
                 }
                 Some(profile) => client.profile = profile.clone(),
                 None => {}
             }
-            if !infos_follow && std::mem::take(&mut client.is_join_due) {
+            if !report.infos_follow && std::mem::take(&mut client.is_join_due) {
                 changes.push(Change::new(room, Who::Client(client.entry(user)), true));
             }
         });

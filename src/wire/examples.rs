@@ -437,7 +437,10 @@ fn client_entries() -> Vec<ClientEntry> {
         announce: Some(false),
         follows: true,
     };
-    let entries = [(Some(SESSION), profile.into()), (None, Profile::default())];
+    let entries = [
+        (SESSION, profile.into()),
+        (SessionId(0), Profile::default()),
+    ];
     let entry = |(session, profile)| ClientEntry {
         user: user("bob"),
         session,
@@ -450,12 +453,12 @@ fn requests_of_clients() -> Vec<(&'static str, Request)> {
     let member = |profile| MemberReport {
         user: user("bob"),
         standing: Standing::There,
-        client: Some(ClientReport {
+        client: ClientReport {
             session: SESSION,
             standing: Standing::Came,
             profile,
             infos_follow: false,
-        }),
+        },
     };
     let profiles = client_entries().into_iter().map(|it| Some(it.profile));
     let report = |extent, members| Request::Members {
@@ -487,7 +490,7 @@ fn requests_of_clients() -> Vec<(&'static str, Request)> {
 
 fn node_report() -> Answer {
     Answer::Node(Box::new(NodeReport {
-        version: "0.1.0".into(),
+        version: "0.2.0".into(),
         uptime_ms: 300,
         sessions: 4,
         users: 3,
@@ -660,7 +663,12 @@ fn requests_of_rooms() -> Vec<(&'static str, Request)> {
                 .map(|(user, standing)| MemberReport {
                     user,
                     standing,
-                    client: None,
+                    client: ClientReport {
+                        session: SESSION,
+                        standing,
+                        profile: None,
+                        infos_follow: false,
+                    },
                 })
                 .into(),
             },

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::field::{ensure, list, number, optional, required};
 use super::proto::feed_event::Kind;
-use super::proto::{feed_change, feed_event, message_page};
+use super::proto::{feed_event, message_page};
 use super::{Wire, WireError, proto};
 use crate::protocol::{Messages, StoredMessage};
 use crate::store::{
@@ -12,27 +12,10 @@ use crate::store::{
     Operation, Reported, Rights,
 };
 
-/// Converts what an operation does to the feed, unless that is nothing.
+/// Converts the event that an operation adds to the feed, if it has one.
 pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::FeedChange>> {
-    let kind = match operation.plain() {
-        Operation::Settle {
-            consumer,
-            stream,
-            offsets,
-        } => Some(feed_change::Kind::Settle(feed_change::Settle {
-            consumer: consumer.into_proto(),
-            stream: Some(stream.clone().into_proto()),
-            offsets: offsets.clone(),
-        })),
-        Operation::Notified(inbox) => Some(feed_change::Kind::Notified(inbox.clone().into_proto())),
-        _ => None,
-    };
     let Operation::Reported(reported) = operation else {
-        let kind = Some(kind?);
-        return Some(Box::new(proto::FeedChange {
-            kind,
-            ..Default::default()
-        }));
+        return None;
     };
     let mut event = FeedEvent::clone(&reported.event).into_proto();
     if let (Operation::Append { .. }, Some(Kind::Message(it))) =
@@ -41,34 +24,18 @@ pub(super) fn write_feed_change(operation: &Operation) -> Option<Box<proto::Feed
         it.message = None;
     }
     Some(Box::new(proto::FeedChange {
-        kind,
         event: Some(event),
         consumers: reported.consumers.clone().into_proto(),
         key: reported.key.map(Wire::into_proto),
     }))
 }
 
-/// Adds to an operation what it does to the feed.
+/// Adds its event to an operation.
 pub(super) fn read_feed_change(
-    plain: Operation,
+    operation: Operation,
     proto: proto::FeedChange,
 ) -> Result<Operation, WireError> {
-    ensure(
-        proto.kind.is_none() || plain == Operation::Barrier,
-        "operation of two kinds",
-    )?;
-    let operation = match proto.kind {
-        Some(feed_change::Kind::Settle(it)) => Operation::Settle {
-            consumer: Wire::from_proto(it.consumer)?,
-            stream: required(it.stream)?,
-            offsets: list(it.offsets, number)?,
-        },
-        Some(feed_change::Kind::Notified(inbox)) => Operation::Notified(Wire::from_proto(inbox)?),
-        None => plain,
-    };
-    let Some(event) = proto.event else {
-        return Ok(operation);
-    };
+    let event = proto.event.ok_or(WireError::Missing("FeedEvent"))?;
     let appended = match &operation {
         Operation::Append { message, .. } => Some(message),
         _ => None,

@@ -160,8 +160,8 @@ impl Wire for Disk {
         let state = match proto.state() {
             proto::DiskState::Working => DiskState::Working,
             proto::DiskState::Refusing => DiskState::Refusing,
-            // A state that a later version adds must not cost the member its record.
-            proto::DiskState::Failed | proto::DiskState::Unspecified => DiskState::Failed,
+            proto::DiskState::Failed => DiskState::Failed,
+            proto::DiskState::Unspecified => return Err(WireError::UnknownKind("state of a disk")),
         };
         let id = proto.id;
         Ok(Self { id, state })

@@ -5,7 +5,6 @@ use bytes::Bytes;
 use super::field::{ensure, list, number, optional, required, text};
 use super::proto::request::{self, Kind, remove};
 use super::proto::{envelope, question, reply, resume, transient_messages};
-use super::sessions::{read_disconnect, write_order};
 use super::store::{is_rising, read_meta, write_meta};
 use super::{Wire, WireError, proto};
 use crate::error::Outcome;
@@ -162,7 +161,7 @@ impl Wire for Request {
                 user: user.into_proto(),
                 session: session.0,
             }),
-            Self::Order(order) => write_order(*order),
+            Self::Order(order) => Kind::Order(order.into_proto()),
             Self::Command(session, command) => Kind::Command(request::Command {
                 session: Bytes::copy_from_slice(&session),
                 command: command.into(),
@@ -235,7 +234,6 @@ impl Wire for Request {
             },
             Kind::Ask(question) => Self::Ask(Wire::from_proto(question)?),
             Kind::Replace(it) => Self::Replace(UserId::from_proto(it.user)?, SessionId(it.session)),
-            Kind::Disconnect(it) => Self::Order(Box::new(read_disconnect(it)?)),
             Kind::Order(it) => Self::Order(Box::new(Wire::from_proto(it)?)),
             Kind::Compact(it) => Self::Compact(it.number.map(number).transpose()?),
             Kind::Command(it) => {
@@ -563,7 +561,7 @@ impl Wire for MemberReport {
         request::UserStanding {
             user: self.user.into_proto(),
             standing: self.standing.into_proto(),
-            client: self.client.map(Wire::into_proto),
+            client: Some(self.client.into_proto()),
         }
     }
 
@@ -571,7 +569,7 @@ impl Wire for MemberReport {
         Ok(Self {
             user: UserId::from_proto(proto.user)?,
             standing: Standing::from_proto(proto.standing)?,
-            client: optional(proto.client)?,
+            client: required(proto.client)?,
         })
     }
 }
@@ -1040,18 +1038,17 @@ impl Wire for StreamHistory {
             recovered: self.recovered,
             messages: self.messages.into_proto(),
             upto: Some(self.upto.into_proto()),
-            top: (self.top != self.upto.offset).then_some(self.top),
+            top: self.top,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let upto: Position = required(proto.upto)?;
         let history = Self {
             position: required(proto.position)?,
             recovered: proto.recovered,
             messages: Vec::from_proto(proto.messages)?,
-            upto,
-            top: number(proto.top.unwrap_or(upto.offset))?,
+            upto: required(proto.upto)?,
+            top: number(proto.top)?,
         };
         ensure_in_order(&history.messages, history.upto)?;
         Ok(history)

@@ -26,8 +26,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::ops::RangeInclusive;
-
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -66,12 +64,8 @@ pub mod proto {
     }
 }
 
-/// The protocol version of this node. A change that an older node could misunderstand raises it by two, because that node
-/// also accepts the next version.
-pub const PROTOCOL_VERSION: u32 = 27;
-
-/// The versions that this node accepts: its own and the next one, so that a cluster can be upgraded node by node.
-pub const PROTOCOL_VERSIONS: RangeInclusive<u32> = PROTOCOL_VERSION..=PROTOCOL_VERSION + 1;
+/// The version of the protocol between nodes. Each change of its messages raises it, and a node refuses peers with another one.
+pub const PROTOCOL_VERSION: u32 = 29;
 
 /// A value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -82,7 +76,7 @@ pub enum WireError {
     /// A required field with this generated type is absent.
     #[error("a missing {0}")]
     Missing(&'static str),
-    /// A `oneof` or an enum has no value that this version knows. A newer version may have written it.
+    /// A `oneof` or an enum has no value that this version knows.
     #[error("an unknown kind of {0}")]
     UnknownKind(&'static str),
     /// A value breaks a rule that the comments in `proto/` state.

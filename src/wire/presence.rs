@@ -43,7 +43,7 @@ impl Wire for ClientEntry {
         let has_profile = self.profile != Profile::default();
         proto::ClientEntry {
             user: self.user.into_proto(),
-            session: self.session.map(|session| session.0),
+            session: self.session.0,
             profile: has_profile.then(|| self.profile.into_proto()),
         }
     }
@@ -51,7 +51,7 @@ impl Wire for ClientEntry {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
             user: UserId::from_proto(proto.user)?,
-            session: proto.session.map(SessionId),
+            session: SessionId(proto.session),
             profile: optional(proto.profile)?.unwrap_or_default(),
         })
     }

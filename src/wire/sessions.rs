@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use super::field::{ensure, number, optional};
-use super::proto::request::{self, Kind};
 use super::proto::room_list;
 use super::proto::session_order::{self, Action};
 use super::{Wire, WireError, proto};
 use crate::error::close_code_is_valid;
-use crate::id::{RoomName, SessionId, UserId};
+use crate::id::{RoomName, SessionId};
 use crate::protocol::api::sessions::{
     CustomClose, ListedRoom, NamePattern, NodeReport, REASON_BYTES_MAX, RoomList, SPARED_MAX,
     Selection, SessionAction, SessionOrder, Subscription,
@@ -16,33 +15,6 @@ use crate::protocol::api::sessions::{
 use crate::protocol::check_body;
 use crate::protocol::presence::JoinPresence;
 use crate::store::Meta;
-
-/// Converts an order, to its short form if it has one: an older node knows only that.
-pub(super) fn write_order(order: SessionOrder) -> Kind {
-    match order {
-        SessionOrder {
-            sessions:
-                Selection {
-                    user: Some(user),
-                    only: None,
-                    spared,
-                    begun_by_ms,
-                },
-            action: SessionAction::Close(None),
-        } if spared.is_empty() => Kind::Disconnect(request::Disconnect {
-            user: user.into_proto(),
-            begun_by_ms,
-        }),
-        order => Kind::Order(order.into_proto()),
-    }
-}
-
-/// Reads the short form of an order.
-pub(super) fn read_disconnect(proto: request::Disconnect) -> Result<SessionOrder, WireError> {
-    let mut order = SessionOrder::disconnect(UserId::from_proto(proto.user)?);
-    order.sessions.begun_by_ms = proto.begun_by_ms.map(number).transpose()?;
-    Ok(order)
-}
 
 impl Wire for SessionOrder {
     type Proto = proto::SessionOrder;

@@ -369,9 +369,17 @@ impl Wire for Operation {
             Self::Age { by_ms, longest_ms } => {
                 operation::Kind::Age(operation::Age { by_ms, longest_ms })
             }
-            Self::Barrier | Self::Settle { .. } | Self::Notified(_) | Self::Reported(_) => {
-                operation::Kind::Barrier(proto::Empty {})
-            }
+            Self::Settle {
+                consumer,
+                stream,
+                offsets,
+            } => operation::Kind::Settle(operation::Settle {
+                consumer: consumer.into_proto(),
+                stream: Some(stream.into_proto()),
+                offsets,
+            }),
+            Self::Notified(inbox) => operation::Kind::Notified(inbox.into_proto()),
+            Self::Barrier | Self::Reported(_) => operation::Kind::Barrier(proto::Empty {}),
         };
         proto::Operation {
             kind: Some(kind),
@@ -393,6 +401,12 @@ impl Wire for Operation {
                     is_read: it.is_read,
                 },
             },
+            operation::Kind::Settle(it) => Self::Settle {
+                consumer: Wire::from_proto(it.consumer)?,
+                stream: required(it.stream)?,
+                offsets: list(it.offsets, number)?,
+            },
+            operation::Kind::Notified(inbox) => Self::Notified(Wire::from_proto(inbox)?),
             operation::Kind::Recount(it) => Self::Recount {
                 stream: required(it.stream)?,
                 recount: Recount {

@@ -129,7 +129,7 @@ fn a_report_says_whether_infos_follow() {
     assert_eq!(decode(&encoded(&report)), Ok(report));
 }
 
-/// The encoding may change only with `PROTOCOL_VERSION` or the format on disk, or by a new field that older nodes can ignore.
+/// Shows a change of the encoding, which needs a new `PROTOCOL_VERSION`, or a new format on disk if the journal has it.
 #[test]
 fn the_encoding_of_all_messages_is_unchanged() {
     let replication = replicas()
@@ -163,36 +163,17 @@ fn the_encoding_of_all_messages_is_unchanged() {
     assert!(found == include_str!("golden.txt"), "found:\n{found}");
 }
 
-/// Unlike `golden.txt`, this file is never written again: it has what nodes of the first fixed version send.
 #[test]
-fn the_messages_of_protocol_version_27_are_understood() {
-    let digit = |pair: &[u8]| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap();
-    for line in include_str!("protocol-27.txt").lines() {
-        let (kind, hex) = line.split_once(": ").unwrap();
-        let bytes: Vec<u8> = hex.as_bytes().chunks(2).map(digit).collect();
-        let again = match kind {
-            "request" => <(u64, Request)>::decode(&bytes).map(Wire::encode_to_vec),
-            "reply" => Reply::decode(&bytes).map(Wire::encode_to_vec),
-            "gossip" => foca::Header::<Identity>::decode(&bytes).map(Wire::encode_to_vec),
-            "record" => Record::decode(&bytes).map(Wire::encode_to_vec),
-            _ => panic!("{line}"),
-        };
-        // No field was skipped, or read as something else.
-        assert_eq!(again, Ok(bytes), "{line}");
-    }
-}
-
-#[test]
-fn newer_fields_are_skipped_and_newer_requests_are_refused() {
+fn unknown_fields_are_skipped_and_an_unknown_request_is_refused_alone() {
     // Field 15 with one byte.
-    let newer = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();
-    assert_eq!(Delivery::decode(&newer), Ok(delivery()));
+    let unknown = [&encoded(&delivery())[..], b"\x7a\x01x"].concat();
+    assert_eq!(Delivery::decode(&unknown), Ok(delivery()));
 
     // A batch with one request, which has the number 7 and an empty field 100.
-    let newer = b"\x0a\x05\x08\x07\xa2\x06\x00";
+    let unknown = b"\x0a\x05\x08\x07\xa2\x06\x00";
     let known = (8, Request::UnderReplicated(1, Digest(7)));
     let requests = Requests::new(vec![known.clone()]).encode_to_vec();
-    let received = Requests::decode(&[&newer[..], &requests].concat()).unwrap();
+    let received = Requests::decode(&[&unknown[..], &requests].concat()).unwrap();
     assert_eq!(received.items, [known]);
     assert_eq!(received.refused, [(7, WireError::UnknownKind("request"))]);
 }
@@ -622,6 +603,6 @@ fn an_empty_reply_is_refused() {
 #[test]
 fn a_reply_with_an_unknown_kind_of_answer_is_refused() {
     // The number 7, the outcome `Done`, and an empty field 100.
-    let newer = Reply::decode(b"\x08\x07\x10\x01\xa2\x06\x00");
-    assert_eq!(newer, Err(WireError::UnknownKind("answer")));
+    let unknown = Reply::decode(b"\x08\x07\x10\x01\xa2\x06\x00");
+    assert_eq!(unknown, Err(WireError::UnknownKind("answer")));
 }

@@ -285,17 +285,16 @@ fn the_check_refuses_a_directory_that_the_node_cannot_use() {
     // Not even root can write there.
     #[cfg(target_os = "linux")]
     assert_refused("n1", Path::new("/proc/ringpost"), "cannot be written");
-    // A node starts in spite of damage.
-    fs::write(&file, "garbage").expect("our own file");
-    assert_eq!(check("n1", &directory).0, Some(0));
-    fs::write(directory.join("ringpost.redb"), "redb").expect("our own directory");
-    assert_refused("n1", &directory, "an earlier version has written");
+    node.args.extend(["--cluster", "other"].map(String::from));
     let start = node.command().output().expect("the program starts");
     let error = String::from_utf8_lossy(&start.stderr);
     assert!(
         start.status.code() == Some(1) && error.contains("--data-dir"),
         "{error}"
     );
+    // A node starts in spite of damage.
+    fs::write(&file, "garbage").expect("our own file");
+    assert_eq!(check("n1", &directory).0, Some(0));
 }
 
 /// Returns true if a file in the directory has this text. A compaction may delete files meanwhile.

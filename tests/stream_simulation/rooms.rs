@@ -379,7 +379,7 @@ impl World {
                     let session = connection.session.as_ref()?.id();
                     members.entry(name.clone()).or_default().insert(session);
                     let sessions = clients.entry(name.clone()).or_default();
-                    sessions.push((user_id(client.user), Some(session)));
+                    sessions.push((user_id(client.user), session));
                     let users = there.entry(name).or_default();
                     let nodes = users.entry(user_id(client.user)).or_default();
                     nodes.insert(node_id(pid.machine));

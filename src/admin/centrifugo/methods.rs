@@ -308,12 +308,9 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Returns the error of a command that a node has not answered, or does not know.
+/// Returns the error of a command that a node has not answered.
 fn unanswered(code: ErrorCode) -> ApiError {
-    let cause = match code {
-        ErrorCode::Unsupported => "a node is too old for this command; finish the upgrade",
-        _ => "a node has not answered in time; repeat the command",
-    };
+    let cause = "a node has not answered in time; repeat the command";
     Refusal::new(code, cause).into()
 }
 

@@ -165,7 +165,7 @@ impl<'a> From<&'a ClientEntry> for ClientInfo<'a> {
     ) -> Self {
         let [conn_info, chan_info] =
             [&profile.session_info, &profile.room_info].map(|it| it.as_deref().unwrap_or_default());
-        Self::new(user.as_str(), *session, conn_info, chan_info)
+        Self::new(user.as_str(), Some(*session), conn_info, chan_info)
     }
 }
 

@@ -203,9 +203,6 @@ fn event_row(event: &Value) -> [String; 4] {
 }
 
 fn recent(title: &str, answer: &Value) -> String {
-    if answer["recent"].is_null() {
-        return format!("{title}: this node is too old to know\n");
-    }
     section(
         title,
         ["time", "node", "event", "what"],
@@ -218,7 +215,7 @@ fn missing(answer: &Value) -> String {
         return String::new();
     }
     let nodes = names(&answer["missing"], &Value::Null, usize::MAX);
-    format!("This is incomplete: no answer of {nodes} (down, slow, or an older version)")
+    format!("This is incomplete: no answer of {nodes} (down or slow)")
 }
 
 fn section<const N: usize>(

@@ -160,7 +160,7 @@ fn info_of(client: &ClientEntry) -> proto::ClientInfo {
     } = client;
     let [conn_info, chan_info] =
         [&profile.session_info, &profile.room_info].map(|it| it.as_deref().unwrap_or_default());
-    client_info(user.as_str(), *session, conn_info, chan_info)
+    client_info(user.as_str(), Some(*session), conn_info, chan_info)
 }
 
 /// Tells of each client that it has joined or left a channel.

@@ -804,7 +804,7 @@ fn follower() -> Client {
     for stream in rooms.into_iter().chain([StreamKey::Inbox(user("alice"))]) {
         let entry = ClientEntry {
             user: user("alice"),
-            session: Some(SessionId(31)),
+            session: SessionId(31),
             profile: Profile::default(),
         };
         let join = ClientChanges::one(stream, true, entry);

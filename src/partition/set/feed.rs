@@ -136,19 +136,13 @@ impl<T> PartitionSet<T> {
     }
 
     /// Lets the offsets of a partition that began empty jump above those of all earlier ones, if there is an archive. Their
-    /// messages are in the same pages, and some clients know a message only by its offset. `is_understood` says whether all nodes can follow.
-    pub fn skip_archived_offsets(
-        &mut self,
-        ctx: &Context<'_>,
-        stream: &StreamKey,
-        is_understood: impl FnOnce() -> bool,
-    ) {
+    /// messages are in the same pages, and some clients know a message only by its offset.
+    pub fn skip_archived_offsets(&mut self, ctx: &Context<'_>, stream: &StreamKey) {
         let by_clock = ctx.unix_ms() * OFFSETS_PER_MS;
         if ctx.config.feed.filter.serves(Consumer::Archive)
             && let partition = ctx.partition(stream)
             && let Some((copy, _)) = self.of(partition).accepting()
             && copy.end() < by_clock / 2
-            && is_understood()
         {
             self.apply(ctx, partition, vec![Operation::SkipTo(by_clock)]);
         }

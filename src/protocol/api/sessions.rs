@@ -27,19 +27,6 @@ impl SessionOrder {
         }
     }
 
-    /// Returns what a node of protocol 27 can do in place of this order, if anything. It can only close all sessions of a
-    /// user with 4510, after which clients stay away.
-    pub fn for_older_node(&self) -> Option<Self> {
-        let SessionAction::Close(Some(close)) = &self.action else {
-            return None;
-        };
-        let is_for_all = self.sessions.only.is_none() && self.sessions.spared.is_empty();
-        let is_final = (4500..5000).contains(&close.code);
-        let user = self.sessions.user.clone();
-        user.filter(|_| is_for_all && is_final)
-            .map(Self::disconnect)
-    }
-
     /// Returns whether the order takes a right away. A node that was lost has to carry out such an order when it returns.
     pub fn revokes(&self) -> bool {
         match self.action {

@@ -16,7 +16,7 @@ pub fn tags_of(message: &Message<'_>) -> BTreeMap<String, String> {
     let mut tags = BTreeMap::<String, String>::new();
     if !meta.tags.is_empty() {
         tags = serde_json::from_str(meta.tags).unwrap_or_default();
-        // An older node or a backup may have let such names in.
+        // A backup may have let such names in.
         tags.retain(|name, _| !name.starts_with(RESERVED_PREFIX));
     } else if !meta.is_unsigned && !is_append {
         let id = meta.change.map_or(id, |change| change.target);

@@ -20,9 +20,6 @@ impl Router {
         update: MemberUpdate,
         done: impl FnOnce(Result<u64, Refusal>) + Send + 'static,
     ) {
-        if let Err(refusal) = self.check_upgraded() {
-            return done(Err(refusal));
-        }
         let deadline = self.round_deadline();
         let reserve = |user: &UserId| Step::Reserve {
             user: user.clone(),
@@ -67,9 +64,6 @@ impl Router {
         room: RoomName,
         done: impl FnOnce(Result<u64, Refusal>) + Send + 'static,
     ) {
-        if let Err(refusal) = self.check_upgraded() {
-            return done(Err(refusal));
-        }
         self.begin_step(
             Step::EraseRoom(room),
             self.round_deadline(),
@@ -89,9 +83,6 @@ impl Router {
         user: UserId,
         done: impl FnOnce(Result<(), Refusal>) + Send + 'static,
     ) {
-        if let Err(refusal) = self.check_upgraded() {
-            return done(Err(refusal));
-        }
         self.begin_step(
             Step::EraseUser(user),
             self.round_deadline(),

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use tokio::sync::oneshot;
-
 use super::member_work::IndexRead;
 use super::removal::RemovalPart;
 use super::replies::{Callback, ReplyTo};
@@ -51,15 +49,9 @@ pub enum Origin {
     Missed(PeerId),
     /// A task of this node.
     ReplyTo(ReplyTo),
-    /// A task of this node whose request an older node may not know.
-    Call(oneshot::Sender<Result<(Outcome, Answer), NotUnderstood>>),
     /// A request whose answer changes no shard.
     Callback(Callback),
 }
-
-/// A node cannot read a request, most likely because it is older. It has done nothing, and a repeat makes no sense.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NotUnderstood;
 
 impl Origin {
     /// Handles the answer with a function.

@@ -17,15 +17,6 @@ use crate::metrics::counters::Counters;
 use crate::ring::view::Member;
 use crate::util::lock::locked;
 
-/// Something that nodes of earlier builds do not know.
-#[derive(Debug, Clone, Copy)]
-pub enum Feature {
-    /// Members of rooms, and messages that change.
-    Conversations,
-    /// The feed and the archive.
-    Feed,
-}
-
 /// The link to one peer. A peer that restarts gets a new link.
 #[derive(Debug)]
 pub struct PeerLink {
@@ -40,8 +31,6 @@ pub struct PeerLink {
     broken: AtomicBool,
     /// The last connection has led through a third node.
     relayed: AtomicBool,
-    /// For each [`Feature`]: the peer does not know it.
-    lacking: [AtomicBool; 2],
     /// Cancelled when the peer is no longer a member.
     pub gone: CancellationToken,
     /// Key of tickets for the peer, once the peer has sent it.
@@ -65,7 +54,6 @@ impl PeerLink {
             sender: AtomicWaker::new(),
             broken: AtomicBool::new(false),
             relayed: AtomicBool::new(false),
-            lacking: Default::default(),
             gone: CancellationToken::new(),
             ticket_key: OnceLock::new(),
             session_key: OnceLock::new(),
@@ -105,16 +93,6 @@ impl PeerLink {
     /// Records whether the last attempt to connect has succeeded and the connection still exists.
     pub fn set_reachable(&self, reachable: bool) {
         self.broken.store(!reachable, Ordering::Relaxed);
-    }
-
-    /// Returns whether the peer has called without knowing a feature.
-    pub(in crate::router) fn lacks(&self, feature: Feature) -> bool {
-        self.lacking[feature as usize].load(Ordering::Relaxed)
-    }
-
-    /// Records such a call.
-    pub(in crate::router) fn set_lacking(&self, feature: Feature) {
-        self.lacking[feature as usize].store(true, Ordering::Relaxed);
     }
 
     /// Returns the number of queued requests and of unanswered ones.

@@ -27,12 +27,12 @@ fn crowd_comes(router: &Router, room: &RoomName, has_follower: bool) {
         MemberReport {
             user: user(&format!("u{number}")),
             standing: Standing::Came,
-            client: Some(ClientReport {
+            client: ClientReport {
                 session: SessionId(number),
                 standing: Standing::Came,
                 profile: Some(profile.into()),
                 infos_follow: false,
-            }),
+            },
         }
     });
     let members: Vec<_> = members.collect();

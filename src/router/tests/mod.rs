@@ -15,7 +15,6 @@ mod removal;
 mod rooms;
 mod slow_readers;
 mod two_nodes;
-mod upgrade;
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};

@@ -1,17 +1,15 @@
-//! Calls of backends that meet an older node, a node that does not answer, or a full queue.
+//! Calls of backends that meet a node that does not answer, or a full queue.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 
 use super::{doubtful, session};
-use crate::error::{ErrorCode, Outcome};
-use crate::id::{NodeId, RoomName, StreamKey, UserId};
-use crate::link::{Answer, Reply, Request};
+use crate::error::Outcome;
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::link::Answer;
 use crate::protocol::api::sessions::{CustomClose, Selection, SessionAction, SessionOrder};
 use crate::protocol::{Qos, Recipient, SendMeta, SendRequest};
-use crate::router::Router;
 use crate::service::BackendService;
 
 fn bob() -> UserId {
@@ -28,50 +26,6 @@ fn close(code: u16) -> SessionOrder {
         sessions: Selection::of(Some(bob())),
         action: SessionAction::Close(Some(close)),
     }
-}
-
-/// Returns the result of a call if the other node knows only the plain order to disconnect. It must come without a pause.
-fn with_older_node<T>(router: &Router, call: impl Future<Output = T>) -> T {
-    let topology = router.topology();
-    let link = topology.link(&NodeId::new("n2").unwrap()).unwrap();
-    router.link_connected(link);
-    let mut call = pin!(call);
-    for _ in 0..5 {
-        if let Some(result) = call.as_mut().now_or_never() {
-            return result;
-        }
-        for (seq, request) in link.take_batch(100, 1 << 20) {
-            let (outcome, answer) = match request {
-                Request::Order(it) if *it == SessionOrder::disconnect(bob()) => {
-                    (Outcome::Done, Answer::Closed(2))
-                }
-                _ => (Outcome::Unreachable, Answer::None),
-            };
-            router.link_reply(
-                link,
-                Reply {
-                    seq,
-                    outcome,
-                    answer,
-                },
-            );
-        }
-    }
-    panic!("the call has not ended");
-}
-
-#[test]
-fn an_older_node_gets_a_plain_disconnect_and_other_calls_fail_at_once() {
-    let router = Arc::new(doubtful().0);
-    let service = BackendService::new(Arc::clone(&router));
-    let order = |order| with_older_node(&router, service.order(&order));
-    assert_eq!(order(close(4501)), Ok(2));
-    assert_eq!(order(close(4000)), Err(ErrorCode::Unsupported));
-    let mut of_one = close(4501);
-    of_one.sessions.only = Some(session(&router, &bob()).id());
-    assert_eq!(order(of_one), Err(ErrorCode::Unsupported));
-    let reports = with_older_node(&router, service.node_reports());
-    assert_eq!(reports, Err(ErrorCode::Unsupported));
 }
 
 #[test]

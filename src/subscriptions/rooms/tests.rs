@@ -418,7 +418,7 @@ fn a_second_session_of_a_user_waits_until_the_owner_knows_it_too() {
     let listener = (SessionId(2), '2', &user("a"));
     rooms.join(&lobby(), listener, None, |_| ticket.clone());
     let report = room(&mut rooms).report_of(SessionId(2)).unwrap();
-    let standings = (report.standing, report.client.unwrap().standing);
+    let standings = (report.standing, report.client.standing);
     assert_eq!(standings, (Standing::There, Standing::Came));
     advance(&mut rooms, at(1));
     assert_eq!(ticket.outcome.get(), None);
@@ -456,10 +456,7 @@ fn answer(rooms: &mut Rooms<u64, Ticket>, report: Report, outcome: Outcome) -> O
 
 /// Returns the listeners whose infos a report has.
 fn described(report: &Report) -> Vec<u64> {
-    let clients = report
-        .listeners
-        .iter()
-        .map(|it| it.client.as_ref().unwrap());
+    let clients = report.listeners.iter().map(|report| &report.client);
     let with_infos = clients.filter(|client| {
         let profile = client.profile.as_ref().unwrap();
         assert!(profile.follows && client.infos_follow == (profile.info_bytes() == 0));

@@ -34,11 +34,11 @@ fn report_at(
     whole: bool,
     users: &[(&str, Standing)],
 ) -> Vec<(String, bool)> {
-    // As an older node reports them.
+    // Each user has one session on a node.
     let users = users.iter().map(|(name, standing)| MemberReport {
         user: user(name),
         standing: *standing,
-        client: None,
+        ..client(1, *standing, None)
     });
     let extent = if whole {
         Extent::Whole
@@ -209,12 +209,12 @@ fn client(session: u64, standing: Standing, profile: Option<ProfileFields>) -> M
     MemberReport {
         user: user("a"),
         standing: Standing::Came,
-        client: Some(ClientReport {
+        client: ClientReport {
             session: SessionId(session),
             standing,
             profile: profile.map(Profile::from),
             infos_follow: false,
-        }),
+        },
     }
 }
 
@@ -224,7 +224,7 @@ fn shown(changes: &[Change]) -> String {
         let sign = if change.joined { '+' } else { '-' };
         match &change.who {
             Who::User(user) => format!("{sign}{user}"),
-            Who::Client(client) => format!("{sign}{}", client.session.unwrap().0),
+            Who::Client(client) => format!("{sign}{}", client.session.0),
         }
     });
     shown.collect::<Vec<_>>().join(" ")
@@ -366,7 +366,7 @@ fn a_client_whose_infos_follow_counts_at_once_keeps_known_infos_and_is_announced
             ..ProfileFields::default()
         };
         let mut member = client(id, Standing::Came, Some(profile));
-        member.client.as_mut().unwrap().infos_follow = info.is_none();
+        member.client.infos_follow = info.is_none();
         let report = (Extent::Whole, &[member][..]);
         shown(&rosters.update(NOW, (&lobby(), false), &peer("n1"), report))
     };

@@ -5,7 +5,6 @@ use crate::protocol::{Messages, Page};
 use crate::store::{
     Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, MessageRecord, Reported,
 };
-use crate::wire::Wire as _;
 
 fn record() -> MessageRecord {
     MessageRecord {
@@ -142,18 +141,4 @@ pub fn page() -> Answer {
         recovered: Some(false),
         more: true,
     }))
-}
-
-#[test]
-fn a_node_without_a_feed_reads_the_rest_of_each_operation() {
-    for (place, operation) in operations().into_iter().enumerate() {
-        let mut proto = operation.into_proto();
-        proto.feed = None;
-        let rest = if place == 0 {
-            append()
-        } else {
-            Operation::Barrier
-        };
-        assert_eq!(Operation::from_proto(proto), Ok(rest));
-    }
 }

@@ -29,8 +29,6 @@ fn caller(cluster: &str, node: &str) -> proto::Caller {
         node: node.to_owned(),
         generation: 1,
         partitions: Partitions::DEFAULT.count().into(),
-        knows_conversations: true,
-        knows_feed: true,
     }
 }
 
@@ -86,6 +84,26 @@ fn a_peer_of_another_cluster_cannot_forge_log_lines() {
     let log = logged(&cluster);
     assert!(log.contains("a peer is refused"), "{log}");
     assert_is_clean(&log);
+}
+
+#[test]
+fn a_peer_with_another_protocol_version_is_refused_and_told_why() {
+    let cluster = talkative(1, &[]);
+    let node = &cluster.nodes[0];
+    Runtime::new().expect("the runtime starts").block_on(async {
+        let mut client = client(node).await;
+        for version in [PROTOCOL_VERSION - 1, PROTOCOL_VERSION + 1] {
+            let mut call = exchange("127.0.0.1:1", "ws://n9");
+            call.caller.as_mut().expect("a caller").protocol_version = version;
+            let refused = client.exchange(call).await;
+            let refused = refused.expect_err("the node refuses the call");
+            let why =
+                format!("speaks version {version} of the protocol, this node {PROTOCOL_VERSION}");
+            assert!(refused.message().contains(&why), "{refused:?}");
+        }
+    });
+    node.log_with("of the protocol");
+    assert_eq!(node.view().expect("the node answers").state("n9"), "down");
 }
 
 #[test]

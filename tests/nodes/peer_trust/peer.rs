@@ -171,8 +171,6 @@ impl Caller {
             node: node.to_owned(),
             generation: 1,
             partitions: Partitions::DEFAULT.count().into(),
-            knows_conversations: true,
-            knows_feed: true,
         })
     }
 
