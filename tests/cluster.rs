@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use support::node::run;
+use support::node::{run, runner_with_late_clock};
 use support::{
-    Client, Cluster, Node, PATIENCE, Signal, View, holds_for, promised, skipped, wait_until, within,
+    Client, Cluster, Node, PATIENCE, Signal, View, holds_for, promised, wait_until, within,
 };
 
 /// Maximum time after the last node listens until all nodes see each other.
@@ -297,15 +297,11 @@ fn a_node_that_reaches_no_seed_logs_the_reason_for_each_one() {
 
 #[test]
 fn a_node_is_not_ready_while_its_clock_is_days_behind() {
-    // The node uses the library directly, because the program `faketime` would run the node as a child process.
-    let asked = ["-f", "+0d", "printenv", "LD_PRELOAD"];
-    let Ok(library) = Command::new("faketime").args(asked).output() else {
-        return skipped("faketime is not installed");
+    let Some(late) = runner_with_late_clock(Duration::from_secs(3 * 24 * 3600)) else {
+        return;
     };
-    let library = String::from_utf8_lossy(&library.stdout).trim().to_owned();
     let mut cluster = Cluster::reserve(3);
-    let late = format!("env LD_PRELOAD={library} FAKETIME=-3d FAKETIME_DONT_FAKE_MONOTONIC=1");
-    cluster.nodes[2].runner = late.split(' ').map(str::to_owned).collect();
+    cluster.nodes[2].runner = late;
     cluster.start_in_order(&[0, 1, 2]);
     let why = "clocks of this node and of the other nodes differ";
     wait_until(PATIENCE, "n3 reports its wrong clock", || {

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, UNIX_EPOCH};
 
 use ringpost::id::{StreamKey, UserId};
 use ringpost::protocol::api::backup::{Block, MEDIA_TYPE, RestoreRequest, RestoreStep};
@@ -11,7 +12,7 @@ use ringpost::store::{Message, SavedMessage, SavedStream, Version};
 use ringpost::wire::Wire as _;
 use serde_json::{Value, json};
 
-use crate::support::node::BINARY;
+use crate::support::node::{BINARY, runner_with_late_clock};
 use crate::support::process::lines;
 use crate::support::{
     Client, Cluster, Killed, Node, PATIENCE, Position, Signal, http, promised, wait_until,
@@ -235,6 +236,60 @@ fn three_nodes_are_restored_into_one_and_into_four_with_acks_rooms_and_removals(
         );
         restore(node, &shelf.file()).failed_with("has been restored into it");
     }
+}
+
+/// Version 0.2.0 has written this file, and nothing writes it again. If the test fails, users cannot upgrade.
+#[test]
+fn a_backup_of_version_0_2_0_is_restored_with_acks_members_changes_and_removals() {
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/0.2.0.backup");
+    // The node runs at the time of the backup, because a restore leaves out messages that are too old.
+    let saved_at = UNIX_EPOCH + Duration::from_secs(1_798_529_944);
+    let Some(runner) = runner_with_late_clock(saved_at.elapsed().unwrap_or_default()) else {
+        return;
+    };
+    let mut cluster = Cluster::reserve(1);
+    cluster.nodes[0].runner = runner;
+    let cluster = cluster.started();
+    let node = &cluster.nodes[0];
+    restore(node, &file).succeeded();
+
+    let get = |path: &str| node.call_admin("GET", &format!("/v1/{path}"), "");
+    let table = |list: &Value, fields: &[&str]| -> Value {
+        let row =
+            |item: &Value| -> Value { fields.iter().map(|name| item[name].clone()).collect() };
+        list.as_array().expect("a list").iter().map(row).collect()
+    };
+    assert_eq!(
+        stored(node, "rooms/lobby"),
+        [json!(["ann", "l", "Zoë", 1_798_529_942_649_u64])]
+    );
+    assert_eq!(
+        table(&get("users/bob/messages")["messages"], &["id", "body"]),
+        json!([["m0", {"order": 0}], ["m1", {"order": 1}], ["m2", {"order": 2}]])
+    );
+    let (mut bob, _) = Client::welcomed(&node.url("bob"));
+    bob.expect_messages(&["m1", "m2"]);
+    let ticket = get("rooms/ticket/messages");
+    assert_eq!(
+        table(&ticket["messages"], &["from", "id", "body", "state"]),
+        json!([
+            ["ann", "first", "hello", null],
+            ["ann", "edited", "typo", "edited"],
+            ["ann", "deleted", null, "deleted"],
+            ["bot", "answer", "It arrives.", null],
+        ])
+    );
+    assert_eq!(
+        table(&get("rooms/ticket/members")["members"], &["user", "rights"]),
+        json!([["ann", "rw"], ["cy", "rw"], ["dee", "r"]])
+    );
+    // Cy has read the first message, and a deleted one is not unread.
+    wait_until(PATIENCE, "Cy's list has the room", || {
+        table(&get("users/cy/rooms")["rooms"], &["room", "unread"]) == json!([["ticket", 2]])
+    });
+    let again = backup(node, &cluster.directory.join("again")).succeeded();
+    let content = "8 messages, 3 memberships, 4 marks of removal";
+    assert!(again.out.contains(content), "{again:?}");
 }
 
 #[test]

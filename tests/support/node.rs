@@ -322,6 +322,24 @@ pub fn run(args: &[&str]) -> (String, bool) {
     (stdout, output.status.success())
 }
 
+/// Returns a [`Node::runner`] under which the wall clock is behind by this time. Without faketime, prints that the test is
+/// skipped.
+pub fn runner_with_late_clock(behind: Duration) -> Option<Vec<String>> {
+    // The node uses the library directly, because the program `faketime` would run the node as a child process.
+    let asked = ["-f", "+0d", "printenv", "LD_PRELOAD"];
+    let Ok(library) = Command::new("faketime").args(asked).output() else {
+        super::skipped("faketime is not installed");
+        return None;
+    };
+    let library = String::from_utf8_lossy(&library.stdout);
+    Some(vec![
+        "env".to_owned(),
+        format!("LD_PRELOAD={}", library.trim()),
+        format!("FAKETIME=-{}", behind.as_secs()),
+        "FAKETIME_DONT_FAKE_MONOTONIC=1".to_owned(),
+    ])
+}
+
 /// Removes the settings of the test's own environment.
 fn clean_environment(command: &mut Command) {
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("RINGPOST_")) {
