@@ -508,8 +508,7 @@ pub struct InboxConfig {
 impl InboxConfig {
     /// Largest [`Self::bytes_max`].
     pub const BYTES_MAX: usize = 16 * 1024 * 1024;
-    /// Largest [`Self::dedupe_ids_max`]: all go to another node in one message, with 23 bytes each, and after a split
-    /// those of both sides.
+    /// Largest [`Self::dedupe_ids_max`]: a merge sends all to the replicas in one operation, with 16 bytes each.
     pub const DEDUPE_IDS_MAX: usize = 1_000_000;
 }
 

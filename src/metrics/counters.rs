@@ -104,6 +104,8 @@ counters! {
     sessions_replaced,
     /// Replicas replaced because they did not acknowledge.
     holders_passed_over,
+    /// Transfers of a partition that were given up, because the other node sent no chunk at all for 10 s.
+    transfers_stalled,
     /// Messages and keyed entries that were not used, because their copy had missed removals that are forgotten.
     outdated_set_aside,
     /// Times that the data directory could not be written, and damaged files that were found in it.

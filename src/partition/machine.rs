@@ -9,12 +9,13 @@ use super::message::{Configuration, Replica, ReplicaMessage, Report, SnapshotChu
 use super::owner::{Owner, Waiter};
 use super::snapshot::{IncomingSnapshot, OutgoingSnapshot};
 use super::step::{LocalDisk, Members, Output, Step};
+use super::transfers::{ChunkWish, Purpose};
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::ring::PartitionId;
 use crate::store::{
     Ballot, Branch, Budget, Changes, Journal, Key, MayForget, Millis, Offset, Operation,
-    PartitionLog, Position, Process, Resume, Resumed, Value, Version, Versioned,
+    PartitionLog, Position, Process, Resume, ResumePoint, Resumed, Value, Version, Versioned,
 };
 
 /// Time that a candidate waits for silent members before it opens the partition, if it needs nothing from them.
@@ -23,8 +24,6 @@ const CAMPAIGN_MS: Millis = 1500;
 const CAMPAIGN_MAX_MS: Millis = 5000;
 /// Time that a node leaves the take-over to another node before it campaigns itself.
 const YIELD_MS: Millis = 6000;
-/// Time after which a request for a chunk counts as lost.
-const FETCH_MS: Millis = 10_000;
 /// Time that a follower waits for the news of a live owner before it passes the configuration on, and between repeats.
 const PASS_MS: Millis = 400;
 /// Least round of a root that begins without any knowledge of a past that absent members may have. Roots are ordered by their
@@ -447,8 +446,7 @@ impl<T> Partition<T> {
     pub fn tick(&mut self, step: &mut Step<'_, T>) {
         let is_live = |node: &Process| step.live.contains(node);
         self.outgoing.retain(|to, _| is_live(to));
-        let is_late = |(_, at)| step.now >= at + FETCH_MS;
-        (self.incoming).retain(|from, fetch| is_live(from) && !fetch.asked.is_some_and(is_late));
+        self.incoming.retain(|from, _| is_live(from));
         if self.is_settled(step) {
             return;
         }
@@ -476,35 +474,34 @@ impl<T> Partition<T> {
         self.request_report(step, node);
     }
 
-    /// Returns the nodes whose snapshots wait for a call of [`Self::next_chunk`].
-    pub fn transfers(&self) -> impl Iterator<Item = Process> {
-        let incoming = self.incoming.iter();
-        let waiting = incoming.filter(|(_, fetch)| fetch.asked.is_none());
-        waiting.map(|(from, _)| *from)
-    }
-
-    /// Requests the next chunk of another node's copies, now that the connection may carry it.
-    pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) {
+    /// Requests the next chunk of another node's copies. Returns false if none is wanted any more.
+    pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
         let fetch = self.incoming.get(&from);
         let Some(fetch) = fetch.filter(|fetch| fetch.asked.is_none()) else {
-            return;
+            return false;
         };
-        let known = match &self.role {
-            _ if fetch.has_begun => Vec::new(),
-            Role::Follower => self.copy.iter().map(|copy| copy.branch.clone()).collect(),
+        let (known, resume) = match (&self.role, &self.copy) {
+            _ if fetch.has_begun => (Vec::new(), None),
+            (Role::Follower, Some(copy)) => (vec![copy.branch.clone()], copy.resume_point.clone()),
             // This node may open with one of the copies, and then needs all its streams.
-            Role::Candidate(_) => [vec![Branch::default()], self.known()].concat(),
-            Role::Owner(_) => self.known(),
+            (Role::Candidate(_), _) => ([vec![Branch::default()], self.known()].concat(), None),
+            (Role::Follower | Role::Owner(_), _) => (self.known(), None),
         };
         self.last_fetch = self.last_fetch.wrapping_add(1);
         let id = self.last_fetch;
         if let Some(fetch) = self.incoming.get_mut(&from) {
-            (fetch.has_begun, fetch.asked) = (true, Some((id, step.now)));
+            (fetch.has_begun, fetch.asked) = (true, Some(id));
         }
         if let Role::Candidate(candidate) = &mut self.role {
             candidate.since = step.now;
         }
-        step.send(from, ReplicaMessage::Fetch { id, known });
+        step.send(from, ReplicaMessage::Fetch { id, known, resume });
+        true
+    }
+
+    /// Ends the transfer from a node that sends no chunks. A later tick or report begins another one if it is still needed.
+    pub fn give_up_transfer(&mut self, from: Process) {
+        self.incoming.remove(&from);
     }
 
     // ---- other nodes ---------------------------------------------------------------------------
@@ -555,8 +552,8 @@ impl<T> Partition<T> {
                     owner.flushes.flushed(from, attempt, offset);
                 }
             }
-            ReplicaMessage::Fetch { id, known } => {
-                return self.send_snapshot(step, from, id, &known);
+            ReplicaMessage::Fetch { id, known, resume } => {
+                return self.send_snapshot(step, from, id, &known, resume);
             }
             ReplicaMessage::Snapshot(chunk) => self.handle_snapshot(step, from, *chunk),
             ReplicaMessage::Owner { config, known } => {
@@ -580,16 +577,12 @@ impl<T> Partition<T> {
                 ballot,
                 known,
                 whole,
-                at_once,
                 forgotten,
             } => {
                 if self.promise(ballot) && self.follow(step, ballot, &known, whole, forgotten) {
                     let is_complete = self.copy().is_some_and(PartitionLog::is_complete);
                     self.acknowledge(step, from, is_complete);
                     self.fetch_missing(step);
-                    if at_once {
-                        self.next_chunk(step, from);
-                    }
                 } else {
                     self.report(step, from, &[], true);
                 }
@@ -744,14 +737,31 @@ impl<T> Partition<T> {
     fn fetch(&mut self, step: &mut Step<'_, T>, from: Process) {
         if let btree_map::Entry::Vacant(fetch) = self.incoming.entry(from) {
             fetch.insert(IncomingSnapshot::default());
-            step.out.push(Output::WantsChunk(from));
+            self.want_chunk(step, from, false);
         }
     }
 
+    fn want_chunk(&self, step: &mut Step<'_, T>, from: Process, has_begun: bool) {
+        let purpose = match self.role {
+            Role::Candidate(_) => Purpose::TakeOver,
+            Role::Owner(_) => Purpose::Merge,
+            Role::Follower => Purpose::Replica,
+        };
+        let wish = ChunkWish { purpose, has_begun };
+        step.out.push(Output::WantsChunk(from, wish));
+    }
+
     /// Sends the next chunk of the copies that `to` lacks.
-    fn send_snapshot(&mut self, step: &mut Step<'_, T>, to: Process, id: u32, known: &[Branch]) {
+    fn send_snapshot(
+        &mut self,
+        step: &mut Step<'_, T>,
+        to: Process,
+        id: u32,
+        known: &[Branch],
+        resume: Option<ResumePoint>,
+    ) {
         if !known.is_empty() {
-            let outgoing = OutgoingSnapshot::new(self.all_copies(), known);
+            let outgoing = OutgoingSnapshot::new(self.all_copies(), known, resume);
             self.outgoing.insert(to, outgoing);
         }
         let Some(mut outgoing) = self.outgoing.remove(&to) else {
@@ -767,7 +777,7 @@ impl<T> Partition<T> {
     /// Handles a chunk. A replica adds it to its own copy; a candidate or an owner collects the copies to merge them.
     fn handle_snapshot(&mut self, step: &mut Step<'_, T>, from: Process, chunk: SnapshotChunk) {
         let asked = self.incoming.get(&from).and_then(|fetch| fetch.asked);
-        let asked = asked.filter(|(id, _)| *id == chunk.id);
+        let asked = asked.filter(|id| *id == chunk.id);
         let Some(mut fetch) = asked.and_then(|_| self.incoming.remove(&from)) else {
             return;
         };
@@ -809,7 +819,7 @@ impl<T> Partition<T> {
         if !chunk.is_last {
             fetch.asked = None;
             self.incoming.insert(from, fetch);
-            return step.out.push(Output::WantsChunk(from));
+            return self.want_chunk(step, from, true);
         }
         match &mut self.role {
             Role::Follower => {}
@@ -1185,7 +1195,7 @@ impl<T> Partition<T> {
             let mut others = step.live.iter().filter(|node| **node != self.me);
             let has_all = others.all(|node| candidate.reports.contains_key(node));
             // This node schedules its fetches itself, so a fetch that has not begun is no sign of a silent member.
-            let is_waiting = self.transfers().next().is_some();
+            let is_waiting = self.incoming.values().any(|fetch| fetch.asked.is_none());
             let waited = step.now.saturating_sub(candidate.since);
             let is_late = !is_waiting
                 && (waited >= CAMPAIGN_MAX_MS

@@ -1,6 +1,6 @@
 //! The messages that nodes exchange about one partition, and the configuration that they agree on.
 
-use crate::store::{Ballot, Branch, Chunk, Offset, Operation, Process};
+use crate::store::{Ballot, Branch, Chunk, Offset, Operation, Process, ResumePoint};
 
 /// A node that follows the owner, and whose acknowledgements count for commits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,6 +89,8 @@ pub enum ReplicaMessage {
         /// Branches that the sender has, in its first request; empty in all others. The first branch is that of the
         /// copy which gets the chunks: only streams that changed after it are needed.
         known: Vec<Branch>,
+        /// In the first request of a replica: what its copy has kept from an earlier transfer.
+        resume: Option<ResumePoint>,
     },
     /// Answers `Fetch`.
     Snapshot(Box<SnapshotChunk>),
@@ -100,8 +102,6 @@ pub enum ReplicaMessage {
         known: Vec<Branch>,
         /// Last operation up to which the replica's copy agrees with the owner's.
         whole: Offset,
-        /// True if so little is missing that the replica fetches it without waiting for other partitions.
-        at_once: bool,
         /// A copy without the operations up to here has missed marks that the owner has forgotten.
         forgotten: Offset,
     },
@@ -131,6 +131,18 @@ pub enum ReplicaMessage {
 }
 
 impl ReplicaMessage {
+    /// Returns true if the receiver no longer waits for the answer to its `Fetch`, if it has sent one.
+    pub fn answers_fetch(&self) -> bool {
+        matches!(
+            self,
+            Self::Snapshot(_)
+                | Self::Report(Report {
+                    is_refusal: true,
+                    ..
+                })
+        )
+    }
+
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
@@ -152,7 +164,7 @@ pub struct SnapshotChunk {
     pub branch: Option<Branch>,
     /// Last operation of the copy at this moment.
     pub end: Offset,
-    /// The next keyed entries and streams that the receiver lacks. Only the copy's last chunk has the ids.
+    /// The next part of what the receiver lacks.
     pub content: Chunk,
     /// True if this chunk ends the last of the copies.
     pub is_last: bool,

@@ -8,7 +8,8 @@
 //! | --- | --- |
 //! | `message`, `step` | what nodes send each other; the input and output of the state machine |
 //! | `machine` | [`Partition`], the state machine: the roles of follower, candidate and owner, and the election |
-//! | `owner`, `flush`, `snapshot` | the owner's work; its wait for disks; transfers of copies |
+//! | `owner`, `flush` | the owner's work; its wait for disks |
+//! | `snapshot`, `transfers` | how a copy is cut into chunks; when a node asks for the next one |
 //! | `conversation`, `member_log` | the committed state of a room's members; their recent changes |
 //! | `set`, `backups` | the partitions of one shard, as the router uses them; what they remember of backups |
 //! | `placement`, `context` | which node owns which partition; the settings and the state of the node |
@@ -25,6 +26,7 @@ mod placement;
 mod set;
 mod snapshot;
 mod step;
+mod transfers;
 
 pub(crate) use self::context::Context;
 pub use self::context::{FeedConfig, PartitionConfig};
@@ -38,3 +40,4 @@ pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
 pub use self::set::targets::Lookup;
 pub(crate) use self::set::{Effect, PartitionSet};
 pub use self::step::{LocalDisk, Members, Output, Step};
+pub use self::transfers::{ChunkRequest, ChunkWish, Purpose, Transfers};

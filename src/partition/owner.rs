@@ -30,10 +30,6 @@ const HAND_OVER_MS: Millis = 1000;
 const APPEND_OPERATIONS_MAX: usize = 64;
 /// An operation of this size, in bytes, begins a new message.
 const OWN_APPEND_BYTES: usize = 4096;
-/// A replica that lacks no more than this, in bytes, fetches it without waiting for the transfers of other partitions.
-const AT_ONCE_BYTES: usize = 8 * 1024;
-/// So many events of the feed always exceed [`AT_ONCE_BYTES`].
-const AT_ONCE_EVENTS: usize = 32;
 /// Number of places for uncommitted operations that an owner keeps when all are committed.
 const CHANGED_IDLE_MAX: usize = 32;
 
@@ -487,10 +483,6 @@ impl<T> Owner<T> {
         let forgotten = self.copy.forgotten.offset;
         let whole = continued.map(|branch| branch.whole);
         let whole = whole.filter(|whole| *whole >= forgotten).unwrap_or(0);
-        let changed = self.copy.streams().filter(|(_, s)| s.last > whole);
-        let bytes: usize = changed.map(|(_, stream)| stream.taken()).sum();
-        let events = self.copy.feed_entries(whole, None).take(AT_ONCE_EVENTS);
-        let bytes = bytes + events.map(|it| it.event.size()).sum::<usize>();
         let Ballot { round, owner } = self.config.ballot;
         self.config.ballot = Ballot::after(round, owner);
         peer.state = PeerState::Following(Progress {
@@ -505,7 +497,6 @@ impl<T> Owner<T> {
             ballot: self.config.ballot,
             known: self.copy.known().cloned().collect(),
             whole,
-            at_once: bytes <= AT_ONCE_BYTES,
             forgotten,
         };
         step.send(node, message);

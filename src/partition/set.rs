@@ -2,7 +2,7 @@
 //!
 //! Each call gets a [`Context`] and queues [`Effect`]s. This file passes messages, views and ticks to the state machines,
 //! and handles their outputs. The files beside it have the requests (`writes`, `changes`, `reads`, `removal`, `members`, `backup`) and what
-//! the partitions share (`disk`, `transfers`). `upkeep` has an owner's schedule for the messages that change, and `targets` those of them that
+//! the partitions share (`disk`). `upkeep` has an owner's schedule for the messages that change, and `targets` those of them that
 //! are archived. `feed` has the events for the backend; `unread` adds one kind of them, by `timers`.
 
 mod backup;
@@ -14,7 +14,6 @@ mod reads;
 mod removal;
 pub(super) mod targets;
 mod timers;
-mod transfers;
 mod unread;
 mod upkeep;
 mod writes;
@@ -29,7 +28,9 @@ use super::backups::Listings;
 use super::context::Context;
 use super::machine::Partition;
 use super::message::ReplicaMessage;
+use super::snapshot::CHUNK_BYTES;
 use super::step::{Members, Output, Step};
+use super::transfers::ChunkWish;
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
@@ -43,7 +44,6 @@ use crate::store::{
 const TURNS: usize = 5;
 /// Time after which an unanswered question no longer measures how slow a node is.
 const PROBE_MS: Millis = 10_000;
-const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The copies of inboxes and rooms on a node.
 #[derive(Debug, Clone, Copy, Default)]
@@ -61,6 +61,8 @@ pub struct StreamCounts {
 pub enum Effect<T> {
     /// Send a message about a partition to another node.
     Send(Process, PartitionId, ReplicaMessage),
+    /// Call [`PartitionSet::next_chunk`] later; see [`Output::WantsChunk`].
+    WantsChunk(Process, PartitionId, ChunkWish),
     /// Tell a sender the outcomes of its messages; see [`Output::Settled`].
     Settled {
         to: T,
@@ -92,13 +94,6 @@ pub enum Effect<T> {
     LookUp(Box<Lookup>),
 }
 
-/// Transfers from one node to this shard. Only one chunk is under way at a time, so that copying does not delay messages.
-#[derive(Debug, Default)]
-struct Transfers {
-    waiting: VecDeque<PartitionId>,
-    under_way: Option<(PartitionId, Millis)>,
-}
-
 /// A step that waits for the disk.
 #[derive(Debug)]
 enum Unwritten<T> {
@@ -110,7 +105,7 @@ enum Unwritten<T> {
     Flushed(Process, ReplicaMessage),
 }
 
-/// The partitions of one shard of a node, and what they share: the queues of transfers, the wait for the disk, and the
+/// The partitions of one shard of a node, and what they share: the wait for the disk, and the
 /// measured delays of other nodes.
 ///
 /// After each call that changes it, the caller takes all effects with [`Self::next_effect`]. `T` identifies a sender that
@@ -138,7 +133,6 @@ pub struct PartitionSet<T> {
     unread: UnreadTimers,
     pub targets: ArchivedTargets,
     effects: VecDeque<Effect<T>>,
-    transfers: BTreeMap<Process, Transfers>,
     /// Partitions that this node newly serves, or serves from another copy than before. The caller takes these, and makes
     /// their readers subscribe again.
     pub opened: BTreeSet<PartitionId>,
@@ -183,7 +177,6 @@ impl<T> PartitionSet<T> {
             unread: UnreadTimers::default(),
             targets: ArchivedTargets::default(),
             effects: VecDeque::new(),
-            transfers: BTreeMap::new(),
             opened: BTreeSet::new(),
             moved: BTreeMap::new(),
             journal: None,
@@ -326,10 +319,7 @@ impl<T> PartitionSet<T> {
                 }
                 Effect::Send(to, partition, message)
             }
-            Output::WantsChunk(node) => {
-                self.want_transfer(node, partition);
-                return self.next_transfer(ctx, node);
-            }
+            Output::WantsChunk(node, wish) => Effect::WantsChunk(node, partition, wish),
             Output::Settled {
                 to,
                 copies,
@@ -387,9 +377,6 @@ impl<T> PartitionSet<T> {
         }
         let is_answer = |it: &ReplicaMessage| matches!(it, Report(_) | Snapshot(_) | Acked { .. });
         let is_answer = messages.iter().any(is_answer);
-        let is_refusal = |it: &ReplicaMessage| matches!(it, Report(report) if report.is_refusal);
-        let ends_transfer = |it: &ReplicaMessage| matches!(it, Snapshot(_)) || is_refusal(it);
-        let ends_transfer = messages.iter().any(ends_transfer);
         let probe = self.probes.get(&from);
         let probe = probe.filter(|(of, _)| is_answer && *of == partition);
         if let Some((_, asked)) = probe.copied() {
@@ -406,16 +393,22 @@ impl<T> PartitionSet<T> {
                 it.receive(step, from, message);
             }
         });
-        let transfers = self.transfers.get_mut(&from).filter(|_| ends_transfer);
-        let under_way = transfers.map(|transfers| &mut transfers.under_way);
-        if under_way.is_some_and(|it| it.take_if(|(id, _)| *id == partition).is_some()) {
-            self.next_transfer(ctx, from);
-        }
+    }
+
+    /// See [`Partition::next_chunk`].
+    pub fn next_chunk(&mut self, ctx: &Context<'_>, from: Process, partition: PartitionId) -> bool {
+        self.change(ctx, partition, |machine, step| {
+            machine.next_chunk(step, from)
+        })
+    }
+
+    /// See [`Partition::give_up_transfer`].
+    pub fn give_up_transfer(&mut self, ctx: &Context<'_>, from: Process, partition: PartitionId) {
+        self.change(ctx, partition, |machine, _| machine.give_up_transfer(from));
     }
 
     /// Handles a new connection to a node, in either direction.
     pub fn connected(&mut self, ctx: &Context<'_>, node: Process) {
-        self.transfers.remove(&node);
         self.probes.remove(&node);
         for id in self.ids() {
             self.change(ctx, id, |it, step| it.connected(step, node));
@@ -425,7 +418,6 @@ impl<T> PartitionSet<T> {
     /// Handles a change of the members or of the ring.
     pub fn on_view(&mut self, ctx: &Context<'_>) {
         let is_live = |node: &Process| ctx.placement.live.contains(node);
-        self.transfers.retain(|node, _| is_live(node));
         self.delays.retain(|(node, _)| is_live(node));
         self.probes.retain(|node, _| is_live(node));
         for id in self.ids() {
@@ -446,10 +438,6 @@ impl<T> PartitionSet<T> {
                 continue;
             }
             self.change(ctx, partition, Partition::tick);
-            // A transfer that got no answer may have left the queue.
-            for node in self.of(partition).transfers().collect::<Vec<_>>() {
-                self.want_transfer(node, partition);
-            }
         }
         self.listings.expire(now);
         (self.member_logs).retain(|id| self.all[id.get() / self.step].expire_member_log(now));
@@ -460,9 +448,6 @@ impl<T> PartitionSet<T> {
         for partition in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.sweep(ctx, partition);
             self.expire_events(ctx, partition);
-        }
-        for node in self.transfers.keys().copied().collect::<Vec<_>>() {
-            self.next_transfer(ctx, node);
         }
     }
 

@@ -1,9 +1,22 @@
 //! Snapshots on their way between nodes: the state of a transfer at its receiver and at its sender.
 
+use std::collections::VecDeque;
+
 use super::message::SnapshotChunk;
 use super::step::Members;
 use crate::id::StreamKey;
-use crate::store::{Branch, FeedEntry, Key, Millis, Offset, PartitionLog};
+use crate::store::{
+    Branch, Chunk, Entry, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog,
+    ResumePoint, StreamState,
+};
+
+/// Size of a chunk, in bytes: 10 ms at 50 Mbit/s.
+pub(super) const CHUNK_BYTES: usize = 64 * 1024;
+
+/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit into a window at once.
+pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
+    chunk_bytes / 16
+}
 
 /// A transfer of another node's copies to this one. A replica adds them to its own copy; a candidate or owner merges them.
 #[derive(Debug, Default)]
@@ -12,8 +25,143 @@ pub(super) struct IncomingSnapshot {
     pub(super) copies: Vec<PartitionLog>,
     /// True once the first request is sent.
     pub(super) has_begun: bool,
-    /// Id and time of the request that has no answer yet.
-    pub(super) asked: Option<(u32, Millis)>,
+    /// Id of the request that has no answer yet.
+    pub(super) asked: Option<u32>,
+}
+
+/// What is left of the size of a chunk.
+#[derive(Debug)]
+struct Space {
+    bytes: usize,
+    /// The next item is taken whatever its size is. Otherwise a message that is larger than a chunk would never be sent.
+    takes_any: bool,
+    /// An item did not fit. No later one is taken, because they have an order.
+    is_full: bool,
+}
+
+impl Space {
+    /// Returns true if an item of this size goes into the chunk.
+    fn take(&mut self, bytes: usize) -> bool {
+        self.is_full |= !std::mem::take(&mut self.takes_any) && bytes > self.bytes;
+        self.bytes = self.bytes.saturating_sub(bytes);
+        !self.is_full
+    }
+}
+
+/// How far the transfer of one copy has come. The copy may change between two chunks: a replica gets these changes as
+/// operations, and any other receiver starts again.
+#[derive(Debug)]
+struct Progress {
+    /// The receiver has all that has not changed after this offset.
+    since: Offset,
+    /// The end of the copy at its first chunk. Later events and messages are not sent: a transfer that followed them might never end.
+    end: Offset,
+    /// The last event that was sent.
+    event: Option<FeedEntry>,
+    /// The last keyed entry that was sent.
+    keyed: Option<(StreamKey, Key)>,
+    /// The remaining streams in their order, each with the offset after which its messages are still to be sent.
+    streams: VecDeque<(StreamKey, Offset)>,
+    /// The last id that was sent.
+    id: Option<(Offset, MessageKey)>,
+}
+
+impl Progress {
+    fn new(copy: &PartitionLog, since: Offset, resume: Option<&ResumePoint>) -> Self {
+        let lacking = copy.changed_after(since).into_iter().filter_map(|key| {
+            let after = resume.map_or(Some(0), |point| point.lacks_after(copy, &key))?;
+            Some((key, after))
+        });
+        Self {
+            since,
+            end: copy.end(),
+            event: None,
+            keyed: None,
+            streams: lacking.collect(),
+            id: None,
+        }
+    }
+
+    /// Returns what comes next. The copy is done if that leaves space.
+    fn next_content(&mut self, now: Millis, copy: &PartitionLog, space: &mut Space) -> Chunk {
+        // Events and marks go first, so that a copy which gets only a part has those of its messages. Ids go last, because an
+        // id without its message would keep that message from being merged.
+        Chunk {
+            feed: self.next_events(copy, space),
+            keyed: self.next_keyed(copy, space),
+            streams: self.next_streams(now, copy, space),
+            ids: self.next_ids(copy, space),
+            meta: None,
+        }
+    }
+
+    fn next_events(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<FeedEntry> {
+        let events = copy.feed_entries(self.since, self.event.as_ref());
+        let events = events.filter(|entry| entry.offset <= self.end);
+        let taken: Vec<_> = events
+            .take_while(|entry| space.take(entry.event.size()))
+            .collect();
+        if let Some(last) = taken.last() {
+            self.event = Some(last.clone());
+        }
+        taken
+    }
+
+    fn next_keyed(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<KeyedEntry> {
+        let entries = copy.keyed_entries(self.keyed.as_ref());
+        let entries = entries.filter(|entry| entry.offset > self.since);
+        let taken: Vec<_> = entries
+            .take_while(|entry| space.take(entry.size()))
+            .collect();
+        if let Some(last) = taken.last() {
+            self.keyed = Some((last.stream.clone(), last.key.clone()));
+        }
+        taken
+    }
+
+    fn next_streams(
+        &mut self,
+        now: Millis,
+        copy: &PartitionLog,
+        space: &mut Space,
+    ) -> Vec<StreamState> {
+        let mut parts = Vec::new();
+        while !space.is_full
+            && let Some((key, after)) = self.streams.front_mut()
+        {
+            // A stream that has become empty is sent, too: the receiver may have older messages of it.
+            let stream = copy.stream(key).into_iter();
+            let entries = stream.flat_map(|stream| stream.after(*after));
+            let fits = |entry: &&Entry| {
+                entry.offset <= self.end && space.take(StreamState::ENTRY_BYTES + entry.size())
+            };
+            let entries: Vec<Entry> = entries.take_while(fits).cloned().collect();
+            if !space.is_full {
+                parts.push(copy.part_of(now, key, *after, self.end, entries));
+                space.take(StreamState::header_bytes(key));
+                self.streams.pop_front();
+            } else if let Some(through) = entries.last().map(|entry| entry.offset) {
+                parts.push(copy.part_of(now, key, *after, through, entries));
+                *after = through;
+            }
+        }
+        parts
+    }
+
+    fn next_ids(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<(MessageKey, Offset)> {
+        if space.is_full {
+            return Vec::new();
+        }
+        // One more than can be taken, so that the space is full unless these are the last ones.
+        let count = space.bytes / Chunk::ID_BYTES + 2;
+        let is_lacking = |id: &(Offset, MessageKey)| id.0 > self.since && Some(*id) > self.id;
+        let ids = copy.first_ids(count, is_lacking).into_iter();
+        let taken: Vec<_> = ids.take_while(|_| space.take(Chunk::ID_BYTES)).collect();
+        if let Some(&(key, offset)) = taken.last() {
+            self.id = Some((offset, key));
+        }
+        taken
+    }
 }
 
 /// A transfer of this node's copies to another node.
@@ -21,14 +169,12 @@ pub(super) struct IncomingSnapshot {
 pub(super) struct OutgoingSnapshot {
     /// Remaining copies: the index of each in the sender's copies, and the offset after which changes are needed.
     left: Vec<(usize, Offset)>,
-    /// Remaining streams of the last of these copies. `None` before its first chunk.
-    streams: Option<Vec<StreamKey>>,
-    /// The last keyed entry of this copy that was sent.
-    keyed: Option<(StreamKey, Key)>,
-    /// The last event of this copy that was sent.
-    event: Option<FeedEntry>,
-    /// The end of this copy at its first chunk. A replica gets later events as operations, and a transfer that followed them might never end.
-    end: Option<Offset>,
+    /// What the receiver has kept from an earlier transfer.
+    resume: Option<ResumePoint>,
+    /// For the last of the remaining copies. `None` before its first chunk.
+    progress: Option<Progress>,
+    /// True once a chunk is sent.
+    has_begun: bool,
 }
 
 impl OutgoingSnapshot {
@@ -36,16 +182,16 @@ impl OutgoingSnapshot {
     pub(super) fn new<'a>(
         copies: impl Iterator<Item = &'a PartitionLog>,
         known: &[Branch],
+        resume: Option<ResumePoint>,
     ) -> Self {
         let left = copies
             .enumerate()
             .filter_map(|(place, copy)| Some((place, copy.new_after(known)?)));
         Self {
             left: left.collect(),
-            streams: None,
-            keyed: None,
-            event: None,
-            end: None,
+            resume,
+            progress: None,
+            has_begun: false,
         }
     }
 
@@ -56,6 +202,16 @@ impl OutgoingSnapshot {
         id: u32,
         mut copies: impl Iterator<Item = &'a PartitionLog>,
     ) -> SnapshotChunk {
+        let has_begun = std::mem::replace(&mut self.has_begun, true);
+        let mut space = Space {
+            bytes: if has_begun {
+                members.chunk_bytes
+            } else {
+                first_chunk_bytes(members.chunk_bytes)
+            },
+            takes_any: has_begun,
+            is_full: false,
+        };
         let mut chunk = SnapshotChunk {
             id,
             ..SnapshotChunk::default()
@@ -63,52 +219,17 @@ impl OutgoingSnapshot {
         if let Some((place, since)) = self.left.pop()
             && let Some(copy) = copies.nth(place)
         {
-            let is_first = self.streams.is_none();
-            let keys = self
-                .streams
-                .get_or_insert_with(|| copy.changed_after(since));
-            let mut bytes = 0;
-            // Events and marks go first, so that a copy which gets only a part has those of its messages.
-            let end = *self.end.get_or_insert(copy.end());
-            let events = copy.feed_entries(since, self.event.as_ref());
-            for entry in events.filter(|entry| entry.offset <= end) {
-                if bytes >= members.chunk_bytes {
-                    break;
-                }
-                bytes += entry.event.size();
-                self.event = Some(entry.clone());
-                chunk.content.feed.push(entry);
-            }
-            let entries = copy.keyed_entries(self.keyed.as_ref());
-            for entry in entries.filter(|entry| entry.offset > since) {
-                if bytes >= members.chunk_bytes {
-                    break;
-                }
-                bytes += entry.size();
-                self.keyed = Some((entry.stream.clone(), entry.key.clone()));
-                chunk.content.keyed.push(entry);
-            }
-            keys.retain(|key| {
-                if bytes >= members.chunk_bytes {
-                    return true;
-                }
-                let Some(state) = copy.state_of(members.now, key) else {
-                    // The stream is empty now, but may get messages before the end.
-                    return true;
-                };
-                bytes += state.size();
-                chunk.content.streams.push(state);
-                false
-            });
-            let is_done = bytes < members.chunk_bytes;
-            let ids_after = if is_done { since } else { Offset::MAX };
+            let is_first = self.progress.is_none();
+            let begin = || Progress::new(copy, since, self.resume.as_ref());
+            let mut progress = self.progress.take().unwrap_or_else(begin);
+            chunk.content = progress.next_content(members.now, copy, &mut space);
+            let is_done = !space.is_full;
             chunk.branch = is_first.then(|| copy.branch.clone());
-            chunk.content.meta = (is_first || is_done).then(|| copy.snapshot_meta(ids_after));
+            chunk.content.meta = (is_first || is_done).then(|| copy.snapshot_meta());
             chunk.end = copy.end();
-            if is_done {
-                (self.streams, self.keyed, self.event, self.end) = (None, None, None, None);
-            } else {
+            if !is_done {
                 self.left.push((place, since));
+                self.progress = Some(progress);
             }
         }
         chunk.is_last = self.left.is_empty();

@@ -1,6 +1,7 @@
 //! The input and output of one call of a partition's state machine.
 
 use super::message::ReplicaMessage;
+use super::transfers::ChunkWish;
 use crate::error::Outcome;
 use crate::id::{StreamKey, ZoneName};
 use crate::ring::zones::spread;
@@ -49,7 +50,7 @@ pub struct Members<'a> {
     pub may_lack: bool,
     /// The state of this node's disk.
     pub disk: LocalDisk<'a>,
-    /// Size of one chunk of a copy, in bytes. One large stream may exceed it.
+    /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with [`crate::store::SnapshotMeta`], is larger.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
     pub delays: &'a [(Process, Millis)],
@@ -123,8 +124,8 @@ pub enum Output<T> {
         to: Process,
         message: ReplicaMessage,
     },
-    /// Call [`super::Partition::next_chunk`] when the connection to this node is free. Partitions without an owner go first.
-    WantsChunk(Process),
+    /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from this node.
+    WantsChunk(Process, ChunkWish),
     /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
     Settled {
         to: T,

@@ -49,8 +49,8 @@ use crate::wire::proto::Caller;
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
-/// The largest message is a whole inbox. With the largest settings it has 96 MiB after a split: from each side 16 MiB
-/// of users' messages, 16 MiB of backends' and 16 MiB of acknowledged ones.
+/// Far above all usual messages. The largest ones list a whole partition: its streams and events in the first chunk of a
+/// transfer, and its ids at the end of a merge.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The windows are wide and never adaptive: h2 treats many small unread DATA frames as an attack, and allows half of the
 /// connection's window for them.

@@ -10,6 +10,7 @@ use super::state::replies::{ReplyQueue, ReplyTo};
 use super::state::reports::UnderReplicated;
 use super::state::senders::TransientSender;
 use super::state::shard::Shard;
+use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey};
 use crate::link::{Answer, PeerId, Reply, Request};
@@ -65,6 +66,9 @@ impl Router {
             (shard.watches).ask_again(|_, owner| owner == Some(peer));
         });
         if self.has_joined() {
+            if let Some(member) = self.topology.load().view.member(peer) {
+                locked(&self.transfers).connected(member.into());
+            }
             self.with_each_shard(|shard, ctx, topology| {
                 if let Some(member) = topology.view.member(peer) {
                     // The measured operation may never be acknowledged.
@@ -93,6 +97,7 @@ impl Router {
             }
         }
         self.replicate(peer, &mut copies);
+        self.request_chunks();
         self.run_jobs();
     }
 
@@ -103,6 +108,9 @@ impl Router {
             let from = Process::new(&peer.node, peer.generation);
             self.with_locked(self.mutex_of(partition), |shard, ctx, _| {
                 self.time_replication(shard, (from, partition), &messages);
+                for answer in messages.iter().filter(|message| message.answers_fetch()) {
+                    locked(&self.transfers).answered(millis(ctx.now), from, partition, answer);
+                }
                 shard.streams.receive(ctx, from, partition, messages);
             });
         }

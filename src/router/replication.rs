@@ -1,12 +1,14 @@
-//! How far replication is: when this node may take over partitions, and how many streams lack copies.
+//! How far replication is: when this node may take over partitions, which chunks it fetches, and how many streams lack copies.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::state::Router;
 use super::state::reports::UnderReplicated;
+use crate::config::millis;
 use crate::id::NodeId;
 use crate::link::Request;
+use crate::partition::Purpose;
 use crate::ring::view::MemberState;
 use crate::util::lock::locked;
 
@@ -24,6 +26,45 @@ impl Router {
             && self.takeover.is_deferred()
             && (is_formed() && has_enough() || self.partitions().any(has_owner))
             && self.takeover.resume()
+    }
+
+    /// Asks other nodes for as many chunks as the windows and the disk allow.
+    pub(super) fn request_chunks(&self) {
+        let journal = self.journal.as_ref().map(|handle| &handle.journal);
+        loop {
+            // A partition without an owner does not wait for the disk. For the others a later tick goes on.
+            let least = if journal.is_some_and(|journal| journal.delays_transfers()) {
+                Purpose::TakeOver
+            } else {
+                Purpose::Replica
+            };
+            let now = millis(self.clock.since_start());
+            let Some(request) = locked(&self.transfers).next_request(now, least) else {
+                return;
+            };
+            let is_sent = self.with_locked(self.mutex_of(request.partition), |shard, ctx, _| {
+                (shard.streams).next_chunk(ctx, request.from, request.partition)
+            });
+            if !is_sent {
+                locked(&self.transfers).withdraw(request);
+            } else if let Some(journal) = journal {
+                journal.count_chunk(request.bytes);
+            }
+        }
+    }
+
+    /// Gives up the transfers that make no progress, and goes on with the others.
+    pub(super) fn tick_transfers(&self) {
+        let stalled = locked(&self.transfers).take_stalled(millis(self.clock.since_start()));
+        self.counters
+            .transfers_stalled
+            .add_many(stalled.len() as u64);
+        for (from, partition) in stalled {
+            self.with_locked(self.mutex_of(partition), |shard, ctx, _| {
+                shard.streams.give_up_transfer(ctx, from, partition);
+            });
+        }
+        self.request_chunks();
     }
 
     /// Returns whether there was a moment, since the node joined, with enough members and no under-replicated stream.

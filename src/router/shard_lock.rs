@@ -143,6 +143,9 @@ impl Router {
                     };
                     self.answer_waiter(shard, ctx, to, outcome, answer);
                 }
+                Effect::WantsChunk(from, partition, wish) => {
+                    locked(&self.transfers).want(from, partition, wish);
+                }
                 Effect::Committed(key) => self.deliver_stored(shard, ctx, &key),
                 Effect::Read(sender, id, by) => {
                     if let StreamKey::Inbox(user) = by {

@@ -25,6 +25,7 @@ impl Router {
             }
         }
         self.update_shards(self.resume_takeover());
+        self.tick_transfers();
         self.tick_catch_ups();
         self.tick_members(now);
         self.route_held();

@@ -5,13 +5,11 @@
 
 use std::sync::Arc;
 
-use super::budget::{Budget, Usage};
 use super::feed::FeedOffsets;
 use super::journal::{Change, Changes, Journal, Place, Recorder};
-use super::limits::{Author, Millis};
+use super::limits::Millis;
 use super::log::{PartitionLog, floors};
-use super::snapshot::{Chunk, SnapshotMeta, StreamState};
-use super::stream::Stream;
+use super::snapshot::{Chunk, SnapshotMeta};
 use crate::ring::PartitionId;
 
 /// Size at which a part ends, in bytes. The message that reaches it is still included.
@@ -39,11 +37,6 @@ impl Cutter {
         self.bytes += ITEM_BYTES + bytes;
         self.parts.last_mut().expect("there is a first part")
     }
-
-    /// Returns the place for one more floor or id.
-    fn meta(&mut self) -> &mut SnapshotMeta {
-        self.part_for(0).meta.get_or_insert_default()
-    }
 }
 
 impl PartitionLog {
@@ -69,7 +62,6 @@ impl PartitionLog {
                 streams: Vec::new(),
                 floors: Vec::new(),
                 horizon: self.horizon,
-                ids: Vec::new(),
                 forks: Vec::new(),
                 clock: self.clock,
                 forgotten: self.forgotten,
@@ -90,18 +82,11 @@ impl PartitionLog {
         for (key, stream) in streams {
             for entry in &stream.entries {
                 let streams = &mut cutter.part_for(entry.size()).streams;
-                match streams.last_mut().filter(|state| state.key == *key) {
-                    Some(state) => state.entries.push(entry.clone()),
-                    None => streams.push(StreamState {
-                        key: key.clone(),
-                        now_ms: now,
-                        read: stream.read,
-                        floor: stream.floor,
-                        last: stream.last,
-                        has_dropped: stream.has_dropped,
-                        is_notified: stream.is_notified,
-                        entries: vec![entry.clone()],
-                    }),
+                if let Some(state) = streams.last_mut().filter(|state| state.key == *key) {
+                    state.entries.push(entry.clone());
+                } else {
+                    let (after, entries) = (entry.offset - 1, vec![entry.clone()]);
+                    streams.push(self.part_of(now, key, after, stream.last, entries));
                 }
             }
         }
@@ -113,36 +98,18 @@ impl PartitionLog {
         }
         // All of these have one size, so their order does not change the number of parts.
         for (hash, floor) in &self.floors {
-            cutter.meta().floors.push((*hash, *floor));
+            let meta = cutter.part_for(0).meta.get_or_insert_default();
+            meta.floors.push((*hash, *floor));
         }
         for (key, accepted) in &self.ids {
-            cutter.meta().ids.push((*key, accepted.at));
+            cutter.part_for(0).ids.push((*key, accepted.at));
         }
         cutter.parts
     }
 
     /// Adds a part that was cut at `now`, as this node's clock has that time.
     pub(super) fn add_part(&mut self, now: Millis, part: Chunk) {
-        for state in part.streams {
-            if self.stream(&state.key).is_none() {
-                let mut stream = Stream::new(None, state.floor);
-                (stream.read, stream.has_dropped) = (state.read, state.has_dropped);
-                stream.is_notified = state.is_notified;
-                self.insert(state.key.clone(), stream);
-            }
-            let push = |stream: &mut Stream, budget: &Budget| {
-                for mut entry in state.entries {
-                    entry.at_ms = now.saturating_sub(state.now_ms.saturating_sub(entry.at_ms));
-                    let (author, usage) = entry.charge(stream.history_end(&state.key));
-                    budget.charge(author, Usage::NONE, usage);
-                    stream.push(entry);
-                }
-            };
-            self.change(&state.key, state.last, push);
-        }
-        part.keyed.into_iter().for_each(|it| self.set_keyed(it));
-        self.feed.extend(part.feed);
-        let Some(meta) = part.meta else {
+        let Some(meta) = self.add_content(now, part) else {
             return;
         };
         (self.horizon, self.clock) = (meta.horizon, meta.clock);
@@ -150,9 +117,6 @@ impl PartitionLog {
         let before = self.floors.len();
         self.floors.extend(meta.floors);
         (self.budget).replace(floors(before), floors(self.floors.len()));
-        for (key, offset) in meta.ids {
-            self.remember(key, offset, Author::UNKNOWN);
-        }
     }
 }
 

@@ -34,14 +34,14 @@ pub enum Change {
         /// Time when the chunk arrived.
         now: Millis,
         chunk: Chunk,
-        /// True if ids and merged branches belong to the chunk.
+        /// True if the merged branches belong to the chunk.
         has_all: bool,
     },
     /// The copy is being written as a whole, and has this, too. It claims nothing until the [`Self::Head`] that follows.
     Part {
         /// Time when the copy was cut into parts.
         now: Millis,
-        /// Adds to the parts before it: a long stream goes on here, and `meta` has some of the floors and ids.
+        /// Adds to the parts before it: a long stream goes on here, and `meta` has some of the floors.
         chunk: Chunk,
     },
     /// The copy is deleted.

@@ -14,7 +14,7 @@ use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{Message, MessageKey, StreamHash, stream_hash};
 use super::operation::{Operation, Reported};
 use super::revision::Step;
-use super::snapshot::{Chunk, SnapshotMeta, StreamState};
+use super::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 use super::stream::{Entry, Stream, Streams};
 use super::timeline::Timeline;
 use super::version::Version;
@@ -90,6 +90,8 @@ pub struct PartitionLog {
     /// The highest version of all messages and keyed entries so far.
     pub(super) clock: Version,
     pub(super) timeline: Timeline,
+    /// How far chunks have filled the gap, if the copy has one. The next transfer goes on from there.
+    pub(crate) resume_point: Option<ResumePoint>,
     /// The memory of the node, which all its copies share.
     pub(crate) budget: Arc<Budget>,
     /// `None` if the copy is not stored on disk.
@@ -114,6 +116,7 @@ impl PartitionLog {
             forgotten: Forgotten::default(),
             clock: Version::default(),
             timeline: Timeline::default(),
+            resume_point: None,
             budget: Arc::clone(budget),
             recorder: None,
         }
@@ -310,6 +313,7 @@ impl PartitionLog {
     /// Records that the copy has everything that was in its gap.
     pub(crate) fn fill(&mut self) {
         self.branch.fill();
+        self.resume_point = None;
         self.record_change(|| self.head());
     }
 
@@ -785,30 +789,60 @@ impl PartitionLog {
         keys
     }
 
-    /// Returns a stream as a snapshot has it, or `None` if it has no messages.
+    /// Returns a stream with all its messages, or `None` if it has none.
     pub fn state_of(&self, now: Millis, key: &StreamKey) -> Option<StreamState> {
         let stream = self.streams.get(key)?;
-        Some(StreamState {
-            key: key.clone(),
-            now_ms: now,
-            read: stream.read,
-            floor: stream.floor,
-            last: stream.last,
-            has_dropped: stream.has_dropped,
-            is_notified: stream.is_notified,
-            entries: stream.entries.iter().cloned().collect(),
-        })
+        let entries = stream.entries.iter().cloned().collect();
+        Some(self.part_of(now, key, 0, self.end(), entries))
     }
 
-    /// Returns everything except streams, keyed entries and events. Ids are included only if their messages came after `since`.
-    pub fn snapshot_meta(&self, since: Offset) -> SnapshotMeta {
-        let ids = self.ids.iter().filter(|(_, accepted)| accepted.at > since);
+    /// Returns the state of a stream, which may be empty. `entries` are its messages after `after` and up to `through`.
+    pub(crate) fn part_of(
+        &self,
+        now: Millis,
+        key: &StreamKey,
+        after: Offset,
+        through: Offset,
+        entries: Vec<Entry>,
+    ) -> StreamState {
+        let stream = self.streams.get(key);
+        StreamState {
+            key: key.clone(),
+            now_ms: now,
+            read: stream.map_or(0, |stream| stream.read),
+            floor: self.floor(key),
+            last: stream.map_or(self.end(), |stream| stream.last),
+            has_dropped: stream.is_none_or(|stream| stream.has_dropped),
+            is_notified: stream.is_some_and(|stream| stream.is_notified),
+            entries,
+            after,
+            through,
+        }
+    }
+
+    /// Returns the first `count` of the remembered ids that are `wanted`, in the order of their offsets and keys.
+    pub fn first_ids(
+        &self,
+        count: usize,
+        wanted: impl FnMut(&(Offset, MessageKey)) -> bool,
+    ) -> Vec<(MessageKey, Offset)> {
+        let all = self.ids.iter().map(|(key, accepted)| (accepted.at, *key));
+        let mut ids: Vec<_> = all.filter(wanted).collect();
+        if count < ids.len() {
+            ids.select_nth_unstable(count);
+            ids.truncate(count);
+        }
+        ids.sort_unstable();
+        ids.into_iter().map(|(offset, key)| (key, offset)).collect()
+    }
+
+    /// Returns everything except streams, keyed entries, events and ids.
+    pub fn snapshot_meta(&self) -> SnapshotMeta {
         let floors = self.floors.iter().map(|(hash, floor)| (*hash, *floor));
         let mut meta = SnapshotMeta {
             streams: self.streams().map(|(key, _)| stream_hash(key)).collect(),
             floors: floors.collect(),
             horizon: self.horizon,
-            ids: ids.map(|(key, accepted)| (*key, accepted.at)).collect(),
             forks: self.forks.clone(),
             clock: self.clock,
             forgotten: self.forgotten,
@@ -816,43 +850,30 @@ impl PartitionLog {
             feed: self.feed.offsets(),
         };
         meta.streams.sort_unstable();
-        meta.ids.sort_unstable();
         meta.floors.sort_unstable();
         meta
     }
 
     /// Adds a chunk of another node's copy. `meta` removes streams that the other node does not have. It comes with the
     /// first chunk, so that both copies treat new streams alike from then on, and again with the last one.
-    /// Ids and forks are taken over only if `has_all`, because messages may be missing before.
+    /// Forks are taken over only if `has_all`, because messages may be missing before.
     pub(crate) fn add(&mut self, now: Millis, chunk: Chunk, has_all: bool) {
         self.record_change(|| Change::Add {
             now,
             chunk: chunk.clone(),
             has_all,
         });
-        let Chunk {
-            streams,
-            keyed,
-            feed,
-            meta,
-        } = chunk;
-        self.feed.extend(feed);
-        for entry in keyed {
-            self.set_keyed(entry);
+        if let Some(last) = chunk.streams.last().filter(|_| !self.is_complete())
+            // A transfer that has resumed first repeats the streams which have changed since.
+            && (self.resume_point.as_ref()).is_none_or(|point| point.stream <= last.key)
+        {
+            self.resume_point = Some(ResumePoint {
+                stream: last.key.clone(),
+                through: last.through,
+                end: self.end(),
+            });
         }
-        for state in streams {
-            let mut stream = Stream::new(None, state.floor);
-            (stream.read, stream.last) = (state.read, state.last);
-            (stream.has_dropped, stream.is_notified) = (state.has_dropped, state.is_notified);
-            for mut entry in state.entries {
-                let age = state.now_ms.saturating_sub(entry.at_ms);
-                entry.at_ms = now.saturating_sub(age);
-                stream.push(entry);
-            }
-            self.take_floor(&state.key);
-            self.insert(state.key, stream);
-        }
-        let Some(meta) = meta else {
+        let Some(meta) = self.add_content(now, chunk) else {
             return;
         };
         let there: HashSet<StreamHash> = meta.streams.into_iter().collect();
@@ -875,15 +896,59 @@ impl PartitionLog {
             self.forget_marks(meta.forgotten.through);
             self.forgotten = meta.forgotten;
         }
-        if !has_all {
-            return;
+        if has_all {
+            self.forks = meta.forks;
         }
-        for (key, offset) in meta.ids {
+    }
+
+    /// Adds the events, keyed entries, streams and ids of a chunk, and returns its `meta`.
+    pub(super) fn add_content(&mut self, now: Millis, chunk: Chunk) -> Option<SnapshotMeta> {
+        self.feed.extend(chunk.feed);
+        for entry in chunk.keyed {
+            self.set_keyed(entry);
+        }
+        for state in chunk.streams {
+            self.add_stream_state(now, state);
+        }
+        for (key, offset) in chunk.ids {
             if !self.ids.contains_key(&key) {
                 self.remember(key, offset, Author::UNKNOWN);
             }
         }
-        self.forks = meta.forks;
+        chunk.meta
+    }
+
+    /// Gives a stream the state that it has in another copy, and replaces a range of its messages.
+    ///
+    /// Each operation changes each message independently of the others. So the replaced messages stay equal to those of the
+    /// owner while operations arrive between the chunks, and the last part of a stream makes all of it equal.
+    fn add_stream_state(&mut self, now: Millis, mut state: StreamState) {
+        let key = &state.key;
+        self.take_floor(key);
+        if self.streams.get(key).is_none() {
+            self.insert(key.clone(), Stream::default());
+        }
+        for entry in &mut state.entries {
+            let age = state.now_ms.saturating_sub(entry.at_ms);
+            entry.at_ms = now.saturating_sub(age);
+        }
+        self.change(key, state.last, |stream, budget| {
+            let old_end = stream.history_end(key);
+            let moved = stream.set_read(state.read);
+            let history_end = stream.history_end(key);
+            for entry in stream.entries.range(moved) {
+                let (author, before) = entry.charge(old_end);
+                budget.charge(author, before, entry.charge(history_end).1);
+            }
+            for entry in &state.entries {
+                let (author, usage) = entry.charge(history_end);
+                budget.charge(author, Usage::NONE, usage);
+            }
+            let replaced = stream.replace(state.after, state.through, state.entries);
+            refund(budget, &replaced, history_end);
+            (stream.floor, stream.has_dropped) = (state.floor, state.has_dropped);
+            stream.is_notified = state.is_notified;
+        });
     }
 
     /// Returns this copy without everything after its gap, so that it can become the owner's. The whole copy has to be

@@ -95,7 +95,7 @@ pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
 pub use self::retention::{MayForget, Retention, RetentionPolicy, Sweep};
 pub use self::revision::{Folded, Revision, Step};
 pub use self::sent::{SearchStep, SentMark, SentMarks};
-pub use self::snapshot::{Chunk, SnapshotMeta, StreamState};
+pub use self::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
 pub use self::stream::{Entry, Stream};
 pub use self::tally::{Count, Milestone, Number, Recount, Run, TRAIL_MAX, Tally};
 pub use self::timeline::{Point, Timeline};

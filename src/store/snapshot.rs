@@ -4,13 +4,14 @@ use super::feed::{FeedEntry, FeedOffsets};
 use super::history::{Fork, Offset};
 use super::keyed::{Forgotten, KeyedEntry};
 use super::limits::Millis;
+use super::log::PartitionLog;
 use super::message::{MessageKey, StreamHash};
 use super::stream::Entry;
 use super::timeline::Timeline;
 use super::version::Version;
 use crate::id::StreamKey;
 
-/// The state of a [`super::Stream`], as sent to another node. Fields with equal names mean the same.
+/// The state of a [`super::Stream`] with some or all of its messages. Fields with equal names mean the same.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamState {
     pub key: StreamKey,
@@ -21,19 +22,50 @@ pub struct StreamState {
     pub last: Offset,
     pub has_dropped: bool,
     pub is_notified: bool,
+    /// The messages after `after` and up to `through`. They replace the receiver's messages in this range, and its others stay.
     pub entries: Vec<Entry>,
+    pub after: Offset,
+    pub through: Offset,
 }
 
 impl StreamState {
+    /// Approximate size of an entry without its message, in bytes.
+    pub(crate) const ENTRY_BYTES: usize = 24;
+
+    /// Returns the approximate size of a state without its entries, in bytes.
+    pub(crate) fn header_bytes(key: &StreamKey) -> usize {
+        2 * Self::ENTRY_BYTES + key.as_str().len()
+    }
+
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
-        const EACH: usize = 24;
-        let entries = self.entries.iter().map(|entry| EACH + entry.size());
-        2 * EACH + self.key.as_str().len() + entries.sum::<usize>()
+        let entries = (self.entries.iter()).map(|entry| Self::ENTRY_BYTES + entry.size());
+        Self::header_bytes(&self.key) + entries.sum::<usize>()
     }
 }
 
-/// Everything in a copy except its streams, keyed entries and events.
+/// How far an unfinished transfer has come. Chunks bring the streams in the order of their keys. So when the receiver ended at
+/// the offset `end`, it had all streams before `stream`, and the messages of that one up to `through`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResumePoint {
+    pub stream: StreamKey,
+    pub through: Offset,
+    pub end: Offset,
+}
+
+impl ResumePoint {
+    /// Returns the offset after which the receiver lacks the messages of a stream in `copy`, or `None` if it has the stream.
+    pub(crate) fn lacks_after(&self, copy: &PartitionLog, key: &StreamKey) -> Option<Offset> {
+        let has_changed = copy.stream(key).is_none_or(|stream| stream.last > self.end);
+        if has_changed || *key > self.stream {
+            Some(0)
+        } else {
+            (*key == self.stream).then_some(self.through.min(copy.end()))
+        }
+    }
+}
+
+/// Everything in a copy except its streams, keyed entries, events and ids.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SnapshotMeta {
     /// All streams that have messages, sorted. The receiver removes its others.
@@ -42,8 +74,6 @@ pub struct SnapshotMeta {
     pub floors: Vec<(StreamHash, Offset)>,
     /// Floor of all other streams.
     pub horizon: Offset,
-    /// Ids by which repeats are recognised, with the offsets of their messages.
-    pub ids: Vec<(MessageKey, Offset)>,
     /// Branches that were merged into the copy.
     pub forks: Vec<Fork>,
     /// The highest version that the copy has seen.
@@ -57,25 +87,30 @@ pub struct SnapshotMeta {
 /// A part of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Chunk {
-    /// Streams, each with all its messages.
     pub streams: Vec<StreamState>,
     pub keyed: Vec<KeyedEntry>,
     pub feed: Vec<FeedEntry>,
+    /// Ids by which repeats are recognised, with the offsets of their messages.
+    pub ids: Vec<(MessageKey, Offset)>,
     /// In the first and the last chunk of a copy.
     pub meta: Option<SnapshotMeta>,
 }
 
 impl Chunk {
+    /// Approximate size of an id with its offset, in bytes.
+    pub(crate) const ID_BYTES: usize = 24;
+
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
         let meta = self.meta.as_ref().map_or(0, |meta| {
             let events: usize = meta.feed.iter().map(Vec::len).sum();
-            8 * (meta.streams.len() + events) + 16 * meta.floors.len() + 24 * meta.ids.len()
+            8 * (meta.streams.len() + events) + 16 * meta.floors.len()
         });
         let streams = self.streams.iter().map(StreamState::size);
-        meta + streams
-            .chain(self.keyed.iter().map(KeyedEntry::size))
-            .chain(self.feed.iter().map(|it| it.event.size()))
-            .sum::<usize>()
+        meta + Self::ID_BYTES * self.ids.len()
+            + streams
+                .chain(self.keyed.iter().map(KeyedEntry::size))
+                .chain(self.feed.iter().map(|it| it.event.size()))
+                .sum::<usize>()
     }
 }

@@ -3,6 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
+use std::ops::Range;
 
 use hashbrown::HashTable;
 
@@ -470,6 +471,20 @@ impl Stream {
         news.messages
     }
 
+    /// Moves the read position, also backwards. Returns the places of the messages that it has passed.
+    pub(super) fn set_read(&mut self, read: Offset) -> Range<usize> {
+        let (before, after) = (self.read_messages as usize, self.index_after(read));
+        let passed = before.min(after)..before.max(after);
+        let bytes = count(amount(self.entries.range(passed.clone())).bytes);
+        if after < before {
+            self.read_bytes -= bytes;
+        } else {
+            self.read_bytes += bytes;
+        }
+        (self.read, self.read_messages) = (read, count(after));
+        passed
+    }
+
     /// Returns the messages that [`Self::mark_read`] would mark.
     pub(crate) fn read_by(&self, through: Offset) -> impl Iterator<Item = &Entry> {
         self.waits()
@@ -518,22 +533,53 @@ impl Stream {
             self.entries.push_front(entry);
         }
         for entry in &removed {
-            let bytes = count(entry.message.size());
-            self.bytes -= bytes;
-            if entry.offset <= self.read {
-                self.read_messages -= 1;
-                self.read_bytes -= bytes;
-            }
-            Self::unindex(&mut self.changes, entry);
+            self.uncount(entry);
             // A reader before the last change has missed that.
             self.floor = self.floor.max(entry.last_change());
             self.has_dropped = true;
         }
-        // The budget counts no more than two places for each message.
+        self.shrink();
+        removed
+    }
+
+    /// Replaces the messages after `after` and up to `through` by `new`, which are in that range. Returns the old ones. All
+    /// messages count as recent afterwards.
+    pub(super) fn replace(
+        &mut self,
+        after: Offset,
+        through: Offset,
+        new: Vec<Entry>,
+    ) -> VecDeque<Entry> {
+        (self.lookup, self.recent) = (OnceCell::new(), None);
+        let mut later = self.entries.split_off(self.index_after(through));
+        let old = self.entries.split_off(self.index_after(after));
+        for entry in &old {
+            self.uncount(entry);
+        }
+        for entry in new {
+            self.push(entry);
+        }
+        self.entries.append(&mut later);
+        self.shrink();
+        old
+    }
+
+    /// Undoes what [`Self::push`] has counted for a message.
+    fn uncount(&mut self, entry: &Entry) {
+        let bytes = count(entry.message.size());
+        self.bytes -= bytes;
+        if entry.offset <= self.read {
+            self.read_messages -= 1;
+            self.read_bytes -= bytes;
+        }
+        Self::unindex(&mut self.changes, entry);
+    }
+
+    /// Releases unused places, because the budget counts no more than two for each message.
+    fn shrink(&mut self) {
         if self.entries.len() < self.entries.capacity() / 2 {
             self.entries.shrink_to(self.entries.len() * 3 / 2);
         }
-        removed
     }
 }
 

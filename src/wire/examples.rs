@@ -934,7 +934,9 @@ fn keyed() -> Vec<KeyedEntry> {
 }
 
 fn chunk() -> Chunk {
+    let key = message().key(&inbox("bob"));
     Chunk {
+        ids: vec![(key, 18), (key, 20)],
         streams: vec![stream()],
         keyed: keyed(),
         feed: Vec::new(),
@@ -981,17 +983,17 @@ pub fn stream() -> StreamState {
         has_dropped: true,
         is_notified: false,
         entries: vec![entry(18, &[position(4)]), entry(20, &[])],
+        after: 17,
+        through: 22,
     }
 }
 
 pub fn meta() -> SnapshotMeta {
-    let key = message().key(&inbox("bob"));
     SnapshotMeta {
         streams: vec![StreamHash(1), StreamHash(u64::MAX)],
         floors: vec![(StreamHash(7), 16)],
         horizon: 15,
         feed: FeedOffsets::default(),
-        ids: vec![(key, 18), (key, 20)],
         forks: vec![fork()],
         clock: VERSION,
         forgotten: Forgotten {
@@ -1030,8 +1032,7 @@ pub fn changes() -> Changes {
         chunk: Chunk {
             streams: vec![stream()],
             keyed: Vec::new(),
-            feed: Vec::new(),
-            meta: Some(meta()),
+            ..chunk()
         },
     };
     let all = [Change::Begin, part, head, add, apply, Change::End];
@@ -1247,7 +1248,16 @@ fn snapshot_with_changes() -> ReplicaMessage {
 }
 
 fn control() -> Vec<ReplicaMessage> {
-    let fetch = |known| ReplicaMessage::Fetch { id: 3, known };
+    let fetch = |known, resume| ReplicaMessage::Fetch {
+        id: 3,
+        known,
+        resume,
+    };
+    let resume = crate::store::ResumePoint {
+        stream: room("lobby"),
+        through: 18,
+        end: 300,
+    };
     vec![
         ReplicaMessage::Owner {
             config: config(),
@@ -1265,8 +1275,8 @@ fn control() -> Vec<ReplicaMessage> {
             has_more: true,
             is_refusal: true,
         }),
-        fetch(Vec::new()),
-        fetch(vec![Branch::default(), branch()]),
+        fetch(Vec::new(), None),
+        fetch(vec![Branch::default(), branch()], Some(resume)),
         ReplicaMessage::Snapshot(Box::new(SnapshotChunk {
             id: 3,
             branch: Some(branch()),
@@ -1278,7 +1288,6 @@ fn control() -> Vec<ReplicaMessage> {
             ballot: ballot(7),
             known: vec![branch()],
             whole: 8,
-            at_once: true,
             forgotten: 5,
         },
         ReplicaMessage::Flush {

@@ -24,8 +24,9 @@ impl Wire for ReplicaMessage {
                 known: known.into_proto(),
             }),
             Self::Report(report) => Kind::Report(report.into_proto()),
-            Self::Fetch { id, known } => Kind::Fetch(replication::Fetch {
+            Self::Fetch { id, known, resume } => Kind::Fetch(replication::Fetch {
                 id,
+                resume: resume.map(Wire::into_proto),
                 known: known.into_proto(),
             }),
             Self::Snapshot(chunk) => Kind::SnapshotChunk(chunk.into_proto()),
@@ -33,13 +34,11 @@ impl Wire for ReplicaMessage {
                 ballot,
                 known,
                 whole,
-                at_once,
                 forgotten,
             } => Kind::Follow(replication::Follow {
                 ballot: Some(ballot.into_proto()),
                 known: known.into_proto(),
                 whole,
-                at_once,
                 forgotten,
             }),
             Self::Append {
@@ -85,6 +84,7 @@ impl Wire for ReplicaMessage {
             Kind::Report(report) => Self::Report(Wire::from_proto(report)?),
             Kind::Fetch(it) => Self::Fetch {
                 id: it.id,
+                resume: optional(it.resume)?,
                 known: Vec::from_proto(it.known)?,
             },
             Kind::SnapshotChunk(chunk) => Self::Snapshot(Box::new(Wire::from_proto(chunk)?)),
@@ -92,7 +92,6 @@ impl Wire for ReplicaMessage {
                 ballot: required(it.ballot)?,
                 known: Vec::from_proto(it.known)?,
                 whole: number(it.whole)?,
-                at_once: it.at_once,
                 forgotten: number(it.forgotten)?,
             },
             Kind::Append(it) => Self::Append {

@@ -9,14 +9,14 @@ use super::changes::{
 };
 use super::feed::{read_feed_change, write_feed_change};
 use super::field::{ensure, list, number, optional, required, text};
-use super::proto::{operation, snapshot_meta, stream_key};
+use super::proto::{chunk, operation, snapshot_meta, stream_key};
 use super::{Wire, WireError, proto};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
     Ballot, Branch, Chunk, Count, Entry, Epoch, Forgotten, Fork, History, Message, MessageKey,
-    Meta, Offset, Operation, Point, Position, Process, Recount, SnapshotMeta, StreamHash,
-    StreamState, Timeline,
+    Meta, Offset, Operation, Point, Position, Process, Recount, ResumePoint, SnapshotMeta,
+    StreamHash, StreamState, Timeline,
 };
 
 /// Returns true if these offsets rise, and are between 1 and `end`.
@@ -488,6 +488,8 @@ impl Wire for StreamState {
             has_dropped: self.has_dropped,
             is_notified: self.is_notified,
             entries: self.entries.into_proto(),
+            after: self.after,
+            through: self.through,
         }
     }
 
@@ -501,13 +503,40 @@ impl Wire for StreamState {
             has_dropped: proto.has_dropped,
             is_notified: proto.is_notified,
             entries: Vec::from_proto(proto.entries)?,
+            after: number(proto.after)?,
+            through: number(proto.through)?,
         };
-        ensure(!stream.entries.is_empty(), "stream without entries")?;
+        let first = stream.entries.first();
+        let is_after = first.is_none_or(|first| first.offset > stream.after);
+        ensure(
+            is_after && stream.after <= stream.through,
+            "range of entries",
+        )?;
         let offsets = stream.entries.iter().map(|entry| entry.offset);
-        ensure(is_rising(offsets, stream.last), "order of entries")?;
+        ensure(is_rising(offsets, stream.through), "order of entries")?;
         let is_within = |entry: &Entry| entry.last_change() <= stream.last;
         ensure(stream.entries.iter().all(is_within), "offset of a change")?;
         Ok(stream)
+    }
+}
+
+impl Wire for ResumePoint {
+    type Proto = proto::ResumePoint;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::ResumePoint {
+            stream: Some(self.stream.into_proto()),
+            through: self.through,
+            end: self.end,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            stream: required(proto.stream)?,
+            through: number(proto.through)?,
+            end: number(proto.end)?,
+        })
     }
 }
 
@@ -544,10 +573,6 @@ impl Wire for SnapshotMeta {
 
     fn into_proto(self) -> Self::Proto {
         let floor = |(StreamHash(stream), offset)| snapshot_meta::Floor { stream, offset };
-        let accepted = |(key, offset): (MessageKey, _)| snapshot_meta::Accepted {
-            key: Some(key.into_proto()),
-            offset,
-        };
         let [webhook_events, archive_events, reader_events] = self.feed;
         proto::SnapshotMeta {
             webhook_events,
@@ -556,7 +581,6 @@ impl Wire for SnapshotMeta {
             streams: self.streams.into_proto(),
             floors: self.floors.into_iter().map(floor).collect(),
             horizon: self.horizon,
-            ids: self.ids.into_iter().map(accepted).collect(),
             forks: self.forks.into_proto(),
             clock: self.clock.into_proto(),
             forgotten: Some(self.forgotten.into_proto()),
@@ -578,7 +602,6 @@ impl Wire for SnapshotMeta {
                 Ok((StreamHash(it.stream), number(it.offset)?))
             })?,
             horizon: number(proto.horizon)?,
-            ids: list(proto.ids, |it| Ok((required(it.key)?, number(it.offset)?)))?,
             forks: Vec::from_proto(proto.forks)?,
             clock: Wire::from_proto(proto.clock)?,
             forgotten: required(proto.forgotten)?,
@@ -649,10 +672,15 @@ impl Wire for Chunk {
     type Proto = proto::Chunk;
 
     fn into_proto(self) -> Self::Proto {
+        let accepted = |(key, offset): (MessageKey, _)| chunk::Accepted {
+            key: Some(key.into_proto()),
+            offset,
+        };
         proto::Chunk {
             streams: self.streams.into_proto(),
             keyed: self.keyed.into_proto(),
             feed: self.feed.into_proto(),
+            ids: self.ids.into_iter().map(accepted).collect(),
             meta: self.meta.map(Wire::into_proto),
         }
     }
@@ -662,6 +690,7 @@ impl Wire for Chunk {
             streams: Vec::from_proto(proto.streams)?,
             keyed: Vec::from_proto(proto.keyed)?,
             feed: Vec::from_proto(proto.feed)?,
+            ids: list(proto.ids, |id| Ok((required(id.key)?, number(id.offset)?)))?,
             meta: optional(proto.meta)?,
         })
     }

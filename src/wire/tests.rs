@@ -389,7 +389,16 @@ fn invalid_copies_are_refused() {
         with(|it| it.last = 19).is_err(),
         "`last` is below the last offset"
     );
-    assert!(with(|it| it.entries.clear()).is_err());
+    assert!(with(|state| state.entries.clear()).is_ok());
+    assert!(with(|state| state.after = 18).is_err());
+    assert!(with(|state| state.through = 19).is_err());
+    assert!(with(|state| (state.entries, state.after) = (Vec::new(), 23)).is_err());
+    assert!(
+        changed(crate::partition::SnapshotChunk::default(), |chunk| {
+            chunk.content.ids = vec![(message().key(&stream().key), 1 << 53)];
+        })
+        .is_err()
+    );
     assert!(with(|it| it.entries.reverse()).is_err());
     assert!(
         with(|it| it.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, &[]))
@@ -399,7 +408,6 @@ fn invalid_copies_are_refused() {
     let with = |change: fn(&mut SnapshotMeta)| changed(meta(), change);
     assert!(with(|_| {}).is_ok());
     assert!(with(|it| it.horizon = 1 << 53).is_err());
-    assert!(with(|it| it.ids[0].1 = 1 << 53).is_err());
     assert!(with(|it| it.floors[0].0 = StreamHash(u64::MAX)).is_ok());
 
     let with = |change: fn(&mut Configuration)| changed(config(), change);

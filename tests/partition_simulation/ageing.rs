@@ -1,8 +1,7 @@
 //! Long histories, in which everything gets old: the owners' sweeps, and the bound on all state at the end.
 
 use ringpost::store::{
-    Offset, Operation, PartitionLog, Process as Id, Retention, RetentionPolicy, StreamLimits,
-    WhenFull,
+    Operation, PartitionLog, Process as Id, Retention, RetentionPolicy, StreamLimits, WhenFull,
 };
 
 use super::clients::MessageId;
@@ -94,7 +93,7 @@ impl World {
                     copy => copy.and_then(what_is_left),
                 };
                 if let Some(left) = left {
-                    let meta = machine.copy().map(|it| (&it.branch, it.snapshot_meta(0)));
+                    let meta = machine.copy().map(|it| (&it.branch, it.snapshot_meta()));
                     wrong = Some(format!(
                         "{left} at the end: p{partition} {:?} {text} {meta:?}",
                         process.id
@@ -135,11 +134,11 @@ impl World {
 
 /// Names something in a copy that should be forgotten by now.
 fn what_is_left(copy: &PartitionLog) -> Option<&'static str> {
-    let meta = copy.snapshot_meta(Offset::MIN);
+    let meta = copy.snapshot_meta();
     let mut entries = copy.keyed_entries(None);
     let all = [
         ("messages", !meta.streams.is_empty()),
-        ("ids", !meta.ids.is_empty()),
+        ("ids", !copy.first_ids(1, |_| true).is_empty()),
         ("floors", !meta.floors.is_empty()),
         ("marks", entries.any(|it| it.state.value.is_mark())),
         ("merged branches", !meta.forks.is_empty()),

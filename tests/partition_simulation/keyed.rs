@@ -8,9 +8,7 @@ use std::sync::Arc;
 
 use ringpost::id::StreamKey;
 use ringpost::partition::Partition;
-use ringpost::store::{
-    Branch, Key, Offset, PartitionLog, Position, Process as Id, Value, Versioned,
-};
+use ringpost::store::{Branch, Key, PartitionLog, Position, Process as Id, Value, Versioned};
 
 use super::clients::{Asker, MessageId, stream, user_id};
 use super::disks::partition_id;
@@ -72,7 +70,7 @@ impl Write {
     }
 
     fn is_forgotten_by(&self, copy: &PartitionLog) -> bool {
-        copy.snapshot_meta(Offset::MAX).forgotten.version >= self.state.version
+        copy.snapshot_meta().forgotten.version >= self.state.version
     }
 }
 

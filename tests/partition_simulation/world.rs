@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
-use ringpost::partition::{Configuration, Members, Output, Partition, ReplicaMessage, Step};
+use ringpost::partition::{
+    ChunkWish, Configuration, Members, Output, Partition, Purpose, ReplicaMessage, Step, Transfers,
+};
 use ringpost::store::{
     Budget, Changes, Journal, Operation, Position, Process as Id, Retention, Value, Version,
 };
@@ -123,7 +125,7 @@ pub enum Item {
     Send(MessageId),
     Apply(usize, Operation),
     Put(Place, Value),
-    NextPart(usize, Id),
+    WantsChunk(usize, Id, ChunkWish),
     /// Everything up to this position is on disk.
     Written(usize, Position),
 }
@@ -179,6 +181,7 @@ pub struct Process {
     age_max: Micros,
     disk: Disk,
     pub partitions: Vec<Partition<Asker>>,
+    transfers: Transfers,
     inbox: VecDeque<Item>,
     is_scheduled: bool,
     pub busy_until: Micros,
@@ -477,6 +480,7 @@ impl World {
         let process = Process {
             id,
             partitions,
+            transfers: Transfers::default(),
             journal,
             budget,
             retention: (0..PARTITIONS).map(|_| Retention::default()).collect(),
@@ -675,6 +679,9 @@ impl World {
                 }
             }
             Item::Connected(peer) => {
+                if let Some(process) = self.process(id) {
+                    process.transfers.connected(peer);
+                }
                 for partition in 0..PARTITIONS {
                     self.change(id, partition, |p, step| {
                         p.connected(step, peer);
@@ -691,6 +698,10 @@ impl World {
                     {
                         messages.push(next);
                     }
+                    for answer in messages.iter().filter(|message| message.answers_fetch()) {
+                        let partition = partition_id(partition);
+                        (process.transfers).answered(now / 1000, from, partition, answer);
+                    }
                 }
                 self.log(|| format!("p{partition} {from:?} -> {id:?} {messages:?}"));
                 self.change(id, partition, |p, step| {
@@ -699,10 +710,10 @@ impl World {
                     }
                 });
             }
-            Item::NextPart(partition, to) => {
-                self.change(id, partition, |p, step| {
-                    p.next_chunk(step, to);
-                });
+            Item::WantsChunk(partition, from, wish) => {
+                if let Some(process) = self.process(id) {
+                    process.transfers.want(from, partition_id(partition), wish);
+                }
             }
             Item::Written(partition, through) => {
                 self.change(id, partition, |p, step| {
@@ -712,6 +723,27 @@ impl World {
             Item::Put(place, value) => self.put(id, place, value),
             Item::Send(message) => self.take_message(id, message),
             Item::Apply(partition, operation) => self.apply(id, partition, &operation),
+        }
+        self.request_chunks(id);
+    }
+
+    /// Gives up the transfers that have stalled, and goes on with the others, as the router does.
+    fn request_chunks(&mut self, id: Id) {
+        let now = self.now / 1000;
+        let stalled = (self.process(id)).map(|process| process.transfers.take_stalled(now));
+        for (from, partition) in stalled.into_iter().flatten() {
+            self.change(id, partition.0.into(), |p, _| p.give_up_transfer(from));
+        }
+        while let Some(process) = self.process(id)
+            && let Some(request) = process.transfers.next_request(now, Purpose::Replica)
+        {
+            let mut is_sent = false;
+            self.change(id, request.partition.0.into(), |p, step| {
+                is_sent = p.next_chunk(step, request.from);
+            });
+            if !is_sent && let Some(process) = self.process(id) {
+                process.transfers.withdraw(request);
+            }
         }
     }
 
@@ -881,7 +913,7 @@ impl World {
                         None => self.transmit(id.id, to, Item::Message(partition, id, message)),
                     }
                 }
-                Output::WantsChunk(to) => {
+                Output::WantsChunk(from, wish) => {
                     // Partitions without an owner are copied first. They wait only for parts that are already on their
                     // way.
                     let has_owner = self.processes[&id.id].partitions[partition]
@@ -889,7 +921,10 @@ impl World {
                         .is_some();
                     let longest = if has_owner { self.copying() } else { 50_000 };
                     let delay = self.rng.below(longest);
-                    self.after(delay, Event::Enqueue(id, Item::NextPart(partition, to)));
+                    self.after(
+                        delay,
+                        Event::Enqueue(id, Item::WantsChunk(partition, from, wish)),
+                    );
                 }
                 Output::Settled {
                     to,

@@ -18,6 +18,7 @@ mod faults;
 mod feed;
 mod gossip;
 mod ledger;
+mod narrow;
 mod network;
 mod node;
 mod reader;

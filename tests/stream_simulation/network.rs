@@ -43,6 +43,28 @@ struct Pipe {
     last: u64,
 }
 
+/// The queue in which the batches of all streams wait for the bandwidth of the machine that gets them.
+#[derive(Debug, Default)]
+pub struct Intake {
+    /// Time at which the queue is empty.
+    free_at: u64,
+    /// Size of all batches so far.
+    pub bytes: u64,
+    /// The longest time for which a batch has waited behind others.
+    pub longest_wait: u64,
+}
+
+impl Intake {
+    /// Queues a batch, and returns the time at which its last byte has passed. `bandwidth` is in bytes per second.
+    fn pass(&mut self, now: u64, bytes: usize, bandwidth: u64) -> u64 {
+        let start = self.free_at.max(now);
+        self.longest_wait = self.longest_wait.max(start - now);
+        self.bytes += bytes as u64;
+        self.free_at = start + bytes as u64 * SECOND / bandwidth;
+        self.free_at
+    }
+}
+
 /// The answering node's end of a stream.
 struct Server {
     number: u64,
@@ -64,10 +86,10 @@ impl World {
     }
 
     /// Returns the time until a batch that is sent now arrives.
-    fn arrival(&mut self, stream: usize, back: bool) -> u64 {
+    fn arrival(&mut self, stream: usize, back: bool, bytes: usize) -> u64 {
         let (from, to) = self.way(stream, back);
         let latency = self.latency(from, to);
-        let at = self.now + latency;
+        let at = self.intakes[to].pass(self.now, bytes, self.scenario.bandwidth) + latency;
         let stream = &mut self.streams[stream];
         let pipe = if back {
             &mut stream.replies
@@ -132,13 +154,13 @@ impl World {
     }
 
     fn push_requests(&mut self, stream: usize, batch: Vec<u8>) {
-        let after = self.arrival(stream, false);
+        let after = self.arrival(stream, false, batch.len());
         self.streams[stream].requests.batches.push_back(batch);
         self.after(after, Event::Requests(stream));
     }
 
     fn push_replies(&mut self, stream: usize, batch: Vec<u8>) {
-        let after = self.arrival(stream, true);
+        let after = self.arrival(stream, true, batch.len());
         self.streams[stream].replies.batches.push_back(batch);
         self.after(after, Event::Replies(stream));
     }

@@ -7,7 +7,7 @@ use rand::rngs::StdRng;
 
 use super::conversations::Checks;
 use super::excuses::Excuses;
-use super::scenario::{SECOND, Scenario, Workload};
+use super::scenario::{MODEST, SECOND, Scenario, Workload};
 use super::trace::Trace;
 use super::world::World;
 
@@ -47,11 +47,16 @@ impl Run {
 pub fn run(workload: Workload, seed: u64, shown: bool) -> Result<Run, String> {
     let mut scenario = Scenario::random(workload, &mut StdRng::seed_from_u64(seed));
     scenario.has_feed = seed % 2 == 1;
+    if seed.is_multiple_of(3) {
+        scenario.bandwidth = MODEST;
+    }
     if shown {
         println!("{scenario}");
     }
     let text = scenario.to_string();
-    let caught = catch_unwind(AssertUnwindSafe(|| simulate(scenario, seed, shown)));
+    let caught = catch_unwind(AssertUnwindSafe(|| {
+        finish(World::new(scenario, seed, Trace::new(shown)))
+    }));
     caught
         .unwrap_or_else(|_| Err("a panic".to_owned()))
         .map_err(|wrong| {
@@ -65,9 +70,12 @@ pub fn run(workload: Workload, seed: u64, shown: bool) -> Result<Run, String> {
 /// A change or check of the world.
 type Step = fn(&mut World);
 
-fn simulate(scenario: Scenario, seed: u64, shown: bool) -> Result<Run, String> {
-    let end = scenario.end;
-    let mut world = World::new(scenario, seed, Trace::new(shown));
+/// Runs a world through the rest of its scenario, and checks it.
+///
+/// # Errors
+/// Describes the first violation.
+pub fn finish(mut world: World) -> Result<Run, String> {
+    let end = world.scenario.end;
     let steps: [(u64, Step); 8] = [
         (end, World::calm_down),
         (end + CALM - QUIET, |world| world.quiet = true),

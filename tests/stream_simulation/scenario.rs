@@ -172,6 +172,8 @@ pub struct Scenario {
     pub large_one_in: usize,
     /// Size of a large body, in bytes.
     pub large_bytes: usize,
+    /// Bytes that each machine takes in from all others together, per second.
+    pub bandwidth: u64,
     /// Time limit for the outcome of a message.
     pub request_timeout: u64,
     /// A node crashes only when no message is lost with it.
@@ -192,6 +194,10 @@ const INBOX_SMALL: usize = 8;
 const ROOM_SMALL: usize = 8;
 /// Size of a body that nearly fills a chunk, in bytes.
 const BODY_LARGE: usize = 60_000;
+/// 10 Gbit/s, in bytes per second.
+pub const WIDE: u64 = 1_250_000_000;
+/// 100 Mbit/s, in bytes per second.
+pub const MODEST: u64 = 12_500_000;
 /// Memory that is never short, in bytes.
 pub const MEMORY_AMPLE: usize = 1 << 32;
 
@@ -223,7 +229,7 @@ impl fmt::Display for Scenario {
         write!(
             f,
             "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms and {} conversations of {}, disks: {}, careful: {}, splits: {}, \
-             slander: {}, {} bytes of memory, one in {} bodies of {} bytes",
+             slander: {}, {} bytes of memory, one in {} bodies of {} bytes, {} bytes per second",
             self.nodes,
             self.replicas,
             self.min_copies,
@@ -239,7 +245,8 @@ impl fmt::Display for Scenario {
             self.slander,
             self.memory,
             self.large_one_in,
-            self.large_bytes
+            self.large_bytes,
+            self.bandwidth
         )?;
         for (at, fault) in &self.faults {
             write!(f, "\n    {:>6} ms: {fault}", at / MS)?;
@@ -276,6 +283,7 @@ impl Scenario {
             memory: MEMORY_AMPLE,
             large_one_in: 50,
             large_bytes: 20_000,
+            bandwidth: WIDE,
             request_timeout: *[15, 15, 5].choose(rng).unwrap_or(&15) * SECOND,
             careful,
             splits,

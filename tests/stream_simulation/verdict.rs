@@ -100,7 +100,7 @@ impl World {
     }
 
     /// Compares the copies of all partitions with the ring. Describes the first difference.
-    fn wrong_copies(&self) -> Option<String> {
+    pub fn wrong_copies(&self) -> Option<String> {
         let mut wrong = None;
         for pid in self.pids() {
             let router = &self.process(pid)?.router;

@@ -16,7 +16,7 @@ use super::excuses::{Excuses, Harms};
 use super::feed::Backend;
 use super::gossip::{Record, Rings};
 use super::ledger::Ledger;
-use super::network::Stream;
+use super::network::{Intake, Stream};
 use super::node::{Machine, Process};
 use super::removals::Removal;
 use super::scenario::{Fault, MS, SECOND, Scenario};
@@ -121,6 +121,8 @@ pub struct World {
     /// Machines that get membership news later, with the delay.
     pub late: Vec<(usize, u64)>,
     pub streams: Vec<Stream>,
+    /// One for each machine.
+    pub intakes: Vec<Intake>,
     pub clients: Vec<Client>,
     pub connections: Vec<Connection>,
     pub ledger: Ledger,
@@ -154,6 +156,7 @@ impl World {
             clock,
             rng: StdRng::seed_from_u64(seed ^ 0x5eed),
             trace,
+            intakes: machines.clone().map(|_| Intake::default()).collect(),
             machines: machines.map(|_| Machine::default()).collect(),
             rings: Rings {
                 partitions: scenario.partitions(),

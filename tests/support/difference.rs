@@ -4,8 +4,13 @@ use ringpost::store::{PartitionLog, StreamState};
 
 /// Returns the first difference between two copies. Times are ignored.
 pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
-    let meta = |copy: &PartitionLog| (copy.owner, copy.branch.clone(), copy.snapshot_meta(0));
+    let meta = |copy: &PartitionLog| (copy.owner, copy.branch.clone(), copy.snapshot_meta());
     let (mine, theirs) = (meta(one), meta(other));
+    if mine != theirs {
+        return Some(format!("{mine:?} {theirs:?}"));
+    }
+    let ids = |copy: &PartitionLog| copy.first_ids(usize::MAX, |_| true);
+    let (mine, theirs) = (ids(one), ids(other));
     if mine != theirs {
         return Some(format!("{mine:?} {theirs:?}"));
     }

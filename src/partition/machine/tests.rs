@@ -31,6 +31,8 @@ struct Cluster {
     /// Live nodes that the ring leaves out.
     unwanted: BTreeSet<u32>,
     chunk_bytes: usize,
+    /// The size of each chunk that was sent, in bytes.
+    chunks: Vec<usize>,
     /// Accepted messages, each with the number of copies in its receipt and the time.
     accepted: Vec<(Id, usize, Millis)>,
 }
@@ -57,6 +59,7 @@ impl Cluster {
             disks: BTreeMap::new(),
             unwanted: BTreeSet::new(),
             chunk_bytes: 64 * 1024,
+            chunks: Vec::new(),
             accepted: Vec::new(),
         };
         (1..=nodes).for_each(|id| cluster.start(id));
@@ -145,11 +148,18 @@ impl Cluster {
         let (mut step, mut chunks) = (Step::new(members), Step::new(members));
         change(partition, &mut step);
         for output in &step.out {
-            if let Output::WantsChunk(from) = output {
+            if let Output::WantsChunk(from, _) = output {
                 partition.next_chunk(&mut chunks, *from);
             }
         }
         for output in step.out.into_iter().chain(chunks.out) {
+            if let Output::Send {
+                message: ReplicaMessage::Snapshot(chunk),
+                ..
+            } = &output
+            {
+                self.chunks.push(chunk.content.size());
+            }
             match output {
                 Output::Settled {
                     to,
@@ -563,7 +573,6 @@ fn remove_and_follow(ballot: Ballot, known: Vec<Branch>, whole: Offset) -> [Repl
         ballot,
         known,
         whole,
-        at_once: false,
     };
     [remove, follow]
 }
@@ -632,12 +641,18 @@ fn a_transfer_restarts_if_its_source_becomes_complete() {
     cluster.copies_nothing = false;
     let other = cluster.nodes[&3].0;
     let fetch = |cluster: &mut Cluster, known| {
-        let message = ReplicaMessage::Fetch { id: 1, known };
+        let message = ReplicaMessage::Fetch {
+            id: 1,
+            known,
+            resume: None,
+        };
         cluster.change(2, |p, step| p.receive(step, other, message));
         cluster.under_way.pop_back().unwrap().2
     };
     let first = fetch(&mut cluster, vec![Branch::default()]);
     assert!(matches!(first, ReplicaMessage::Snapshot(chunk) if !chunk.is_last));
+    let owner = cluster.nodes[&1].0;
+    cluster.change(2, |partition, _| partition.give_up_transfer(owner));
     while copy(&cluster) != Some((true, 1)) {
         cluster.run(10);
     }
@@ -710,6 +725,97 @@ fn a_replica_becomes_complete_even_if_messages_are_replaced_meanwhile() {
         cluster.run(10);
     }
     assert!(cluster.copy(2).is_complete());
+}
+
+/// Returns a cluster whose only node has one inbox with 3,000 messages, and whose second node has just started.
+fn with_large_inbox_and_new_node() -> Cluster {
+    let mut cluster = Cluster::new(1);
+    cluster.chunk_bytes = 4000;
+    (1..=3000).for_each(|id| cluster.send(id));
+    cluster.start(2);
+    cluster.see_all();
+    cluster
+}
+
+fn assert_replica_is_equal(cluster: &Cluster) {
+    let contents = |id| {
+        let copy = cluster.copy(id);
+        let entries = copy.messages(&inbox());
+        let entries: Vec<_> = entries
+            .map(|entry| (entry.offset, &entry.message))
+            .collect();
+        let waiting = copy.stream(&inbox()).map(crate::store::Stream::waiting);
+        let (ids, memory) = (copy.first_ids(usize::MAX, |_| true), copy.budget.usage());
+        (entries, waiting, copy.floor(&inbox()), ids, memory)
+    };
+    assert!(cluster.copy(2).is_complete());
+    assert!(contents(1) == contents(2));
+}
+
+#[test]
+fn a_large_stream_and_its_ids_go_in_bounded_chunks_while_it_changes() {
+    let mut cluster = with_large_inbox_and_new_node();
+    for round in 1..300 {
+        cluster.send(3000 + round);
+        let read = Operation::Read {
+            stream: inbox(),
+            through: 9 * round,
+        };
+        let evict = Operation::Evict {
+            stream: inbox(),
+            offsets: vec![round, 3000 - round],
+        };
+        cluster.change(1, |partition, step| {
+            partition.append_all(step, &[read, evict])
+        });
+        cluster.run(10);
+    }
+    assert_replica_is_equal(&cluster);
+    let largest = cluster.chunks.iter().max().unwrap();
+    assert!(*largest <= cluster.chunk_bytes + 100, "{largest}");
+}
+
+#[test]
+fn a_transfer_resumes_in_the_middle_of_a_stream_after_each_broken_connection() {
+    let mut cluster = with_large_inbox_and_new_node();
+    // No connection lasts for more than a few chunks.
+    let has_all = |cluster: &Cluster| {
+        let copy = cluster.nodes[&2].1.copy();
+        copy.is_some_and(|copy| copy.messages(&inbox()).count() == 3000)
+    };
+    while !has_all(&cluster) {
+        assert!(cluster.now < 60_000, "the transfer does not end");
+        cluster.run(500);
+        cluster.under_way.clear();
+        for (id, other) in [(1, 2), (2, 1)] {
+            let other = cluster.nodes[&other].0;
+            cluster.change(id, |partition, step| partition.connected(step, other));
+        }
+    }
+    cluster.run(2000);
+    assert_replica_is_equal(&cluster);
+}
+
+#[test]
+fn a_resumed_transfer_repeats_a_stream_that_has_changed_meanwhile() {
+    let mut cluster = with_large_inbox_and_new_node();
+    while cluster.chunks.len() < 5 {
+        cluster.run(10);
+    }
+    cluster.block(1, 2);
+    let (stream, offsets) = (inbox(), vec![2]);
+    let evict = Operation::Evict { stream, offsets };
+    cluster.change(1, |partition, step| _ = partition.append(step, &evict));
+    cluster.run(2000);
+    assert!(
+        cluster
+            .copy(2)
+            .messages(&inbox())
+            .any(|entry| entry.offset == 2)
+    );
+    cluster.blocked.clear();
+    cluster.run(12_000);
+    assert_replica_is_equal(&cluster);
 }
 
 #[test]
@@ -846,7 +952,7 @@ fn an_owner_whose_transfer_was_cut_short_keeps_the_marks_and_its_replicas_get_th
     cluster.unwanted.insert(3);
     cluster.put(3, Key::Named("member".into()), Value::Maximum(2));
     cluster.run(2000);
-    // The replica gets the first chunk, which has only the entry.
+    // The replica gets a chunk that has only the entry.
     cluster.chunk_bytes = 1;
     cluster.blocked.clear();
     let key = Key::Named("member".into());

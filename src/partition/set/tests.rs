@@ -5,19 +5,18 @@ mod members;
 
 use std::time::Duration;
 
-use super::transfers::TRANSFER_MS;
 use super::*;
 use crate::auth::access::Rules;
 use crate::config::{MinCopies, Shares};
 use crate::id::{Generation, NodeId, ZoneName};
+use crate::partition::LocalDisk;
 use crate::partition::context::PartitionConfig;
 use crate::partition::placement::{Owners, Placement};
-use crate::partition::{LocalDisk, Report, SnapshotChunk};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
 use crate::store::{
-    Ballot, Bookmark, Branch, Chunk, Count, Cursor, Key, Message, Offset, Resume, SavedStream,
+    Ballot, Bookmark, Branch, Count, Cursor, Key, Message, Offset, Resume, SavedStream,
     SendCondition, SentMarks, StreamLimits, Version, Versioned, WhenFull,
 };
 
@@ -218,65 +217,6 @@ fn a_refused_message_stops_the_new_ones_behind_it() {
 }
 
 #[test]
-fn only_one_transfer_at_a_time_runs_with_each_node() {
-    let mut world = World::new(&["n1", "n2", "n3"]);
-    let mut partitions = world.partitions();
-    let [_, n2, n3] = [0, 1, 2].map(|place| Process::from(&world.view.members[place]));
-    let fetched = |partitions: &mut PartitionSet<()>, node| {
-        let fetched = effects(partitions)
-            .into_iter()
-            .filter_map(|effect| match effect {
-                Effect::Send(to, partition, ReplicaMessage::Fetch { .. }) if to == node => {
-                    Some(partition)
-                }
-                _ => None,
-            });
-        fetched.collect::<Vec<_>>()
-    };
-    // Both other nodes have copies of all partitions that this node wants to own.
-    let asked: Vec<_> = effects(&mut partitions)
-        .into_iter()
-        .filter_map(|effect| match effect {
-            Effect::Send(to, partition, ReplicaMessage::Prepare { ballot, .. }) => {
-                Some((to, partition, ballot))
-            }
-            _ => None,
-        })
-        .collect();
-    assert!(asked.len() > 100);
-    let has_more = |ballot| {
-        ReplicaMessage::Report(Report {
-            promised: ballot,
-            newest: None,
-            branch: None,
-            has_more: true,
-            is_refusal: false,
-        })
-    };
-    for node in [n2, n3] {
-        for (_, partition, ballot) in asked.iter().filter(|(to, ..)| *to == node) {
-            partitions.receive(&world.context(), node, *partition, vec![has_more(*ballot)]);
-        }
-        let first = fetched(&mut partitions, node);
-        assert_eq!(first.len(), 1);
-        let chunk = ReplicaMessage::Snapshot(Box::new(SnapshotChunk {
-            id: 1,
-            branch: None,
-            end: 0,
-            content: Chunk::default(),
-            is_last: true,
-        }));
-        partitions.receive(&world.context(), node, first[0], vec![chunk]);
-        let second = fetched(&mut partitions, node);
-        assert!(second.len() == 1 && second != first);
-    }
-    // The second fetches get no answer.
-    world.now += Duration::from_millis(TRANSFER_MS);
-    partitions.tick(&world.context());
-    assert_eq!(fetched(&mut partitions, n2).len(), 1);
-}
-
-#[test]
 fn the_highest_replica_count_of_all_live_nodes_applies() {
     let mut view = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
     view.members[1].replicas = 3;
@@ -452,7 +392,6 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
         ballot,
         known: vec![branch],
         whole: 0,
-        at_once: false,
         forgotten: 0,
     };
     partitions.receive(&ctx, owner, partition, vec![follow]);
@@ -488,36 +427,6 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
     journal.set_written(journal.take(usize::MAX, 0).count);
     partitions.changes_written(&ctx);
     assert_eq!(acked(&mut partitions), (24..=48).collect::<Vec<_>>());
-}
-
-#[test]
-fn a_candidate_fetches_although_its_disk_is_behind() {
-    let world = World::new(&["n1", "n2"]);
-    let (mut partitions, journal) = with_journal(&world);
-    let (ctx, other) = (world.context(), Process::from(&world.view.members[1]));
-    let mut copy = PartitionLog::new(other, &Arc::default());
-    while !journal.is_full() {
-        copy.record(0, &journal, PartitionId(0));
-    }
-    assert!(journal.delays_transfers());
-    partitions.on_view(&ctx);
-    let asked = effects(&mut partitions)
-        .into_iter()
-        .find_map(|it| match it {
-            Effect::Send(_, id, ReplicaMessage::Prepare { ballot, .. }) => Some((id, ballot)),
-            _ => None,
-        });
-    let (partition, promised) = asked.unwrap();
-    let report = ReplicaMessage::Report(Report {
-        promised,
-        newest: None,
-        branch: None,
-        has_more: true,
-        is_refusal: false,
-    });
-    partitions.receive(&ctx, other, partition, vec![report]);
-    let is_fetch = |it: &Effect<()>| matches!(it, Effect::Send(_, _, ReplicaMessage::Fetch { .. }));
-    assert!(effects(&mut partitions).iter().any(is_fetch));
 }
 
 #[test]

@@ -59,7 +59,7 @@ use crate::link::missed::Missed;
 use crate::metrics::counters::Counters;
 use crate::metrics::history::History;
 use crate::metrics::timings::Timings;
-use crate::partition::{Owners, Partition, PartitionSet};
+use crate::partition::{Owners, Partition, PartitionSet, Transfers};
 use crate::ring::PartitionId;
 use crate::ring::view::View;
 use crate::runtime::clock::{Clock, NodeClock};
@@ -86,6 +86,8 @@ pub struct Router {
     /// The memory of all copies.
     pub(super) budget: Arc<Budget>,
     pub(super) evictor: Mutex<Evictor>,
+    /// The chunks of copies that this node wants from others. No other lock is taken under this one.
+    pub(super) transfers: Mutex<Transfers>,
     /// The marks that remove all messages of a sender.
     pub(super) sent: SentMarks,
     /// `None` without `--data-dir`.
@@ -182,6 +184,7 @@ impl Router {
             hooks: Hooks::default(),
             shards: (0..shards).map(shard).collect(),
             evictor: Mutex::default(),
+            transfers: Mutex::default(),
             sent: SentMarks::default(),
             journal: None,
             archive: None,

@@ -137,7 +137,8 @@ fn content(copy: &PartitionLog) -> Chunk {
         streams: (keys.iter().filter_map(|key| copy.state_of(NOW, key))).collect(),
         keyed: copy.keyed_entries(None).collect(),
         feed: copy.feed_entries(0, None).collect(),
-        meta: Some(copy.snapshot_meta(0)),
+        ids: copy.first_ids(usize::MAX, |_| true),
+        meta: Some(copy.snapshot_meta()),
     }
 }
 

@@ -47,6 +47,7 @@ struct State {
     branch: Branch,
     streams: Vec<StreamState>,
     keyed: Vec<KeyedEntry>,
+    ids: Vec<(crate::store::MessageKey, crate::store::Offset)>,
     meta: SnapshotMeta,
 }
 
@@ -56,7 +57,8 @@ fn state(copy: &PartitionLog) -> State {
         branch: copy.branch.clone(),
         streams: keys.iter().filter_map(|it| copy.state_of(0, it)).collect(),
         keyed: copy.keyed_entries(None).collect(),
-        meta: copy.snapshot_meta(0),
+        ids: copy.first_ids(usize::MAX, |_| true),
+        meta: copy.snapshot_meta(),
     }
 }
 

@@ -94,6 +94,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             ..stream()
         }],
         keyed: Vec::new(),
+        ids: Vec::new(),
         feed: vec![FeedEntry {
             consumer,
             offset: 18,

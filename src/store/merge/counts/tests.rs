@@ -183,7 +183,8 @@ fn fetched(other: &PartitionLog, since: Offset) -> PartitionLog {
         feed: Vec::new(),
         streams: streams.filter_map(|it| other.state_of(1, &it)).collect(),
         keyed: keyed.collect(),
-        meta: Some(other.snapshot_meta(since)),
+        ids: other.first_ids(usize::MAX, |(offset, _)| *offset > since),
+        meta: Some(other.snapshot_meta()),
     };
     copy.add(1, chunk, true);
     copy
@@ -432,7 +433,8 @@ fn with_gap(events: &[Event], gap: Gap) -> PartitionLog {
             .filter(|it| gap.has_keyed && it.offset > whole)
             .collect(),
         streams: streams.filter(|_| gap.has_stream).collect(),
-        meta: (gap.has_stream || gap.has_keyed).then(|| owner.snapshot_meta(whole)),
+        ids: Vec::new(),
+        meta: (gap.has_stream || gap.has_keyed).then(|| owner.snapshot_meta()),
     };
     copy.add(1, chunk, false);
     for event in &events[gap.start..] {

@@ -51,7 +51,8 @@ fn fetch(copy: &mut PartitionLog, from: &PartitionLog, whole: Offset) {
         feed: Vec::new(),
         streams: from.state_of(1, &room()).into_iter().collect(),
         keyed: from.keyed_entries(None).collect(),
-        meta: Some(from.snapshot_meta(0)),
+        ids: from.first_ids(usize::MAX, |_| true),
+        meta: Some(from.snapshot_meta()),
     };
     copy.add(1, Chunk::from_proto(chunk.into_proto()).unwrap(), true);
 }
