@@ -5,6 +5,8 @@ mod certificates;
 mod files;
 mod peers;
 #[cfg(feature = "postgres")]
+mod pinning;
+#[cfg(feature = "postgres")]
 mod postgres;
 mod tls;
 mod tokens;

@@ -7,6 +7,7 @@ use rustls::ClientConfig;
 use tokio_postgres::config::SslMode;
 
 use super::files::{Files, Reloaded};
+use super::pinning::PinningVerifier;
 use crate::config::{ConfigError, PostgresConfig};
 use crate::net::tls::RootCertificates;
 
@@ -17,6 +18,13 @@ pub(crate) struct PostgresLogin {
     pub tls: Option<ClientConfig>,
 }
 
+/// The content of `--postgres-url-file`.
+struct Url {
+    config: tokio_postgres::Config,
+    /// It says `verify-full`, so even a certificate of `--postgres-ca` itself has to name the host.
+    checks_name: bool,
+}
+
 /// Why a file has no usable URL. The message quotes nothing of it, because it has a password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum UrlError {
@@ -24,7 +32,7 @@ enum UrlError {
         "it must have one URL, such as postgres://user:password@host:5432/name?sslmode=require"
     )]
     Malformed,
-    #[error("its sslmode must be disable, prefer, require or verify-full")]
+    #[error("its sslmode must be disable, prefer, require, verify-ca or verify-full")]
     SslMode,
     #[error(
         "it has an unknown parameter, such as sslrootcert (give --postgres-ca) or schema (set the search_path of the user)"
@@ -44,14 +52,21 @@ impl PostgresLogin {
         let ca = settings.ca.iter().map(|path| ("postgres-ca", path));
         let paths = [("postgres-url-file", url)].into_iter().chain(ca);
         let login = files.load(paths, |files| {
-            let config = files[0].parse(parse_url)?;
-            let roots = files.get(1).map(|it| it.parse(RootCertificates::from_pem));
+            let Url {
+                config,
+                checks_name,
+            } = files[0].parse(parse_url)?;
+            let roots = files
+                .get(1)
+                .map(|file| file.parse(RootCertificates::from_pem));
             let roots = roots.transpose()?.unwrap_or_default();
             let tls = (config.get_ssl_mode() != SslMode::Disable).then(|| tls(&roots));
-            Ok(Self {
-                config,
-                tls: tls.transpose()?,
-            })
+            let mut tls = tls.transpose()?;
+            if let (Some(tls), Some(file)) = (&mut tls, files.get(1)) {
+                let verifier = file.parse(|pem| PinningVerifier::new(pem, checks_name))?;
+                tls.dangerous().set_certificate_verifier(Arc::new(verifier));
+            }
+            Ok(Self { config, tls })
         });
         login.map(Some)
     }
@@ -68,10 +83,12 @@ fn tls(roots: &RootCertificates) -> Result<ClientConfig, ConfigError> {
     Ok(config)
 }
 
-fn parse_url(file: &[u8]) -> Result<tokio_postgres::Config, UrlError> {
+fn parse_url(file: &[u8]) -> Result<Url, UrlError> {
     let url = std::str::from_utf8(file).map_err(|_| UrlError::Malformed)?;
-    // The driver lacks this name, and leaves the verification to us.
+    let checks_name = url.contains("sslmode=verify-full");
+    // The driver lacks these names, and leaves the verification to us.
     let url = url.trim().replace("sslmode=verify-full", "sslmode=require");
+    let url = url.replace("sslmode=verify-ca", "sslmode=require");
     let config = url.parse::<tokio_postgres::Config>().map_err(|error| {
         // The driver tells its reasons apart only by their text, which may quote a part of the password.
         match error.source().map(ToString::to_string) {
@@ -83,7 +100,10 @@ fn parse_url(file: &[u8]) -> Result<tokio_postgres::Config, UrlError> {
     if config.get_hosts().is_empty() || url.contains('\n') {
         return Err(UrlError::Malformed);
     }
-    Ok(config)
+    Ok(Url {
+        config,
+        checks_name,
+    })
 }
 
 #[cfg(test)]
@@ -107,7 +127,7 @@ mod tests {
             ("mysql://h/d", Err(UrlError::Malformed)),
             ("", Err(UrlError::Malformed)),
         ] {
-            let mode = parse_url(url.as_bytes()).map(|it| it.get_ssl_mode());
+            let mode = parse_url(url.as_bytes()).map(|url| url.config.get_ssl_mode());
             assert_eq!(mode, expected, "{url}");
         }
     }
