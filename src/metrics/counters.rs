@@ -229,7 +229,9 @@ counters! {
     archive_written,
     /// Pages and changes that needed the archive, and got no answer from it in time.
     archive_unanswered,
-    /// Connections to PostgreSQL that could not be made, or that an error or a timeout has ended.
+    /// Times that this node has found the archive gone back, as after a failover, or its table replaced.
+    archive_setbacks,
+    /// Connections to PostgreSQL and statements that have failed, and changes of the database that need an operator's look.
     postgres_errors,
     /// Messages of the outbox table that were sent.
     postgres_outbox_sent,

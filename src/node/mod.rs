@@ -362,24 +362,29 @@ impl Node {
     /// Writes and reads the archive, and sends the messages of the outbox table, on the present runtime.
     #[cfg(feature = "postgres")]
     fn use_database(&self, login: Option<Arc<Reloaded<credentials::PostgresLogin>>>) {
-        use crate::backend::postgres::{Archive, OutboxRelay};
+        use crate::backend::postgres::{Archive, Database, OutboxRelay};
+        use crate::storage::archive::ArchiveFile;
         use crate::util::lock::locked;
         let Some(login) = login else { return };
+        let router = &self.parts.router;
+        let database = Arc::new(Database::new(login, Arc::clone(router)));
         if let Some(requests) = locked(&self.parts.archive_requests).take() {
-            let archive = Archive::new(Arc::clone(&login), Arc::clone(&self.parts.router));
-            self.tasks.spawn_essential("archive", archive.run(requests));
+            let archive = Archive::new(Arc::clone(&database), Arc::clone(router));
+            let saved = (router.config.node.data_dir.clone()).map(|directory| {
+                Arc::new(ArchiveFile::new(directory, Arc::clone(router.counters()))) as _
+            });
+            (self.tasks).spawn_essential("archive", archive.run(requests, saved));
         }
-        if !self.parts.router.config.node.postgres.outbox {
+        if !router.config.node.postgres.outbox {
             return;
         }
-        let relay = OutboxRelay {
-            login,
-            router: Arc::clone(&self.parts.router),
-            service: Arc::clone(&self.parts.service),
-            readiness: Arc::clone(&self.parts.readiness),
-            gauges: Arc::clone(&self.parts.gauges),
-            failure_warnings: Mutex::default(),
-        };
+        let relay = OutboxRelay::new(
+            database,
+            Arc::clone(router),
+            Arc::clone(&self.parts.service),
+            Arc::clone(&self.parts.readiness),
+            Arc::clone(&self.parts.gauges),
+        );
         self.tasks.spawn_essential("outbox", relay.run());
     }
 

@@ -101,6 +101,12 @@ impl Router {
         }
     }
 
+    /// Returns the marks in this node's index.
+    #[cfg(feature = "postgres")]
+    pub(crate) fn sent_marks(&self) -> Vec<SentMark> {
+        self.sent.all(millis(self.clock.since_start()))
+    }
+
     /// Returns the time for which this node's index keeps a new mark.
     pub(crate) fn sent_marks_ms(&self) -> Millis {
         (self.config.streams).sent_marks_ms(&self.config.access.load().rules)

@@ -3,5 +3,7 @@
 pub mod clock;
 pub mod log_queue;
 pub(crate) mod log_throttle;
+#[cfg(feature = "postgres")]
+pub(crate) mod saved;
 pub(crate) mod supervisor;
 pub(crate) mod tasks;

@@ -10,8 +10,11 @@
 //! | `disk` | appending to the journal, compaction, and the repair after a failure |
 //! | `members` | the file that names the other nodes |
 //! | `keys` | the files with the last keys of identity providers |
+//! | `archive` | the file with the counts of the archive's writers |
 //! | `writer` | the task that drives `disk`, and tells the router what is written |
 
+#[cfg(feature = "postgres")]
+pub(crate) mod archive;
 mod data_dir;
 mod disk;
 mod error;

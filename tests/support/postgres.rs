@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
@@ -103,6 +103,55 @@ impl Postgres {
         self.run("pg_ctl stop --wait --mode=immediate");
     }
 
+    /// Copies the files of the running server, as a standby has them that lags from now on.
+    pub fn take_copy(&self) {
+        let url = self.url();
+        self.run(&format!(
+            "pg_basebackup --no-sync --checkpoint=fast --pgdata=copy --dbname={url}"
+        ));
+    }
+
+    /// Ends the server, and starts its copy as a standby in its place.
+    pub fn fall_back_to_copy(&self) {
+        self.crash();
+        let data = self.directory.join("data");
+        fs::remove_dir_all(&data).expect("the files are ours");
+        fs::rename(self.directory.join("copy"), data).expect("there is a copy");
+        self.write("data/standby.signal", "");
+        self.start();
+    }
+
+    /// Makes a standby the primary.
+    pub fn promote(&self) {
+        self.run("pg_ctl promote --wait --timeout=180");
+    }
+
+    /// Starts a pooler in transaction mode with one session of the server. Returns it and its URL. Without `pgbouncer` the test
+    /// is skipped.
+    pub fn pooler(&self) -> Option<(Killed, String)> {
+        let path = std::env::var_os("PATH").unwrap_or_default();
+        let directories = std::env::split_paths(&path).chain(["/usr/sbin".into()]);
+        let mut programs = directories.map(|directory| directory.join("pgbouncer"));
+        let Some(program) = programs.find(|program| program.is_file()) else {
+            skipped("PgBouncer is not installed");
+            return None;
+        };
+        let (ip, server_port) = (self.address.ip(), self.address.port());
+        let [address, ..] = free_addresses(ip);
+        let settings = format!(
+            "[databases]\npostgres = host={ip} port={server_port} user=app password={PASSWORD}\n[pgbouncer]\nlisten_addr = {ip}\n\
+             listen_port = {}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 1\n",
+            address.port()
+        );
+        self.write("pooler.ini", &settings);
+        let mut command = self.command(&format!("{} --quiet pooler.ini", program.display()));
+        let pooler = Killed(command.spawn().expect("the pooler starts"));
+        wait_until(PATIENCE, "the pooler listens", || {
+            TcpStream::connect(address).is_ok()
+        });
+        Some((pooler, format!("postgres://app@{address}/postgres")))
+    }
+
     /// Returns the URL of the database, without parameters.
     pub fn url(&self) -> String {
         format!("postgres://app:{PASSWORD}@{}/postgres", self.address)
@@ -115,17 +164,20 @@ impl Postgres {
 
     /// Gives the nodes of a cluster the URL of this database.
     pub fn as_database_of(&self, cluster: Cluster, sslmode: &str) -> Cluster {
-        let file = cluster.directory.join("postgres-url");
-        fs::write(&file, format!("{}?sslmode={sslmode}\n", self.url()))
-            .expect("the file can be written");
-        cluster.with(&["--postgres-url-file", &file.display().to_string()])
+        with_url(cluster, &format!("{}?sslmode={sslmode}", self.url()))
     }
 
     /// Opens a session.
     pub fn session(&self) -> Psql {
+        let mut session = self.session_at(&self.url());
+        session.run("SET statement_timeout = '60s'");
+        session
+    }
+
+    /// Opens a session with another URL, and sets nothing in it.
+    pub fn session_at(&self, url: &str) -> Psql {
         let mut command = Command::new(self.programs.join("psql"));
-        command.args(["-XAtq", "--set=ON_ERROR_STOP=1", &self.url()]);
-        command.env("PGOPTIONS", "-c statement_timeout=60s");
+        command.args(["-XAtq", "--set=ON_ERROR_STOP=1", url]);
         let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut process = Killed(child.expect("psql starts"));
         let output = BufReader::new(process.0.stdout.take().expect("a pipe"));
@@ -139,6 +191,13 @@ impl Drop for Postgres {
         let _ = self.command("pg_ctl stop --wait --mode=immediate").output();
         let _ = fs::remove_dir_all(&self.directory);
     }
+}
+
+/// Gives the nodes of a cluster the URL of a database.
+pub fn with_url(cluster: Cluster, url: &str) -> Cluster {
+    let file = cluster.directory.join("postgres-url");
+    fs::write(&file, format!("{url}\n")).expect("the file can be written");
+    cluster.with(&["--postgres-url-file", &file.display().to_string()])
 }
 
 /// A session with the database.

@@ -1,15 +1,14 @@
-//! A session with the database, in which no statement can hang.
+//! A connection to the database, in which no statement can hang and no transaction leaves a trace.
 
 use std::error::Error;
-use std::future::poll_fn;
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout, timeout_at};
+use futures_util::future::join3;
+use tokio::time::{Instant, timeout_at};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::types::{FromSqlOwned, ToSql, Type};
-use tokio_postgres::{AsyncMessage, Client, NoTls, Row, Socket};
+use tokio_postgres::{Client, NoTls, Row, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -19,13 +18,28 @@ use crate::net::tls::certificate_reason;
 /// Maximum time for a connection or a statement. Longer than the server's limits, whose errors say more.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The server ends the session of a node that stands still or is cut off, which frees its locks. The statistics of a queue
-/// are mostly wrong, so the planner must not choose by them.
-const SETTINGS: &str = "SET statement_timeout = '10s'; SET idle_session_timeout = '10s';
-    SET idle_in_transaction_session_timeout = '10s'; SET tcp_user_timeout = '10s';
-    SET default_transaction_isolation = 'read committed'; SET enable_seqscan = off; SET jit = off";
+/// The parameters of a statement. With their types the driver needs no named statement, which would stay in the session.
+pub(super) type Parameters<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
-/// Why a session has ended. Its last statement may or may not have been committed. A new session may succeed.
+/// Returns the statements that begin a transaction, in which the server ends a statement after `statement_time`.
+///
+/// The server ends the transaction of a node that stands still or is cut off, which frees its locks. The statistics of a queue
+/// are mostly wrong, so the planner must not choose by them. A policy that would hide rows becomes an error.
+pub(super) fn begin(statement_time: Duration) -> String {
+    format!(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = {};
+        SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL tcp_user_timeout = '10s';
+        SET LOCAL enable_seqscan = off; SET LOCAL jit = off; SET LOCAL row_security = off",
+        statement_time.as_millis()
+    )
+}
+
+/// Returns a text as a constant of SQL, for statements that can have no parameters.
+pub(super) fn literal(text: &str) -> String {
+    format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
+}
+
+/// Why a statement has failed. It may or may not have been committed. A new connection may succeed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DatabaseError {
     #[error("{}", describe(.0))]
@@ -36,9 +50,29 @@ pub(super) enum DatabaseError {
     Encoding(String),
     #[error("a row of the archive is invalid: was it changed by hand?")]
     InvalidRow,
+    #[error("the server is a standby")]
+    Standby,
+    #[error("the search_path names no schema that exists and that this user may use")]
+    NoSchema,
+    #[error(
+        "the tables in the schema {schema} belong to the cluster {owner:?}, and this node to {own:?}; each cluster needs a schema of its own"
+    )]
+    OtherCluster {
+        schema: String,
+        owner: String,
+        own: String,
+    },
 }
 
 impl DatabaseError {
+    /// Returns a text that is the same for errors with the same kind of cause.
+    pub fn kind(&self) -> String {
+        match self {
+            Self::Driver(error) => error.code().map_or("", SqlState::code).to_owned(),
+            own => own.to_string(),
+        }
+    }
+
     /// Returns true if the data of the statement may be the cause, so that other data may succeed.
     pub fn is_about_data(&self) -> bool {
         // The classes of SQLSTATE for cardinality, data, constraints, size limits, and the errors that triggers raise.
@@ -46,7 +80,21 @@ impl DatabaseError {
         let Self::Driver(error) = self else {
             return false;
         };
-        (error.code()).is_some_and(|state| CLASSES.iter().any(|it| state.code().starts_with(it)))
+        let is_in_class = |state: &SqlState| CLASSES.contains(&state.code().get(..2).unwrap_or(""));
+        error.code().is_some_and(is_in_class) && !self.is_missing_partition()
+    }
+
+    /// Returns true if a partitioned table has no partition for a row.
+    pub fn is_missing_partition(&self) -> bool {
+        // It has the SQLSTATE of a violated CHECK, and its message may be in any language.
+        let Self::Driver(error) = self else {
+            return false;
+        };
+        error.as_db_error().is_some_and(|error| {
+            *error.code() == SqlState::CHECK_VIOLATION
+                && error.table().is_some()
+                && error.constraint().is_none()
+        })
     }
 }
 
@@ -65,14 +113,13 @@ fn describe(error: &tokio_postgres::Error) -> String {
     }
 }
 
-/// A session. Dropping it closes the connection. The server closes it after 10 s without a statement.
-pub(super) struct Connection {
+/// A connection on which the caller begins and ends the transactions. Dropping it closes it.
+pub(super) struct Session {
     client: Client,
-    notified: Arc<Notify>,
     _driver: AbortOnDropHandle<()>,
 }
 
-impl Connection {
+impl Session {
     /// Connects and logs in.
     pub async fn open(login: &PostgresLogin) -> Result<Self, DatabaseError> {
         let mut config = login.config.clone();
@@ -89,35 +136,19 @@ impl Connection {
         config: &tokio_postgres::Config,
         tls: impl MakeTlsConnect<Socket, Stream: Send + 'static>,
     ) -> Result<Self, DatabaseError> {
-        let (client, mut socket) = in_time(config.connect(tls)).await?;
+        let (client, socket) = in_time(config.connect(tls)).await?;
         // `SQL_ASCII` stores any bytes.
         if let Some(encoding) = socket.parameter("server_encoding")
             && !matches!(encoding, "UTF8" | "SQL_ASCII")
         {
             return Err(DatabaseError::Encoding(encoding.to_owned()));
         }
-        let notified = Arc::new(Notify::new());
-        let wake = Arc::clone(&notified);
-        let driver = tokio::spawn(async move {
-            // After an error the next statement fails.
-            while let Some(Ok(message)) = poll_fn(|cx| socket.poll_message(cx)).await {
-                if matches!(message, AsyncMessage::Notification(_)) {
-                    wake.notify_one();
-                }
-            }
-        });
-        let connection = Self {
+        // After an error the next statement fails.
+        let driver = tokio::spawn(async move { drop(socket.await) });
+        Ok(Self {
             client,
-            notified,
             _driver: AbortOnDropHandle::new(driver),
-        };
-        connection.execute(SETTINGS).await?;
-        Ok(connection)
-    }
-
-    /// Returns true if the session is known to have ended.
-    pub fn is_closed(&self) -> bool {
-        self.client.is_closed()
+        })
     }
 
     /// Runs statements without parameters.
@@ -125,11 +156,11 @@ impl Connection {
         in_time(self.client.batch_execute(statements)).await
     }
 
-    /// Runs one statement. The server runs those of concurrent calls one after the other.
+    /// Runs one statement.
     pub async fn query(
         &self,
         statement: &str,
-        parameters: &[(&(dyn ToSql + Sync), Type)],
+        parameters: &Parameters<'_>,
     ) -> Result<Vec<Row>, DatabaseError> {
         in_time(self.client.query_typed(statement, parameters)).await
     }
@@ -140,10 +171,48 @@ impl Connection {
             .await?
             .try_get(0)?)
     }
+}
 
-    /// Waits for a `NOTIFY` since the last call, for at most this time.
-    pub async fn wait_for_notification(&self, patience: Duration) {
-        _ = timeout(patience, self.notified.notified()).await;
+/// A connection to the tables of this cluster, for one caller at a time. Dropping it closes it.
+pub(super) struct Connection {
+    session: Session,
+    /// Begins a transaction, and fails if the tables are not those of this cluster.
+    begin: String,
+    /// A further statement that has to succeed in each transaction, or nothing.
+    pub condition: String,
+}
+
+impl Connection {
+    /// Takes a session that is in no transaction, and the statements that begin each one.
+    pub fn new(session: Session, begin: String) -> Self {
+        Self {
+            session,
+            begin,
+            condition: String::new(),
+        }
+    }
+
+    /// Returns true if the connection is known to have ended.
+    pub fn is_closed(&self) -> bool {
+        self.session.client.is_closed()
+    }
+
+    /// Runs one statement as a transaction of its own.
+    pub async fn query(
+        &self,
+        statement: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Vec<Row>, DatabaseError> {
+        // The driver sends each request when it is first polled. So all three take one round trip, and a node that stands still
+        // holds no lock. After an error the server skips the statement, and `COMMIT` rolls back.
+        let (begun, rows, committed) = join3(
+            (self.session).execute(&format!("{}; {}", self.begin, self.condition)),
+            self.session.query(statement, parameters),
+            self.session.execute("COMMIT"),
+        )
+        .await;
+        let rows = begun.and(rows)?;
+        committed.map(|()| rows)
     }
 }
 

@@ -1,17 +1,21 @@
-//! A pool of sessions with the database.
+//! A pool of connections to the database.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use deadpool::managed::{self, Metrics, Object, PoolError, RecycleError, RecycleResult};
+use tokio_postgres::Row;
 
-use super::connection::{Connection, DatabaseError};
-use super::schema::migrate;
-use crate::credentials::{PostgresLogin, Reloaded};
+use super::connection::{Connection, DatabaseError, Parameters};
+use super::schema::Database;
 
-/// Opens the sessions of a pool. Each finds the tables as this node needs them.
+/// An older connection is not used again. So all connections of a node follow a changed URL, address or role, and none
+/// stays idle until a firewall forgets it.
+const AGE_MAX: Duration = Duration::from_secs(60);
+
+/// Opens the connections of a pool. Each finds the tables as this node needs them.
 struct Opener {
-    login: Arc<Reloaded<PostgresLogin>>,
+    database: Arc<Database>,
     statement_time: Duration,
 }
 
@@ -20,45 +24,36 @@ impl managed::Manager for Opener {
     type Error = DatabaseError;
 
     async fn create(&self) -> Result<Connection, DatabaseError> {
-        let database = Box::pin(Connection::open(&self.login.load_full())).await?;
-        migrate(&database).await?;
-        // It holds no lock between two statements. The limit is below those of usual firewalls.
-        let ms = self.statement_time.as_millis();
-        database
-            .execute(&format!(
-                "SET idle_session_timeout = '3min'; SET statement_timeout = {ms}"
-            ))
-            .await?;
-        Ok(database)
+        Box::pin(self.database.connect(self.statement_time)).await
     }
 
     async fn recycle(
         &self,
-        database: &mut Connection,
-        _: &Metrics,
+        connection: &mut Connection,
+        metrics: &Metrics,
     ) -> RecycleResult<DatabaseError> {
-        if database.is_closed() {
-            return Err(RecycleError::message("closed"));
+        if connection.is_closed() || metrics.age() >= AGE_MAX {
+            return Err(RecycleError::message("closed or old"));
         }
         Ok(())
     }
 }
 
-/// Sessions that are opened when they are needed.
+/// Connections that are opened when they are needed.
 pub(super) struct Pool(managed::Pool<Opener>);
 
-/// A session of the pool. It is closed when it is dropped, because it may hang in a statement; see [`Self::release`].
+/// A connection of the pool. It is closed when it is dropped, because it may hang in a statement; see [`Self::release`].
 pub(super) struct Borrowed(Option<Object<Opener>>);
 
 impl Pool {
-    /// Creates a pool of at most `size` sessions. The server ends a statement after `statement_time`.
-    pub fn new(login: Arc<Reloaded<PostgresLogin>>, size: usize, statement_time: Duration) -> Self {
+    /// Creates a pool of at most `size` connections. The server ends a statement after `statement_time`.
+    pub fn new(database: Arc<Database>, size: usize, statement_time: Duration) -> Self {
         let builder = managed::Pool::builder(Opener {
-            login,
+            database,
             statement_time,
         })
         .max_size(size);
-        // Sessions that are not needed then reach their idle timeout.
+        // Connections that are not needed then get old, and are closed.
         let builder = builder.queue_mode(managed::QueueMode::Lifo);
         Self(
             builder
@@ -67,18 +62,43 @@ impl Pool {
         )
     }
 
-    /// Waits for a session.
+    /// Waits for a connection.
     pub async fn get(&self) -> Result<Borrowed, DatabaseError> {
+        self.get_if(String::new()).await
+    }
+
+    /// Waits for a connection. Each of its transactions first runs `condition`, a statement that may raise an error.
+    pub async fn get_if(&self, condition: String) -> Result<Borrowed, DatabaseError> {
         match self.0.get().await {
-            Ok(session) => Ok(Borrowed(Some(session))),
+            Ok(mut connection) => {
+                connection.condition = condition;
+                Ok(Borrowed(Some(connection)))
+            }
             Err(PoolError::Backend(error)) => Err(error),
             Err(_) => unreachable!("the pool has no timeouts or hooks, and is never closed"),
         }
     }
+
+    /// Runs one statement as a transaction of its own, on any connection.
+    pub async fn query(
+        &self,
+        statement: &str,
+        parameters: &Parameters<'_>,
+    ) -> Result<Vec<Row>, DatabaseError> {
+        let connection = self.get().await?;
+        let rows = connection.query(statement, parameters).await?;
+        connection.release();
+        Ok(rows)
+    }
+
+    /// Closes the idle connections that would not be used again.
+    pub fn close_old(&self) {
+        self.0.retain(|_, metrics| metrics.age() < AGE_MAX);
+    }
 }
 
 impl Borrowed {
-    /// Gives the session back, after its last statement has ended.
+    /// Gives the connection back, after its last statement has ended.
     pub fn release(mut self) {
         self.0.take();
     }
@@ -88,7 +108,7 @@ impl std::ops::Deref for Borrowed {
     type Target = Connection;
 
     fn deref(&self) -> &Connection {
-        self.0.as_ref().expect("only `release` takes the session")
+        (self.0.as_ref()).expect("only `release` takes the connection")
     }
 }
 

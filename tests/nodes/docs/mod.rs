@@ -54,9 +54,8 @@ fn every_block_is_tested_or_marked_as_no_test() {
         let known = match block.language.as_str() {
             "sh" | "console" | "json" | "text" => true,
             "rust" => compiled(block),
-            "python" | "js" | "go" | "html" | "toml" | "nginx" | "haproxy" | "caddy" | "yaml" => {
-                block.has("no-test") || block.value("file").is_some()
-            }
+            "python" | "js" | "go" | "html" | "toml" | "nginx" | "haproxy" | "caddy" | "yaml"
+            | "sql" => block.has("no-test") || block.value("file").is_some(),
             "" => block.looks_like_a_figure(),
             _ => false,
         };

@@ -222,7 +222,8 @@ fn every_metric_and_table_in_the_documents_exists() {
     let known = metrics
         + include_str!("../../../src/backend/postgres/schema.rs")
         + include_str!("../../../src/backend/postgres/migrations/1_outbox.sql")
-        + include_str!("../../../src/backend/postgres/migrations/2_archive.sql");
+        + include_str!("../../../src/backend/postgres/migrations/2_archive.sql")
+        + include_str!("../../../src/backend/postgres/migrations/3_checks.sql");
     let names: BTreeSet<&str> = known
         .split(|c: char| !c.is_ascii_alphanumeric() && c != '_')
         .collect();

@@ -1,13 +1,17 @@
 //! Nodes with a real PostgreSQL.
 
 mod archive;
+mod changes;
 mod connecting;
+mod failover;
 mod faults;
 mod outbox;
+mod partitions;
 mod survival;
 
 use serde_json::{Value, json};
 
+use crate::docs::markdown::read;
 use crate::support::{Client, Cluster};
 
 /// Returns a message of a backend to a user.
@@ -17,4 +21,11 @@ fn message(user: &str, id: &str) -> Value {
 
 fn connect(cluster: &Cluster, user: &str) -> Client {
     Client::welcomed(&cluster.nodes[0].url(user)).0
+}
+
+/// Returns the text of the block with `file=NAME` in a document.
+fn documented(document: &str, name: &str) -> String {
+    let mut blocks = read(document).blocks.into_iter();
+    let block = blocks.find(|block| block.value("file") == Some(name));
+    block.expect("the document has the file").text
 }

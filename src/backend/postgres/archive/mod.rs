@@ -2,37 +2,33 @@
 //!
 //! Each node does both for the partitions that it owns. `store` decides what a page has and what a change does.
 
+mod record;
 mod rows;
 mod tables;
+mod witness;
+mod writer;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, Semaphore, mpsc};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::timeout;
 
-use self::rows::Batch;
 use super::connection::DatabaseError;
-use super::pool::Pool;
-use crate::credentials::{PostgresLogin, Reloaded};
+use super::failures::Failures;
+use super::pool::{Borrowed, Pool};
+use super::process_name;
+use super::schema::Database;
 use crate::error::Outcome;
-use crate::events::{Health, QueueConfig, Response};
 use crate::link::Answer;
 use crate::partition::Lookup;
-use crate::router::{ArchiveRequest, FeedReader, Router, TICK, page_answer};
-use crate::runtime::log_throttle::LogThrottle;
-use crate::store::{ArchivePage, Consumer, Coverage, EventKind, FeedEvent, MessageRecord, Offset};
-use crate::util::lock::locked;
+use crate::router::{ArchiveRequest, Router, page_answer};
+use crate::runtime::saved::Saved;
+use crate::store::{ArchivePage, Coverage, MessageRecord, Offset};
 
-/// A batch is one transaction.
-const QUEUE: QueueConfig = QueueConfig {
-    batch_events_max: 1000,
-    batch_bytes_max: 2 * 1024 * 1024,
-    pause_max: Duration::from_secs(2),
-    ..QueueConfig::DEFAULT
-};
 /// Maximum number of sessions for pages and lookups.
 const READ_SESSIONS: usize = 4;
 /// Maximum number of requests that are under way, or wait for a session.
@@ -47,8 +43,8 @@ const RECENT_EVENTS: usize = 10_000;
 const READ_TIME: Duration = Duration::from_secs(2);
 /// Interval at which a node looks for removals that another one has left unfinished.
 const PURGE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time that an event which must not be given up waits after the database has refused it.
-const REFUSED_PAUSE: Duration = Duration::from_millis(100);
+/// A count of events that no database has.
+const NOT_WHOLE: u64 = u64::MAX;
 
 /// Why a page or a lookup has no result. A repeat may succeed.
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +64,11 @@ impl From<Outcome> for ReadError {
 /// A node's use of the archive.
 pub(crate) struct Archive {
     router: Arc<Router>,
+    /// The name of this process in `ringpost_writers`.
+    name: String,
+    /// The count of this process's events below which the archive is not read: a page would lack messages, or show deleted
+    /// ones. [`NOT_WHOLE`] while the node writes events again.
+    expected_count: AtomicU64,
     /// One session for the feed and one for removals, which readers cannot take.
     writers: Pool,
     readers: Pool,
@@ -75,81 +76,62 @@ pub(crate) struct Archive {
     read_turns: Semaphore,
     /// Notified when a removal was written.
     removed: Notify,
-    warnings: Mutex<LogThrottle>,
+    failures: Failures,
 }
 
 impl Archive {
     /// Creates the archive without a connection.
-    pub fn new(login: Arc<Reloaded<PostgresLogin>>, router: Arc<Router>) -> Self {
+    pub fn new(database: Arc<Database>, router: Arc<Router>) -> Self {
         Self {
+            name: process_name(router.me(), router.generation()),
+            expected_count: AtomicU64::new(0),
+            failures: Failures::new(&router),
             router,
-            writers: Pool::new(Arc::clone(&login), 2, WRITE_TIME),
-            readers: Pool::new(login, READ_SESSIONS, READ_TIME),
+            writers: Pool::new(Arc::clone(&database), 2, WRITE_TIME),
+            readers: Pool::new(database, READ_SESSIONS, READ_TIME),
             read_turns: Semaphore::new(READ_SESSIONS),
             removed: Notify::new(),
-            warnings: Mutex::default(),
         }
     }
 
-    /// Writes the feed, deletes removed rows, and answers requests. Never returns.
-    pub async fn run(self, requests: mpsc::Receiver<ArchiveRequest>) {
+    /// Writes the feed, deletes removed rows, and answers requests. `saved` is a file in the data directory. Never returns.
+    pub async fn run(
+        self,
+        requests: mpsc::Receiver<ArchiveRequest>,
+        saved: Option<Arc<dyn Saved>>,
+    ) {
         tokio::join!(
-            self.write_feed(),
+            writer::run(&self, saved),
             self.keep_purging(),
             self.answer_all(requests)
         );
     }
 
     fn report(&self, reason: &DatabaseError) {
-        self.router.counters().postgres_errors.add();
-        if let Some(times) = locked(&self.warnings).allow() {
-            let what = if reason.is_about_data() {
-                "PostgreSQL refuses a row of the archive; a message is given up if that goes on"
-            } else {
-                "PostgreSQL cannot be used for the archive; messages go on, and are written later"
-            };
-            tracing::warn!(node = %self.router.me(), %reason, times, "{what}");
-        }
+        let what = if reason.is_missing_partition() {
+            "ringpost_messages has no partition for a message; it waits for one, unless it is older than all partitions"
+        } else if reason.is_about_data() {
+            "PostgreSQL refuses a row of the archive; a message is given up if that goes on"
+        } else {
+            "PostgreSQL cannot be used for the archive; messages go on, and are written later"
+        };
+        self.failures.report(what, reason);
     }
 
-    async fn write_feed(&self) {
-        let mut reader =
-            FeedReader::new(Arc::clone(&self.router), Consumer::Archive, (0, 1), QUEUE);
-        let mut health = Health::default();
-        loop {
-            let events = reader.batch().await;
-            let next = Instant::now() + TICK;
-            let response = match self.write(&events).await.inspect_err(|it| self.report(it)) {
-                Ok(()) => Response::Taken,
-                Err(error) if !error.is_about_data() => Response::Unreachable,
-                Err(_) if events.iter().all(|it| it.is_expendable()) => Response::Refused,
-                Err(_) => Response::Again(REFUSED_PAUSE),
-            };
-            let sent = reader.settle(response, &mut health, rand::random()).sent;
-            self.router.counters().archive_written.add_many(sent as u64);
-            // A transaction costs as much as dozens of rows, so a writer that has caught up lets some events gather.
-            if reader.is_idle() && sent < QUEUE.batch_events_max {
-                sleep_until(next).await;
-            }
-        }
+    /// Waits for a connection that reads only an archive which has all that this node has written.
+    async fn reader(&self) -> Result<Borrowed, DatabaseError> {
+        let count = self.expected_count.load(Ordering::Acquire);
+        (self.readers.get_if(tables::expecting(&self.name, count))).await
     }
 
-    async fn write(&self, events: &[Arc<FeedEvent>]) -> Result<(), DatabaseError> {
-        let (database, dedupe_ms) = (self.writers.get().await?, self.router.config.streams.ids_ms);
-        tables::write(&database, &Batch::new(events, dedupe_ms), dedupe_ms).await?;
-        database.release();
-        if (events.iter()).any(|it| matches!(it.kind, EventKind::Removed { .. })) {
-            self.removed.notify_one();
-        }
-        Ok(())
-    }
-
-    /// Its first round also creates the tables, and each one shows whether the database is there.
+    /// Each round also shows whether the database can be written.
     async fn keep_purging(&self) {
         loop {
             if let Err(error) = self.purge().await {
                 self.report(&error);
             }
+            self.readers.close_old();
+            self.writers.close_old();
             _ = timeout(PURGE_INTERVAL, self.removed.notified()).await;
         }
     }
@@ -158,6 +140,7 @@ impl Archive {
         let database = self.writers.get().await?;
         while tables::purge(&database).await? {}
         tables::forget_marks(&database, self.router.sent_marks_ms()).await?;
+        tables::forget_writers(&database).await?;
         database.release();
         Ok(())
     }
@@ -218,7 +201,7 @@ impl Archive {
 
     async fn complete(&self, page: &mut ArchivePage) -> Result<(), ReadError> {
         // First, so that a long feed is not searched while the database is away.
-        let database = self.readers.get().await?;
+        let database = self.reader().await?;
         let (router, stream) = (&self.router, page.query.stream.clone());
         if page.sought().is_some() {
             router.read_served(&stream, |served, _| page.search_feed(served))?;
@@ -260,7 +243,7 @@ impl Archive {
         if let Some(recent) = in_feed(RECENT_EVENTS)? {
             return Ok(Some(recent));
         }
-        let database = self.readers.get().await?;
+        let database = self.reader().await?;
         let found = match in_feed(usize::MAX)? {
             None => tables::find(&database, stream, target).await?,
             found => found,

@@ -28,6 +28,8 @@ pub(super) struct Batch {
     pub messages: String,
     pub removals: String,
     pub gaps: String,
+    /// Number of events that are left out, because they are older than all partitions.
+    pub too_old: u64,
 }
 
 #[derive(Serialize)]
@@ -53,13 +55,27 @@ struct RemovalRow<'a> {
     version: u64,
 }
 
-#[derive(Serialize)]
-struct GapRow {
-    id: String,
-    stream: Option<String>,
-    count: u64,
-    first_ts: u64,
-    last_ts: u64,
+/// A row of `ringpost_gaps`. Its times are milliseconds since 1970.
+#[derive(Debug, Clone, Serialize)]
+pub(super) struct GapRow {
+    pub id: String,
+    pub stream: Option<String>,
+    pub count: u64,
+    pub first_ts: u64,
+    pub last_ts: u64,
+}
+
+impl GapRow {
+    /// Returns the gap for one event that is given up.
+    pub fn in_place_of(event: &FeedEvent, dedupe_ms: Millis) -> Self {
+        Self {
+            id: event_id(event, dedupe_ms),
+            stream: event.only_stream().map(StreamKey::full_name),
+            count: 1,
+            first_ts: event.at.unix_ms(),
+            last_ts: event.at.unix_ms(),
+        }
+    }
 }
 
 /// The column `meta`. Fields mean the same as in [`Meta`].
@@ -127,14 +143,26 @@ impl<'a> MessageRow<'a> {
 }
 
 impl Batch {
-    /// Converts events. Those of one message become one row, because a statement can change a row only once.
-    pub fn new(events: &[Arc<FeedEvent>], dedupe_ms: Millis) -> Self {
-        let (mut removals, mut gaps) = (Vec::new(), Vec::new());
+    /// Converts events. Those of one message become one row, because a statement can change a row only once. Messages with
+    /// a version below `oldest` become gaps.
+    pub fn new(
+        events: &[Arc<FeedEvent>],
+        gaps: &[GapRow],
+        dedupe_ms: Millis,
+        oldest: Version,
+    ) -> Self {
+        let (mut removals, mut gaps, mut too_old) = (Vec::new(), gaps.to_vec(), 0);
         let mut records = Vec::<(&StreamKey, MessageKey, MessageRecord)>::new();
         let mut places = HashMap::<MessageKey, Vec<usize>>::new();
         for event in events {
             let stream = || event.only_stream().map(StreamKey::full_name);
             match &event.kind {
+                EventKind::Message(record) | EventKind::Changed(record)
+                    if record.version < oldest =>
+                {
+                    gaps.push(GapRow::in_place_of(event, dedupe_ms));
+                    too_old += 1;
+                }
                 EventKind::Message(record) | EventKind::Changed(record) => {
                     let key = record.message.key(&event.stream);
                     let places = places.entry(key).or_default();
@@ -171,11 +199,13 @@ impl Batch {
             messages: json(&rows.collect::<Vec<_>>()),
             removals: json(&removals),
             gaps: json(&gaps),
+            too_old,
         }
     }
 }
 
-fn read_number(row: &Row, column: &str) -> Result<u64, DatabaseError> {
+/// Reads a column whose numbers are never negative.
+pub(super) fn read_number(row: &Row, column: &str) -> Result<u64, DatabaseError> {
     let number = u64::try_from(row.try_get::<_, i64>(column)?).ok();
     (number.filter(|it| *it < OFFSET_END)).ok_or(DatabaseError::InvalidRow)
 }

@@ -2,8 +2,10 @@
 
 use tokio_postgres::types::{ToSql, Type};
 
-use super::rows::{Batch, COLUMNS, key_column, read_position, read_record};
-use crate::backend::postgres::connection::{Connection, DatabaseError};
+use super::rows::{Batch, COLUMNS, key_column, read_number, read_position, read_record};
+use super::witness::{WRITERS_MAX, WriterRow};
+use crate::backend::postgres::connection::{Connection, DatabaseError, literal};
+use crate::backend::postgres::pool::Pool;
 use crate::id::StreamKey;
 use crate::store::{
     MessageKey, MessageName, MessageRecord, Millis, Offset, PageQuery, Position, SortKey, Version,
@@ -19,26 +21,106 @@ const PURGE_ROWS: i64 = 2000;
 const PURGE_MARKS: i64 = 100;
 /// Number of rows among which the one after a position is sought. Most have another history only after losses of all data.
 const NEAR_ROWS: i64 = 100;
+/// Number of rows that `ringpost_writers` keeps. Far more than a node watches, so that it misses none of those.
+const WRITER_ROWS: usize = 8 * WRITERS_MAX;
 
 fn bigint(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
-/// Applies a batch in one transaction.
+/// Returns a statement that fails unless the database has so many events of a writer.
+pub(super) fn expecting(writer: &str, count: u64) -> String {
+    format!(
+        "SELECT ringpost_expect({}, {})",
+        literal(writer),
+        bigint(count)
+    )
+}
+
+/// Applies a batch in one transaction, and adds the events of `progress` to the row of its writer. Returns their sum.
 pub(super) async fn write(
     database: &Connection,
     batch: &Batch,
     dedupe_ms: Millis,
-) -> Result<(), DatabaseError> {
+    progress: &WriterRow,
+) -> Result<u64, DatabaseError> {
     let window_us = bigint(Version::at_ms(dedupe_ms).0.max(1));
-    let statement = "SELECT ringpost_archive($1::json, $2::json, $3::json, $4)";
-    let parameters: [(&(dyn ToSql + Sync), _); 4] = [
+    let statement = "
+        INSERT INTO ringpost_writers AS known (writer, events, first_ms, last_ms)
+        SELECT $5, $6, $7, $8 FROM ringpost_archive($1::json, $2::json, $3::json, $4)
+        ON CONFLICT (writer) DO UPDATE SET events = known.events + $6, last_ms = $8, written_at = now() RETURNING events";
+    let parameters: [(&(dyn ToSql + Sync), _); 8] = [
         (&batch.messages, Type::TEXT),
         (&batch.removals, Type::TEXT),
         (&batch.gaps, Type::TEXT),
         (&window_us, Type::INT8),
+        (&progress.writer, Type::TEXT),
+        (&bigint(progress.events), Type::INT8),
+        (&bigint(progress.first_ms), Type::INT8),
+        (&bigint(progress.last_ms), Type::INT8),
     ];
-    database.query(statement, &parameters).await.map(drop)
+    let rows = database.query(statement, &parameters).await?;
+    read_number(rows.first().ok_or(DatabaseError::InvalidRow)?, "events")
+}
+
+/// What shows whether the database has gone back.
+pub(super) struct Survey {
+    /// The object id of `ringpost_messages`.
+    pub table: u32,
+    /// The last written first.
+    pub writers: Vec<WriterRow>,
+}
+
+/// Reads the rows of these writers, and of those that have written last.
+pub(super) async fn survey(database: &Pool, watched: Vec<&str>) -> Result<Survey, DatabaseError> {
+    let statement = format!(
+        "SELECT 'ringpost_messages'::regclass::oid AS messages, writer, events, first_ms, last_ms FROM (SELECT) one
+        LEFT JOIN (SELECT *, row_number() OVER (ORDER BY written_at DESC) AS place FROM ringpost_writers) writers
+        ON place <= {WRITERS_MAX} OR writer = ANY ($1) ORDER BY place"
+    );
+    let rows = (database.query(&statement, &[(&watched, Type::TEXT_ARRAY)])).await?;
+    let mut writers = Vec::new();
+    for row in &rows {
+        if let Some(writer) = row.try_get("writer")? {
+            writers.push(WriterRow {
+                writer,
+                events: read_number(row, "events")?,
+                first_ms: read_number(row, "first_ms")?,
+                last_ms: read_number(row, "last_ms")?,
+            });
+        }
+    }
+    let table = (rows.first().ok_or(DatabaseError::InvalidRow)?).try_get("messages")?;
+    Ok(Survey { table, writers })
+}
+
+/// Returns true if the archive has a message from this millisecond or an earlier one.
+pub(super) async fn has_rows_until(
+    database: &Pool,
+    unix_ms: Millis,
+) -> Result<bool, DatabaseError> {
+    if unix_ms == 0 {
+        // The search would read the whole table in vain.
+        return Ok(false);
+    }
+    let statement = "SELECT FROM ringpost_messages WHERE first_version < $1 LIMIT 1";
+    let end = bigint(Version::at_ms(unix_ms + 1).0);
+    let rows = database.query(statement, &[(&end, Type::INT8)]).await?;
+    Ok(!rows.is_empty())
+}
+
+/// Returns the version with which the oldest partition of `ringpost_messages` begins. `None` if no version is too old for it.
+pub(super) async fn oldest_partition(
+    database: &Connection,
+) -> Result<Option<Version>, DatabaseError> {
+    let statement = "
+        SELECT substring(pg_get_expr(relpartbound, oid) FROM 'FROM [(]''?([0-9]+)')::bigint AS first
+        FROM pg_inherits JOIN pg_class ON oid = inhrelid
+        WHERE inhparent = 'ringpost_messages'::regclass AND pg_get_partkeydef(inhparent) = 'RANGE (first_version)'
+        ORDER BY first NULLS FIRST LIMIT 1";
+    let rows = database.query(statement, &[]).await?;
+    let first: Option<i64> = rows.first().map_or(Ok(None), |row| row.try_get(0))?;
+    Ok(first.map(|first| Version(first.unsigned_abs())))
 }
 
 /// Deletes some rows of removed messages. Returns false if there was nothing to do.
@@ -54,9 +136,10 @@ pub(super) async fn purge(database: &Connection) -> Result<bool, DatabaseError> 
         let version: i64 = mark.try_get(2)?;
         // The server plans with the values, so it picks the index. Rows that others have locked are left for the next time.
         let covered = "FROM ringpost_messages WHERE ($1 = '' OR stream = $1) AND ($2 = '' OR sender = $2) AND version <= $3";
+        // By the primary key: a `ctid` names a row in each partition.
         let statement = format!(
-            "WITH gone AS (DELETE FROM ringpost_messages
-                WHERE ctid = ANY (ARRAY(SELECT ctid {covered} LIMIT {PURGE_ROWS} FOR UPDATE SKIP LOCKED)) RETURNING 1),
+            "WITH gone AS (DELETE FROM ringpost_messages WHERE (sender, key, first_version) IN (
+                SELECT sender, key, first_version {covered} LIMIT {PURGE_ROWS} FOR UPDATE SKIP LOCKED) RETURNING 1),
             done AS (UPDATE ringpost_removals SET done_at = now()
                 WHERE (stream, sender, version) = ($1, $2, $3) AND NOT EXISTS (SELECT {covered}) RETURNING 1)
             SELECT FROM gone UNION ALL SELECT FROM done LIMIT 1"
@@ -86,6 +169,14 @@ pub(super) async fn forget_marks(
         .query(statement, &[(&bigint(age_ms), Type::INT8)])
         .await)
         .map(drop)
+}
+
+/// Deletes the rows of the writers that have been silent for longest, if there are too many.
+pub(super) async fn forget_writers(database: &Connection) -> Result<(), DatabaseError> {
+    let statement = format!(
+        "DELETE FROM ringpost_writers WHERE writer IN (SELECT writer FROM ringpost_writers ORDER BY written_at DESC OFFSET {WRITER_ROWS})"
+    );
+    database.query(&statement, &[]).await.map(drop)
 }
 
 /// Returns the rows that have or had the first offsets in a range, each with that position, and without their bodies.

@@ -1,14 +1,15 @@
 //! The transactional outbox: sends the messages that backends have committed to the table `ringpost_outbox`.
 //!
-//! The node that holds an advisory lock is the *relay*. It works in *rounds*: it reads some rows, sends their messages, and
+//! The node that holds a lease is the *relay*. It works in *rounds*: it reads some rows, sends their messages, and
 //! settles the rows by one statement. After a crash the next relay repeats the round, and the owners recognise the repeats.
 //!
 //! A message that cannot be sent at once moves to `ringpost_outbox_waiting`, which has rounds of its own; see [`Queue`]. So
 //! a full inbox or a dead owner does not stop other streams, and the backlog takes no memory of the node.
 //!
 //! *Invariant:* a message is sent only when all before it in its stream have a final receipt. New messages of a stream that
-//! has waiting ones join these.
+//! has waiting ones join these. That also holds while a relay that has lost the lease finishes its last round beside the next one.
 
+mod lease;
 mod round;
 mod tables;
 
@@ -18,12 +19,15 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
 
 use self::round::{Round, RowMessage, Status};
 use self::tables::Queue;
-use super::connection::{Connection, DatabaseError};
-use super::schema::migrate;
-use crate::credentials::{PostgresLogin, Reloaded};
+use super::connection::DatabaseError;
+use super::failures::Failures;
+use super::pool::Pool;
+use super::process_name;
+use super::schema::Database;
 use crate::error::ErrorCode;
 use crate::metrics::gauges::Gauges;
 use crate::protocol::api::body_bytes_max;
@@ -33,61 +37,124 @@ use crate::runtime::log_throttle::LogThrottle;
 use crate::service::{BackendService, Readiness};
 use crate::util::lock::locked;
 
-/// Pause between two tries to connect or to take the lock, and between two looks at an idle table.
+/// Pause after a failure, and between two looks at the waiting messages.
 const POLL: Duration = Duration::from_secs(1);
+/// The pause between two looks at an empty outbox doubles from the first to the second of these. `LISTEN` would need a session
+/// of the server for itself, and `NOTIFY` makes the transactions of the application commit one after the other.
+const IDLE_PAUSE_MIN: Duration = Duration::from_millis(2);
+const IDLE_PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Maximum time for a statement.
+const STATEMENT_TIME: Duration = Duration::from_secs(10);
 /// Time after which a round sends no further message.
 const SEND_TIME: Duration = Duration::from_millis(250);
 /// Time for which a round then waits for the last receipts, unless it is one of retries.
 const RECEIPT_TIME: Duration = Duration::from_millis(250);
 
-/// Sends the outbox while this node is ready and has the lock.
+/// Sends the outbox while this node is ready and has the lease.
 pub(crate) struct OutboxRelay {
-    pub login: Arc<Reloaded<PostgresLogin>>,
-    pub router: Arc<Router>,
-    pub service: Arc<BackendService>,
-    pub readiness: Arc<Readiness>,
-    pub gauges: Arc<Gauges>,
+    /// One connection, for which all statements take turns.
+    database: Pool,
+    /// The name of this process in the lease.
+    name: String,
+    router: Arc<Router>,
+    service: Arc<BackendService>,
+    readiness: Arc<Readiness>,
+    gauges: Arc<Gauges>,
     /// Limits the log lines about messages that are set aside.
-    pub failure_warnings: Mutex<LogThrottle>,
+    failure_warnings: Mutex<LogThrottle>,
+}
+
+/// The time in which a node is the relay.
+#[derive(Default)]
+struct Term {
+    /// Rounds that have begun still finish. Otherwise a database that is too slow to renew the lease would never settle one.
+    ended: CancellationToken,
+    /// Notified when a backlog may have work.
+    deferred: Notify,
+}
+
+impl Term {
+    fn goes_on(&self) -> bool {
+        !self.ended.is_cancelled()
+    }
+
+    /// Waits for `pause`, or for the end of the term.
+    async fn pause(&self, pause: impl Future) {
+        self.ended.run_until_cancelled(pause).await;
+    }
 }
 
 impl OutboxRelay {
-    /// Opens one session after the other. Never returns.
-    pub async fn run(self) {
-        let mut warnings = LogThrottle::default();
-        loop {
-            if let Err(reason) = self.run_session().await {
-                self.router.counters().postgres_errors.add();
-                if let Some(times) = warnings.allow() {
-                    tracing::warn!(node = %self.router.me(), %reason, times,
-                        "PostgreSQL cannot be used; the node tries again each second");
-                }
-            }
-            self.gauges.postgres_outbox_relay.set(0);
-            self.gauges.postgres_outbox_lag_seconds.set(0);
-            sleep(POLL).await;
+    /// Creates the relay without a connection.
+    pub fn new(
+        database: Arc<Database>,
+        router: Arc<Router>,
+        service: Arc<BackendService>,
+        readiness: Arc<Readiness>,
+        gauges: Arc<Gauges>,
+    ) -> Self {
+        Self {
+            database: Pool::new(database, 1, STATEMENT_TIME),
+            name: process_name(router.me(), router.generation()),
+            router,
+            service,
+            readiness,
+            gauges,
+            failure_warnings: Mutex::default(),
         }
     }
 
-    /// Waits for the lock, and sends until the node is no longer ready. The end of the session frees the lock.
-    async fn run_session(&self) -> Result<(), DatabaseError> {
-        let database = Connection::open(&self.login.load_full()).await?;
-        migrate(&database).await?;
-        while !(self.is_ready() && tables::try_lock(&database).await?) {
-            sleep(POLL).await;
-            // The server ends an idle session.
-            database.execute("SELECT").await?;
+    /// Is the relay whenever it can be. Never returns.
+    pub async fn run(self) {
+        let failures = Failures::new(&self.router);
+        loop {
+            let ended = Box::pin(self.run_term()).await;
+            self.gauges.postgres_outbox_relay.set(0);
+            self.gauges.postgres_outbox_lag_seconds.set(0);
+            if let Err(reason) = &ended {
+                let what =
+                    "PostgreSQL cannot be used for the outbox; the node tries again each second";
+                failures.report(what, reason);
+            }
+            // Another node may do better. If this fails, the lease runs out.
+            let next_try = Instant::now() + POLL;
+            _ = timeout_at(next_try, lease::release(&self.database, &self.name)).await;
+            sleep_until(next_try).await;
         }
-        database.execute("LISTEN ringpost_outbox").await?;
+    }
+
+    /// Waits for the lease, and sends until the node has lost it or is no longer ready.
+    async fn run_term(&self) -> Result<(), DatabaseError> {
+        // This creates the tables, also on a node that is not ready.
+        self.database.get().await?.release();
+        while !self.take_lease().await? {
+            sleep(lease::RENEWAL).await;
+        }
         tracing::info!(node = %self.router.me(), "this node sends the outbox");
         self.gauges.postgres_outbox_relay.set(1);
-        let deferred = Notify::new();
-        tokio::select! {
-            ended = self.send_new(&database, &deferred) => ended,
-            ended = self.send_backlog(&database, &deferred) => ended,
-            ended = self.retry(&database, &deferred) => ended,
-            ended = self.measure_lag(&database) => ended,
+        let term = Term::default();
+        tokio::try_join!(
+            self.keep_lease(&term),
+            self.send_new(&term),
+            self.send_backlog(&term),
+            self.retry(&term),
+            self.measure_lag(&term),
+        )
+        .map(drop)
+    }
+
+    async fn take_lease(&self) -> Result<bool, DatabaseError> {
+        Ok(self.is_ready() && lease::take(&self.database, &self.name).await?)
+    }
+
+    async fn keep_lease(&self, term: &Term) -> Result<(), DatabaseError> {
+        while term.goes_on() && self.take_lease().await? {
+            term.pause(sleep(lease::RENEWAL)).await;
         }
+        tracing::info!(node = %self.router.me(), "this node no longer sends the outbox");
+        self.gauges.postgres_outbox_relay.set(0);
+        term.ended.cancel();
+        Ok(())
     }
 
     fn is_ready(&self) -> bool {
@@ -98,92 +165,89 @@ impl OutboxRelay {
         self.router.config.node.limits.message_bytes_max
     }
 
-    /// Sends new rows while the node is ready. Notifies `deferred` when messages begin to wait.
-    async fn send_new(
-        &self,
-        database: &Connection,
-        deferred: &Notify,
-    ) -> Result<(), DatabaseError> {
-        while self.is_ready() {
-            let mut round = self.next_round(database, Queue::New).await?;
+    /// Sends new rows.
+    async fn send_new(&self, term: &Term) -> Result<(), DatabaseError> {
+        let mut pause = IDLE_PAUSE_MIN;
+        while term.goes_on() && self.is_ready() {
+            let mut round = self.next_round(Queue::New).await?;
             if round.rows.is_empty() {
-                database.wait_for_notification(POLL).await;
+                sleep(pause).await;
+                pause = IDLE_PAUSE_MAX.min(pause * 2);
                 continue;
             }
+            pause = IDLE_PAUSE_MIN;
             let mut streams = round.by_stream();
-            for stream in tables::waiting_streams(database, streams.keys().collect()).await? {
+            for stream in tables::waiting_streams(&self.database, streams.keys().collect()).await? {
                 streams.remove(&stream);
             }
             self.send_streams(streams.into_values(), Queue::New).await;
-            self.settle(database, Queue::New, &round).await?;
-            let waits = |it: &RowMessage| matches!(it.status, Status::Untried | Status::Retry(_));
+            self.settle(Queue::New, &round).await?;
+            let waits =
+                |message: &RowMessage| matches!(message.status, Status::Untried | Status::Retry(_));
             if round.messages.iter().any(waits) {
-                deferred.notify_one();
+                term.deferred.notify_one();
+            }
+        }
+        term.ended.cancel();
+        Ok(())
+    }
+
+    /// Sends the backlog.
+    async fn send_backlog(&self, term: &Term) -> Result<(), DatabaseError> {
+        while term.goes_on() {
+            if !self.send_waiting(Queue::Backlog).await? {
+                term.pause(timeout(POLL, term.deferred.notified())).await;
             }
         }
         Ok(())
     }
 
-    /// Sends the backlog, until the session fails.
-    async fn send_backlog(
-        &self,
-        database: &Connection,
-        deferred: &Notify,
-    ) -> Result<(), DatabaseError> {
-        loop {
-            if !self.send_waiting(database, Queue::Backlog).await? {
-                _ = timeout(POLL, deferred.notified()).await;
-            }
-        }
-    }
-
-    /// Repeats failed messages, until the session fails. Notifies `deferred`, because their backlog may be free then.
-    async fn retry(&self, database: &Connection, deferred: &Notify) -> Result<(), DatabaseError> {
-        loop {
-            if self.send_waiting(database, Queue::Retries).await? {
-                deferred.notify_one();
+    /// Repeats failed messages. Their backlog may be free then.
+    async fn retry(&self, term: &Term) -> Result<(), DatabaseError> {
+        while term.goes_on() {
+            if self.send_waiting(Queue::Retries).await? {
+                term.deferred.notify_one();
             } else {
-                sleep(POLL).await;
+                term.pause(sleep(POLL)).await;
             }
         }
+        Ok(())
     }
 
     /// Runs one round of waiting messages. Returns false if none was due.
-    async fn send_waiting(
-        &self,
-        database: &Connection,
-        queue: Queue,
-    ) -> Result<bool, DatabaseError> {
+    async fn send_waiting(&self, queue: Queue) -> Result<bool, DatabaseError> {
         let began = Instant::now();
-        let mut round = self.next_round(database, queue).await?;
-        // The search visits every waiting stream. It gets a quarter of the session's time at most.
+        let mut round = self.next_round(queue).await?;
+        // The search visits every waiting stream. It gets a quarter of the connection's time at most.
         let next_search = began + 4 * began.elapsed();
         let has_rows = !round.rows.is_empty();
         if has_rows {
             self.send_streams(round.by_stream().into_values(), queue)
                 .await;
-            self.settle(database, queue, &round).await?;
+            self.settle(queue, &round).await?;
         }
         sleep_until(next_search).await;
         Ok(has_rows)
     }
 
-    async fn measure_lag(&self, database: &Connection) -> Result<(), DatabaseError> {
-        loop {
-            let lag = tables::lag(database).await?;
+    async fn measure_lag(&self, term: &Term) -> Result<(), DatabaseError> {
+        while term.goes_on() {
+            let lag = tables::lag(&self.database).await?;
             self.gauges.postgres_outbox_lag_seconds.set(lag);
-            sleep(POLL).await;
+            term.pause(sleep(POLL)).await;
         }
+        Ok(())
     }
 
-    async fn next_round(
-        &self,
-        database: &Connection,
-        queue: Queue,
-    ) -> Result<Round, DatabaseError> {
+    async fn next_round(&self, queue: Queue) -> Result<Round, DatabaseError> {
         let bytes_max = self.message_bytes_max();
-        let rows = queue.next_rows(database, body_bytes_max(bytes_max)).await?;
-        Ok(Round::new(rows, bytes_max))
+        let rows = queue.next_rows(&self.database, &self.name, body_bytes_max(bytes_max));
+        let round = Round::new(rows.await?, bytes_max);
+        // A relay that lacks a right or a table to settle a round would send the same rows again and again.
+        if !round.rows.is_empty() {
+            queue.settle(&self.database, &Round::default()).await?;
+        }
+        Ok(round)
     }
 
     /// Sends to all streams at once, and to each one message at a time. Notes the status of each message.
@@ -229,13 +293,8 @@ impl OutboxRelay {
     }
 
     /// Writes the result of a round to the database, and then counts it.
-    async fn settle(
-        &self,
-        database: &Connection,
-        queue: Queue,
-        round: &Round,
-    ) -> Result<(), DatabaseError> {
-        queue.settle(database, round).await?;
+    async fn settle(&self, queue: Queue, round: &Round) -> Result<(), DatabaseError> {
+        queue.settle(&self.database, round).await?;
         let counters = self.router.counters();
         for message in &round.messages {
             match &message.status {

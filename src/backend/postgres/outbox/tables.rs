@@ -2,8 +2,10 @@
 
 use tokio_postgres::types::Type;
 
+use super::lease::IS_HELD;
 use super::round::{BYTES_MAX, MESSAGES_MAX, OutboxRow, Round, RowMessage, Status};
-use crate::backend::postgres::connection::{Connection, DatabaseError};
+use crate::backend::postgres::connection::DatabaseError;
+use crate::backend::postgres::pool::Pool;
 
 /// Messages that have rounds of their own, so that the slower ones do not hold up the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,10 +72,12 @@ const SETTLE_WAITING: &str = "
     FROM unsent WHERE waiting.id = unsent.id AND NOT has_failed AND unsent.code IS NOT NULL";
 
 impl Queue {
-    /// Reads the rows for the next round. Those of a stream begin with its first one, and are in order.
+    /// Reads the rows for the next round. Those of a stream begin with its first one, and are in order. There are none
+    /// unless `holder` has the lease.
     pub async fn next_rows(
         self,
-        database: &Connection,
+        database: &Pool,
+        holder: &str,
         row_bytes_max: usize,
     ) -> Result<Vec<OutboxRow>, DatabaseError> {
         let next = match self {
@@ -86,9 +90,9 @@ impl Queue {
             "SELECT id, CASE WHEN bytes <= {row_bytes_max} THEN convert_to(message, getdatabaseencoding()) END
              FROM (SELECT *, octet_length(message) AS bytes, sum(octet_length(message)) OVER (ORDER BY turn, id) AS total
                    FROM ({next} LIMIT {MESSAGES_MAX}) next) sized
-             WHERE total - bytes < {BYTES_MAX} ORDER BY turn, id"
+             WHERE total - bytes < {BYTES_MAX} AND {IS_HELD} ORDER BY turn, id"
         );
-        let rows = database.query(&statement, &[]).await?;
+        let rows = database.query(&statement, &[(&holder, Type::TEXT)]).await?;
         let row = |it: &tokio_postgres::Row| {
             Ok(OutboxRow {
                 id: it.try_get(0)?,
@@ -99,7 +103,7 @@ impl Queue {
     }
 
     /// Deletes what a round has sent, sets aside what has failed, and leaves the rest in `ringpost_outbox_waiting`.
-    pub async fn settle(self, database: &Connection, round: &Round) -> Result<(), DatabaseError> {
+    pub async fn settle(self, database: &Pool, round: &Round) -> Result<(), DatabaseError> {
         fn column<'a, T>(round: &'a Round, of: impl Fn(&'a RowMessage) -> T) -> Vec<T> {
             let unsent = round.messages.iter().filter(|it| it.status != Status::Sent);
             unsent.map(of).collect()
@@ -131,18 +135,9 @@ impl Queue {
     }
 }
 
-/// Takes the lock of the relay until the session ends. Returns false if another session has it.
-pub(super) async fn try_lock(database: &Connection) -> Result<bool, DatabaseError> {
-    // The table is part of the key, so that clusters with different schemas can share a database.
-    let class = i32::from_be_bytes(*b"ring");
-    let statement =
-        format!("SELECT pg_try_advisory_lock({class}, 'ringpost_outbox'::regclass::oid::integer)");
-    database.value(&statement).await
-}
-
 /// Returns those of these streams that have waiting messages.
 pub(super) async fn waiting_streams(
-    database: &Connection,
+    database: &Pool,
     streams: Vec<&String>,
 ) -> Result<Vec<String>, DatabaseError> {
     let statement = "SELECT name FROM unnest($1) name, LATERAL (SELECT FROM ringpost_outbox_waiting WHERE stream = name LIMIT 1) one";
@@ -153,11 +148,12 @@ pub(super) async fn waiting_streams(
 }
 
 /// Returns the age of the first message that is still to be sent, in seconds.
-pub(super) async fn lag(database: &Connection) -> Result<usize, DatabaseError> {
+pub(super) async fn lag(database: &Pool) -> Result<usize, DatabaseError> {
     let statement = "
         SELECT extract(epoch FROM now() - greatest('epoch', least(now(),
             (SELECT created_at FROM ringpost_outbox ORDER BY id LIMIT 1),
             (SELECT created_at FROM ringpost_outbox_waiting ORDER BY id LIMIT 1))))::bigint";
-    let seconds: i64 = database.value(statement).await?;
+    let rows = database.query(statement, &[]).await?;
+    let seconds: i64 = rows.first().map_or(Ok(0), |row| row.try_get(0))?;
     Ok(seconds.try_into().unwrap_or_default())
 }

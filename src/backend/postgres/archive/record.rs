@@ -1,0 +1,343 @@
+//! What this process has lately written to the archive, for a database that goes back. No database and no clock.
+//!
+//! The database counts the events of each writer in the transaction that writes them. Each event in the record has the count
+//! after its batch. So a count that has fallen says exactly which events are gone. These are written again like new ones, and
+//! a second failover in that time needs no rule of its own.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use super::rows::GapRow;
+use crate::store::{EventKind, FeedEvent, Millis};
+
+const MINUTE_MS: Millis = 60_000;
+const MIB: usize = 1024 * 1024;
+
+/// The kinds of events, in the order in which they are written again. Each has bounds of its own, so that a flood of
+/// messages does not push out a delete, and no client can push out an erasure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    /// Removals by a backend, and gaps.
+    Removal,
+    Delete,
+    Message,
+}
+
+impl Class {
+    const ALL: [Self; 3] = [Self::Removal, Self::Delete, Self::Message];
+
+    fn of(event: &FeedEvent) -> Self {
+        match event.kind {
+            _ if event.is_expendable() => Self::Message,
+            EventKind::Changed(_) => Self::Delete,
+            _ => Self::Removal,
+        }
+    }
+
+    /// Beyond this size the oldest events are forgotten.
+    fn bytes_max(self) -> usize {
+        match self {
+            Self::Removal | Self::Delete => 4 * MIB,
+            Self::Message => 32 * MIB,
+        }
+    }
+
+    /// Only messages have a text, which should not stay in memory for long after it was deleted.
+    fn age_max_ms(self) -> Millis {
+        match self {
+            Self::Removal | Self::Delete => 24 * 60 * MINUTE_MS,
+            Self::Message => 15 * MINUTE_MS,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Written {
+    event: Arc<FeedEvent>,
+    /// The database's count after the batch of the event.
+    count: u64,
+    at_ms: Millis,
+}
+
+/// The events of one [`Class`], the oldest first.
+#[derive(Debug, Default)]
+struct Recent {
+    events: VecDeque<Written>,
+    bytes: usize,
+}
+
+/// What a database that has gone back lacks of one writer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Missing {
+    /// Number of events that will be written again.
+    pub recorded: usize,
+    /// Number of events that the record no longer has.
+    pub forgotten: u64,
+}
+
+/// The record of one writer, and what it has to write again.
+#[derive(Debug, Default)]
+pub(super) struct Record {
+    /// The count that the database has confirmed last.
+    count: u64,
+    /// The highest count before the database went back. Other nodes take its return as the sign that all is mended.
+    highest_count: u64,
+    recent: [Recent; Class::ALL.len()],
+    /// No event that the record has forgotten has a higher count.
+    forgotten_count: u64,
+    /// When the newest forgotten event happened.
+    forgotten_ms: Millis,
+    /// Events that have to be written again. They come from `recent`, and the feed waits until they are back there.
+    again: VecDeque<Arc<FeedEvent>>,
+    /// Gaps that have to be written after them.
+    gaps: Vec<GapRow>,
+}
+
+/// A transaction that mends the archive.
+#[derive(Debug)]
+pub(super) struct Repair {
+    pub events: Vec<Arc<FeedEvent>>,
+    pub gaps: Vec<GapRow>,
+    /// What it adds to the writer's count.
+    pub count: u64,
+}
+
+impl Record {
+    /// Returns the count that the database has, unless it has gone back.
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns when the newest event happened that the record no longer has, or 0.
+    pub fn forgotten_ms(&self) -> Millis {
+        self.forgotten_ms
+    }
+
+    /// Returns true while events wait to be written again.
+    pub fn is_repairing(&self) -> bool {
+        !self.again.is_empty()
+    }
+
+    /// Notes a batch that the database has committed, and its count after that.
+    pub fn add(&mut self, now_ms: Millis, events: &[Arc<FeedEvent>], count: u64) {
+        self.count = count;
+        for event in events {
+            let recent = &mut self.recent[Class::of(event) as usize];
+            recent.bytes += event.size();
+            recent.events.push_back(Written {
+                event: Arc::clone(event),
+                count,
+                at_ms: now_ms,
+            });
+        }
+        self.forget_old(now_ms);
+    }
+
+    /// Forgets what is beyond the bounds. Call it only when the database has just shown that it has everything: a failover may
+    /// take longer than the record lasts.
+    pub fn forget_old(&mut self, now_ms: Millis) {
+        for (class, recent) in Class::ALL.into_iter().zip(&mut self.recent) {
+            while let Some(oldest) = recent.events.front()
+                && (recent.bytes > class.bytes_max() || oldest.at_ms + class.age_max_ms() < now_ms)
+            {
+                recent.bytes -= oldest.event.size();
+                self.forgotten_count = self.forgotten_count.max(oldest.count);
+                self.forgotten_ms = self.forgotten_ms.max(oldest.event.at.unix_ms());
+                recent.events.pop_front();
+            }
+            // A burst leaves a large buffer behind.
+            if recent.events.is_empty() {
+                recent.events.shrink_to_fit();
+            }
+        }
+    }
+
+    /// Takes a count of the database that is lower than [`Self::count`], and queues the events after it.
+    pub fn go_back(&mut self, count: u64) -> Missing {
+        let recorded = self.write_again_after(count);
+        let mut forgotten = 0;
+        if self.forgotten_count > count {
+            forgotten = (self.count - count).saturating_sub(recorded as u64).max(1);
+            self.forgotten_count = count;
+        }
+        self.highest_count = self.highest_count.max(self.count);
+        self.count = count;
+        Missing {
+            recorded,
+            forgotten,
+        }
+    }
+
+    /// Queues the events that were written after this count. Returns their number.
+    pub fn write_again_after(&mut self, count: u64) -> usize {
+        let mut events = Vec::new();
+        for recent in &mut self.recent {
+            let kept = (recent.events).partition_point(|written| written.count <= count);
+            for written in recent.events.drain(kept..) {
+                recent.bytes -= written.event.size();
+                events.push(written.event);
+            }
+        }
+        let number = events.len();
+        self.write_again(events);
+        number
+    }
+
+    /// Queues events, before those of their class that wait already.
+    pub fn write_again(&mut self, mut events: Vec<Arc<FeedEvent>>) {
+        events.extend(self.again.drain(..));
+        events.sort_by_key(|event| Class::of(event));
+        self.again = events.into();
+    }
+
+    /// Queues a gap.
+    pub fn add_gap(&mut self, gap: GapRow) {
+        self.gaps.push(gap);
+    }
+
+    /// Returns the next transaction that the archive needs, within these limits. A single event may exceed `bytes_max`.
+    pub fn next_repair(&self, events_max: usize, bytes_max: usize) -> Option<Repair> {
+        let (mut events, mut bytes) = (Vec::new(), 0);
+        for event in self.again.iter().take(events_max) {
+            if bytes < bytes_max {
+                bytes += event.size();
+                events.push(Arc::clone(event));
+            }
+        }
+        if !events.is_empty() {
+            return Some(Repair {
+                count: events.len() as u64,
+                events,
+                gaps: Vec::new(),
+            });
+        }
+        let lost: u64 = self.gaps.iter().map(|gap| gap.count).sum();
+        let count = self.highest_count.saturating_sub(self.count).max(lost);
+        (count > 0).then(|| Repair {
+            events,
+            gaps: self.gaps.clone(),
+            count,
+        })
+    }
+
+    /// Notes that the database has committed the last result of [`Self::next_repair`], and its count after that.
+    pub fn repaired(&mut self, now_ms: Millis, repair: &Repair, count: u64) {
+        self.again.drain(..repair.events.len());
+        // Gaps count like forgotten events. So if the database loses their rows, too, there is a new one.
+        for gap in self.gaps.drain(..repair.gaps.len()) {
+            self.forgotten_count = count;
+            self.forgotten_ms = self.forgotten_ms.max(gap.last_ts);
+        }
+        self.add(now_ms, &repair.events, count);
+    }
+
+    /// Gives up the first event that waits to be written again, and queues this gap in its place.
+    pub fn give_up_first(&mut self, gap: GapRow) {
+        self.again.pop_front();
+        self.add_gap(gap);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::{StreamKey, UserId};
+    use crate::store::{Key, Message, MessageRecord, Position, Version};
+
+    /// Returns the event with this number, which is also its time.
+    fn event(class: Class, number: u64, text_bytes: usize) -> Arc<FeedEvent> {
+        let (user, at) = (UserId::new("ann").unwrap(), Version::at_ms(number));
+        let record = |message| MessageRecord {
+            message,
+            position: Position::default(),
+            version: at,
+            revision: Version(0),
+        };
+        let message = Message::new(&user, "m", &"1".repeat(text_bytes), number, false);
+        let kind = match class {
+            Class::Removal => EventKind::Removed {
+                key: Key::Sent,
+                version: at,
+            },
+            Class::Delete => EventKind::Changed(record(message.deleted())),
+            Class::Message => EventKind::Message(record(message)),
+        };
+        let stream = StreamKey::Inbox(user);
+        Arc::new(FeedEvent { stream, at, kind })
+    }
+
+    /// Writes one batch for each event, at the time 0.
+    fn written(classes: &[Class], text_bytes: usize) -> Record {
+        let mut record = Record::default();
+        for (number, class) in (1..).zip(classes) {
+            record.add(0, &[event(*class, number, text_bytes)], number);
+        }
+        record
+    }
+
+    /// Commits up to so many repairs of one event. Returns the numbers of the events.
+    fn repair(record: &mut Record, steps: usize) -> Vec<u64> {
+        let mut numbers = Vec::new();
+        for _ in 0..steps {
+            if let Some(repair) = record.next_repair(1, MIB) {
+                numbers.extend(repair.events.iter().map(|event| event.at.unix_ms()));
+                record.repaired(0, &repair, record.count() + repair.count);
+            }
+        }
+        numbers
+    }
+
+    #[test]
+    fn only_what_the_database_lacks_is_written_again_and_removals_first() {
+        use Class::{Delete, Message, Removal};
+        let mut record = written(&[Removal, Message, Message, Delete, Message, Removal], 1);
+        let missing = record.go_back(2);
+        assert_eq!((missing.recorded, missing.forgotten), (4, 0));
+        assert_eq!(repair(&mut record, 10), [6, 4, 3, 5]);
+        assert_eq!(record.count(), 6);
+    }
+
+    #[test]
+    fn a_second_failover_during_the_repair_loses_nothing() {
+        let mut record = written(&[Class::Message; 5], 1);
+        record.go_back(1);
+        assert_eq!(repair(&mut record, 2), [2, 3]);
+        assert_eq!(record.go_back(2).forgotten, 0);
+        assert_eq!(repair(&mut record, 10), [3, 4, 5]);
+    }
+
+    #[test]
+    fn a_flood_of_messages_pushes_out_no_delete_and_is_counted_as_forgotten() {
+        let classes = [[Class::Delete].as_slice(), &[Class::Message; 40]].concat();
+        let mut record = written(&classes, MIB);
+        let missing = record.go_back(0);
+        assert_eq!((missing.recorded, missing.forgotten), (32, 9));
+        assert_eq!(repair(&mut record, 2), [1, 11]);
+    }
+
+    #[test]
+    fn old_messages_are_a_loss_only_if_the_database_goes_back_before_them() {
+        for (count, forgotten) in [(2, 0), (1, 1), (0, 2)] {
+            let mut record = written(&[Class::Message, Class::Message, Class::Removal], 1);
+            record.forget_old(16 * MINUTE_MS);
+            assert_eq!(record.go_back(count).forgotten, forgotten);
+            assert_eq!(repair(&mut record, 10), [3]);
+            assert_eq!(record.count(), 3, "other nodes see that it is mended");
+        }
+    }
+
+    #[test]
+    fn a_gap_that_the_database_loses_is_noted_again() {
+        let mut record = Record::default();
+        record.add_gap(GapRow {
+            id: "g".to_owned(),
+            stream: None,
+            count: 7,
+            first_ts: 1,
+            last_ts: 2,
+        });
+        repair(&mut record, 1);
+        assert!(record.next_repair(1, MIB).is_none());
+        assert_eq!(record.go_back(0).forgotten, 7);
+    }
+}
