@@ -4,8 +4,7 @@ use std::process::Command;
 
 use serde_json::json;
 
-use super::{connect, message};
-use crate::docs::markdown::read;
+use super::{connect, documented, message};
 use crate::docs::sandbox::node_modules;
 use crate::support::postgres::{PASSWORD, relay_of, with_outbox};
 use crate::support::python::python_with;
@@ -119,9 +118,7 @@ fn assert_example_sends(mut program: Command, file: &str, [before, after]: [&str
     let Some((cluster, database)) = with_outbox(1, &[]) else {
         return;
     };
-    let blocks = read("docs/postgres.md").blocks;
-    let block = blocks.iter().find(|it| it.value("file") == Some(file));
-    let text = &block.expect("the document has the file").text;
+    let text = documented("docs/postgres.md", file);
     database
         .session()
         .run("CREATE TABLE orders (id integer, state text)");
@@ -170,4 +167,50 @@ fn the_example_for_node_sends_its_message() {
         "orders.mjs",
         ["", "await ship(7, 'bob'); await pool.end();"],
     );
+}
+
+#[test]
+fn the_trigger_in_the_guide_passes_on_the_rows_of_centrifugos_outbox() {
+    let Some((cluster, database)) = with_outbox(1, &[]) else {
+        return;
+    };
+    let (mut sql, mut bob) = (database.session(), connect(&cluster, "bob"));
+    bob.request(&json!({"type": "join", "id": "j", "room": "chat:1"}));
+    sql.run("CREATE TABLE centrifugo_outbox (id bigserial PRIMARY KEY, method text NOT NULL, payload jsonb NOT NULL)");
+    sql.run(&documented("docs/migrating.md", "centrifugo-outbox.sql"));
+    let once = json!({"channel": "chat:1", "data": {"n": 1}, "idempotency_key": "k".repeat(100)});
+    for (method, payload) in [
+        ("publish", once.clone()),
+        ("publish", once),
+        ("disconnect", json!({"user": "bob"})),
+        ("broadcast", json!({"channels": []})),
+        (
+            "broadcast",
+            json!({"channels": ["chat:1", "chat:2"], "b64data": "Mg=="}),
+        ),
+        (
+            "publish",
+            json!({"channel": "chat:1", "data": 3, "skip_history": true}),
+        ),
+        ("publish", json!({"channel": "#bob", "data": 4})),
+    ] {
+        sql.run(&format!(
+            "INSERT INTO centrifugo_outbox (method, payload) VALUES ('{method}', '{payload}')"
+        ));
+        sql.wait_sent();
+    }
+    let mut bodies = [0; 4].map(|_| bob.expect("message")["body"].to_string());
+    bodies.sort();
+    assert_eq!(bodies, ["2", "3", "4", r#"{"n":1}"#]);
+    bob.assert_quiet_and_alive();
+    for (room, stored) in [("chat:1", 2), ("chat:2", 1)] {
+        let page = cluster.nodes[0].call_admin("GET", &format!("/v1/rooms/{room}/messages"), "");
+        assert_eq!(
+            page["messages"].as_array().map(Vec::len),
+            Some(stored),
+            "{page}"
+        );
+    }
+    let failed = "SELECT message::json->>'method' FROM ringpost_outbox_failed ORDER BY id";
+    assert_eq!(sql.run(failed), ["disconnect", "broadcast"]);
 }
