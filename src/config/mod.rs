@@ -524,8 +524,9 @@ pub struct Shares {
 
     /// Percent of one inbox or room that one user's messages may fill. Default: 50
     ///
-    /// Applies to `--max-inbox-messages`, `--max-inbox-bytes`, `--max-dedupe-ids` and `--max-room-dedupe-ids`. 20
-    /// messages and 64 KiB are always allowed.
+    /// Applies to `--max-inbox-messages`, `--max-inbox-bytes`, `--max-dedupe-ids` and `--max-room-dedupe-ids`. When the
+    /// history of a room or inbox is full, the messages of a user who has more of it go first. 20 messages and 64 KiB are
+    /// always allowed.
     #[arg(id = "max_user_inbox_share", value_name = "PERCENT", value_parser = number::<u8>, default_value_t = 50)]
     pub user_of_inbox: u8,
 }

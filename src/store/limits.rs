@@ -108,6 +108,20 @@ pub struct Amount {
     pub bytes: usize,
 }
 
+impl Amount {
+    /// Counts one more message of `bytes`.
+    pub(super) fn add(&mut self, bytes: usize) {
+        self.messages += 1;
+        self.bytes += bytes;
+    }
+
+    /// Undoes [`Self::add`].
+    pub(super) fn subtract(&mut self, bytes: usize) {
+        self.messages -= 1;
+        self.bytes -= bytes;
+    }
+}
+
 /// What an inbox does with a new message when as many unread ones wait as its limits allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -145,6 +159,8 @@ impl StreamLimits {
         Self {
             waiting_max: part(self.waiting_max, USER_MESSAGES_MIN),
             waiting_bytes_max: part(self.waiting_bytes_max, USER_BYTES_MIN),
+            read_max: part(self.read_max, USER_MESSAGES_MIN),
+            read_bytes_max: part(self.read_bytes_max, USER_BYTES_MIN),
             ids_max: part(self.ids_max, USER_MESSAGES_MIN),
             ..*self
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::history::Offset;
 use super::keyed::{Key, Value, Versioned};
+use super::limits::StreamLimits;
 use super::log::PartitionLog;
 use super::member::{Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition};
 use super::message::Message;
@@ -258,6 +259,26 @@ impl PartitionLog {
         Some(Operation::Drop {
             stream: key.clone(),
             through: last.offset,
+        })
+    }
+
+    /// Returns the operation that brings the history of a stream back within its limits, if that is due; see
+    /// [`Stream::surplus`](super::Stream::surplus).
+    pub(crate) fn trimming(
+        &self,
+        key: &StreamKey,
+        limits: &StreamLimits,
+        user_percent: u8,
+        committed: Offset,
+    ) -> Option<Operation> {
+        let there = (self.stream(key)).filter(|stream| stream.has_surplus(limits))?;
+        let offsets = there.surplus(limits, user_percent, self.droppable(key, committed));
+        let (stream, through) = (key.clone(), *offsets.last()?);
+        let are_oldest = there.entries[offsets.len() - 1].offset == through;
+        Some(if are_oldest {
+            Operation::Drop { stream, through }
+        } else {
+            Operation::Evict { stream, offsets }
         })
     }
 
@@ -574,10 +595,10 @@ impl PartitionLog {
             recount.uncounted.extend(runs);
             // The mark also covers messages that were dropped before, but nobody knows their senders any more.
             let is_covered = |it: &&Milestone| *key == Key::Messages && it.newest <= state.version;
-            let first = self
-                .numbered(room)
-                .next()
-                .map_or(Number::MAX, |it| it.number);
+            // Some of those may lie between stored ones, so only a message that stays ends their run.
+            let stays = |entry: &&Entry| entry.offset > through || !goes(entry);
+            let first = self.numbered(room).find(stays);
+            let first = first.map_or(Number::MAX, |entry| entry.number);
             let last = tally.trail.iter().take_while(is_covered).last();
             let last = last.map(|point| point.number.min(first - 1));
             (recount.uncounted)
@@ -601,7 +622,12 @@ impl PartitionLog {
     }
 
     fn recount(&self, room: &StreamKey, mut recount: Recount) -> Operation {
-        recount.stored_from = self.stored_from(room);
+        // Messages also go from the middle of a stream, and their runs would pile up behind an old message that stays. No
+        // more runs than messages can be about stored ones, so the runs before these count as unstored.
+        let stored = self.stream(room).map_or(0, |stream| stream.entries.len());
+        let runs = self.tally(room).map_or(&[][..], |tally| &tally.uncounted);
+        let surplus = runs.iter().rev().nth(stored).map_or(0, |run| run.last + 1);
+        recount.stored_from = self.stored_from(room).max(surplus);
         let stream = room.clone();
         Operation::Recount { stream, recount }
     }

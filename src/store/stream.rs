@@ -10,8 +10,8 @@ use hashbrown::HashTable;
 use super::budget::Usage;
 use super::history::{Offset, Position};
 use super::limits::{
-    Amount, Author, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits, USER_MESSAGES_MIN,
-    WhenFull,
+    Amount, Author, ByAuthor, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits,
+    USER_MESSAGES_MIN, WhenFull,
 };
 use super::lookup::Lookup;
 use super::message::Message;
@@ -307,8 +307,7 @@ impl Stream {
                 && let Some(entry) = oldest.next()
             {
                 more.push(entry.offset);
-                there.messages -= 1;
-                there.bytes -= entry.message.size();
+                there.subtract(entry.message.size());
             }
             displaced.append(&mut more);
             displaced.sort_unstable();
@@ -491,24 +490,69 @@ impl Stream {
             .take_while(move |entry| entry.offset <= through)
     }
 
-    /// Returns the last message to drop, if the read messages exceed a limit by more than 1/64. Each drop is an operation,
-    /// so it is done for several messages.
-    pub(crate) fn surplus(&self, limits: &StreamLimits) -> Option<Offset> {
-        let (mut messages, mut bytes) = (self.read_messages as usize, self.read_bytes as usize);
-        let exceeds = |value: usize, limit: usize| value - value / 64 > limit;
-        if !exceeds(messages, limits.read_max) && !exceeds(bytes, limits.read_bytes_max) {
-            return None;
+    /// Returns true if the read messages exceed a limit by more than 1/64. Each drop is an operation, so it is done for
+    /// several messages.
+    pub(crate) fn has_surplus(&self, limits: &StreamLimits) -> bool {
+        let exceeds = |value: u32, limit: usize| (value - value / 64) as usize > limit;
+        exceeds(self.read_messages, limits.read_max)
+            || exceeds(self.read_bytes, limits.read_bytes_max)
+    }
+
+    /// Returns the offsets of the read messages that have to go for the others to be within the limits, rising. None is
+    /// after `droppable`.
+    ///
+    /// First go the oldest messages of users who have more than `user_percent` of the limit that is exceeded, and then the
+    /// oldest of all. To take always from the user who has most would be fairer. But that may be a user with two recent
+    /// messages, and no client can resume from before a message that has gone.
+    pub(crate) fn surplus(
+        &self,
+        limits: &StreamLimits,
+        user_percent: u8,
+        droppable: Offset,
+    ) -> Vec<Offset> {
+        let read = self.entries.range(..self.read_messages as usize);
+        let mut of_users = ByAuthor::<Amount>::default();
+        for entry in read.clone().filter(|entry| !entry.message.is_of_backend()) {
+            let own = of_users.entry(entry.message.author).or_default();
+            own.add(entry.message.size());
         }
-        let mut last = None;
-        for entry in &self.entries {
-            if messages <= limits.read_max && bytes <= limits.read_bytes_max {
+        let share = limits.of_one_user(user_percent);
+        let is_too_much =
+            |all: &Amount| all.messages > limits.read_max || all.bytes > limits.read_bytes_max;
+        let is_greedy = |own: &Amount, all: &Amount| {
+            (all.messages > limits.read_max && own.messages > share.read_max)
+                || (all.bytes > limits.read_bytes_max && own.bytes > share.read_bytes_max)
+        };
+        let mut left = Amount {
+            messages: self.read_messages as usize,
+            bytes: self.read_bytes as usize,
+        };
+        of_users.retain(|_, own| is_greedy(own, &left));
+        let oldest = read.take_while(|entry| entry.offset <= droppable);
+        let mut offsets = Vec::with_capacity(left.messages.saturating_sub(limits.read_max));
+        for entry in oldest.clone() {
+            if of_users.is_empty() {
                 break;
             }
-            last = Some(entry.offset);
-            messages -= 1;
-            bytes -= entry.message.size();
+            if let Some(own) = of_users.get_mut(&entry.message.author) {
+                offsets.push(entry.offset);
+                own.subtract(entry.message.size());
+                left.subtract(entry.message.size());
+                of_users.retain(|_, own| is_greedy(own, &left));
+            }
         }
-        last
+        let of_greedy = offsets.len();
+        for entry in oldest {
+            if !is_too_much(&left) {
+                break;
+            }
+            if offsets[..of_greedy].binary_search(&entry.offset).is_err() {
+                offsets.push(entry.offset);
+                left.subtract(entry.message.size());
+            }
+        }
+        offsets.sort_unstable();
+        offsets
     }
 
     /// Returns the last message that has reached the maximum age.

@@ -64,7 +64,7 @@ pub struct Recount {
     pub dropped: Vec<Milestone>,
     /// Messages that no longer count.
     pub uncounted: Vec<Run>,
-    /// No stored message has a lower number.
+    /// The runs before this number count as those of messages that are no longer stored.
     pub stored_from: Number,
 }
 

@@ -2,6 +2,7 @@ mod changes;
 mod feed;
 mod last_messages;
 mod members;
+mod shares;
 
 use std::time::Duration;
 

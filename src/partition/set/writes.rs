@@ -166,11 +166,11 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Drops the oldest read messages if there are too many.
+    /// Drops read messages if there are too many.
     pub(super) fn trim(&mut self, ctx: &Context<'_>, partition: PartitionId, key: &StreamKey) {
         let operation = self.of(partition).served().and_then(|(copy, committed)| {
             let limits = ctx.limits_as(key, copy.is_conversation(key));
-            copy.dropping(key, copy.stream(key)?.surplus(&limits)?, committed)
+            copy.trimming(key, &limits, ctx.config.shares.user_of_inbox, committed)
         });
         if let Some(operation) = operation {
             self.apply(ctx, partition, vec![operation]);

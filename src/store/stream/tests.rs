@@ -96,13 +96,37 @@ fn a_new_message_displaces_the_oldest_of_its_own_share_or_else_of_its_kind() {
 fn the_oldest_read_messages_and_all_expired_ones_are_removed() {
     let mut stream = Stream::new(None, 0);
     (0..5).for_each(|_| _ = append_to(&mut stream, "alice"));
-    assert_eq!(stream.surplus(&LIMITS), None);
+    assert!(!stream.has_surplus(&LIMITS));
     assert_eq!(stream.mark_read(4), 4);
-    assert_eq!(stream.surplus(&LIMITS), Some(2));
+    assert!(stream.has_surplus(&LIMITS));
+    assert_eq!(stream.surplus(&LIMITS, 30, Offset::MAX), [1, 2]);
     assert_eq!(offsets(&stream.remove(2, |_| true)), [1, 2]);
-    assert_eq!((stream.surplus(&LIMITS), stream.floor), (None, 2));
+    assert_eq!((stream.has_surplus(&LIMITS), stream.floor), (false, 2));
     assert_eq!(stream.expired(1002, &LIMITS), None);
     assert_eq!(stream.expired(1005, &LIMITS), Some(5));
+}
+
+#[test]
+fn history_gives_way_from_a_user_over_its_share_first_and_then_from_its_beginning() {
+    let limits = StreamLimits {
+        read_max: 100,
+        ..LIMITS
+    };
+    let surplus = |senders: &[(&str, usize)]| {
+        let mut stream = Stream::default();
+        for (from, count) in senders {
+            (0..*count).for_each(|_| _ = append_to(&mut stream, from));
+        }
+        stream.mark_read(Offset::MAX);
+        stream.surplus(&limits, 50, Offset::MAX)
+    };
+    assert_eq!(surplus(&[("ann", 10), ("eve", 93)]), [11, 12, 13]);
+    assert_eq!(
+        surplus(&[("ann", 26), ("bob", 26), ("eve", 51)]),
+        [1, 2, 53]
+    );
+    assert_eq!(surplus(&[("ann", 30), ("bob", 30), ("eve", 43)]), [1, 2, 3]);
+    assert_eq!(surplus(&[("ann", 10), ("backend", 93)]), [1, 2, 3]);
 }
 
 #[test]
