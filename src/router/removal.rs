@@ -54,8 +54,8 @@ impl Router {
         let key = Key::MessagesFrom(mark.sender.clone());
         // The order must not depend on a hash map: simulations with the same seed have to run alike.
         let streams = |partition: &Partition<Waiter>| -> BTreeSet<StreamKey> {
-            let texts = partition.copy().into_iter().flat_map(PartitionLog::texts);
-            let theirs = texts.filter(|(_, message, _)| key.is_about(message));
+            let sent = partition.copy().into_iter().flat_map(PartitionLog::sent);
+            let theirs = sent.filter(|(_, from, _)| *from == mark.sender.as_str());
             theirs.map(|(stream, ..)| stream.clone()).collect()
         };
         let (until, mut outcome) = (self.clock.now() + SEARCH_TIME, Outcome::Done);

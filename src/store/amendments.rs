@@ -1,14 +1,14 @@
 //! *Amendments:* edits and deletes of messages that only the archive has.
 //!
 //! An amendment is an event of the feed and nothing else, apart from the mark of a delete. It goes to the archive, to the
-//! webhook, and for a while to the readers of its stream.
+//! webhook, and for a while to the readers of its stream. For so long it counts in the share of its sender, as the mark does.
 
 use indexmap::IndexMap;
 
 use super::feed::Lane;
 use super::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
 use super::history::Offset;
-use super::keyed::{Key, MessageName, Value, Versioned};
+use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
 use super::log::PartitionLog;
 use super::message::{Message, MessageKey};
 use super::meta::{ChangeKind, MessageState};
@@ -46,7 +46,7 @@ impl PartitionLog {
     /// Checks whether an archived message may get an edit or a delete. The result may have `bytes_max` bytes.
     ///
     /// # Errors
-    /// [`Outcome::NotFound`], [`Outcome::TooLarge`], and those of a full node.
+    /// [`Outcome::NotFound`], [`Outcome::TooLarge`], and those of a full node or share.
     pub(crate) fn admit_amendment(
         &self,
         stream: &StreamKey,
@@ -60,7 +60,7 @@ impl PartitionLog {
         {
             Err(Outcome::NotFound)
         } else if change.deletes() {
-            Ok(())
+            self.admit_mark(stream, &target.message, change)
         } else if target.message.meta_and_body().0.text_bytes() + change.body_len() > bytes_max {
             Err(Outcome::TooLarge)
         } else {
@@ -119,6 +119,18 @@ impl PartitionLog {
             stream: key.clone(),
             offsets: lane.keys().copied().take(AMENDMENTS_MAX / 4).collect(),
         })
+    }
+
+    /// Removes the amendments whose messages a mark of removal covers. Readers no longer get them, and they count for their senders.
+    pub(super) fn remove_covered_amendments(&mut self, mark: &KeyedEntry) {
+        let key = &mark.stream;
+        let is_covered = |record: &MessageRecord| {
+            mark.key.is_about(&record.message) && record.version <= mark.state.version
+        };
+        let all = self.amendments(key).into_iter().flatten();
+        let covered = all.filter(|(_, event)| event.record().is_some_and(is_covered));
+        let offsets: Vec<Offset> = covered.map(|(offset, _)| *offset).collect();
+        self.feed.remove(Consumer::Readers, key, &offsets);
     }
 
     /// Returns the stored message that a record is about. Only a merge brings back one that was amended.

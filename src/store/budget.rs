@@ -26,6 +26,8 @@ const EXCHANGE_BYTES: usize = 2048;
 /// Exchanges may exceed the limit of their senders by this fraction of a node's memory, because they add little more than their
 /// ids. So conversations go on in a full node, and those of users leave most of the reserve of backends.
 const EXCHANGE_RESERVE: usize = 32;
+/// Marks of deletes may exceed a user's share by this fraction of it, so that a user whose messages fill it can still delete.
+const MARKS_RESERVE: usize = 4;
 /// Number of locks for the accounts of users. A guess: more than most machines have processors.
 const LOCKS: usize = 16;
 /// Eviction begins when less than this fraction of a limit is free, and frees twice as much. A larger step wastes more
@@ -220,11 +222,10 @@ impl Budget {
         if exceeds(user.promised, self.user_bytes_max.max(bytes)) {
             return Err(Outcome::OverNodeShare);
         }
-        if author.is_anonymous() {
-            let anonymous_max = share(self.bytes_max, ANONYMOUS_PERCENT).max(self.user_bytes_max);
-            if exceeds(self.anonymous.load(Ordering::Relaxed), anonymous_max) {
-                return Err(Outcome::OverNodeShare);
-            }
+        if author.is_anonymous()
+            && exceeds(self.anonymous.load(Ordering::Relaxed), self.anonymous_max())
+        {
+            return Err(Outcome::OverNodeShare);
         }
         // A message that frees as much as it takes costs the backends nothing.
         let mut promised_max = if author == Author::BACKEND || bytes + ID_BYTES <= replaced {
@@ -249,6 +250,34 @@ impl Budget {
             return Err(Outcome::Busy);
         }
         Ok(())
+    }
+
+    /// Checks whether a delete may leave a mark of `bytes`, although it frees nothing in the account of its `author`. That of
+    /// a backend always may, so that a full node keeps no text readable.
+    ///
+    /// # Errors
+    /// [`Outcome::OverNodeShare`] and [`Outcome::NodeFull`] if promised data has used up the reserve, too.
+    pub(crate) fn takes_mark(&self, author: Author, bytes: usize) -> Result<(), Outcome> {
+        let exceeds = |promised: usize, max: usize| {
+            promised + bytes > max.saturating_add(max / MARKS_RESERVE)
+        };
+        let users_max = share(self.bytes_max, USERS_PERCENT) + self.bytes_max / EXCHANGE_RESERVE;
+        if author == Author::BACKEND {
+            Ok(())
+        } else if exceeds(self.usage_of(author).promised, self.user_bytes_max)
+            || (author.is_anonymous()
+                && exceeds(self.anonymous.load(Ordering::Relaxed), self.anonymous_max()))
+        {
+            Err(Outcome::OverNodeShare)
+        } else if self.usage().promised + bytes > users_max {
+            Err(Outcome::NodeFull)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn anonymous_max(&self) -> usize {
+        share(self.bytes_max, ANONYMOUS_PERCENT).max(self.user_bytes_max)
     }
 
     /// Returns the accounts whose history has to give way, those of users first.

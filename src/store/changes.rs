@@ -8,7 +8,7 @@
 
 use super::budget::Usage;
 use super::history::Offset;
-use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
+use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::limits::Author;
 use super::log::PartitionLog;
 use super::message::Message;
@@ -484,6 +484,22 @@ impl PartitionLog {
     /// Returns true if a message is open, or has changes that are not folded.
     pub(crate) fn is_changing(&self) -> bool {
         !self.changing.is_empty()
+    }
+
+    /// Checks whether the node has memory for the mark of a `delete`. Only a message in the account of the user who deletes it
+    /// pays for its mark. An archived one, or one that a backend has sent in the user's name, does not.
+    ///
+    /// # Errors
+    /// Those of [`Budget::takes_mark`](super::Budget::takes_mark).
+    pub(crate) fn admit_mark(
+        &self,
+        stream: &StreamKey,
+        target: &Message,
+        delete: &Message,
+    ) -> Result<(), Outcome> {
+        let key = Key::Message(MessageName::new(target.from(), target.id()));
+        let bytes = size_of_entry(stream, &key, &Value::Deleted);
+        self.budget.takes_mark(delete.author, bytes)
     }
 
     /// Changes the message at `target` by the operation at `at`, and counts its memory. `change` gets its place.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use super::budget::{Budget, FeedUsage};
+use super::budget::{Budget, FeedUsage, Usage};
 use super::feed_event::{Consumer, EventKind, FeedEvent};
 use super::history::Offset;
 use crate::id::StreamKey;
@@ -34,10 +34,31 @@ pub struct Feed {
     budget: Arc<Budget>,
 }
 
-fn usage(event: &FeedEvent) -> FeedUsage {
-    FeedUsage {
+/// Counts the memory of one event of a consumer in place of another.
+fn replace(
+    budget: &Budget,
+    consumer: Consumer,
+    before: Option<&FeedEvent>,
+    after: Option<&FeedEvent>,
+) {
+    let usage = |event: &FeedEvent| FeedUsage {
         bytes: event.size(),
         expendable_bytes: usize::from(event.is_expendable()) * event.size(),
+    };
+    // Nobody takes the events for readers, and that of a delete is never given up. So the sender's next messages have to be
+    // refused instead.
+    let charge = |event: &FeedEvent| {
+        let stays = consumer == Consumer::Readers || !event.is_expendable();
+        let record = event.record().filter(|_| stays)?;
+        Some((record.message.author, Usage::promised(event.size())))
+    };
+    let [old, new] = [before, after].map(|event| event.map(usage).unwrap_or_default());
+    budget.replace_feed(old, new);
+    if let Some((author, usage)) = after.and_then(charge) {
+        budget.charge(author, Usage::NONE, usage);
+    }
+    if let Some((author, usage)) = before.and_then(charge) {
+        budget.charge(author, usage, Usage::NONE);
     }
 }
 
@@ -105,15 +126,20 @@ impl Feed {
 
     /// Adds an event, or replaces the one in its place.
     pub(super) fn insert(&mut self, entry: FeedEntry) {
-        let (stream, after) = (entry.event.stream.clone(), usage(&entry.event));
+        let stream = entry.event.stream.clone();
         if let EventKind::Gap(_) = entry.event.kind {
             (self.gaps).insert((entry.consumer, stream.clone(), entry.offset));
         }
         let lane = self.lanes[entry.consumer as usize]
             .entry(stream)
             .or_default();
-        let before = lane.insert(entry.offset, entry.event);
-        (self.budget).replace_feed(before.as_deref().map(usage).unwrap_or_default(), after);
+        let before = lane.insert(entry.offset, Arc::clone(&entry.event));
+        replace(
+            &self.budget,
+            entry.consumer,
+            before.as_deref(),
+            Some(&entry.event),
+        );
     }
 
     /// Inserts several events.
@@ -130,8 +156,7 @@ impl Feed {
             return;
         };
         for (offset, event) in offsets.iter().filter_map(|it| lane.remove_entry(it)) {
-            self.budget
-                .replace_feed(usage(&event), FeedUsage::default());
+            replace(&self.budget, consumer, Some(&event), None);
             if let EventKind::Gap(_) = event.kind {
                 self.gaps.remove(&(consumer, stream.clone(), offset));
             }
@@ -166,8 +191,8 @@ impl Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        for event in self.events() {
-            self.budget.replace_feed(usage(event), FeedUsage::default());
+        for entry in self.entries(0, None) {
+            replace(&self.budget, entry.consumer, Some(&entry.event), None);
         }
     }
 }

@@ -35,7 +35,7 @@ pub enum Key {
     /// In an inbox: an entry of the user's index.
     Room(RoomName),
     /// A mark that says that this message is deleted, if it was accepted up to the mark's version. It outlives the
-    /// message, so that no other copy brings the text back.
+    /// message, so that no other copy brings the text back. A later mark that removes the message replaces it.
     Message(MessageName),
 }
 
@@ -63,9 +63,14 @@ impl MessageName {
 impl Key {
     /// Returns true if a mark with this key is about a message of its own stream.
     pub(crate) fn is_about(&self, message: &Message) -> bool {
+        self.is_about_sender(message.from())
+    }
+
+    /// Returns true if a mark with this key is about the messages of this sender in its own stream.
+    pub(super) fn is_about_sender(&self, name: &str) -> bool {
         match self {
             Self::Messages => true,
-            Self::MessagesFrom(sender) => message.from() == sender.as_str(),
+            Self::MessagesFrom(sender) => name == sender.as_str(),
             _ => false,
         }
     }

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::history::Offset;
-use super::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned, size_of_entry};
+use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::limits::{GROUP_BYTES, UNSETTLED_BYTES};
 use super::message::Message;
 use super::tally::{Number, Tally};
@@ -72,6 +72,12 @@ fn is_covered(state: &Versioned, erased: Option<Version>) -> bool {
         state.value,
         Value::Member(_) | Value::Leaving | Value::Indexed
     ) && Some(state.version) <= erased
+}
+
+/// Takes one mark out of [`KeyedEntries::mark_offsets`].
+fn uncount(mark_offsets: &mut BTreeMap<Offset, usize>, at: Offset) {
+    let count = mark_offsets.remove(&at).filter(|count| *count > 1);
+    mark_offsets.extend(count.map(|count| (at, count - 1)));
 }
 
 /// The keyed entries of one copy, sorted by stream and key. They outlive the messages of their streams.
@@ -242,8 +248,7 @@ impl KeyedEntries {
                 if old.value.is_mark() {
                     group.marks -= 1;
                     self.marks -= 1;
-                    let count = self.mark_offsets.remove(&at).filter(|count| *count > 1);
-                    self.mark_offsets.extend(count.map(|count| (at, count - 1)));
+                    uncount(&mut self.mark_offsets, at);
                 }
             }
         }
@@ -329,8 +334,61 @@ impl KeyedEntries {
         offsets.next_back().map(|(offset, _)| *offset)
     }
 
-    /// Removes the marks that were set up to an offset. Returns what is forgotten with them, or `None` if there are none.
-    pub fn forget_marks(&mut self, through: Offset) -> Option<Forgotten> {
+    /// Returns the marks of a stream's deleted messages.
+    pub fn deleted(
+        &self,
+        stream: &StreamKey,
+    ) -> impl Iterator<Item = (&MessageName, Version)> + use<'_> {
+        let group = self.groups.get(stream).filter(|group| group.marks > 0);
+        // They are the last keys, so the members are not read.
+        let entries =
+            group.map(|group| (group.entries).after(Some(&Key::Message(MessageName::new("", "")))));
+        (entries.into_iter().flatten()).filter_map(|(key, (state, _))| match key {
+            Key::Message(name) => Some((name, state.version)),
+            _ => None,
+        })
+    }
+
+    /// Removes the marks of those deleted messages that the stream's mark with the key `removal` covers, because that does
+    /// their work. `gone` gets the key of each.
+    pub fn remove_deleted(
+        &mut self,
+        stream: &StreamKey,
+        removal: &Key,
+        mut gone: impl FnMut(&Key),
+    ) {
+        let mark = self
+            .get(stream, removal)
+            .filter(|mark| mark.value.is_mark());
+        let through = mark.map(|mark| mark.version);
+        let is_covered = |name: &MessageName, version| {
+            Some(version) <= through && removal.is_about_sender(name.sender())
+        };
+        let has_any = (self.deleted(stream)).any(|(name, version)| is_covered(name, version));
+        let Some(group) = self.groups.get_mut(stream).filter(|_| has_any) else {
+            return;
+        };
+        group.entries.retain(|key, (state, offset)| {
+            let goes = state.value.is_mark()
+                && matches!(key, Key::Message(name) if is_covered(name, state.version));
+            if goes {
+                self.bytes -= size_of_entry(stream, key, &state.value);
+                self.marks -= 1;
+                group.marks -= 1;
+                uncount(&mut self.mark_offsets, *offset);
+                gone(key);
+            }
+            !goes
+        });
+    }
+
+    /// Removes the marks that were set up to an offset, and gives `gone` the place of each. Returns what is forgotten with
+    /// them, or `None` if there are none.
+    pub fn forget_marks(
+        &mut self,
+        through: Offset,
+        mut gone: impl FnMut(&StreamKey, &Key),
+    ) -> Option<Forgotten> {
         let offset = self.last_mark(through)?;
         self.mark_offsets.retain(|offset, _| *offset > through);
         let (mut version, mut changed) = (Version::default(), Vec::new());
@@ -344,6 +402,7 @@ impl KeyedEntries {
                     self.marks -= 1;
                     group.marks -= 1;
                     group.named -= usize::from(key.is_named());
+                    gone(stream, key);
                 }
                 !goes
             });
@@ -368,10 +427,16 @@ impl KeyedEntries {
 
     /// Returns true if a mark of its stream removes a message with this version.
     pub fn removes(&self, stream: &StreamKey, message: &Message, version: Version) -> bool {
+        self.removes_from(stream, message.from(), version)
+    }
+
+    /// Like [`Self::removes`], for any message of this sender.
+    pub fn removes_from(&self, stream: &StreamKey, sender: &str, version: Version) -> bool {
         let covers = |key: &Key| {
             let state = self.get(stream, key);
             state.is_some_and(|state| state.value.is_mark() && version <= state.version)
         };
-        self.marks > 0 && (covers(&Key::Messages) || covers(&Key::MessagesFrom(message.sender())))
+        let of_sender = || UserId::new(sender).map(Key::MessagesFrom);
+        self.marks > 0 && (covers(&Key::Messages) || of_sender().is_ok_and(|key| covers(&key)))
     }
 }

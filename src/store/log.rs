@@ -8,10 +8,10 @@ use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
 use super::history::{Ballot, Branch, Fork, History, Offset, Position, Process};
 use super::journal::{Change, Recorder};
-use super::keyed::{Forgotten, Key, KeyedEntry, Versioned};
+use super::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
-use super::message::{Message, MessageKey, StreamHash, stream_hash};
+use super::message::{MessageKey, StreamHash, stream_hash};
 use super::operation::{Operation, Reported};
 use super::revision::Step;
 use super::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};
@@ -40,20 +40,28 @@ fn refund<'a>(budget: &Budget, removed: impl IntoIterator<Item = &'a Entry>, his
     }
 }
 
+/// Returns the account in which a keyed entry counts, and its memory. Only the mark of a deleted message has one: its sender's.
+fn charge_of_mark(stream: &StreamKey, key: &Key) -> Option<(Author, Usage)> {
+    let Key::Message(name) = key else {
+        return None;
+    };
+    let bytes = size_of_entry(stream, key, &Value::Deleted);
+    Some((Author::user(name.sender()), Usage::promised(bytes)))
+}
+
+/// Takes a keyed entry out of its account, if it has one.
+fn refund_mark(budget: &Budget, stream: &StreamKey, key: &Key) {
+    if let Some((author, usage)) = charge_of_mark(stream, key) {
+        budget.charge(author, usage, Usage::NONE);
+    }
+}
+
 /// An accepted message. Packed, so that a place in the table takes 28 bytes instead of 32.
 #[repr(C, packed(4))]
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Accepted {
     pub(super) at: Offset,
     author: Author,
-}
-
-/// The memory of a mark [`Key::Message`], which counts in the account of the message's sender.
-#[derive(Debug, Clone, Copy)]
-struct MarkCharge {
-    offset: Offset,
-    author: Author,
-    bytes: usize,
 }
 
 /// One node's copy of a partition: the state that the operations of its branch have led to.
@@ -72,8 +80,6 @@ pub struct PartitionLog {
     pub(super) streams: Streams,
     /// Those of them with open messages, or with changes that are not folded.
     pub(super) changing: BTreeSet<StreamKey>,
-    /// One for each mark of a deleted message.
-    mark_charges: Vec<MarkCharge>,
     /// Floors of empty streams, by the hash of the stream's name.
     pub(super) floors: HashMap<StreamHash, Offset>,
     /// Floor of all streams that are neither in `streams` nor in `floors`.
@@ -107,7 +113,6 @@ impl PartitionLog {
             forks: Vec::new(),
             streams: Streams::default(),
             changing: BTreeSet::new(),
-            mark_charges: Vec::new(),
             floors: HashMap::new(),
             horizon: 0,
             ids: HashMap::default(),
@@ -164,17 +169,24 @@ impl PartitionLog {
         stream.flat_map(|stream| stream.after(0))
     }
 
-    /// Returns all messages whose text this copy has, in streams and in the feed, each with its stream and version.
-    pub fn texts(&self) -> impl Iterator<Item = (&StreamKey, &Message, Version)> {
+    /// Returns the stream, the sender and the version of all that a removal of its sender would free: messages in streams and
+    /// in the feed, and the marks of deleted ones.
+    pub fn sent(&self) -> impl Iterator<Item = (&StreamKey, &str, Version)> {
         let stored = self.streams().flat_map(|(key, stream)| {
-            stream
-                .after(0)
-                .map(move |it| (key, &it.message, it.version))
+            (stream.after(0)).map(move |entry| (key, entry.message.from(), entry.version))
         });
         let reported = self.feed.events().filter_map(|event| {
-            (event.record()).map(|it| (&event.stream, &it.message, it.version))
+            (event.record()).map(|record| (&event.stream, record.message.from(), record.version))
         });
-        stored.chain(reported)
+        let deleted = self.keyed.streams().flat_map(|key| {
+            (self.keyed.deleted(key)).map(move |(name, version)| (key, name.sender(), version))
+        });
+        stored.chain(reported).chain(deleted)
+    }
+
+    /// Returns true if a new mark of removal with this key would replace the mark of a deleted message.
+    pub(crate) fn replaces_marks(&self, stream: &StreamKey, removal: &Key) -> bool {
+        (self.keyed.deleted(stream)).any(|(name, _)| removal.is_about_sender(name.sender()))
     }
 
     /// Returns the state of a keyed entry, which may be a mark.
@@ -572,6 +584,7 @@ impl PartitionLog {
             return;
         }
         self.spare_events(mark, through);
+        self.remove_covered_amendments(mark);
         if !self.messages(&mark.stream).any(is_covered) {
             return;
         }
@@ -588,23 +601,30 @@ impl PartitionLog {
     pub(super) fn set_keyed(&mut self, entry: KeyedEntry) {
         // Messages that a mark has spared have the version after it.
         self.clock = self.clock.max(entry.state.version.next());
+        // A merge may bring such a mark after the removal. It is left out, so that copies do not depend on that order.
         if let Key::Message(name) = &entry.key
+            && (self.keyed).removes_from(&entry.stream, name.sender(), entry.state.version)
+        {
+            return;
+        }
+        if let Some((author, usage)) = charge_of_mark(&entry.stream, &entry.key)
             && self.keyed(&entry.stream, &entry.key).is_none()
         {
-            let (offset, author, bytes) = (entry.offset, Author::user(name.sender()), entry.size());
-            self.budget
-                .charge(author, Usage::NONE, Usage::promised(bytes));
-            self.mark_charges.push(MarkCharge {
-                offset,
-                author,
-                bytes,
-            });
+            self.budget.charge(author, Usage::NONE, usage);
         }
+        let is_removal = matches!(entry.key, Key::Messages | Key::MessagesFrom(_));
+        let removal = is_removal.then(|| (entry.stream.clone(), entry.key.clone()));
         let is_about_members = matches!(entry.key, Key::Tally | Key::Members | Key::Member(_));
         let room = is_about_members.then(|| entry.stream.clone());
         self.change_keyed(|keyed| keyed.set(entry));
         if let Some(room) = room {
             self.update_keeps_last(&room);
+        }
+        // Here and not in `remove_covered`, so that a copy which gets the removal in a chunk frees the same memory.
+        if let Some((stream, key)) = removal {
+            let budget = Arc::clone(&self.budget);
+            let refund = |mark: &Key| refund_mark(&budget, &stream, mark);
+            self.change_keyed(|keyed| keyed.remove_deleted(&stream, &key, refund));
         }
     }
 
@@ -620,23 +640,15 @@ impl PartitionLog {
     /// Removes the marks that were set up to an offset. Returns what is forgotten with them, or `None` if there are none.
     fn forget_marks(&mut self, through: Offset) -> Option<Forgotten> {
         self.redact_feed();
-        let forgotten = self.change_keyed(|keyed| keyed.forget_marks(through))?;
-        self.refund_marks(through);
+        let budget = Arc::clone(&self.budget);
+        let refund = |stream: &StreamKey, mark: &Key| refund_mark(&budget, stream, mark);
+        let forgotten = self.change_keyed(|keyed| keyed.forget_marks(through, refund))?;
         // A copy with a gap may have members that only one of these marks has covered.
         let rooms = self.keyed.streams().filter(|it| it.is_room());
         for room in rooms.cloned().collect::<Vec<_>>() {
             self.update_keeps_last(&room);
         }
         Some(forgotten)
-    }
-
-    /// Takes the marks of deleted messages up to an offset out of the accounts of their senders.
-    fn refund_marks(&mut self, through: Offset) {
-        for it in self.mark_charges.extract_if(.., |it| it.offset <= through) {
-            self.budget
-                .charge(it.author, Usage::promised(it.bytes), Usage::NONE);
-        }
-        self.mark_charges.shrink_to_fit();
     }
 
     /// Changes the keyed entries, and updates the node's memory count.
@@ -1016,7 +1028,11 @@ impl Drop for PartitionLog {
         self.streams().for_each(|(key, it)| self.release(key, it));
         self.budget.replace(floors(self.floors.len()), Usage::NONE);
         self.forget_ids(Offset::MAX);
-        self.refund_marks(Offset::MAX);
+        for stream in self.keyed.streams() {
+            for (key, ..) in self.keyed.of(stream, None) {
+                refund_mark(&self.budget, stream, key);
+            }
+        }
         self.change_keyed(|keyed| *keyed = KeyedEntries::default());
         self.record_change(|| Change::End);
     }

@@ -181,11 +181,12 @@ impl SentMarks {
         if all.is_empty() {
             return needed;
         }
-        for (key, message, version) in copy.texts().filter(|(.., it)| *it <= newest) {
-            let known = all.get(message.from());
-            if let Some(known) = known.filter(|known| version <= known.version) {
-                let sender = Key::MessagesFrom(message.sender());
-                needed.insert((key.clone(), sender), known.version);
+        for (key, from, version) in copy.sent().filter(|(.., version)| *version <= newest) {
+            if let Some((sender, known)) = all.get_key_value(from)
+                && version <= known.version
+            {
+                let mark = Key::MessagesFrom(sender.clone());
+                needed.insert((key.clone(), mark), known.version);
             }
         }
         needed

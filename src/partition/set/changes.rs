@@ -143,10 +143,17 @@ pub(super) fn check<T>(
     if machine.copies_since(oldest) < ctx.min_copies() || stream.step_bytes() >= STEP_BYTES_MAX {
         return Err(Outcome::Busy);
     }
-    // A message is deleted or cancelled only once, so these need no limit, and a full node must not keep a text readable.
-    if !matches!(kind, Some(ChangeKind::Delete | ChangeKind::Cancel)) {
-        copy.budget.takes(entry.charge_of(change))?;
-        stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
+    match kind {
+        Some(ChangeKind::Delete) if entry.message.is_of_backend() => {
+            copy.admit_mark(key, &entry.message, change)?;
+        }
+        // A message is deleted or cancelled only once, and its sender's share has had space for it. So these need no limit,
+        // and a full node keeps no text readable.
+        Some(ChangeKind::Delete | ChangeKind::Cancel) => {}
+        _ => {
+            copy.budget.takes(entry.charge_of(change))?;
+            stream.admit_change(key, entry, change, &ctx.limits(key), ctx.config.shares)?;
+        }
     }
     Ok(Target {
         offset: entry.offset,

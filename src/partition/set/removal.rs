@@ -37,7 +37,9 @@ impl<T> PartitionSet<T> {
                 .messages(stream)
                 .take_while(|it| it.offset <= committed);
             let count = messages.filter(|it| key.is_about(&it.message)).count();
-            let is_new = count == 0 && copy.keyed(stream, &key).is_none();
+            let is_new = count == 0
+                && copy.keyed(stream, &key).is_none()
+                && !copy.replaces_marks(stream, &key);
             let bytes = copy.budget.usage().promised + size_of_entry(stream, &key, &Value::Removed);
             // A mark about a sender frees nothing by itself, but the search after it may be what a full node needs.
             let bytes_max = ctx.config.node_bytes_max;

@@ -4,7 +4,9 @@ use super::*;
 use crate::id::RoomName;
 use crate::partition::MemberUpdate;
 use crate::store::ChangeKind::{Append, Delete, Edit};
-use crate::store::{ChangeKind, MessageChange, MessageState, Meta};
+use crate::store::{
+    ChangeKind, Consumer, FeedFilter, MessageChange, MessageRecord, MessageState, Meta,
+};
 
 fn user(name: &str) -> UserId {
     UserId::new(name).unwrap()
@@ -98,6 +100,24 @@ impl Node {
         assert_eq!(self.send(to, message), Outcome::Done);
     }
 
+    /// Sends a change of a message that only the archive has.
+    fn amend(&mut self, to: &StreamKey, change: Message) -> Outcome {
+        assert_eq!(self.send(to, change.clone()), Outcome::Busy);
+        let target = MessageRecord {
+            message: Message::new(&user("eve"), change.change().unwrap().target, "1", 0, false),
+            position: Position::START,
+            version: Version(1),
+            revision: Version::default(),
+        };
+        self.set.targets.answer(change.key(to), Ok(target));
+        let outcome = self.send(to, change);
+        let lane = self.copy(to).feed.lane(Consumer::Archive, to);
+        let written = lane.into_iter().flat_map(|lane| lane.keys().copied());
+        let (ctx, written) = (self.world.context(), written.collect());
+        self.set.settle(&ctx, Consumer::Archive, to, written);
+        outcome
+    }
+
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.world.now += Duration::from_secs(1);
@@ -154,4 +174,51 @@ fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal
     let ctx = node.world.context();
     (node.set.remove(&ctx, &chat, Key::Messages, |_, _| ())).unwrap();
     assert_eq!(node.copy(&chat).unread(&chat, 0, Offset::MAX), 0);
+}
+
+#[test]
+fn changes_of_archived_messages_stay_near_their_users_share_and_go_with_its_messages() {
+    for (kind, body) in [(Delete, "null".to_owned()), (Edit, text(5000))] {
+        let mut node = Node::new(Budget::new(1_000_000, 10));
+        node.world.config.feed.filter = FeedFilter::new(&[], true);
+        let lobby = room("lobby");
+        let changes = (0..2000).map(|id| change(kind, &id.to_string(), &body));
+        let mut outcomes = changes.map(|change| node.amend(&lobby, change));
+        let refusal = outcomes.find(|outcome| *outcome != Outcome::Done);
+        assert_eq!(refusal, Some(Outcome::OverNodeShare), "{kind:?}");
+        let promised = node.world.budget.usage().promised;
+        assert!((90_000..130_000).contains(&promised), "{promised}");
+
+        let mut of_backend = change(Delete, "other", "null");
+        of_backend.mark_of_backend();
+        assert_eq!(node.amend(&lobby, of_backend), Outcome::Done);
+
+        let mark = SentMark {
+            sender: user("eve"),
+            version: Version(u64::MAX / 2),
+            left_ms: 1_000_000,
+        };
+        node.world.sent.add(0, &mark);
+        node.set.remove_sent(&node.world.context());
+        // The ids go with the dedupe window.
+        node.pass(60);
+        let (eve, _) = open("m", "1").charge();
+        assert_eq!(node.world.budget.usage_of(eve).total(), 0);
+        assert!(node.world.budget.usage().promised < 1000);
+    }
+}
+
+#[test]
+fn a_user_deletes_the_messages_of_a_backend_only_within_its_share() {
+    let mut node = Node::new(Budget::new(1_000_000, 10));
+    let lobby = room("lobby");
+    let mut outcomes = (0..2000).map(|number| {
+        let (id, body) = (number.to_string(), text(0));
+        let mut message = open(&id, &body);
+        message.mark_of_backend();
+        node.accept(&lobby, message);
+        node.send(&lobby, change(Delete, &id, "null"))
+    });
+    let refusal = outcomes.find(|outcome| *outcome != Outcome::Done);
+    assert_eq!(refusal, Some(Outcome::OverNodeShare));
 }
