@@ -98,7 +98,7 @@ counters! {
     disconnected,
     /// Orders of backends that were dropped early from those kept for nodes that are cut off, because there were too many.
     missed_orders_evicted,
-    /// Sessions refused because their user had too many, or the node too many anonymous clients or listening members.
+    /// Sessions refused because their user had too many, or too many rooms to enter, or the node too many anonymous clients or listening members.
     sessions_over_limit,
     /// Sessions closed because a newer session of the same user replaced them.
     sessions_replaced,
@@ -229,6 +229,8 @@ counters! {
     archive_written,
     /// Pages and changes that needed the archive, and got no answer from it in time.
     archive_unanswered,
+    /// Pages and changes that did not get to read the archive, because their user had too many others under way.
+    archive_over_share,
     /// Times that this node has found the archive gone back, as after a failover, or its table replaced.
     archive_setbacks,
     /// Connections to PostgreSQL and statements that have failed, and changes of the database that need an operator's look.

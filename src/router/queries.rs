@@ -141,7 +141,10 @@ impl Router {
         } else {
             PAGE_MESSAGES_MAX
         };
-        let estimate = work::of_stored(messages as usize, PAGE_BYTES);
+        let mut estimate = work::of_stored(messages as usize, PAGE_BYTES);
+        if page.is_latest && self.archive.is_some() {
+            estimate = estimate.max(work::ARCHIVE);
+        }
         let estimate = self.user_work.begin_page(&session, estimate);
         let (user_work, jobs) = (
             self.user_work.clone(),
@@ -176,6 +179,7 @@ impl Router {
                     _ => session.unanswered(&id, "the membership has just changed"),
                 }
             } else if outcome == Outcome::Done {
+                cost = work::ARCHIVE;
                 session.unanswered(&id, "the archive did not answer");
             } else {
                 session.unanswered(&id, "the node that owns the messages did not answer");

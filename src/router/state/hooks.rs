@@ -32,6 +32,8 @@ pub enum ArchiveRequest {
     Page {
         page: Box<ArchivePage>,
         coverage: Coverage,
+        /// The user whose turn it takes. `None` for a backend that reads a room.
+        user: Option<UserId>,
         reply_to: ReplyTo,
     },
     /// Finds the target of a change.

@@ -5,6 +5,7 @@
 mod record;
 mod rows;
 mod tables;
+mod turns;
 mod witness;
 mod writer;
 
@@ -14,15 +15,17 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::timeout;
 
+use self::turns::{NoTurn, Turns};
 use super::connection::DatabaseError;
 use super::failures::Failures;
 use super::pool::{Borrowed, Pool};
 use super::process_name;
 use super::schema::Database;
 use crate::error::Outcome;
+use crate::id::UserId;
 use crate::link::Answer;
 use crate::partition::Lookup;
 use crate::router::{ArchiveRequest, Router, page_answer};
@@ -53,6 +56,10 @@ enum ReadError {
     Database(#[from] DatabaseError),
     #[error("this node no longer serves the stream")]
     NotServed(Outcome),
+    #[error("the user has too many requests under way")]
+    TooMany,
+    #[error("the user's earlier requests have taken too long")]
+    BehindOwn,
 }
 
 impl From<Outcome> for ReadError {
@@ -73,7 +80,7 @@ pub(crate) struct Archive {
     writers: Pool,
     readers: Pool,
     /// Requests wait here and not in the pool. One whose time ran out with a session would have to close that.
-    read_turns: Semaphore,
+    read_turns: Turns,
     /// Notified when a removal was written.
     removed: Notify,
     failures: Failures,
@@ -89,7 +96,7 @@ impl Archive {
             router,
             writers: Pool::new(Arc::clone(&database), 2, WRITE_TIME),
             readers: Pool::new(database, READ_SESSIONS, READ_TIME),
-            read_turns: Semaphore::new(READ_SESSIONS),
+            read_turns: Turns::new(READ_SESSIONS),
             removed: Notify::new(),
         }
     }
@@ -161,20 +168,24 @@ impl Archive {
             ArchiveRequest::Page {
                 mut page,
                 coverage,
+                user,
                 reply_to,
             } => {
                 let without_archive = page_answer(&page, coverage);
-                match self.in_time(self.complete(&mut page)).await {
+                match self.in_time(user.as_ref(), self.complete(&mut page)).await {
                     Ok(()) => reply_to.answer(Outcome::Done, page_answer(&page, Coverage::Whole)),
-                    Err(ReadError::Database(_)) => reply_to.answer(Outcome::Done, without_archive),
+                    Err(ReadError::Database(_) | ReadError::TooMany | ReadError::BehindOwn) => {
+                        reply_to.answer(Outcome::Done, without_archive);
+                    }
                     Err(ReadError::NotServed(outcome)) => reply_to.answer(outcome, Answer::None),
                 }
             }
             ArchiveRequest::Lookup(lookup) => {
-                let target = match self.in_time(self.find(&lookup)).await {
+                let user = UserId::new(lookup.target.sender()).ok();
+                let target = match self.in_time(user.as_ref(), self.find(&lookup)).await {
                     Ok(found) => found.ok_or(Outcome::NotFound),
-                    Err(ReadError::Database(_)) => Err(Outcome::Unreachable),
-                    Err(ReadError::NotServed(_)) => Err(Outcome::Busy),
+                    Err(ReadError::Database(_) | ReadError::BehindOwn) => Err(Outcome::Unreachable),
+                    Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),
                 };
                 self.router
                     .take_target(&lookup.stream, lookup.change, target);
@@ -182,16 +193,23 @@ impl Archive {
         }
     }
 
-    /// Runs a read within its limits of time, and reports a failure of the database.
+    /// Runs a read in its user's turn and within its limits of time, and reports a failure of the database.
     async fn in_time<T>(
         &self,
+        user: Option<&UserId>,
         read: impl Future<Output = Result<T, ReadError>>,
     ) -> Result<T, ReadError> {
-        let result = match timeout(TURN_TIME, self.read_turns.acquire()).await {
-            Ok(_turn) => timeout(READ_TIME, read).await,
-            Err(late) => Err(late),
+        let late = || Err(DatabaseError::Timeout.into());
+        let result = match self.read_turns.take(user, TURN_TIME).await {
+            Ok(_turn) => timeout(READ_TIME, read).await.unwrap_or_else(|_| late()),
+            Err(NoTurn::Late) => late(),
+            Err(NoTurn::TooMany) => Err(ReadError::TooMany),
+            Err(NoTurn::BehindOwn) => Err(ReadError::BehindOwn),
         };
-        let result = result.unwrap_or_else(|_| Err(DatabaseError::Timeout.into()));
+        // That is no failure of the database, and a user must not be able to raise its alert.
+        if let Err(ReadError::TooMany | ReadError::BehindOwn) = &result {
+            self.router.counters().archive_over_share.add();
+        }
         if let Err(ReadError::Database(error)) = &result {
             self.router.counters().archive_unanswered.add();
             self.report(error);

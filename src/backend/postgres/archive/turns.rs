@@ -1,0 +1,105 @@
+//! Shares the sessions that read the archive among users, so that one user with many requests holds up only its own.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::time::{Instant, timeout_at};
+
+use crate::id::UserId;
+use crate::util::lock::locked;
+use crate::util::map::Map;
+
+/// Maximum number of requests of one user that wait or are under way: an eighth of those of a node.
+const USER_REQUESTS_MAX: usize = 128;
+
+/// Why a request has got no turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NoTurn {
+    /// Its user has [`USER_REQUESTS_MAX`] others. It has not waited.
+    TooMany,
+    /// Its user's earlier requests have taken all its time.
+    BehindOwn,
+    /// The database is too slow for the requests of all.
+    Late,
+}
+
+/// The right to use one session, until it is dropped.
+#[derive(Debug)]
+pub(super) struct Turn<'a> {
+    _of_all: SemaphorePermit<'a>,
+    _of_user: Option<OwnedSemaphorePermit>,
+}
+
+/// The turns at some sessions, of which one user has at most half.
+#[derive(Debug)]
+pub(super) struct Turns {
+    all: Semaphore,
+    per_user: usize,
+    /// Each request of a user holds one strong reference. Users without any are removed when the next one comes.
+    by_user: Mutex<Map<UserId, Weak<Semaphore>>>,
+}
+
+impl Turns {
+    /// Creates the turns at so many sessions.
+    pub fn new(sessions: usize) -> Self {
+        Self {
+            all: Semaphore::new(sessions),
+            per_user: sessions.div_ceil(2),
+            by_user: Mutex::default(),
+        }
+    }
+
+    /// Waits for a turn, for at most `time`. Only a request without a `user` may have any of the sessions.
+    pub async fn take(&self, user: Option<&UserId>, time: Duration) -> Result<Turn<'_>, NoTurn> {
+        let (deadline, mut of_user) = (Instant::now() + time, None);
+        if let Some(own) = user.map(|user| self.of(user.account())) {
+            if Arc::strong_count(&own) > USER_REQUESTS_MAX {
+                return Err(NoTurn::TooMany);
+            }
+            let permit = timeout_at(deadline, own.acquire_owned()).await;
+            of_user = Some((permit.ok().and_then(Result::ok)).ok_or(NoTurn::BehindOwn)?);
+        }
+        let permit = timeout_at(deadline, self.all.acquire()).await;
+        Ok(Turn {
+            _of_all: permit.ok().and_then(Result::ok).ok_or(NoTurn::Late)?,
+            _of_user: of_user,
+        })
+    }
+
+    fn of(&self, user: UserId) -> Arc<Semaphore> {
+        let mut by_user = locked(&self.by_user);
+        by_user
+            .get(&user)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| {
+                by_user.retain(|_, turns| turns.strong_count() > 0);
+                let turns = Arc::new(Semaphore::new(self.per_user));
+                by_user.insert(user, Arc::downgrade(&turns));
+                turns
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_user_with_many_requests_holds_up_only_its_own() {
+        let turns = Turns::new(4);
+        let [eve, ann] = ["eve", "ann"].map(|name| UserId::new(name).unwrap());
+        let take = |user| Box::pin(turns.take(Some(user), Duration::from_secs(60)));
+        let mut flood: Vec<_> = (0..USER_REQUESTS_MAX).map(|_| take(&eve)).collect();
+        let begun = flood.iter_mut().filter_map(FutureExt::now_or_never);
+        let begun: Vec<_> = begun.map(Result::unwrap).collect();
+        assert_eq!(begun.len(), 2);
+        assert_eq!(take(&eve).await.unwrap_err(), NoTurn::TooMany);
+        assert!(take(&ann).await.is_ok());
+        flood.pop();
+        let late = turns.take(Some(&eve), Duration::ZERO).await;
+        assert_eq!(late.unwrap_err(), NoTurn::BehindOwn);
+    }
+}
