@@ -568,7 +568,8 @@ pub struct RoomConfig {
 
     /// Rooms of members that the sessions of this node may be in, counted once for each session. Default: 4000000
     ///
-    /// Then a session of a member is refused with 1013. Open sessions may get an eighth more.
+    /// Then a session of a member is refused with 1013. Open sessions may get an eighth more. The sessions of one user may have
+    /// `--max-user-node-share` of it.
     #[arg(id = "max_member_listeners", value_name = "N", value_parser = number::<usize>, default_value_t = 4_000_000)]
     pub member_listeners_max: usize,
 

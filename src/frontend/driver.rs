@@ -193,6 +193,8 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         self.session.open();
         (self.wire.protocol).add_conversations(server.router.first_conversations(session));
         self.take_own_request().await;
+        // A client that sends nothing would otherwise have its rooms for free until the end of the session.
+        self.session.charge_user();
         // The handler is not told about a session that was refused.
         if let Some(program) = &server.program
             && !session.outbox().is_closing()

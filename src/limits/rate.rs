@@ -13,7 +13,7 @@ pub struct Rate {
 }
 
 /// The state of a source: when its bucket is full again, in nanoseconds.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Used(u64);
 
 impl Rate {
@@ -51,6 +51,24 @@ impl Rate {
         let within = now.saturating_add(self.burst_ns);
         used.0 = full_at.min(within.saturating_add(nanoseconds(PAUSE_MAX)));
         Duration::from_nanos(used.0.saturating_sub(within))
+    }
+
+    /// Books events for later. Returns the time until those before them are within the burst, and books nothing if that is
+    /// more than `wait_max`. Unlike [`Self::charge`] it drops no debt, so each caller gets a later time than the one before.
+    pub fn book(
+        &self,
+        used: &mut Used,
+        events: u32,
+        wait_max: Duration,
+        now: Duration,
+    ) -> Option<Duration> {
+        let now = nanoseconds(now);
+        let wait = Duration::from_nanos(used.0.saturating_sub(now.saturating_add(self.burst_ns)));
+        let cost = self.interval_ns.saturating_mul(u64::from(events));
+        (wait <= wait_max).then(|| {
+            used.0 = used.0.max(now).saturating_add(cost);
+            wait
+        })
     }
 
     /// Charges an estimate. Returns the events that may be refunded: those that [`Self::charge`] has not dropped.

@@ -2,6 +2,9 @@
 //!
 //! A user's debt outlasts the sessions, so a reconnect gains nothing. Each session that adds to a debt waits until all of
 //! it is paid. So the sessions of a busy user take turns.
+//!
+//! That lets each session do one thing before it pays, which is too much if that is about all of the user's conversations: a
+//! hundred sessions could begin at once. Such work is [booked](UserBudget::book) before it is done.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -73,7 +76,7 @@ impl AnonymousBudget {
     }
 }
 
-/// The work that one user has caused. The user's sessions share it.
+/// The work that one user has caused, and the listeners that it has as a member. The user's sessions share it.
 #[derive(Debug, Clone, Default)]
 pub struct UserBudget(Arc<Mutex<Spent>>);
 
@@ -82,12 +85,40 @@ struct Spent {
     of_rate: Used,
     /// Only for an anonymous account; see [`AnonymousBudget`].
     of_modest_rate: Used,
+    /// What `of_rate` will be when all booked work is done.
+    booked: Used,
+    member_listeners: usize,
 }
 
 impl UserBudget {
     /// Charges work. Returns the time until the user is within the limit again, as [`Rate::charge`] does.
     pub fn charge(&self, rate: &Rate, cost: u32, now: Duration) -> Duration {
         rate.charge(&mut locked(&self.0).of_rate, cost, now)
+    }
+
+    /// Books large work. Returns the time until its turn, which is after the user's debt and all that was booked before. The
+    /// caller charges the work when it does it. Returns `None`, and books nothing, if that time is more than `wait_max`.
+    pub fn book(
+        &self,
+        rate: &Rate,
+        cost: u32,
+        wait_max: Duration,
+        now: Duration,
+    ) -> Option<Duration> {
+        let spent = &mut *locked(&self.0);
+        spent.booked = spent.booked.max(spent.of_rate);
+        rate.book(&mut spent.booked, cost, wait_max, now)
+    }
+
+    /// Returns the number of rooms in which the user's sessions listen as those of a member, once for each session.
+    pub fn member_listeners(&self) -> usize {
+        locked(&self.0).member_listeners
+    }
+
+    /// Changes [`Self::member_listeners`].
+    pub fn count_member_listeners(&self, change: isize) {
+        let count = &mut locked(&self.0).member_listeners;
+        *count = count.saturating_add_signed(change);
     }
 
     /// Charges an estimate. Returns the part to refund, as [`Rate::reserve`] does.
@@ -102,7 +133,7 @@ impl UserBudget {
 
     fn is_paid(&self, now: Duration) -> bool {
         let spent = locked(&self.0);
-        spent.of_rate.is_full(now) && spent.of_modest_rate.is_full(now)
+        spent.of_rate.max(spent.booked).is_full(now) && spent.of_modest_rate.is_full(now)
     }
 }
 
@@ -166,6 +197,17 @@ mod tests {
         budgets.close(&busy);
         budgets.expire(2 * NOW);
         assert!(budgets.by_user.keys().eq([&other]));
+    }
+
+    #[test]
+    fn booked_work_takes_turns_after_the_debt_and_work_that_is_refused_takes_none() {
+        let (rate, budget) = (Rate::new(10, 10), UserBudget::default());
+        budget.charge(&rate, 20, NOW);
+        let book = |now| budget.book(&rate, 30, Duration::from_secs(8), now);
+        let waits = [NOW; 5].map(|now| book(now).map(|wait| wait.as_secs()));
+        assert_eq!(waits, [Some(1), Some(4), Some(7), None, None]);
+        assert_eq!(budget.charge(&rate, 0, NOW), Duration::from_secs(1));
+        assert_eq!(book(NOW + Duration::from_secs(10)), Some(Duration::ZERO));
     }
 
     #[test]

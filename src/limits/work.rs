@@ -47,8 +47,12 @@ pub fn of_request(request: &Request<'_>) -> u32 {
     match request {
         Request::Send(send) => match send.meta.kind {
             // The target of an append is nearly always among the last messages.
-            SendKind::Message | SendKind::Open | SendKind::Append { .. } => 0,
-            SendKind::Edit { .. } | SendKind::Delete { .. } | SendKind::Cancel { .. } => SEARCH,
+            SendKind::Message | SendKind::Append { .. } => 0,
+            // The owner visits an open message each second, and may have to cancel it.
+            SendKind::Open
+            | SendKind::Edit { .. }
+            | SendKind::Delete { .. }
+            | SendKind::Cancel { .. } => SEARCH,
         },
         Request::Ack { .. } => FRAME,
         Request::Ping { .. } => PING,
@@ -69,6 +73,14 @@ pub fn of_request(request: &Request<'_>) -> u32 {
         | Request::RenewRoomToken { .. }
         | Request::Auth { .. } => PAGE,
     }
+}
+
+/// What a request costs its user in addition if there is an archive. The target of an edit or a delete may have to be looked up
+/// there, and only the owner of its stream knows whether it has to.
+pub fn of_lookup(request: &Request<'_>) -> u32 {
+    let may_look_up = matches!(request, Request::Send(send)
+        if matches!(send.meta.kind, SendKind::Edit { .. } | SendKind::Delete { .. }));
+    if may_look_up { PAGE } else { 0 }
 }
 
 /// The part of [`of_request`] that checks a token. The session's own task does that, so it also counts towards the turn.

@@ -3,13 +3,13 @@
 //! [`crate::subscriptions::rooms::members`].
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::memberships::{Gate, MemberStatus};
 use super::readers::owner_of;
 use super::session::Session;
 use super::state::Router;
+use super::state::member_listeners::MemberLimit;
 use super::state::member_work::{IndexRead, MemberStep};
 use super::state::origin::Origin;
 use super::state::replies::ReplyTo;
@@ -17,6 +17,7 @@ use super::state::shard::Shard;
 use crate::auth::access::Subject;
 use crate::error::{CloseCode, ErrorCode, Outcome};
 use crate::id::{RoomName, StreamKey, UserId};
+use crate::limits::rate::PAUSE_MAX;
 use crate::limits::work;
 use crate::link::{Announcement, Answer, Question, Request};
 use crate::partition::Context;
@@ -32,8 +33,8 @@ const REMOVAL_TIME: Duration = Duration::from_millis(500);
 const INDEX_RETRY: Duration = Duration::from_millis(100);
 /// Tolerated difference between the clocks of a session's node and of a room's owner, in milliseconds.
 const CLOCKS_DIFFER_MS: u64 = 1000;
-/// Open sessions may exceed `--max-member-listeners` by this fraction of it, so that a full node turns away new ones first.
-const LISTENERS_RESERVE: usize = 8;
+/// A session enters up to so many rooms on the thread that serves clients, which takes some milliseconds. It leaves more to the tick.
+const ROOMS_AT_ONCE: usize = 1000;
 
 /// Returns the version up to which a session that began at `since_ms` wants no message of a room that it finds after its
 /// `welcome`. A room of its first reading of the index needs no margin, because the `welcome` has waited for it.
@@ -150,9 +151,14 @@ impl Router {
 
     /// Returns a gate that opens after [`GATE_TIME`] at the latest.
     fn gate(&self, pass: impl FnOnce() + Send + 'static) -> Arc<Gate> {
-        let gate = Arc::new(Gate::new(pass));
+        self.expiring(Gate::new(pass), GATE_TIME)
+    }
+
+    /// Lets a gate open after `time` at the latest.
+    fn expiring(&self, gate: Gate, time: Duration) -> Arc<Gate> {
+        let gate = Arc::new(gate);
         let step = MemberStep::Expire(Arc::downgrade(&gate));
-        self.member_timers.add(self.now() + GATE_TIME, step);
+        self.member_timers.add(self.now() + time, step);
         gate
     }
 
@@ -180,6 +186,7 @@ impl Router {
             nonce: reader.nonce,
             not_before,
             after: None,
+            rooms: Vec::new(),
             gate,
         }));
     }
@@ -209,23 +216,73 @@ impl Router {
             let at = self.now() + INDEX_RETRY;
             return self.member_timers.add(at, MemberStep::ReadIndex(read));
         };
-        let (session, gate, mut cost) = (&read.session, read.gate.as_ref(), 0);
-        for room in &page.rooms {
+        read.after = page.rooms.last().cloned();
+        // The room itself tells a member of each change.
+        (page.rooms).retain(|room| read.session.member_status(room).grant().is_none());
+        read.rooms.append(&mut page.rooms);
+        if page.more {
+            self.read_index(read);
+        } else if read.rooms.is_empty() {
+            self.enter_rooms(&read);
+        } else {
+            self.await_turn(read);
+        }
+    }
+
+    /// Lets a session enter the rooms of the index as soon as its user's rate of work allows that. It enters all in one turn:
+    /// many sessions that each entered some at a time would all be too late for their `welcome`.
+    fn await_turn(&self, mut read: IndexRead) {
+        let session = &read.session;
+        // Such a session joins each room, too.
+        let times = if session.needs_subscriptions { 2 } else { 1 };
+        let Some(wait) = self.book_entering(session, work::of_rooms(times * read.rooms.len()))
+        else {
+            return;
+        };
+        if wait >= work::PAUSE_MIN {
+            self.counters.reads_put_off.add();
+        } else if read.rooms.len() <= ROOMS_AT_ONCE {
+            return self.enter_rooms(&read);
+        }
+        // The time of the `welcome` is for the owners of the rooms, which are not asked before the turn.
+        read.gate = (read.gate).map(|gate| self.expiring(gate.renewed(), wait + GATE_TIME));
+        self.member_timers
+            .add(self.now() + wait, MemberStep::Enter(read));
+    }
+
+    /// Books the work of entering rooms, and returns the time until its turn. Closes the session instead if that would come
+    /// too late for a handshake.
+    fn book_entering(&self, session: &Session, cost: u32) -> Option<Duration> {
+        let timeout = self.config.node.limits.handshake_timeout;
+        let wait_max = timeout.saturating_sub(GATE_TIME).max(PAUSE_MAX);
+        let wait = self.user_work.book(session, cost, wait_max);
+        if wait.is_none() {
+            self.turn_away(session, MemberLimit::Work);
+        }
+        wait
+    }
+
+    /// Makes a session a listener in the rooms that it has found in the index, and has their owners asked.
+    fn enter_rooms(&self, read: &IndexRead) {
+        let (session, gate) = (&read.session, read.gate.as_ref());
+        let is_new = |room: &&RoomName| session.member_status(room) == MemberStatus::NoMember;
+        let new = read.rooms.iter().filter(is_new).count();
+        if session.outbox().is_closing() || new > 0 && !self.admit_listeners(session, new) {
+            return;
+        }
+        self.user_work
+            .charge(session, work::of_rooms(read.rooms.len()));
+        for room in &read.rooms {
             self.with_shard(&StreamKey::Room(room.clone()), |shard, ctx, _| {
-                // The room itself tells a member of each change.
+                // An announcement may have brought the room meanwhile.
                 let is_member = session.member_status(room).grant().is_some();
                 if !is_member && self.attach(shard, ctx, (session, room), read.not_before, gate) {
-                    cost += work::ROOM;
                     self.doubt(shard, room, session.id(), Some(MemberStatus::Unknown));
                     self.settle_room(shard, ctx, room, Some(session.id()));
                 }
             });
         }
-        self.user_work.charge(session, cost);
-        if page.more {
-            read.after = page.rooms.pop();
-            self.read_index(read);
-        } else if session.needs_subscriptions {
+        if session.needs_subscriptions {
             session.prune_positions();
         }
     }
@@ -243,10 +300,12 @@ impl Router {
         let known = shard.rooms.by_name.get(room);
         let is_first = known.is_none();
         let is_new = known.is_none_or(|it| it.not_before(session.id()).is_none());
-        if is_new && !self.admit_listener(session) || !hold(session, room, gate) {
+        if is_new && !self.admit_listeners(session, 1) || !hold(session, room, gate) {
             return false;
         }
-        (self.member_listeners).fetch_add(is_new.into(), Ordering::Relaxed);
+        if is_new {
+            self.member_listeners.add(session);
+        }
         // Not before `hold`: from then on `review_memberships` finds the room, and waits for this lock.
         let terms = Terms {
             not_before,
@@ -260,27 +319,30 @@ impl Router {
         true
     }
 
-    /// Returns whether a session may listen in one more room. If not, it is closed, because it would miss the room's messages.
-    pub(super) fn admit_listener(&self, session: &Session) -> bool {
-        let (outbox, max) = (session.outbox(), self.config.node.room.member_listeners_max);
-        if outbox.is_closing() {
+    /// Returns whether a new session of a member may read its user's index. If not, it is closed.
+    pub(super) fn admit_member(&self, session: &Session) -> bool {
+        self.admit_listeners(session, 1) && self.book_entering(session, 0).is_some()
+    }
+
+    /// Returns whether a session may listen in `more` rooms. If not, it is closed, because it would miss their messages.
+    fn admit_listeners(&self, session: &Session, more: usize) -> bool {
+        if session.outbox().is_closing() {
             return false;
         }
-        let is_welcomed = !outbox.is_held();
-        let reserve = if is_welcomed {
-            max / LISTENERS_RESERVE
-        } else {
-            0
-        };
-        if self.member_listener_count() < max.saturating_add(reserve) {
-            return true;
-        }
+        let checked = self.member_listeners.check(session, more, &self.config);
+        checked
+            .map_err(|limit| self.turn_away(session, limit))
+            .is_ok()
+    }
+
+    fn turn_away(&self, session: &Session, limit: MemberLimit) {
         self.counters.sessions_over_limit.add();
-        (self.counters.handshakes_refused).add_many((!is_welcomed).into());
-        let message =
-            "the sessions of this node are in as many rooms as --max-member-listeners allows";
-        session.refuse(ErrorCode::RateLimited, message, CloseCode::TryLater);
-        false
+        (self.counters.handshakes_refused).add_many(session.outbox().is_held().into());
+        session.refuse(
+            ErrorCode::RateLimited,
+            &limit.to_string(),
+            CloseCode::TryLater,
+        );
     }
 
     /// Returns whether a membership brings a session no messages: a rule lets nobody into the room, or the session's
@@ -317,6 +379,7 @@ impl Router {
     pub(super) fn take_member_step(&self, step: MemberStep) {
         match step {
             MemberStep::ReadIndex(read) => self.read_index(read),
+            MemberStep::Enter(read) => self.enter_rooms(&read),
             MemberStep::Release(gates) => drop(gates),
             MemberStep::Expire(gate) => {
                 if let Some(gate) = gate.upgrade().filter(|gate| !gate.is_open()) {

@@ -5,7 +5,6 @@
 //! reaches them, however late the node learns of it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use super::memberships::MemberStatus;
 use super::session::Session;
@@ -159,7 +158,7 @@ impl Router {
         };
         let status = (checked.grant).map_or(MemberStatus::NoMember, MemberStatus::Member);
         let gates = if checked.is_removed {
-            self.member_listeners.fetch_sub(1, Ordering::Relaxed);
+            self.member_listeners.remove(session);
             session.detach(room).map(|it| it.gates)
         } else {
             session.with_attachment(room, |it| {

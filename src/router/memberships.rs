@@ -82,6 +82,12 @@ impl Gate {
         }
     }
 
+    /// Moves what the gate holds back to a new gate, on which the time of this one has no effect.
+    #[must_use]
+    pub fn renewed(&self) -> Self {
+        Self(Mutex::new(locked(&self.0).take()))
+    }
+
     /// Returns whether the gate has opened.
     pub fn is_open(&self) -> bool {
         locked(&self.0).is_none()

@@ -279,7 +279,7 @@ impl Router {
                 let welcome = Some(session.welcome(&self.me, limits, start));
                 if has_members {
                     // A full node refuses most sessions here, before anybody has heard of them.
-                    if !self.admit_listener(&session) {
+                    if !self.admit_member(&session) {
                         return;
                     }
                     self.find_rooms(shard, &session, welcome);

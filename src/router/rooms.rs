@@ -1,7 +1,6 @@
 //! Sessions of this node join and leave rooms.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::vec;
 
@@ -275,13 +274,7 @@ impl Router {
     pub(super) fn leave_all(&self, session: &Session) {
         let (rooms, memberships, watched) = session.take_rooms();
         for room in memberships.keys() {
-            let shard = &mut *self.shard(&StreamKey::Room(room.clone()));
-            if let Some(known) = shard.rooms.by_name.get_mut(room)
-                && known.remove_member(session.id())
-            {
-                self.member_listeners.fetch_sub(1, Ordering::Relaxed);
-            }
-            self.close_if_empty(shard, room);
+            self.remove_member_listener(session, room);
         }
         for room in rooms {
             self.remove_listener(session, &room, Standing::Gone);
@@ -289,6 +282,29 @@ impl Router {
         for key in watched {
             self.unwatch(session, &key);
         }
+    }
+
+    /// Does the part of [`Self::leave_all`] for one room ahead of time. The session's outbox is closed.
+    pub(crate) fn vacate(&self, session: &Session, room: &RoomName) {
+        self.remove_member_listener(session, room);
+        if session.leave(room) {
+            self.remove_listener(session, room, Standing::Gone);
+        }
+    }
+
+    /// Ends the listener that an ending session has in a room as that of a member, if it has one.
+    fn remove_member_listener(&self, session: &Session, room: &RoomName) {
+        let mut shard = self.shard(&StreamKey::Room(room.clone()));
+        if let Some(known) = shard.rooms.by_name.get_mut(room)
+            && known.remove_member(session.id())
+        {
+            self.member_listeners.remove(session);
+        }
+        self.close_if_empty(&mut shard, room);
+        let attachment = session.detach(room);
+        // Its gates must not open under a lock.
+        drop(shard);
+        drop(attachment);
     }
 
     /// Removes a session from a room that it has left, or because it has ended.

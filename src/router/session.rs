@@ -598,6 +598,22 @@ impl Session {
         rooms.cloned().collect()
     }
 
+    /// Returns the number of [`Self::attached`] rooms.
+    pub(super) fn count_attached(&self) -> usize {
+        let all = locked(&self.rooms);
+        all.as_ref().map_or(0, |rooms| rooms.memberships.len())
+    }
+
+    /// Returns the rooms that the session has joined, and those in which it listens as that of a member, each once.
+    pub(crate) fn all_rooms(&self) -> Vec<RoomName> {
+        let all = locked(&self.rooms);
+        let names = all.iter().flat_map(|rooms| {
+            let attached = rooms.memberships.keys();
+            (rooms.names.iter()).chain(attached.filter(|room| !rooms.names.contains(*room)))
+        });
+        names.cloned().collect()
+    }
+
     /// Sets or removes what the client has sent along with its `join` of a room. It is removed with the room.
     pub(crate) fn set_room_data(&self, room: &RoomName, data: Option<Arc<str>>) {
         let mut all = locked(&self.rooms);

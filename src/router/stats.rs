@@ -1,7 +1,5 @@
 //! What the router has at this moment, for metrics, the admin address and a drain.
 
-use std::sync::atomic::Ordering;
-
 use super::state::Router;
 use super::state::shard::{LocalRoom, Shard};
 use crate::id::{NodeId, RoomName};
@@ -39,7 +37,7 @@ impl Router {
 
     /// Returns the number of rooms in which sessions listen as those of members, once for each session.
     pub fn member_listener_count(&self) -> usize {
-        self.member_listeners.load(Ordering::Relaxed)
+        self.member_listeners.count()
     }
 
     /// Returns the number of stored messages of this node's senders without an outcome.

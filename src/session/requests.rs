@@ -15,6 +15,7 @@ use crate::auth::access::{Access, Action, Basis, Lease, Leased, Question, Subjec
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::limits::work;
+use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
     Call, Input, Join, JoinRoom, Page, RawMessage, Receipt, Recipient, Reply, Request, SendKind,
     SendRequest,
@@ -132,10 +133,7 @@ impl ClientSession<'_> {
             Request::History { id, room, page } => {
                 async move { self.history(&id, room, page).await }.boxed()
             }
-            Request::Rooms { id, query } => {
-                self.router().rooms(self.session, &id, query);
-                return None;
-            }
+            Request::Rooms { id, query } => async move { self.rooms(&id, query).await }.boxed(),
             Request::Members { id, room, query } => {
                 self.router().members(self.session, &id, room, query);
                 return None;
@@ -496,6 +494,19 @@ impl ClientSession<'_> {
             }
         }
         watched.map_err(|refusal| session.fail(id, refusal)).is_ok()
+    }
+
+    /// Lists the user's conversations, when the user's rate of work allows that.
+    async fn rooms(&mut self, id: &str, query: RoomsQuery) {
+        let wait = self.router().book_rooms(self.session);
+        if wait >= work::PAUSE_MIN {
+            self.router().counters().reads_put_off.add();
+            let turn = tokio::time::sleep(wait);
+            if self.wait_for_backend(turn).await.is_none() {
+                return;
+            }
+        }
+        self.router().rooms(self.session, id, query);
     }
 
     /// Reads a page of a room's history, or of the user's inbox. The user's own inbox needs no right.

@@ -17,7 +17,7 @@ use crate::config::millis;
 use crate::error::CloseCode;
 use crate::id::Shown;
 use crate::limits::rate::Used;
-use crate::limits::work::Work;
+use crate::limits::work::{self, Work};
 use crate::protocol::{Event, Join, JoinRoom};
 use crate::router::{Batches, Router, Session};
 use crate::store::Position;
@@ -126,12 +126,20 @@ impl<'a> ClientSession<'a> {
     /// Closes the session for all others, and then tells the handler, which may take long.
     pub async fn close(&mut self) {
         let (router, outbox) = (self.router(), self.session.outbox());
-        router.charge_user(self.session, self.usage.work.take_owed_by_user());
+        self.charge_user();
         let code = outbox.close_code();
         if code == Some(CloseCode::TooSlow.number()) {
             router.counters().slow_readers.add();
         }
         outbox.answer_close(None);
+        // All sessions of a user may end at once, each with thousands of rooms, so they leave them in turns.
+        for room in self.session.all_rooms() {
+            router.vacate(self.session, &room);
+            self.usage.work.step(work::ROOM);
+            if self.usage.work.ends_turn() {
+                tokio::task::yield_now().await;
+            }
+        }
         self.context.rights.close_session(self.session);
         if let Some(hooks) = self.hooks.take() {
             if let Some(code) = code {

@@ -77,6 +77,12 @@ impl ClientSession<'_> {
         }
     }
 
+    /// Charges the work so far to the user, without a pause.
+    pub fn charge_user(&mut self) {
+        let cost = self.usage.work.take_owed_by_user();
+        self.router().charge_user(self.session, cost);
+    }
+
     /// Charges the work so far, and pauses reading if the session or its user has caused more than it may.
     pub fn settle_work(&mut self) {
         let (router, usage) = (self.router(), &mut self.usage);
@@ -115,6 +121,9 @@ impl ClientSession<'_> {
         }
         self.usage.work.owe(work::of_request(request));
         self.usage.work.step(work::of_signature(request));
+        if self.context.config.postgres.archive {
+            self.usage.work.owe_as_user(work::of_lookup(request));
+        }
         true
     }
 

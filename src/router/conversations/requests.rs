@@ -2,6 +2,7 @@
 //! number. Its answer goes to the client's outbox, now or later.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::auth::access::{Action, Decision, Subject};
 use crate::error::{ErrorCode, Outcome, Refusal};
@@ -15,11 +16,18 @@ use crate::router::{Router, Session};
 use crate::store::Position;
 
 impl Router {
+    /// Books the work of [`Self::rooms`], which asks the owners of all the user's rooms. Returns the time until its turn.
+    /// A session books nothing else meanwhile, so the number of the user's sessions bounds that time.
+    pub(crate) fn book_rooms(&self, session: &Session) -> Duration {
+        let cost = work::of_conversations(session.count_attached());
+        let wait = self.user_work.book(session, cost, Duration::MAX);
+        wait.unwrap_or_default()
+    }
+
     /// Answers a client's question for the rooms of its user.
     pub fn rooms(&self, session: &Arc<Session>, id: &str, query: RoomsQuery) {
         let (session, id) = (Arc::clone(session), RequestId::new(id));
-        // The number of the user's rooms is not known yet.
-        let estimate = work::of_conversations(self.rooms_per_user_max() / 4)
+        let estimate = work::of_conversations(session.count_attached())
             .saturating_add(work::of_stored(query.limit as usize, PAGE_BYTES));
         let estimate = self.user_work.begin_page(&session, estimate);
         let (user, asker) = (session.user().clone(), Arc::clone(&session));

@@ -14,6 +14,8 @@ use crate::util::lock::locked;
 #[derive(Debug)]
 pub enum MemberStep {
     ReadIndex(IndexRead),
+    /// Lets a session whose turn has come listen in the rooms of its user's index.
+    Enter(IndexRead),
     /// Drops gates that waited for a check.
     Release(Vec<Arc<Gate>>),
     /// Opens a gate whose time is over, if it is still there.
@@ -46,12 +48,14 @@ pub struct IndexRead {
     pub not_before: Version,
     /// The last room so far.
     pub after: Option<RoomName>,
+    /// The rooms so far in which the session is not known to be a member.
+    pub rooms: Vec<RoomName>,
     /// Holds back the `welcome`.
     pub gate: Option<Arc<Gate>>,
 }
 
-/// Steps by the time at which they are due. Each belongs to a handshake or to a request of a node, and waits at most a
-/// second, which bounds their number. No other lock is taken under this one.
+/// Steps by the time at which they are due. Each belongs to a handshake or to a request of a node, and waits at most
+/// `--handshake-timeout`, which bounds their number. No other lock is taken under this one.
 #[derive(Debug, Default)]
 pub struct MemberTimers(Mutex<BTreeMap<Instant, Vec<MemberStep>>>);
 

@@ -9,6 +9,7 @@ pub(super) mod hooks;
 pub(super) mod jobs;
 pub(super) mod join;
 pub(super) mod journal;
+pub(super) mod member_listeners;
 pub(super) mod member_work;
 pub(super) mod orders;
 pub(super) mod origin;
@@ -40,6 +41,7 @@ use self::guests::GuestQueue;
 use self::held::HeldMessages;
 use self::hooks::{ArchiveRequest, Hooks, ProgramControls, SessionRights};
 use self::journal::JournalHandle;
+use self::member_listeners::MemberListeners;
 use self::member_work::MemberTimers;
 use self::orders::OrderQueue;
 use self::origin::{Origin, Waiter};
@@ -106,8 +108,7 @@ pub struct Router {
     // Sessions
     pub(super) next_session: AtomicU64,
     pub(super) user_work: UserWork,
-    /// Number of the listeners in all rooms whose users are members, or may be.
-    pub(super) member_listeners: AtomicUsize,
+    pub(super) member_listeners: MemberListeners,
     /// No other lock is taken under this one.
     pub(super) anonymous: Mutex<AnonymousSessions>,
     pub(super) redirects: Redirects,
@@ -200,7 +201,7 @@ impl Router {
             )),
             user_work: UserWork::new(node, clock.clone()),
             redirects: Redirects::new(node.redirect, config.ticket_key.clone(), clock.clone()),
-            member_listeners: AtomicUsize::new(0),
+            member_listeners: MemberListeners::default(),
             rights: OnceLock::new(),
             ticks: AtomicU32::new(0),
             fan_out_queue: FanOutQueue::default(),

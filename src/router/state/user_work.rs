@@ -38,6 +38,11 @@ impl UserWork {
         pause
     }
 
+    /// Books large work of the session's user; see [`user_work::UserBudget::book`].
+    pub fn book(&self, session: &Session, cost: u32, wait_max: Duration) -> Option<Duration> {
+        (session.budget).book(&self.rate, cost, wait_max, self.clock.since_start())
+    }
+
     /// Counts a requested page until [`Self::end_page`]. Its size is not known yet, so the user is charged an estimate.
     /// Otherwise a user could request hundreds of pages before the first one counts. Returns the part that was charged.
     #[must_use]

@@ -28,7 +28,7 @@ use crate::ring::view::MemberState;
 use crate::router::state::origin::Waiter;
 use crate::router::state::replies::ReplyTo;
 use crate::router::state::shard::LISTENERS;
-use crate::router::{MemberStatus, Recovery, Session, SessionConfig};
+use crate::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
 use crate::session::{self, ClientSession, SessionContext};
 use crate::store::{Grant, IndexChange, Position, Resume, Rights};
 
@@ -971,4 +971,107 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
         assert_eq!(page.unread, u64::from(chat.sent));
     }
     assert_eq!(node.counters().rooms_unavailable.get(), 1);
+}
+
+impl Chat {
+    /// Returns a chat whose user is a member of so many rooms, and may have 100 sessions.
+    fn with_rooms(count: usize, change: impl Fn(&mut Router)) -> Self {
+        let mut pair = Pair::of(1 << 24, |mut node| {
+            node.config.node.limits.sessions_per_user_max = 100;
+            change(&mut node);
+            node
+        });
+        pair.latency = 2;
+        pair.run(3 * SECOND);
+        pair.run_until_settled();
+        let (user, names) = (pair.users[0].clone(), pair.users.clone());
+        let mut rooms = names
+            .iter()
+            .map(|name| RoomName::new(name.as_str()).unwrap());
+        let mut chat = Self {
+            pair,
+            room: rooms.next().unwrap(),
+            user,
+            sent: 0,
+        };
+        for room in rooms.take(count) {
+            chat.room = room;
+            chat.index(&chat.user);
+        }
+        chat.pair.run(3 * SECOND);
+        chat
+    }
+
+    /// Adds a user to the room and writes its index, without an announcement.
+    fn index(&self, user: &UserId) {
+        let changes = [self.write(&MemberUpdate {
+            add: vec![user.clone()],
+            ..MemberUpdate::default()
+        })];
+        let (inbox, owner) = (StreamKey::from(user), &self.pair.nodes[0]);
+        let indexed = owner.with_shard(&inbox, |shard, ctx, _| {
+            (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
+        });
+        indexed.unwrap();
+    }
+}
+
+#[test]
+fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before_their_welcome() {
+    const ROOMS: usize = 1200;
+    let mut chat = Chat::with_rooms(ROOMS, |_| {});
+    let node = Arc::clone(&chat.pair.nodes[0]);
+    let other = chat.pair.users[1].clone();
+    chat.index(&other);
+    chat.pair.run(SECOND);
+    let sessions: Vec<_> = (0..100).map(|_| session(&node, &chat.user)).collect();
+    assert_eq!(node.member_listener_count(), 0);
+    assert!(!session(&node, &other).outbox().is_held());
+
+    let is_refused = |session: &&Arc<Session>| session.outbox().close_code() == Some(1013);
+    let refused = sessions.iter().filter(is_refused).count();
+    assert!((30..40).contains(&refused), "{refused}");
+    assert_eq!(node.counters().sessions_over_limit.get(), refused as u64);
+
+    for seconds in 1..=2 {
+        chat.pair.run(SECOND);
+        // 6,000 rooms at once, and 8,000 a second.
+        let entered = node.member_listener_count().abs_diff(6000 + seconds * 8000);
+        assert!(entered <= 2 * ROOMS, "{}", node.member_listener_count());
+        for session in sessions.iter().filter(|session| !is_refused(session)) {
+            let expected = if session.outbox().is_held() { 0 } else { ROOMS };
+            assert_eq!(session.count_attached(), expected);
+        }
+    }
+    // A list of all rooms waits behind the sessions that are still to come.
+    assert!(node.book_rooms(&sessions[0]) > 5 * SECOND);
+    assert_eq!(node.counters().member_waits_expired.get(), 0);
+}
+
+#[test]
+fn one_member_has_only_a_share_of_the_listeners_of_a_node() {
+    for (percent, admitted) in [(25, 2), (5, 1)] {
+        let mut chat = Chat::with_rooms(10, |node| {
+            node.config.node.room.member_listeners_max = 100;
+            node.config.streams.shares.user_of_node = percent;
+        });
+        let (node, other) = (Arc::clone(&chat.pair.nodes[0]), chat.pair.users[1].clone());
+        chat.index(&other);
+        chat.pair.run(SECOND);
+        let is_open = |session: &Arc<Session>| session.outbox().close_code().is_none();
+        let sessions = [(); 12].map(|()| session(&node, &chat.user));
+        assert_eq!(
+            sessions.iter().filter(|session| is_open(session)).count(),
+            admitted
+        );
+        assert!(is_open(&session(&node, &other)));
+
+        for room in sessions[0].all_rooms().iter().take(4) {
+            node.vacate(&sessions[0], room);
+        }
+        assert_eq!(node.member_listener_count(), admitted * 10 + 1 - 4);
+        node.close(&sessions[0]);
+        assert!(is_open(&session(&node, &chat.user)));
+        assert_eq!(node.member_listener_count(), admitted * 10 + 1);
+    }
 }

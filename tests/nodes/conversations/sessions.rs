@@ -211,3 +211,24 @@ fn a_node_that_was_cut_off_gives_messages_to_new_members_and_none_to_removed_one
     };
     change_members_while_away(&mut cluster, cut, |_| network.heal());
 }
+
+#[test]
+fn many_sessions_of_a_member_enter_and_list_their_rooms_in_turn_and_leave_them_all() {
+    // The defaults, which the nodes of other tests do not have.
+    let cluster = Cluster::of(1, &["--message-rate", "200", "--message-burst", "1000"]);
+    let node = &cluster.nodes[0];
+    for number in 0..300 {
+        bare(node, "PUT", &format!("rooms/chat{number}/members/busy"));
+    }
+    let mut sessions: Vec<_> = (0..60).map(|_| session_at(node, "busy")).collect();
+    let listeners = || node.metric("ringpost_member_listeners");
+    wait_until(PATIENCE, "all listen", || listeners() == 60 * 300);
+    for session in &mut sessions {
+        session.send_text(r#"{"type":"rooms","id":"r","limit":1}"#);
+    }
+    for session in &mut sessions {
+        assert!(event(session, "rooms")["rooms"][0].is_object());
+    }
+    drop(sessions);
+    wait_until(PATIENCE, "all have left", || listeners() == 0);
+}
