@@ -69,7 +69,7 @@ const CONFIGURATION: &str = "Configuration";
     after_help = "\
 Every flag is also an environment variable, RINGPOST_ and its name (RINGPOST_PEER_LISTEN), and a key
 of the --config file, with _ for - (peer_listen; lists are arrays). A flag beats the environment,
-which beats the file. Times are 500ms, 30s, 5m, 1h or a number of seconds.
+which beats the file. Times are 500ms, 30s, 5m, 1h, 30d or a number of seconds.
 
 A cluster of three on one machine:
   S=127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103

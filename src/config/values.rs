@@ -103,7 +103,7 @@ impl FromStr for WebhookEvent {
 pub enum ValueError {
     /// Not a duration, or one with a fraction of a millisecond.
     #[error(
-        "it must be a duration in whole milliseconds, such as 500ms, 30s, 5m or 720h, or a number of seconds"
+        "it must be a duration in whole milliseconds, such as 500ms, 30s, 5m, 1h or 30d, or a number of seconds"
     )]
     Duration,
     /// Not a value of `--sync`.
@@ -139,7 +139,7 @@ pub(crate) enum FileError {
     Unreadable(String),
 }
 
-/// Reads a duration such as `500ms`, `30s`, `5m` or `1h`, or a number of seconds.
+/// Reads a duration such as `500ms`, `30s`, `5m`, `1h` or `30d`, or a number of seconds. A day has 24 hours.
 ///
 /// # Errors
 /// [`ValueError::Duration`], whose message says which forms are allowed.
@@ -151,6 +151,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
         "" | "s" => 1.0,
         "m" => 60.0,
         "h" => 3600.0,
+        "d" => 86_400.0,
         _ => f64::NAN,
     };
     let duration = number.and_then(|n| Duration::try_from_secs_f64(n * seconds).ok());

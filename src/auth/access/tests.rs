@@ -11,7 +11,7 @@ name = "lobby"
 join = "anyone"
 send = "members"
 messages = 500
-age = "720h"
+age = "30d"
 
 [[room]]
 name = "audit:*"

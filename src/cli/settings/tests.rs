@@ -51,7 +51,7 @@ fn flags_override_the_file_and_the_file_overrides_defaults() {
 #[test]
 fn settings_of_inboxes_come_from_flags_and_the_file() {
     let (config, settings) = checked(
-        &format!("{USABLE} --replicas 3 --inbox-age 720h --max-inbox-messages 7"),
+        &format!("{USABLE} --replicas 3 --inbox-age 30d --max-inbox-messages 7"),
         "replicas = 2\nmin_copies = 2\nmax_inbox_bytes = 70000\ndedupe_window = '30m'\n\
          max_dedupe_ids = 9\nmax_node_inbox_bytes = 80000\nmax_pending_sends = 5\n\
          max_user_node_share = 1\nmax_user_inbox_share = 2",
@@ -74,10 +74,7 @@ fn settings_of_inboxes_come_from_flags_and_the_file() {
     assert_eq!(config.inbox, inbox);
     assert_eq!(config.limits.pending_sends_max, 5);
     let printed = settings.to_toml();
-    assert!(
-        printed.contains("inbox_age = \"720h\"  # flag"),
-        "{printed}"
-    );
+    assert!(printed.contains("inbox_age = \"30d\"  # flag"), "{printed}");
     assert!(printed.contains("dedupe_window = \"30m\""), "{printed}");
 }
 
@@ -319,6 +316,8 @@ fn durations_have_a_unit_or_are_in_seconds() {
         ("1.5s", 1500),
         ("5m", 300_000),
         ("1h", 3_600_000),
+        ("30d", 720 * 3_600_000),
+        ("0.5d", 12 * 3_600_000),
         ("2", 2000),
         ("0.25", 250),
         ("0", 0),
