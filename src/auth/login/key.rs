@@ -80,7 +80,8 @@ pub(crate) struct KeySet {
 
 /// What a token says about its key, which the node does not have. Nothing of it is verified.
 pub(crate) struct MissingKey {
-    pub(super) id: Option<String>,
+    /// The token has a `kid`.
+    pub(super) has_id: bool,
     pub(super) algorithm: Algorithm,
     pub(super) issuer: Option<String>,
 }
@@ -160,13 +161,14 @@ impl KeySet {
     }
 
     /// Returns whether a later version of this set might have the key. Other sets do not matter: a `kid` is unique only in
-    /// its own. A token without one counts only if it has an algorithm of the set: most likely it was made with a wrong secret.
+    /// its own. Nor does it matter whether this set has the `kid`: some providers give each new key the same one.
     pub fn may_gain(&self, key: &MissingKey) -> bool {
-        let may_be_new = match key.id {
-            Some(_) => self.keys.iter().all(|own| own.id != key.id),
-            None => self.keys.is_empty() || self.keys.iter().any(|own| own.serves(key.algorithm)),
-        };
-        may_be_new && self.is_for(key.issuer.as_deref())
+        // Most likely the token was made with a wrong secret, which a provider of public keys will never have.
+        let is_wrong_secret = !key.has_id
+            && Algorithm::HMAC.contains(&key.algorithm)
+            && !self.keys.is_empty()
+            && !self.has_secret();
+        !is_wrong_secret && self.is_for(key.issuer.as_deref())
     }
 }
 

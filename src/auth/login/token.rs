@@ -182,7 +182,7 @@ impl Keyring {
         Some(MissingKey {
             issuer: issuer_of(&token.claims().ok()?).map(str::to_owned),
             algorithm: token.algorithm,
-            id: token.kid,
+            has_id: token.kid.is_some(),
         })
     }
 

@@ -55,7 +55,6 @@ fn the_first_token_of_a_new_key_gets_in_and_a_withdrawn_key_stops_working() {
     let node = &cluster.nodes[0];
     wait_for_keys(node);
     assert_eq!([&first, &own].map(|it| status_of(node, it)), [200, 200]);
-    assert_eq!(status_of(node, &Issuer::new("1")), 401, "a forgery");
     assert_eq!(provider.requests(), 1, "known keys need no fetch");
 
     provider.publish(&[&first, &second], LONG);
@@ -77,6 +76,29 @@ fn the_first_token_of_a_new_key_gets_in_and_a_withdrawn_key_stops_working() {
     });
     let (_, reply) = centrifuge(node, &first.token("alice", -600));
     assert_eq!(reply["error"]["code"], 109, "the client gets another token");
+}
+
+#[test]
+fn a_new_key_under_the_old_kid_gets_in_at_once_and_forgeries_cause_few_fetches() {
+    let (provider, [old, new, forger]) = (Provider::start(), ["main"; 3].map(Issuer::new));
+    provider.publish(&[&old], LONG);
+    let cluster = Cluster::of(1, &["--jwt-keys", &provider.url("/keys")]);
+    let node = &cluster.nodes[0];
+    wait_for_keys(node);
+    let started = Instant::now();
+    provider.publish(&[&new], LONG);
+    assert_eq!(status_of(node, &new), 200);
+    assert_eq!(status_of(node, &old), 401, "the key is withdrawn");
+
+    let statuses: Vec<_> = (0..40).map(|_| status_of(node, &forger)).collect();
+    assert_eq!(statuses[0], 401);
+    assert!(
+        statuses.contains(&503) && !statuses.contains(&200),
+        "{statuses:?}"
+    );
+    let allowed = 1 + 3 + started.elapsed().as_secs() / 5;
+    assert!(provider.requests() as u64 <= allowed);
+    assert_eq!(status_of(node, &new), 200);
 }
 
 #[test]

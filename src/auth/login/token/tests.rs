@@ -564,18 +564,21 @@ fn only_a_key_that_the_provider_could_have_is_worth_a_fetch() {
         is_worth_a_fetch(&keyring, &set, &issuer.sign(kid, &json!({"iss": iss})))
     };
     assert!(is_fetched(&new, Some("2"), "https://id") && is_fetched(&new, None, "https://id"));
-    assert!(!is_fetched(&new, Some("1"), "https://id"), "a forgery");
+    assert!(is_fetched(&new, Some("1"), "https://id"), "the old kid");
     assert!(!is_fetched(&new, Some("2"), "https://other"));
     assert!(!is_fetched(&known, None, "https://id"));
     assert!(
         !is_fetched(&own, Some("2"), "https://id"),
         "signed with the secret"
     );
-    assert!(!is_fetched(
-        &Issuer::new(Algorithm::EdDSA),
-        None,
-        "https://id"
-    ));
+    let of_other_type = Issuer::new(Algorithm::EdDSA);
+    for kid in [Some("1"), None] {
+        assert!(is_fetched(&of_other_type, kid, "https://id"), "{kid:?}");
+    }
+    let mut without_secret = Keyring::default();
+    without_secret.add(Arc::clone(&set));
+    let token = own.sign(None, &json!({"iss": "https://id"}));
+    assert!(!is_worth_a_fetch(&without_secret, &set, &token));
 }
 
 #[test]
