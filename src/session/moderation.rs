@@ -1,28 +1,27 @@
-//! Shows a client's stored messages and edits to the backend before they are sent, where a rule has `check = "backend"`.
+//! Shows a client's messages and edits to the backend before they are sent, where a rule has `check = "backend"`.
 //!
 //! Nothing is read from the client meanwhile, so its messages keep their order.
 
 use super::state::ClientSession;
 use crate::auth::access::{CheckAnswer, Question, Subject};
 use crate::error::{ErrorCode, Refusal};
-use crate::protocol::{Qos, SendKind, SendRequest};
+use crate::protocol::{SendKind, SendRequest};
 
 impl ClientSession<'_> {
-    /// Returns the question for the backend, if the request brings text into a moderated stream.
+    /// Returns the question for the backend, if the request brings text to a moderated recipient.
     pub(super) fn moderation_question(&self, send: &SendRequest<'_>) -> Option<Question> {
         let has_text = !matches!(
             send.meta.kind,
             SendKind::Delete { .. } | SendKind::Cancel { .. }
         );
-        let stream = (send.to.key()).filter(|_| has_text && send.qos == Qos::AtLeastOnce)?;
         let access = self.router().config.access.load();
-        if !access.rules.has_checks() {
+        if !has_text || !access.rules.has_checks() {
             return None;
         }
         let claims = self.session.claims();
         let subject = Subject::new(self.session.user(), claims.as_deref());
-        (access.rules.is_moderated(&subject, stream))
-            .then(|| Question::check(&subject, stream, send))
+        (access.rules.is_moderated(&subject, &send.to, send.qos))
+            .then(|| Question::check(&subject, send))
     }
 
     /// Asks the backend, and gives the message the body that the backend wants. Returns `None` if the session loses its

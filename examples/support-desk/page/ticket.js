@@ -27,7 +27,6 @@ export function showTicket(client, chat, room, me) {
   const field = input("#text");
 
   function draw() {
-    // A snapshot has only stored messages. Those with qos 0 pass no moderation, so never show their text.
     const { conversation, messages, members, hasOlder } = chat.snapshot();
     const isOpen = conversation?.rights === "rw";
     const isAlone = members.length === 1;

@@ -30,7 +30,7 @@ use crate::config::{InboxConfig, NOTHING_PUBLIC, millis, parse_duration};
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::json::objects::{self, CheckedJson};
-use crate::protocol::{SendKind, SendRequest};
+use crate::protocol::{Qos, Recipient, SendKind, SendRequest};
 use crate::store::{self, LimitRules, Millis, SendCondition, StreamLimits, WhenFull};
 use crate::util::json::Verbatim;
 use crate::util::map::Map;
@@ -546,6 +546,8 @@ pub struct RoomRule {
     #[serde(default)]
     pub push_join_leave: bool,
     check: Option<Check>,
+    /// `Some(false)`: `check` leaves out transient messages.
+    check_transient: Option<bool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -559,6 +561,8 @@ struct UserRule {
     presence: Source,
     when_full: Option<WhenFull>,
     check: Option<Check>,
+    /// `Some(false)`: `check` leaves out transient messages.
+    check_transient: Option<bool>,
     /// Clients of Centrifugo's protocol are told when sessions of their user begin and end.
     #[serde(default)]
     push_join_leave: bool,
@@ -614,6 +618,19 @@ impl Rules {
             }
             if (rule.age).is_some_and(|age| age.is_zero() || age > AGE_MAX) {
                 return refuse("age must be 1ms to 720h, which is 30 days");
+            }
+        }
+        let rooms = rules
+            .room
+            .iter()
+            .map(|rule| (&rule.name, rule.check, rule.check_transient));
+        let users = rules
+            .user
+            .iter()
+            .map(|rule| (&rule.name, rule.check, rule.check_transient));
+        for (name, check, check_transient) in rooms.chain(users) {
+            if check.is_none() && check_transient.is_some() {
+                return refuse(name, "check_transient needs check = \"backend\"");
             }
         }
         for rule in &rules.user {
@@ -679,25 +696,24 @@ impl Rules {
         (self.options_of_user(user)).is_some_and(|rule| rule.push_join_leave)
     }
 
-    /// Returns whether the backend checks the stored messages that a client sends to a stream. The rule with the stream's
+    /// Returns whether the backend checks the messages that a client sends with this `qos`. The rule with the stream's
     /// options may say so, or the one with the client's rights: a placeholder in an earlier rule must not turn a check off.
-    pub fn is_moderated(&self, subject: &Subject<'_>, stream: &StreamKey) -> bool {
-        let name = stream.as_str();
-        let check = |subject| match stream {
-            StreamKey::Inbox(_) => {
-                self.user
-                    .iter()
-                    .find(|it| pattern::matches(&it.name, name, subject))?
-                    .check
-            }
-            StreamKey::Room(_) => {
-                self.room
-                    .iter()
-                    .find(|it| covers_room(&it.name, name, subject))?
-                    .check
-            }
+    /// A message to everyone reaches each user, so any rule for users may say so.
+    pub fn is_moderated(&self, subject: &Subject<'_>, to: &Recipient, qos: Qos) -> bool {
+        let applies = |check: Option<Check>, check_transient: Option<bool>| {
+            check.is_some() && (qos == Qos::AtLeastOnce || check_transient != Some(false))
         };
-        check(None).or_else(|| check(Some(subject))).is_some()
+        let of_user = |rule: &UserRule| applies(rule.check, rule.check_transient);
+        let is_checked = |subject| match to {
+            Recipient::Stream(StreamKey::Inbox(user)) => (self.user.iter())
+                .find(|rule| pattern::matches(&rule.name, user.as_str(), subject))
+                .is_some_and(of_user),
+            Recipient::Stream(StreamKey::Room(room)) => (self.room.iter())
+                .find(|rule| covers_room(&rule.name, room.as_str(), subject))
+                .is_some_and(|rule| applies(rule.check, rule.check_transient)),
+            Recipient::Everyone => self.user.iter().any(of_user),
+        };
+        is_checked(None) || is_checked(Some(subject))
     }
 
     /// Returns whether any rule has `check`.
@@ -871,6 +887,9 @@ enum ObjectJson<'a> {
         id: &'a str,
         #[serde(skip_serializing_if = "Option::is_none")]
         target: Option<&'a str>,
+        /// 0 for a transient message.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        qos: Option<u8>,
         body: Verbatim<'a>,
     },
 }
@@ -881,6 +900,7 @@ enum ObjectJson<'a> {
 enum RecipientJson<'a> {
     User(&'a str),
     Room(&'a str),
+    Everyone,
 }
 
 impl Question {
@@ -912,17 +932,19 @@ impl Question {
     }
 
     /// Asks the backend to check a message or an edit. It answers with a [`CheckAnswer`].
-    pub fn check(subject: &Subject<'_>, stream: &StreamKey, send: &SendRequest<'_>) -> Self {
+    pub fn check(subject: &Subject<'_>, send: &SendRequest<'_>) -> Self {
         let message = ObjectJson::Message {
-            to: match stream {
-                StreamKey::Inbox(user) => RecipientJson::User(user.as_str()),
-                StreamKey::Room(room) => RecipientJson::Room(room.as_str()),
+            to: match send.to.key() {
+                Some(StreamKey::Inbox(user)) => RecipientJson::User(user.as_str()),
+                Some(StreamKey::Room(room)) => RecipientJson::Room(room.as_str()),
+                None => RecipientJson::Everyone,
             },
             id: &send.id,
             target: match &send.meta.kind {
                 SendKind::Edit { target } => Some(target),
                 _ => None,
             },
+            qos: (send.qos == Qos::AtMostOnce).then_some(0),
             body: Verbatim(&send.body),
         };
         Self::about(

@@ -360,6 +360,14 @@ fn errors_in_a_file_name_the_line_or_the_rule() {
             "[[room]]\nname = \"a\"\nbytes = 99999999",
             "at most 16777216",
         ),
+        (
+            "[[room]]\nname = \"a\"\ncheck_transient = true",
+            "needs check",
+        ),
+        (
+            "[[user]]\nname = \"a\"\ncheck_transient = false",
+            "needs check",
+        ),
         ("room", "line 1"),
     ] {
         let reason = Rules::parse(text).unwrap_err().to_string();

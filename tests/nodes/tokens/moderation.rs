@@ -15,9 +15,17 @@ name = "{user}ed" # has the options of `checked`, but not alice's rights there
 [[room]]
 name = "checked*"
 check = "backend"
+[[room]]
+name = "typing"
+check = "backend"
+check_transient = false
 [[user]]
 name = "child"
 check = "backend"
+[[user]]
+name = "teen"
+check = "backend"
+check_transient = false
 "#;
 
 /// A node, its moderating backend, and a session of a member of the room `checked`.
@@ -45,9 +53,9 @@ impl Moderated {
         });
         let issuer = Issuer::new("k");
         let keys = KeyFile::of(&[&issuer]);
-        let cluster = with_backend(RULES, &keys, address, &[]);
+        let cluster = with_backend(RULES, &keys, address, &["--clients-may-broadcast"]);
         cluster.nodes[0].call_admin("PUT", "/v1/rooms/checked/members/alice", "{}");
-        let claims = json!({"rooms": {"free": "w"}, "users": {"*": "w"}});
+        let claims = json!({"rooms": {"free": "w", "typing": "w"}, "users": {"*": "w"}});
         let alice = session(&cluster, 0, &issuer, "alice", &claims);
         Self {
             cluster,
@@ -132,6 +140,36 @@ fn a_message_without_a_valid_answer_fails_with_retry_and_the_others_keep_their_o
 }
 
 #[test]
+fn transient_messages_are_checked_like_stored_ones_unless_the_rule_leaves_them_out() {
+    let mut chat = Moderated::start();
+    for to in [
+        json!({"room": "checked"}),
+        json!({"user": "child"}),
+        json!("everyone"),
+    ] {
+        let reply = chat.request(&json!({"to": to, "body": "spam", "qos": 0}));
+        assert_refused(&reply, "no spam");
+        let question = chat.questions().pop().expect("a question");
+        assert_eq!((&question["to"], &question["qos"]), (&to, &json!(0)));
+    }
+    // Without an id there is no receipt, so only a reader can tell what has passed.
+    (chat.alice).send_texts(
+        &["spam", "rude"].map(|body| request(&json!({"body": body, "qos": 0})).to_string()),
+    );
+    let message = chat
+        .alice
+        .find(PATIENCE, |frame| frame["type"] == "message");
+    assert_eq!(message.expect("a message")["body"], "***");
+
+    for to in [json!({"room": "typing"}), json!({"user": "teen"})] {
+        let asked = chat.questions().len();
+        chat.request(&json!({"to": to, "body": "spam", "qos": 0}));
+        assert_eq!(chat.questions().len(), asked, "{to}");
+        assert_refused(&chat.request(&json!({"to": to, "body": "spam"})), "no spam");
+    }
+}
+
+#[test]
 fn a_client_cannot_get_text_past_the_backend_by_appends() {
     let mut chat = Moderated::start();
     assert_refused(
@@ -146,14 +184,17 @@ fn a_client_cannot_get_text_past_the_backend_by_appends() {
 }
 
 #[test]
-fn the_backend_sees_only_the_stored_text_of_clients_that_may_send_to_a_moderated_stream() {
+fn the_backend_sees_only_the_text_of_clients_that_may_send_to_a_moderated_stream() {
     let mut chat = Moderated::start();
     let open = request(&json!({"from": "alice", "id": "m", "body": "spam", "open": true}));
     chat.cluster.nodes[0].call_admin("POST", "/v1/send", &open.to_string());
     for (fields, status) in [
         (json!({"type": "cancel", "target": "m"}), "accepted"),
         (json!({"type": "delete", "target": "m"}), "accepted"),
-        (json!({"body": "spam", "qos": 0}), "sent"),
+        (
+            json!({"body": "spam", "qos": 0, "to": {"room": "typing"}}),
+            "sent",
+        ),
         (json!({"body": "spam", "to": {"room": "free"}}), "accepted"),
         (json!({"body": "spam", "to": {"user": "bob"}}), "accepted"),
         (
