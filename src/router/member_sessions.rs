@@ -23,7 +23,7 @@ use crate::link::{Announcement, Answer, Question, Request};
 use crate::partition::Context;
 use crate::protocol::Outgoing;
 use crate::store::{Rights, Version};
-use crate::subscriptions::rooms::members::Terms;
+use crate::subscriptions::rooms::members::{Found, Terms};
 
 /// Longest time for which a `welcome` or an announcement waits for the owners of rooms.
 const GATE_TIME: Duration = Duration::from_secs(1);
@@ -310,6 +310,11 @@ impl Router {
         let terms = Terms {
             not_before,
             is_muted: self.is_muted(session, room),
+            found: if session.outbox().is_held() {
+                Found::AtStart
+            } else {
+                Found::Later
+            },
         };
         let listener = (session.id(), Arc::clone(session), session.user());
         shard.rooms.add_member(room, listener, terms);

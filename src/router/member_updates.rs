@@ -18,6 +18,7 @@ use crate::link::{Delivery, MemberCheck, MemberEvent, MemberNews, Standing, Upda
 use crate::partition::Context;
 use crate::protocol::{Event, Shared};
 use crate::store::{Offset, Position};
+use crate::subscriptions::rooms::members::News;
 use crate::subscriptions::rooms::{Content, Fetch};
 
 impl Router {
@@ -190,7 +191,7 @@ impl Router {
         }
         let grants = before.zip(checked.grant);
         let has_other_rights = grants.is_some_and(|(before, after)| before.rights != after.rights);
-        if checked.has_begun || (is_welcomed && has_other_rights) {
+        if checked.news.is_some() || (is_welcomed && has_other_rights) {
             tell(true);
         }
         if checked.grant.is_none() {
@@ -207,7 +208,7 @@ impl Router {
                     session: Arc::clone(session),
                     room: room.clone(),
                     start,
-                    has_begun: checked.has_begun,
+                    has_begun: checked.news == Some(News::Begun),
                 }));
         }
         shard

@@ -131,6 +131,7 @@ struct Member {
     needs_check: bool,
     /// The membership brings the session no messages, although it gives rights and events.
     is_muted: bool,
+    found: members::Found,
     /// Since the last merge, the session has got a page or a list from another epoch than the node read.
     has_other_epoch: bool,
     /// The session wants no message up to this version. It stands for the start of the session.

@@ -95,12 +95,17 @@ impl Chat {
             ..MemberUpdate::default()
         });
         self.talk(10);
+        self.index_and_announce(&change);
+    }
+
+    /// Writes the user's index, and returns when the announcement is done.
+    fn index_and_announce(&mut self, change: &IndexChange) {
         let (inbox, owner) = (StreamKey::from(&self.user), &self.pair.nodes[0]);
         let indexed = owner.with_shard(&inbox, |shard, ctx, _| {
             (shard.streams).write_index(
                 ctx,
                 ctx.partition(&inbox),
-                std::slice::from_ref(&change),
+                std::slice::from_ref(change),
                 nobody,
             )
         });
@@ -264,6 +269,24 @@ fn an_open_session_gets_each_message_after_the_addition_once_also_if_it_joins_an
         chat.heard(&session),
         ((6..=chat.sent).collect(), vec![true])
     );
+}
+
+#[test]
+fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
+    let mut chat = Chat::new();
+    let change = chat.write(&MemberUpdate {
+        add: vec![chat.user.clone()],
+        ..MemberUpdate::default()
+    });
+    // Otherwise the room's owner would write the index before the session begins.
+    chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+        (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
+    });
+    chat.pair.run(5 * SECOND);
+    let session = chat.connect();
+    assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
+    chat.index_and_announce(&change);
+    assert_eq!(chat.heard(&session).1, [true]);
 }
 
 #[test]

@@ -20,6 +20,25 @@ pub struct Terms {
     pub not_before: Version,
     /// The membership brings the session no messages, although it gives rights and events.
     pub is_muted: bool,
+    pub found: Found,
+}
+
+/// When a session has found a room of its user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Found {
+    /// Before the client's `welcome`, so each list that the client asks for names the room.
+    AtStart,
+    /// The client may have got a list without the room.
+    Later,
+}
+
+/// Why a client is told of its membership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum News {
+    /// It has begun while the session was open.
+    Begun,
+    /// It is older, but was [found later](Found::Later). A restore, a repair of the index and a merge bring such memberships.
+    Older,
 }
 
 /// What a check has found.
@@ -29,8 +48,8 @@ pub struct Checked {
     pub grant: Option<MemberGrant>,
     /// The membership that the session had has ended. A new one may have followed.
     pub has_ended: bool,
-    /// The membership has begun while the session was open.
-    pub has_begun: bool,
+    /// Set if the membership is new to the client.
+    pub news: Option<News>,
     /// The listener gets the messages after this position. Only the first check that finds a membership has one.
     pub start: Option<Position>,
     /// The listener no longer waits for a membership, and is gone unless it is a subscriber.
@@ -54,6 +73,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             grant: None,
             needs_check: false,
             is_muted: terms.is_muted,
+            found: terms.found,
             has_other_epoch: false,
             not_before: terms.not_before,
             start: None,
@@ -200,12 +220,13 @@ impl<H: Clone, J, R> Room<H, J, R> {
         let mut checked = Checked {
             grant: before,
             has_ended: false,
-            has_begun: false,
+            news: None,
             start: None,
             is_removed: false,
         };
         match answer {
-            MemberCheck::Unknown => {}
+            // A list leaves out a room whose owner does not know the user.
+            MemberCheck::Unknown => member.found = Found::Later,
             MemberCheck::Removed => {
                 (checked.grant, checked.is_removed) = (None, true);
                 checked.has_ended = before.is_some();
@@ -216,7 +237,12 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 checked.grant = member.grant;
                 checked.has_ended = before.is_some_and(|before| before.since < grant.since);
                 if before.is_none() || checked.has_ended {
-                    checked.has_begun = is_welcomed && grant.since > member.not_before;
+                    let news = if grant.since > member.not_before {
+                        Some(News::Begun)
+                    } else {
+                        (member.found == Found::Later).then_some(News::Older)
+                    };
+                    checked.news = news.filter(|_| is_welcomed);
                     let start = if is_welcomed { start } else { now };
                     checked.start = Some(start);
                     listener.begin_at(start, has_own_right);
