@@ -4,8 +4,8 @@ name: ringpost
 
 x-node: &node
   image: ringpost:0.2.0
-  build:
-    context: ..
+  # n1 builds the image. An image of this name in a registry would be somebody else's.
+  pull_policy: never
   restart: unless-stopped
   # Must be longer than RINGPOST_DRAIN_TIMEOUT, or a node is killed while it drains.
   stop_grace_period: 40s
@@ -41,6 +41,7 @@ x-settings: &settings
 # Runs only when it is named: docker compose -f deploy/compose.yaml run --rm backup
 x-job: &job
   image: ringpost:0.2.0
+  pull_policy: never
   profiles: [jobs]
   read_only: true
   cap_drop: [ALL]
@@ -54,6 +55,9 @@ x-job: &job
 services:
   n1:
     <<: *node
+    # Only here: several services that build one tag at once fail with "image already exists".
+    build:
+      context: ..
     environment:
       <<: *settings
       RINGPOST_ID: n1
@@ -83,7 +87,7 @@ services:
       RINGPOST_ADVERTISE_PEER: n3:7101
     ports: ["127.0.0.1:7003:7001", "127.0.0.1:7203:7201"]
     volumes: ["n3:/var/lib/ringpost"]
-  # The archive and the outbox: docker compose -f deploy/compose.yaml --env-file deploy/postgres.env up
+  # The archive and the outbox: docker compose -f deploy/compose.yaml --env-file deploy/postgres.env up --build
   # Nodes do not wait for it, and find it when it is there.
   postgres:
     image: postgres:17

@@ -134,6 +134,20 @@ fn the_jobs_run_only_on_demand_and_restore_what_they_have_saved() {
     assert_jobs_copy_a_message(&jobs, node, keys, "/var/lib/ringpost");
 }
 
+#[test]
+fn one_service_builds_the_image_and_none_pulls_it() {
+    let compose = compose();
+    let services = compose["services"].as_mapping().unwrap().values();
+    let image = &compose["services"]["n1"]["image"];
+    let ours: Vec<_> = services
+        .filter(|service| service["image"] == *image)
+        .collect();
+    assert!(ours.iter().all(|service| service["pull_policy"] == "never"));
+    let builders = ours.iter().filter(|service| !service["build"].is_null());
+    let profiles: Vec<_> = builders.map(|service| &service["profiles"]).collect();
+    assert_eq!(profiles, [&Value::Null], "a plain `up` builds it, once");
+}
+
 fn open_files(service: &Value) -> i64 {
     service["ulimits"]["nofile"].as_i64().unwrap()
 }
