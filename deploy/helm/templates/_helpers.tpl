@@ -44,6 +44,44 @@ capabilities:
   drop: [ALL]
 {{- end }}
 
+{{/* What the pods of all jobs share. They run on the same machines, so each of them can reach the backups' volume. */}}
+{{- define "ringpost.jobPod" -}}
+restartPolicy: Never
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  {{- include "ringpost.podSecurity" . | nindent 2 }}
+{{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" }}
+{{- with index $.Values $key }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* A pod that only mounts the volume of `claim`. `root` is the chart's context. */}}
+{{- define "ringpost.firstConsumer" -}}
+metadata:
+  labels:
+    {{- include "ringpost.backupLabels" .root | nindent 4 }}
+spec:
+  {{- include "ringpost.jobPod" .root | nindent 2 }}
+  containers:
+    - name: bind
+      image: {{ include "ringpost.image" .root }}
+      args: [--version]
+      resources:
+        {{- toYaml .root.Values.backup.resources | nindent 8 }}
+      securityContext:
+        {{- include "ringpost.containerSecurity" .root | nindent 8 }}
+      volumeMounts:
+        - name: backups
+          mountPath: /var/lib/ringpost
+  volumes:
+    - name: backups
+      persistentVolumeClaim:
+        claimName: {{ .claim }}
+{{- end }}
+
 {{- define "ringpost.secret" -}}
 {{ .Values.existingSecret | default (include "ringpost.name" .) }}
 {{- end }}

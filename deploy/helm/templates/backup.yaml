@@ -22,6 +22,20 @@ spec:
   resources:
     requests:
       storage: {{ $backup.size }}
+---
+{{- $pod := include "ringpost.firstConsumer" (dict "root" $ "claim" $claim) }}
+# Mounts the volume once, and ends. Most storage classes make a volume only when a pod needs it, so `helm install --wait`
+# would otherwise wait for the first backup. This is no hook, because those run before the claim exists or after the wait.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  # The pod of a Job cannot be changed, so an upgrade that changes it needs another name.
+  name: {{ include "ringpost.jobPrefix" . }}-bind-{{ sha256sum $pod | trunc 8 }}
+  labels:
+    {{- include "ringpost.backupLabels" . | nindent 4 }}
+spec:
+  template:
+    {{- $pod | nindent 4 }}
 {{- end }}
 {{- $jobs := list }}
 {{- range $file, $schedule := $backup.schedules }}
@@ -56,16 +70,7 @@ spec:
           labels:
             {{- include "ringpost.backupLabels" $ | nindent 12 }}
         spec:
-          restartPolicy: Never
-          automountServiceAccountToken: false
-          enableServiceLinks: false
-          securityContext:
-            {{- include "ringpost.podSecurity" $ | nindent 12 }}
-          {{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" }}
-          {{- with index $.Values $key }}
-          {{ $key }}: {{ toJson . }}
-          {{- end }}
-          {{- end }}
+          {{- include "ringpost.jobPod" $ | nindent 10 }}
           containers:
             - name: {{ .command }}
               image: {{ include "ringpost.image" $ }}

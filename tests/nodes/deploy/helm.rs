@@ -48,6 +48,7 @@ settings:
   allowed_origins: ['https://www.example.com', 'https://*.example.com']
   webhook_url: http://backend.chat.svc/ringpost
   message_rate: 1000000
+  inbox_age: 7d
   clients_may_broadcast: true
 ipv6: true
 adminTlsSecret: admin-tls
@@ -150,6 +151,21 @@ fn all_objects_match_the_schemas_of_kubernetes() {
     let file = format!("{}/all.yaml", directory.path());
     let output = command.arg(file).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn an_upgrade_does_not_change_the_pod_of_a_job_under_its_old_name() {
+    let job_with = |values: &str| {
+        let yaml = rendered(&format!("backup: {{enabled: true}}\n{values}"), &[])?;
+        let mut objects = Objects::parse(&yaml).0.into_iter();
+        let job = objects
+            .find(|object| object["kind"] == "Job")
+            .expect("a job");
+        Some(job["metadata"]["name"].clone())
+    };
+    let Some(first) = job_with("") else { return };
+    assert_eq!(job_with("nodes: 5"), Some(first.clone()));
+    assert_ne!(job_with("image: {tag: next}"), Some(first));
 }
 
 #[test]

@@ -17,6 +17,7 @@ use super::{
     assert_outlasts_a_drain, assert_safe, assert_waits_for_another, checked, helm, image, ports,
     read, seconds,
 };
+use crate::support::node::BINARY;
 
 pub const PLAIN: &str = "deploy/kubernetes.yaml";
 
@@ -439,6 +440,32 @@ fn backup_jobs_may_reach_the_nodes_and_are_not_taken_for_nodes() {
                     None => assert_eq!(volume["secret"]["items"][0]["path"], file),
                 }
             }
+        }
+    }
+}
+
+#[test]
+fn a_pod_mounts_each_claim_at_once_so_that_an_installation_can_wait_for_it() {
+    for objects in installations() {
+        let of_kind = |kind: &'static str| {
+            objects
+                .0
+                .iter()
+                .filter(move |object| object["kind"] == kind)
+        };
+        for claim in of_kind("PersistentVolumeClaim") {
+            let job = of_kind("Job").next().expect("a job that runs at once");
+            assert!(job["metadata"]["annotations"]["helm.sh/hook"].is_null());
+            let pod = &job["spec"]["template"]["spec"];
+            let (volume, container) = (&pod["volumes"][0], &pod["containers"][0]);
+            assert_eq!(
+                volume["persistentVolumeClaim"]["claimName"],
+                claim["metadata"]["name"]
+            );
+            assert_eq!(container["volumeMounts"][0]["name"], volume["name"]);
+            let args = items(&container["args"]).iter().map(text);
+            let output = Command::new(BINARY).args(args).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
         }
     }
 }
