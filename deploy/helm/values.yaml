@@ -94,7 +94,8 @@ resources:
 
 storage:
   # The size of each node's volume. Messages are also kept there, so they survive a restart of all nodes. Plan for
-  # eight times the memory for stored messages. Empty: messages are kept in memory only.
+  # three times the memory for stored messages, which is half of resources.limits.memory, and 64 MiB more; four times if
+  # nearly all messages are in one room or inbox. Empty: messages are kept in memory only.
   size: 8Gi
   # The StorageClass. Empty: the default one of your cluster. Fast local disks are best.
   className: ""

@@ -24,6 +24,12 @@ fn value(key: &str) -> String {
 }
 
 #[test]
+fn the_readme_has_the_time_after_which_a_node_that_is_not_ready_is_restarted() {
+    let time = value("TimeoutStartSec").replace("min", " minutes");
+    assert!(read("deploy/README.md").contains(&format!("not ready after {time} is restarted")));
+}
+
+#[test]
 fn the_unit_starts_a_node_that_can_drain_and_has_enough_files() {
     let directory = Directory::new();
     let mut loaded = Vec::new();
