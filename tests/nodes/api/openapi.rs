@@ -250,6 +250,24 @@ fn answers_fit_their_schemas() {
 }
 
 #[test]
+fn generators_find_no_default_to_send_and_no_reference_into_a_schema() {
+    let root = description();
+    let mut schemas = vec![&root["components"]["schemas"]];
+    while let Some(schema) = schemas.pop() {
+        assert!(schema.get("default").is_none(), "{schema}");
+        let reference = schema["$ref"].as_str().unwrap_or_default();
+        assert!(reference.matches('/').count() <= 3, "{reference}");
+        schemas.extend(
+            schema
+                .as_object()
+                .into_iter()
+                .flat_map(|fields| fields.values()),
+        );
+        schemas.extend(schema.as_array().into_iter().flatten());
+    }
+}
+
+#[test]
 fn every_error_code_is_described_with_its_status() {
     let root = description();
     let codes = root["components"]["schemas"]["Error"]["properties"]["code"]["enum"].clone();
