@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::issuer::{Issuer, KeyFile, now};
 use super::{cluster, url, user_of, with_header};
+use crate::docs::markdown;
 use crate::support::Cluster;
 use crate::support::client::Client;
 use crate::support::wait::{PATIENCE, wait_until};
@@ -567,4 +568,27 @@ fn a_session_that_waits_for_the_backend_ends_when_its_token_expires() {
     alice.send_texts(&(0..200).map(join).collect::<Vec<_>>());
     let (_, code) = alice.read_to_close(Duration::from_secs(15));
     assert_eq!(code, Some(4501));
+}
+
+#[test]
+fn the_rules_of_the_migration_guide_let_a_client_publish_only_to_its_own_personal_channel() {
+    let mut blocks = markdown::read("docs/migrating.md").blocks.into_iter();
+    let rules = blocks.find(|block| block.value("file") == Some("namespaces.toml"));
+    let issuer = Issuer::new("k");
+    let keys = KeyFile::of(&[&issuer]);
+    let cluster = Cluster::reserve(1).with_rules(&rules.expect("the rules").text);
+    let cluster = cluster.with(&["--jwt-keys", keys.name()]).started();
+    let url = format!("ws://{}/connection/websocket", cluster.nodes[0].listen);
+    let mut client = Client::connect(&url).expect("the handshake succeeds");
+    client.send_json(&json!({"id": 1, "connect": {"token": token(&issuer, "42", &json!({}))}}));
+    client
+        .find(PATIENCE, |reply| reply["id"] == 1)
+        .expect("a reply");
+
+    client.send_json(&json!({"id": 2, "publish": {"channel": "#43", "data": "theirs"}}));
+    let reply = client.find(PATIENCE, |reply| reply["id"] == 2);
+    assert_eq!(reply.expect("a reply")["error"]["code"], 103);
+    client.send_json(&json!({"id": 3, "publish": {"channel": "#42", "data": "mine"}}));
+    let push = client.find(PATIENCE, |frame| frame["push"]["channel"] == "#42");
+    assert_eq!(push.expect("a push")["push"]["pub"]["data"], "mine");
 }
