@@ -282,6 +282,8 @@ export interface Client extends AsyncIterable<Message> {
   /** Resolves with the first connection. Rejects if the client ends before. */
   readonly ready: Promise<void>;
   readonly state: State["state"];
+  /** Why the client is not connected, as in the last event `state`. */
+  readonly error: RingpostError | undefined;
   /** The user, as the node has named it. */
   readonly user: string | undefined;
   /** The id of the current node. */

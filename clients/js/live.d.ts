@@ -17,7 +17,7 @@ export interface Store<Snapshot> {
  * - `loading`: there is nothing to show yet
  * - `live`: the snapshot follows the cluster
  * - `stale`: it may be old, because there is no connection, or it is loaded again
- * - `failed`: the node refuses it, see `error`. The next connection tries again
+ * - `failed`: see `error`. The node refuses it, and the next connection tries again; or the client has ended, for good
  */
 export type Status = "loading" | "live" | "stale" | "failed";
 
@@ -29,7 +29,7 @@ export interface ListSnapshot {
   readonly rooms: readonly Conversation[];
   /** Rooms whose owners do not answer. They stay in `rooms` as they were last known. The list keeps asking. */
   readonly unavailable: readonly string[];
-  /** Why the last request has failed. It is repeated if `retry` is set. */
+  /** Why there is no connection, or else why the last request has failed. Unless the status is `failed`, it is tried again. */
   readonly error?: RingpostError;
 }
 
@@ -45,7 +45,7 @@ export interface ChatSnapshot {
   /** The first 100 members, with their read positions. In larger rooms nodes do not report the reads of others. */
   readonly members: readonly Member[];
   readonly memberCount: number;
-  /** Why the last request has failed. It is repeated if `retry` is set. */
+  /** Why there is no connection, or else why the last request has failed. Unless the status is `failed`, it is tried again. */
   readonly error?: RingpostError;
 }
 
@@ -60,7 +60,10 @@ export interface ChatOptions {
 export interface Chat extends Store<ChatSnapshot> {
   /** Adds a page of older messages, if `hasOlder`. */
   loadOlder: () => void;
-  /** Moves the user's read position to a message, by default the last one. It is cheap to call for each snapshot. */
+  /**
+   * Moves the user's read position to a message. Without one, everything that the chat has loaded is read, and so are the
+   * messages that are no longer stored. It is cheap to call for each snapshot.
+   */
   markRead: (upTo?: Position) => void;
   /** Stops following the conversation. */
   close: () => void;

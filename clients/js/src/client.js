@@ -48,6 +48,10 @@ class Client {
     return this.#state.state;
   }
 
+  get error() {
+    return this.#state.error;
+  }
+
   get node() {
     return this.#state.node;
   }

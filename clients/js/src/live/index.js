@@ -2,6 +2,7 @@
 //
 // This file connects the model to a client, a timer and the subscribers.
 
+import { RingpostError } from "../errors.js";
 import { createModel } from "./model.js";
 
 const now = () => performance.now();
@@ -64,11 +65,14 @@ export function conversations(client) {
     };
   }
 
-  const listeners = [
-    client.on("frame", (frame) => run(() => model.hear(frame))),
-    client.on("state", ({ state }) => run(state === "connected" ? model.online : model.offline)),
-  ];
-  if (client.state === "connected") run(model.online);
+  /** @param {import("../../index.d.ts").State} now */
+  function follow({ state, error }) {
+    if (state === "closed") run(() => model.end(error ?? new RingpostError("closed", "the program has closed it")));
+    else run(state === "connected" ? model.online : () => model.offline(error));
+  }
+
+  const listeners = [client.on("frame", (frame) => run(() => model.hear(frame))), client.on("state", follow)];
+  follow(client);
 
   const { snapshot, subscribe } = storeOf(model.snapshot);
   return {
@@ -90,7 +94,7 @@ export function conversations(client) {
     close() {
       subscribers.clear();
       for (const remove of listeners) remove();
-      run(model.offline);
+      follow({ state: "closed" });
     },
   };
 }

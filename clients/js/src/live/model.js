@@ -9,6 +9,7 @@ import { Timeline } from "./timeline.js";
 
 /** @typedef {import("../../live.d.ts").ChatSnapshot} ChatSnapshot */
 /** @typedef {import("../../live.d.ts").ListSnapshot} ListSnapshot */
+/** @typedef {import("../../index.d.ts").RingpostError} RingpostError */
 /** @typedef {import("./view.js").View} View */
 /**
  * An open conversation.
@@ -26,6 +27,10 @@ export function createModel(host) {
   /** @type {Set<Chat>} */
   const chats = new Set();
   let isOnline = false;
+  /** Why there is no connection. @type {RingpostError | undefined} */
+  let outage;
+  /** No connection will follow. */
+  let hasEnded = false;
 
   const viewsOf = (/** @type {Chat} */ { timeline, readers, marker, isClosed }) => (isClosed ? [marker] : [timeline, readers, marker]);
   /** Returns the views that have work to do. */
@@ -48,30 +53,40 @@ export function createModel(host) {
 
   /** @param {List | Timeline} view @returns {import("../../live.d.ts").Status} */
   function statusOf({ isLive, isLoaded, error }) {
-    return isLive ? "live" : error?.retry === false ? "failed" : isLoaded ? "stale" : "loading";
+    return isLive ? "live" : hasEnded || error?.retry === false ? "failed" : isLoaded ? "stale" : "loading";
+  }
+
+  /** Keeps what is there, until there is a connection again. @param {RingpostError} [error] */
+  function offline(error) {
+    for (const view of views()) view.stop();
+    isOnline = false;
+    outage = error;
   }
 
   return {
     /** @type {() => ListSnapshot} */
     snapshot: cached(
-      () => [list.version],
+      () => [list.version, outage, hasEnded],
       () => {
         const rooms = list.all();
         const unread = rooms.reduce((sum, { unread }) => sum + unread, 0);
-        return { status: statusOf(list), unread, rooms, unavailable: list.unavailable, error: list.error };
+        return { status: statusOf(list), unread, rooms, unavailable: list.unavailable, error: outage ?? list.error };
       },
     ),
 
     /** Loads everything again, for a new connection. */
     online() {
       isOnline = true;
+      outage = undefined;
       for (const view of views()) view.start();
     },
 
-    /** Keeps what is there, until there is a connection again. */
-    offline() {
-      for (const view of views()) view.stop();
-      isOnline = false;
+    offline,
+
+    /** Keeps what is there for good. All snapshots fail, also those of chats that are opened later. @param {RingpostError} error */
+    end(error) {
+      if (!hasEnded) offline(error);
+      hasEnded = true;
     },
 
     /** Handles a frame of the current connection. @param {import("./view.js").Frame} frame */
@@ -106,16 +121,16 @@ export function createModel(host) {
       const chat = {
         ...{ room, timeline, readers, marker, isMember: !list.lacks(room) },
         snapshot: cached(
-          () => [timeline.version, readers.version, marker.error, list.get(room), chat.isMember],
+          () => [timeline.version, readers.version, marker.error, list.get(room), chat.isMember, outage, hasEnded],
           () => ({
-            status: chat.isMember ? statusOf(timeline) : "absent",
+            status: chat.isMember || hasEnded ? statusOf(timeline) : "absent",
             conversation: list.get(room),
             messages: messages(),
             hasOlder: timeline.hasOlder,
-            isLoadingOlder: timeline.wantsOlder,
+            isLoadingOlder: timeline.wantsOlder && statusOf(timeline) !== "failed",
             members: readers.members,
             memberCount: readers.count,
-            error: timeline.error ?? readers.error ?? marker.error,
+            error: outage ?? timeline.error ?? readers.error ?? marker.error,
           }),
         ),
       };
@@ -125,8 +140,16 @@ export function createModel(host) {
         snapshot: chat.snapshot,
         loadOlder: () => timeline.loadOlder(),
         /** @param {import("../../index.d.ts").Position} [upTo] */
-        markRead(upTo = messages().at(-1)) {
-          if (upTo && !isReached(list.get(room)?.read, upTo)) marker.mark(upTo);
+        markRead(upTo) {
+          const [row, last] = [list.get(room), messages().at(-1)];
+          // Messages that have expired or were dropped still count. A read of the last message that is shown covers them only
+          // if that is the room's last one, and unread. A read of the top always does.
+          const isCovered = last && last.offset === row?.last?.offset && !isReached(row.read, last);
+          const needsTop = !upTo && (row ? row.unread > 0 && !isCovered : !last);
+          const position = needsTop ? timeline.top : (upTo ?? last);
+          if (position && (needsTop || !isReached(row?.read, position))) marker.mark(position);
+          // A read that moves nothing causes no event, so a count that was wrong would stay.
+          if (position && needsTop) list.verify();
         },
         close: () => void (chat.isClosed = true),
       };

@@ -23,7 +23,7 @@ export class Timeline extends View {
   /** By key, the oldest first. @type {Map<string, Line>} */
   #lines = new Map();
   /** All messages up to here have come. @type {Position | undefined} */
-  #top;
+  top;
   #stream;
   #pageSize;
   #messagesMax;
@@ -42,7 +42,7 @@ export class Timeline extends View {
   }
 
   get isLoaded() {
-    return !!this.#top;
+    return !!this.top;
   }
 
   /** Returns the messages, the oldest first. */
@@ -53,7 +53,7 @@ export class Timeline extends View {
   /** Forgets all messages. */
   clear() {
     this.#lines.clear();
-    this.#top = undefined;
+    this.top = undefined;
     this.hasOlder = this.wantsOlder = false;
     this.version += 1;
   }
@@ -80,7 +80,7 @@ export class Timeline extends View {
       if (!older) break;
       lines = [...linesOf((page = older)), ...lines];
     }
-    this.#top = top;
+    this.top = top;
     this.#set(lines, page);
   }
 
@@ -91,7 +91,7 @@ export class Timeline extends View {
   /** @returns {Job} */
   *#loadOlder() {
     const [first] = this.#lines.values();
-    const page = first && (yield* this.#before(first, /** @type {Position} */ (this.#top)));
+    const page = first && (yield* this.#before(first, /** @type {Position} */ (this.top)));
     if (!page) return this.invalidate();
     this.#messagesMax += page.messages.length;
     this.wantsOlder = false;
@@ -121,9 +121,9 @@ export class Timeline extends View {
     const { type, epoch, offset } = frame;
     if (isLoss(frame)) return this.lose();
     // After a merge the messages have other positions, with which read positions are compared.
-    if (type === "read" && epoch !== this.#top?.epoch && !this.all().some((message) => message.epoch === epoch)) this.invalidate();
+    if (type === "read" && epoch !== this.top?.epoch && !this.all().some((message) => message.epoch === epoch)) this.invalidate();
     if (!isEntry(frame)) return;
-    if (epoch !== this.#top?.epoch) return this.lose();
+    if (epoch !== this.top?.epoch) return this.lose();
     if (type === "message") return this.#add(untyped(frame));
     const line = this.#lines.get(targetOf(frame));
     if (!line || offset <= line.asOf) return;
@@ -133,8 +133,8 @@ export class Timeline extends View {
 
   /** @param {StoredMessage} message */
   #add(message) {
-    if (isReached(this.#top, message)) return;
-    this.#top = positionOf(message);
+    if (isReached(this.top, message)) return;
+    this.top = positionOf(message);
     this.#lines.delete(keyOf(message));
     this.#lines.set(keyOf(message), { message, asOf: message.offset });
     this.version += 1;
