@@ -87,7 +87,7 @@ impl Admin {
             recent: found.recent,
             missing,
         };
-        Ok(json(200, to_vec(&reply)))
+        Ok(json(200, reply::encoded(&reply)))
     }
 
     /// `GET /v1/rooms/{room}`: a page of the users in a room, and on request the details.

@@ -82,7 +82,8 @@ pub(crate) fn member_count(room: &RoomName, count: u64) -> Bytes {
     encoded(&Count { room, count })
 }
 
-fn encoded(object: &impl serde::Serialize) -> Bytes {
+/// Encodes an answer that may have messages. Any other serializer would write their bodies as lists of bytes.
+pub(crate) fn encoded(object: &impl serde::Serialize) -> Bytes {
     let mut json = Vec::new();
     objects::write(&mut json, object);
     json.into()
