@@ -55,8 +55,8 @@ impl Queueable for Event {
     }
 
     fn sender(&self) -> UserId {
-        self.refused()
-            .map_or_else(|| self.user.clone(), Message::sender)
+        // An anonymous client gets a new id with each session.
+        (self.refused()).map_or_else(|| self.user.clone(), |message| message.sender().account())
     }
 
     fn size(&self) -> usize {

@@ -120,8 +120,6 @@ pub struct EventQueue<E: Queueable> {
     bytes: usize,
     /// The senders of the queued events.
     senders: Map<UserId, SenderState>,
-    /// The sender with the most queued bytes, of those who have caused an event lately.
-    heaviest: Option<UserId>,
     in_flight: Option<InFlight>,
     /// Delays events that are not suspect. It grows only when such events fail.
     clean_pause: Pause,
@@ -301,7 +299,6 @@ impl<E: Queueable> EventQueue<E> {
             events: VecDeque::new(),
             bytes: 0,
             senders: Map::default(),
-            heaviest: None,
             in_flight: None,
             clean_pause: Pause::new(config.pause_max),
             suspect_pause: Pause::new(config.pause_max),
@@ -325,14 +322,10 @@ impl<E: Queueable> EventQueue<E> {
             return Pushed::Duplicate;
         }
         let (bytes, sender) = (event.size(), event.sender());
-        if self.bytes_of(Some(&sender)) + bytes > self.bytes_of(self.heaviest.as_ref()) {
-            self.heaviest = Some(sender.clone());
-        }
         let excess = (self.bytes + bytes).saturating_sub(self.config.bytes_max);
         let pushed = match excess {
             0 => Pushed::Queued,
-            _ if self.heaviest.as_ref() == Some(&sender) => return Pushed::Full,
-            _ => match self.displace(excess) {
+            _ => match self.displace(excess, self.bytes_of(&sender) + bytes) {
                 0 => return Pushed::Full,
                 count => Pushed::Displaced(count),
             },
@@ -384,19 +377,23 @@ impl<E: Queueable> EventQueue<E> {
         self.remove(&places.collect::<Vec<_>>());
     }
 
-    fn bytes_of(&self, sender: Option<&UserId>) -> usize {
-        let state = sender.and_then(|sender| self.senders.get(sender));
-        state.map_or(0, |state| state.bytes)
+    fn bytes_of(&self, sender: &UserId) -> usize {
+        self.senders.get(sender).map_or(0, |state| state.bytes)
     }
 
-    /// Drops the newest events of the heaviest sender, if that frees `bytes`. Returns their number.
-    fn displace(&mut self, bytes: usize) -> usize {
+    /// Drops the newest events of the heaviest sender, if that frees `bytes`. Returns their number. The sender of the new event
+    /// would have `own_bytes` with it, and displaces nobody who has less.
+    fn displace(&mut self, bytes: usize, own_bytes: usize) -> usize {
+        let heaviest = self.senders.iter().max_by_key(|(_, state)| state.bytes);
+        let Some((heaviest, _)) = heaviest.filter(|(_, state)| state.bytes >= own_bytes) else {
+            return 0;
+        };
         let (mut places, mut freed) = (Vec::new(), 0);
         for (place, queued) in self.events.iter().enumerate().rev() {
             if freed >= bytes {
                 break;
             }
-            if Some(&queued.sender) == self.heaviest.as_ref() && !queued.is_in_flight {
+            if queued.sender == *heaviest && !queued.is_in_flight {
                 freed += queued.event.size();
                 places.push(place);
             }

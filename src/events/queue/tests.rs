@@ -182,6 +182,32 @@ fn a_sender_who_fills_a_queue_loses_its_newest_events_to_other_senders() {
 }
 
 #[test]
+fn a_sender_who_has_stopped_still_loses_first_while_it_has_most() {
+    let now = Instant::now();
+    let bytes_max = 20 * connected(0).size();
+    let mut queue = EventQueue::new(QueueConfig {
+        bytes_max,
+        ..CONFIG
+    });
+    for from in ["eve", "mallory"] {
+        (0..20).for_each(|number| _ = queue.push(now, event(number, from, from, "")));
+    }
+    for from in (0..16).map(|number| format!("u{number}")) {
+        assert_eq!(
+            queue.push(now, event(0, &from, &from, "")),
+            Pushed::Displaced(1)
+        );
+    }
+    let left = ["eve", "mallory"].map(|from| {
+        queue
+            .events()
+            .filter(|event| event.from.as_str() == from)
+            .count()
+    });
+    assert_eq!(left, [2, 2]);
+}
+
+#[test]
 fn a_full_queue_drops_new_events_until_a_batch_is_settled() {
     let now = Instant::now();
     let size = connected(0).size();
