@@ -12,7 +12,7 @@ use super::meta::{ChangeKind, MessageState};
 use super::operation::{Operation, Reported};
 use super::revision::Step;
 use super::sent::SentMarks;
-use super::stream::{Entry, Stream};
+use super::stream::Entry;
 use super::version::Version;
 use crate::config::WebhookEvent;
 use crate::id::{StreamKey, UserId};
@@ -154,18 +154,17 @@ impl PartitionLog {
         filter: FeedFilter,
         clock: Version,
     ) -> Vec<Operation> {
-        let goes = |entry: &&Entry| match operation {
-            Operation::Drop { through, .. } => entry.offset <= *through,
-            Operation::Evict { offsets, .. } => offsets.binary_search(&entry.offset).is_ok(),
-            _ => false,
-        };
         let (Operation::Drop { stream, .. } | Operation::Evict { stream, .. }) = operation else {
             return Vec::new();
         };
-        let changing = self.stream(stream).into_iter().flat_map(Stream::changing);
+        let Some(there) = self.stream(stream).filter(|there| there.is_changing()) else {
+            return Vec::new();
+        };
         let report = |entry: &Entry| {
-            let consumers = Some(filter.consumers(WebhookEvent::Changed));
-            let consumers = consumers.filter(|it| entry.is_open() && !it.is_empty())?;
+            let consumers = entry
+                .is_open()
+                .then(|| filter.consumers(WebhookEvent::Changed));
+            let consumers = consumers.filter(|consumers| !consumers.is_empty())?;
             let mut record = self.record_of(entry, Offset::MAX);
             let cancelled = Some(MessageState::Cancelled);
             record.message = record.message.in_state(cancelled, record.message.body());
@@ -177,7 +176,15 @@ impl PartitionLog {
             };
             Some(Reported::new(Operation::Barrier, event, consumers).into())
         };
-        changing.filter(goes).filter_map(report).collect()
+        // Only those that go are looked at. A user may keep thousands of messages open, and cause a drop with each new one.
+        match operation {
+            Operation::Drop { through, .. } => there.through(*through).filter_map(report).collect(),
+            Operation::Evict { offsets, .. } => {
+                let evicted = offsets.iter().filter_map(|offset| there.entry(*offset));
+                evicted.filter_map(report).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Returns a stored message with its changes up to an offset. Its position is in the epoch that appended it.
