@@ -376,7 +376,7 @@ groups:
           severity: warning
         annotations:
           summary: "An event of {{ $labels.instance }} has waited {{ $value }} s for the webhook"
-          description: "The receiver is away or too slow. Beyond --max-feed-share the oldest events are given up."
+          description: "The receiver is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up."
           runbook_url: docs/operations.md#alert-ringpostfeedlags
 
       - alert: RingpostArchiveLags
@@ -386,7 +386,7 @@ groups:
           severity: warning
         annotations:
           summary: "An event of {{ $labels.instance }} has waited {{ $value }} s for the archive"
-          description: "The database is away or too slow. Beyond --max-feed-share the oldest events are given up."
+          description: "The database is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up."
           runbook_url: docs/operations.md#alert-ringpostarchivelags
 
       - alert: RingpostFeedGap

@@ -622,7 +622,7 @@ pub struct WebhookConfig {
 
     /// Percent of `--max-node-inbox-bytes` for events that wait for the webhook or the archive. Default: 25
     ///
-    /// Beyond it the oldest are given up, except removals, and a gap is reported.
+    /// Beyond it the oldest of the sender who has most are given up, except removals, and a gap is reported.
     #[arg(id = "max_feed_share", value_name = "PERCENT", value_parser = number::<u8>, default_value_t = 25)]
     pub feed_share: u8,
 

@@ -1,4 +1,4 @@
-//! The JSON of the feed's events, and their ids.
+//! The JSON of the feed's events, and their ids. Each event here is a single [part](FeedEvent::part).
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
     let (user, numbers) = match &event.kind {
         EventKind::Message(_) => (None, [0; 2]),
         EventKind::Changed(record) => (None, [record.revision.0, 0]),
-        EventKind::Unread { user, .. } => (Some(user.as_str()), [0; 2]),
+        EventKind::Unread { users, .. } => (Some(users[0].user.as_str()), [0; 2]),
         EventKind::Member {
             user,
             rights,
@@ -133,9 +133,9 @@ fn details(event: &FeedEvent) -> Details<'_> {
         EventKind::Message(it) | EventKind::Changed(it) => Details::Message {
             version: it.version.max(it.revision).0,
         },
-        EventKind::Unread { user, count, .. } => Details::Unread {
-            user: user.as_str(),
-            count: *count,
+        EventKind::Unread { users, .. } => Details::Unread {
+            user: users[0].user.as_str(),
+            count: users[0].count,
         },
         EventKind::Member {
             user,

@@ -7,9 +7,11 @@ mod feed;
 mod lost_nodes;
 mod queue;
 pub(crate) mod signature;
+mod turns;
 
 pub(crate) use self::event::{Event, Payload, body};
 pub use self::feed::{event_id, feed_body};
 pub(crate) use self::lost_nodes::LostNodes;
 pub(crate) use self::queue::{EventQueue, Pushed, QUEUES, Queueable};
 pub use self::queue::{Health, Next, QueueConfig, Response, Settled};
+pub(crate) use self::turns::Turns;

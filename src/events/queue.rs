@@ -316,6 +316,11 @@ impl<E: Queueable> EventQueue<E> {
         self.events.len()
     }
 
+    /// Size of the queued events, including those in flight, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Queues an event. A full queue makes space at the cost of the sender who has most.
     pub fn push(&mut self, now: Instant, event: E) -> Pushed {
         if event.is_throttled() && self.is_too_soon(now, event.lane()) {

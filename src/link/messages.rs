@@ -407,6 +407,7 @@ impl Request {
                 let messages: usize = it.messages.iter().map(|(_, it)| size(it)).sum();
                 messages + it.members.as_deref().map_or(0, MemberNews::size)
             }
+            Self::TrimFeed(trim) => size_of_val(&trim.offsets[..]),
             Self::SentMarks(marks) => FIXED * marks.len(),
             Self::Members { members, .. } => members.iter().map(|it| NAME + it.info_bytes()).sum(),
             Self::Clients(changes) => changes.size(),

@@ -326,10 +326,10 @@ rules! {
         "The database is away, slow or full. The archive and the outbox may lag.";
     RingpostFeedLags: warning after 2 min of Above("ringpost_feed_lag_seconds", 60.0),
         "An event of this node has waited {value} s for the webhook",
-        "The receiver is away or too slow. Beyond --max-feed-share the oldest events are given up.";
+        "The receiver is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up.";
     RingpostArchiveLags: warning after 2 min of Above("ringpost_archive_lag_seconds", 60.0),
         "An event of this node has waited {value} s for the archive",
-        "The database is away or too slow. Beyond --max-feed-share the oldest events are given up.";
+        "The database is away or too slow. Beyond --max-feed-share the events of the busiest senders are given up.";
     RingpostFeedGap: warning after 0 min of Increased("ringpost_feed_dropped_total", 10),
         "this node has given up events of the feed",
         "The webhook or the archive will never get them.";

@@ -10,10 +10,10 @@ use crate::store::{Consumer, FeedSurvey, FeedTrim};
 use crate::util::lock::locked;
 
 /// A survey is followed by a pause of a millisecond for so many events, which is about five times as long as it took.
-const SURVEY_EVENTS_PER_MS: u64 = 2000;
+const SURVEY_EVENTS_PER_MS: u64 = 1000;
 
 impl Router {
-    /// Wakes the consumers, and asks the owners to give up the oldest events if there are too many.
+    /// Wakes the consumers, and asks the owners to give up the events of the greediest if there are too many.
     pub(super) fn tick_feed(&self) {
         let (usage, bytes_max) = (self.budget.feed_usage(), self.config.streams.feed.bytes_max);
         if usage.bytes > 0 {

@@ -2,30 +2,38 @@
 //!
 //! The reader's queue has only the places of events. Each attempt reads them again, so it has no text that was deleted
 //! meanwhile, and nothing of a partition that has another owner now.
+//!
+//! An event for many users is sent in [parts](FeedEvent::part), and leaves the feed with its last one. Only the reader knows
+//! which of them the consumer has, so the next owner sends them all again.
 
-use std::collections::{HashMap, HashSet, VecDeque};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::Instant;
 
 use super::state::Router;
-use crate::events::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled};
+use crate::events::{EventQueue, Health, Next, QueueConfig, Queueable, Response, Settled, Turns};
 use crate::id::{StreamKey, UserId};
 use crate::store::{Consumer, EventKind, FeedEvent, Position};
 use crate::util::lock::locked;
+use crate::util::map::Map;
 
 /// Maximum number of events in the queue. It is reached only while events fail; further streams wait then.
 const QUEUED_MAX: usize = 10_000;
 
-/// Stands for an event in the queue.
+/// Stands for one part of an event in the queue.
 #[derive(Debug)]
 struct EventRef {
     stream: StreamKey,
     at: Position,
+    part: usize,
+    /// Number of the event's parts.
+    parts: usize,
     sender: UserId,
     size: usize,
 }
 
 impl EventRef {
-    fn new(at: Position, event: &FeedEvent) -> Self {
+    fn new(at: Position, event: &Arc<FeedEvent>, part: usize) -> Self {
         let sender = match (event.record(), &event.kind) {
             (Some(record), _) => record.message.sender(),
             (_, EventKind::Member { user, .. } | EventKind::Read { user, .. }) => user.clone(),
@@ -35,8 +43,10 @@ impl EventRef {
         Self {
             stream: event.stream.clone(),
             at,
+            part,
+            parts: event.parts(),
             sender,
-            size: event.size(),
+            size: event.part(part).size(),
         }
     }
 }
@@ -57,44 +67,70 @@ impl Queueable for EventRef {
     }
 }
 
-/// Reads one part of a node's feed for one consumer, with one batch at a time.
+/// The events of which some parts are done, and others are not. It takes a byte for each part.
+#[derive(Debug, Default)]
+struct PartsDone(Map<(StreamKey, Position), Vec<bool>>);
+
+impl PartsDone {
+    /// Returns the parts of an event that are still to be sent.
+    fn left(&self, at: Position, event: &FeedEvent) -> impl Iterator<Item = usize> + use<'_> {
+        let done = (event.parts() > 1)
+            .then(|| self.0.get(&(event.stream.clone(), at)))
+            .flatten();
+        (0..event.parts()).filter(move |part| done.is_none_or(|done| !done[*part]))
+    }
+
+    /// Records that a part is taken or given up. Returns true if it was the last one of its event.
+    fn finish(&mut self, part: &EventRef) -> bool {
+        if part.parts == 1 {
+            return true;
+        }
+        let key = (part.stream.clone(), part.at);
+        let done = (self.0.entry(key.clone())).or_insert_with(|| vec![false; part.parts]);
+        done[part.part] = true;
+        !done.contains(&false) && self.0.swap_remove(&key).is_some()
+    }
+}
+
+/// Reads some shards of a node's feed for one consumer, with one batch at a time.
 #[derive(Debug)]
 pub struct FeedReader {
     router: Arc<Router>,
     consumer: Consumer,
-    /// This reader has the shards `part`, `part + parts`, and so on.
-    part: usize,
-    parts: usize,
-    batch_events_max: usize,
+    /// This reader has the shards `number`, `number + readers`, and so on.
+    number: usize,
+    readers: usize,
+    config: QueueConfig,
     queue: EventQueue<EventRef>,
-    /// The streams that are still to have their turn in this round.
-    round: VecDeque<StreamKey>,
+    turns: Turns,
+    done: PartsDone,
     in_flight: Vec<Arc<EventRef>>,
 }
 
 impl FeedReader {
-    /// Creates one of `parts` readers. `config` must have no limit that drops events.
+    /// Creates one of several `readers`. `config` must have no limit that drops events.
     pub fn new(
         router: Arc<Router>,
         consumer: Consumer,
-        (part, parts): (usize, usize),
+        (number, readers): (usize, usize),
         config: QueueConfig,
     ) -> Self {
         Self {
             router,
             consumer,
-            part,
-            parts,
-            batch_events_max: config.batch_events_max,
+            number,
+            readers,
+            config,
             queue: EventQueue::new(config),
-            round: VecDeque::new(),
+            turns: Turns::default(),
+            done: PartsDone::default(),
             in_flight: Vec::new(),
         }
     }
 
     /// Returns true if the reader has had all events that it knew of.
     pub fn is_idle(&self) -> bool {
-        self.queue.len() == 0 && self.round.is_empty()
+        self.queue.len() == 0 && self.turns.is_empty()
     }
 
     /// Waits for the next batch. [`Self::settle`] has to follow.
@@ -115,8 +151,10 @@ impl FeedReader {
             for run in batch.chunk_by(|one, next| one.stream == next.stream) {
                 let (stream, before) = (&run[0].stream, events.len());
                 self.router.with_shard(stream, |shard, ctx, _| {
-                    let read =
-                        |it: &Arc<EventRef>| shard.streams.event(ctx, self.consumer, stream, it.at);
+                    let read = |queued: &Arc<EventRef>| {
+                        let event = shard.streams.event(ctx, self.consumer, stream, queued.at)?;
+                        Some(event.part(queued.part))
+                    };
                     events.extend(run.iter().map_while(read));
                 });
                 outdated.extend((events.len() - before < run.len()).then(|| stream.clone()));
@@ -136,42 +174,77 @@ impl FeedReader {
         if self.queue.len() >= QUEUED_MAX / 2 {
             self.queue.shed_blocked();
         }
-        let (queued, batch) = (self.queue.len(), self.batch_events_max);
-        if queued >= QUEUED_MAX || queued >= batch && !self.queue.has_suspects() {
+        let (queued, queued_bytes) = (self.queue.len(), self.queue.bytes());
+        let (batch, batch_bytes) = (self.config.batch_events_max, self.config.batch_bytes_max);
+        // The queue keeps its order. So it is kept short, and the turns decide whose events are next.
+        let has_batch = queued >= batch || queued_bytes > batch_bytes;
+        if queued >= QUEUED_MAX || has_batch && !self.queue.has_suspects() {
             return;
         }
-        if self.round.is_empty() {
-            for shard in self
-                .router
-                .shards
-                .iter()
-                .skip(self.part)
-                .step_by(self.parts)
-            {
-                let shard = locked(shard);
-                (self.round).extend(shard.streams.lanes(self.consumer).map(|it| it.0.clone()));
-            }
+        let now = self.router.now();
+        if self.turns.wants_streams(now) {
+            self.find_streams(now);
         }
-        let (now, mut lanes) = (self.router.now(), HashMap::<_, HashSet<_>>::new());
-        for it in self.queue.events() {
-            lanes.entry(it.stream.clone()).or_default().insert(it.at);
+        let mut lanes = HashMap::<_, HashSet<_>>::new();
+        for event in self.queue.events() {
+            (lanes.entry(event.stream.clone()).or_default()).insert((event.at, event.part));
         }
+        let has_space = |queue: &EventQueue<_>| queue.bytes() <= queued_bytes + batch_bytes;
+        let mut served = HashSet::new();
         while self.queue.len() < queued + batch
-            && let Some(stream) = self.round.pop_front()
+            && has_space(&self.queue)
+            && let Some(stream) = self.turns.take()
         {
             // A stream that is held up needs later events, too: only they can show that the consumer takes others.
             let known = lanes.remove(&stream).unwrap_or_default();
-            if known.len() >= batch || !known.is_empty() && queued >= QUEUED_MAX / 4 {
+            let has_enough = known.len() >= batch || !known.is_empty() && queued >= QUEUED_MAX / 4;
+            // A stream waits twice if its first event has another payer than at the last search.
+            if has_enough || !served.insert(stream.clone()) {
                 continue;
             }
             self.router.with_shard(&stream, |shard, ctx, _| {
                 let waiting = shard.streams.waiting_events(ctx, self.consumer, &stream);
-                let first = waiting.into_iter().flatten().take(batch);
-                for (at, event) in first.filter(|(at, _)| !known.contains(at)) {
-                    self.queue.push(now, EventRef::new(at, event));
+                let parts = waiting.into_iter().flatten().flat_map(|(at, event)| {
+                    (self.done.left(at, event)).map(move |part| (at, event, part))
+                });
+                for (at, event, part) in parts.take(batch) {
+                    if !has_space(&self.queue) {
+                        break;
+                    }
+                    if !known.contains(&(at, part)) {
+                        self.queue.push(now, EventRef::new(at, event, part));
+                    }
                 }
             });
         }
+    }
+
+    /// Gives the streams with events their turns, and forgets the parts of events that are gone.
+    fn find_streams(&mut self, now: Instant) {
+        let mut streams = Vec::new();
+        for shard in self
+            .router
+            .shards
+            .iter()
+            .skip(self.number)
+            .step_by(self.readers)
+        {
+            let shard = locked(shard);
+            streams.extend(
+                shard
+                    .streams
+                    .lanes(self.consumer)
+                    .filter_map(|(stream, lane)| {
+                        Some((lane.values().next()?.payer(), stream.clone()))
+                    }),
+            );
+        }
+        self.turns.add(now, streams);
+        self.done.0.retain(|(stream, at), _| {
+            self.router.with_shard(stream, |shard, ctx, _| {
+                shard.streams.has_event(ctx, self.consumer, stream, *at)
+            })
+        });
     }
 
     /// Handles the consumer's answer to the last batch. The readers of one consumer share `health`. `random` is uniform
@@ -185,14 +258,22 @@ impl FeedReader {
             return settled;
         }
         for run in batch.chunk_by(|one, next| one.stream == next.stream) {
-            let (stream, offsets) = (&run[0].stream, run.iter().map(|it| it.at.offset).collect());
+            let (stream, done) = (&run[0].stream, &mut self.done);
             self.router.with_shard(stream, |shard, ctx, _| {
                 if !shard.streams.owns_since(ctx, stream, run[0].at.epoch) {
                     // The next owner sends them again.
                 } else if response == Response::Taken {
+                    let whole = run.iter().filter(|part| done.finish(part));
+                    let offsets = whole.map(|part| part.at.offset).collect();
                     shard.streams.settle(ctx, self.consumer, stream, offsets);
                 } else {
-                    shard.streams.give_up(ctx, self.consumer, stream, offsets);
+                    for refused in run {
+                        let (part, is_last) =
+                            ((refused.at.offset, refused.part), done.finish(refused));
+                        shard
+                            .streams
+                            .give_up_part(ctx, self.consumer, stream, part, is_last);
+                    }
                 }
             });
         }

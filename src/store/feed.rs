@@ -24,7 +24,8 @@ pub type Lane = BTreeMap<Offset, Arc<FeedEvent>>;
 /// The offsets of all events of each consumer, rising, in the order of [`Consumer::ALL`].
 pub type FeedOffsets = [Vec<Offset>; Consumer::ALL.len()];
 
-/// The waiting events of a copy. They count in the node's budget, whose share for the feed bounds them.
+/// The waiting events of a copy. They count in the node's budget. Its share for the feed bounds the expendable ones, and the
+/// share of their sender bounds those about deleted messages.
 #[derive(Debug)]
 pub struct Feed {
     /// For each consumer. No lane is empty.
@@ -81,6 +82,16 @@ impl Feed {
         self.lanes[consumer as usize].get(stream)
     }
 
+    /// Returns the event that an operation has added, if it still waits.
+    pub fn event(
+        &self,
+        consumer: Consumer,
+        stream: &StreamKey,
+        offset: Offset,
+    ) -> Option<&Arc<FeedEvent>> {
+        self.lane(consumer, stream)?.get(&offset)
+    }
+
     /// Returns the streams that have events for a consumer, in their order.
     pub fn lanes(&self, consumer: Consumer) -> impl Iterator<Item = (&StreamKey, &Lane)> {
         self.lanes[consumer as usize].iter()
@@ -126,19 +137,19 @@ impl Feed {
 
     /// Adds an event, or replaces the one in its place.
     pub(super) fn insert(&mut self, entry: FeedEntry) {
-        let stream = entry.event.stream.clone();
+        let (stream, after) = (entry.event.stream.clone(), Arc::clone(&entry.event));
         if let EventKind::Gap(_) = entry.event.kind {
             (self.gaps).insert((entry.consumer, stream.clone(), entry.offset));
         }
         let lane = self.lanes[entry.consumer as usize]
             .entry(stream)
             .or_default();
-        let before = lane.insert(entry.offset, Arc::clone(&entry.event));
+        let before = lane.insert(entry.offset, entry.event);
         replace(
             &self.budget,
             entry.consumer,
             before.as_deref(),
-            Some(&entry.event),
+            Some(&after),
         );
     }
 

@@ -1,8 +1,10 @@
 //! The events of the feed, and who consumes them; see "The feed" in docs/replication.md.
 
+use std::sync::Arc;
+
 use super::history::{Offset, Position};
 use super::keyed::{Key, MessageName};
-use super::limits::{EVENT_BYTES, Millis};
+use super::limits::{Author, EVENT_BYTES, INLINE_NAME_BYTES, Millis, NAME_BYTES};
 use super::member::Rights;
 use super::message::Message;
 use super::version::Version;
@@ -143,10 +145,10 @@ pub enum EventKind {
     Message(MessageRecord),
     /// A message was edited, deleted, completed or cancelled.
     Changed(MessageRecord),
-    /// A user has not read this message in time, and has `count` unread ones in the stream.
+    /// Users have not read this message in time. A consumer gets one [part](FeedEvent::part) for each of them.
     Unread {
-        user: UserId,
-        count: u64,
+        /// At least one.
+        users: Arc<[UnreadCount]>,
         record: MessageRecord,
     },
     /// A membership has begun or changed. Without rights it has ended.
@@ -161,6 +163,33 @@ pub enum EventKind {
     Removed { key: Key, version: Version },
     /// Events were given up.
     Gap(Gap),
+}
+
+/// A user, and the number of its unread messages in a stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnreadCount {
+    pub user: UserId,
+    pub count: u64,
+}
+
+impl UnreadCount {
+    /// Returns the memory that it takes, in bytes.
+    fn size(&self) -> usize {
+        let name = self.user.as_str().len();
+        size_of::<Self>() + usize::from(name > INLINE_NAME_BYTES) * (NAME_BYTES + name)
+    }
+}
+
+/// The account in which an event counts when the feed is full, or its consumer is slow. Like an [`Author`], it means nothing
+/// on other nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Payer {
+    /// The clients of a user, or the anonymous clients of an address.
+    Client(Author),
+    /// Backends that send in this name. They may pass on what a user has written, so each name has an account.
+    BackendAs(Author),
+    /// Backends that change members or remove messages. Gaps count here, too.
+    Backend,
 }
 
 /// Events that a consumer will never get. The first of them happened at [`FeedEvent::at`].
@@ -197,6 +226,47 @@ impl FeedEvent {
             | EventKind::Changed(record)
             | EventKind::Unread { record, .. } => Some(record),
             _ => None,
+        }
+    }
+
+    /// Returns the account of whoever has caused the event. For an event about a message that is its sender, who has chosen
+    /// its size.
+    pub fn payer(&self) -> Payer {
+        match (self.record().map(|record| &record.message), &self.kind) {
+            (Some(message), _) if message.is_of_backend() => {
+                Payer::BackendAs(Author::user(message.from()))
+            }
+            (Some(message), _) => Payer::Client(message.author),
+            (None, EventKind::Read { user, .. }) => Payer::Client(Author::user(user.as_str())),
+            (None, _) => Payer::Backend,
+        }
+    }
+
+    /// Returns the users of an `unread`. Other events have none.
+    pub fn unread_by(&self) -> &[UnreadCount] {
+        match &self.kind {
+            EventKind::Unread { users, .. } => users,
+            _ => &[],
+        }
+    }
+
+    /// Returns the number of events that a consumer gets for this one: one for each user of an `unread`, and otherwise one.
+    pub fn parts(&self) -> usize {
+        self.unread_by().len().max(1)
+    }
+
+    /// Returns one of the events that a consumer gets. It shares the text. Panics unless `index` is below [`Self::parts`].
+    pub fn part(self: &Arc<Self>, index: usize) -> Arc<Self> {
+        match &self.kind {
+            EventKind::Unread { users, record } if users.len() > 1 => Arc::new(Self {
+                stream: self.stream.clone(),
+                at: self.at,
+                kind: EventKind::Unread {
+                    users: [users[index].clone()].into(),
+                    record: record.clone(),
+                },
+            }),
+            _ => Arc::clone(self),
         }
     }
 
@@ -246,6 +316,8 @@ impl FeedEvent {
 
     /// Returns the memory that the event takes, in bytes. That includes its text, which a stored message may share.
     pub fn size(&self) -> usize {
-        EVENT_BYTES + self.stream.as_str().len() + self.record().map_or(0, |it| it.message.size())
+        let text = self.record().map_or(0, |record| record.message.size());
+        let users: usize = self.unread_by().iter().map(UnreadCount::size).sum();
+        EVENT_BYTES + self.stream.as_str().len() + text + users
     }
 }

@@ -1,9 +1,10 @@
 //! Gives up events of the feed, and leaves gaps in their place.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::feed_event::{Consumer, EventKind, FeedEvent, Gap};
+use super::feed_event::{Consumer, EventKind, FeedEvent, Gap, Payer};
 use super::history::{Offset, Position};
 use super::keyed::MessageName;
 use super::log::PartitionLog;
@@ -16,25 +17,66 @@ use crate::ring::PartitionId;
 const GAPS_MAX: usize = 8;
 /// A feed that exceeds its share frees this fraction of it, too, because each survey reads all events.
 const STEPS: usize = 8;
+/// All anonymous clients together may keep as much as this number of users. Anybody can use many addresses.
+const ANONYMOUS_USERS: usize = 16;
+/// While the events that cannot be given up take more than this fraction of the feed's share, streams get no gaps of their own.
+const KEPT_FRACTION: usize = 4;
 
-/// Asks the owner of a partition to give up the expendable events of a consumer up to a position.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Asks the owner of a partition to give up events of a consumer. It names them, so a repeat does no harm.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FeedTrim {
     pub partition: PartitionId,
     pub consumer: Consumer,
+    /// The position of the last event. The offsets mean nothing to an owner whose history lacks it.
     pub through: Position,
+    /// The offsets of the events, rising.
+    pub offsets: Vec<Offset>,
+}
+
+/// The order in which one payer loses its events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Class {
+    /// Readers can ask for the history again.
+    ForReaders,
+    Ordinary,
+    /// An `unread` also stands for the later messages of other senders.
+    Unread,
+}
+
+impl Class {
+    fn of(consumer: Consumer, event: &FeedEvent) -> Self {
+        match (consumer, &event.kind) {
+            (Consumer::Readers, _) => Self::ForReaders,
+            (_, EventKind::Unread { .. }) => Self::Unread,
+            _ => Self::Ordinary,
+        }
+    }
 }
 
 #[derive(Debug)]
 struct Candidate {
+    payer: Payer,
+    class: Class,
     at: Version,
     partition: PartitionId,
     consumer: Consumer,
     offset: Offset,
     bytes: usize,
+    /// The bytes of this event and the later ones of its stream. Within a class a payer loses the event with the most first: one
+    /// user may make a backend write to it without end, under the name in which that answers everybody.
+    backlog: usize,
+    /// The bytes that the payer has left when this event is the next of its own to go.
+    weight: usize,
 }
 
-/// Finds the oldest events in all copies of a node.
+impl Candidate {
+    /// Orders events by age. No two are equal, and payers play no part: simulations with the same seed have to run alike.
+    fn age(&self) -> (Version, PartitionId, Offset, Consumer) {
+        (self.at, self.partition, self.offset, self.consumer)
+    }
+}
+
+/// Finds the events to give up in all copies of a node: always one of the [`Payer`] who has most.
 #[derive(Debug, Default)]
 pub(crate) struct FeedSurvey {
     candidates: Vec<Candidate>,
@@ -45,20 +87,25 @@ impl FeedSurvey {
     /// Adds the expendable events of a copy.
     pub fn read(&mut self, partition: PartitionId, copy: &PartitionLog) {
         for consumer in Consumer::ALL {
-            let events = copy.feed.lanes(consumer).flat_map(|(_, lane)| lane);
-            let expendable = events.filter(|(_, event)| event.is_expendable());
-            (self.candidates).extend(expendable.map(|(offset, event)| {
-                Candidate {
-                    // Readers can ask for the history again, so their events go first.
-                    at: Some(event.at)
-                        .filter(|_| consumer != Consumer::Readers)
-                        .unwrap_or_default(),
-                    partition,
-                    consumer,
-                    offset: *offset,
-                    bytes: event.size(),
+            for (_, lane) in copy.feed.lanes(consumer) {
+                let mut backlog = 0;
+                for (offset, event) in lane.iter().rev().filter(|(_, event)| event.is_expendable())
+                {
+                    let bytes = event.size();
+                    backlog += bytes;
+                    self.candidates.push(Candidate {
+                        payer: event.payer(),
+                        class: Class::of(consumer, event),
+                        at: event.at,
+                        partition,
+                        consumer,
+                        offset: *offset,
+                        bytes,
+                        backlog,
+                        weight: 0,
+                    });
                 }
-            }));
+            }
         }
         if !copy.feed.is_empty() {
             (self.ends).insert(partition, copy.history().position(copy.end()));
@@ -72,31 +119,75 @@ impl FeedSurvey {
 
     /// Returns the requests that bring the events below `bytes_max`.
     pub fn finish(mut self, bytes_max: usize) -> Vec<FeedTrim> {
-        let mut bytes: usize = self.candidates.iter().map(|it| it.bytes).sum();
+        let mut bytes: usize = self.candidates.iter().map(|event| event.bytes).sum();
         // Copies that are set aside, or are being merged, count in the budget but are in no survey.
         if bytes <= bytes_max {
             return Vec::new();
         }
-        (self.candidates).sort_unstable_by_key(|it| (it.at, it.partition, it.offset));
-        let mut last = BTreeMap::<_, Offset>::new();
-        for it in self.candidates {
+        self.sort_by_greed();
+        let mut chosen = BTreeMap::<_, Vec<Offset>>::new();
+        for event in self.candidates {
             if bytes <= bytes_max - bytes_max / STEPS {
                 break;
             }
-            bytes -= it.bytes;
-            let offset = last.entry((it.partition, it.consumer)).or_default();
-            *offset = it.offset.max(*offset);
+            bytes -= event.bytes;
+            let place = (event.partition, event.consumer);
+            chosen.entry(place).or_default().push(event.offset);
         }
-        let trim = |((partition, consumer), offset)| FeedTrim {
-            partition,
-            consumer,
-            through: Position {
-                offset,
-                ..self.ends[&partition]
-            },
+        let trim = |((partition, consumer), mut offsets): (_, Vec<Offset>)| {
+            offsets.sort_unstable();
+            FeedTrim {
+                partition,
+                consumer,
+                through: Position {
+                    offset: offsets[offsets.len() - 1],
+                    ..self.ends[&partition]
+                },
+                offsets,
+            }
         };
-        last.into_iter().map(trim).collect()
+        chosen.into_iter().map(trim).collect()
     }
+
+    /// Puts the events into the order in which they go.
+    fn sort_by_greed(&mut self) {
+        let all = &mut self.candidates;
+        all.sort_unstable_by_key(|event| {
+            (
+                event.payer,
+                event.class,
+                Reverse(event.backlog),
+                event.age(),
+            )
+        });
+        for own in all.chunk_by_mut(|one, next| one.payer == next.payer) {
+            let mut left = 0;
+            for event in own.iter_mut().rev() {
+                left += event.bytes;
+                event.weight = left;
+            }
+        }
+        all.sort_unstable_by_key(|event| (Reverse(event.weight), event.age()));
+        let mut anonymous = 0;
+        for event in all.iter_mut().rev() {
+            if matches!(event.payer, Payer::Client(author) if author.is_anonymous()) {
+                anonymous += event.bytes;
+                event.weight = event.weight.max(anonymous / ANONYMOUS_USERS);
+            }
+        }
+        if anonymous > 0 {
+            all.sort_by_key(|event| Reverse(event.weight));
+        }
+    }
+}
+
+/// Events of one stream that their consumer will never get.
+#[derive(Debug)]
+pub(crate) struct Loss {
+    /// Whole events, or [parts](FeedEvent::part) of them.
+    pub events: Vec<Arc<FeedEvent>>,
+    /// The events that leave the feed. One stays while some of its parts are still to be sent.
+    pub settled: Vec<Offset>,
 }
 
 impl PartitionLog {
@@ -105,51 +196,65 @@ impl PartitionLog {
         if !self.history().knows(trim.through) {
             return Vec::new();
         }
-        let lanes = self.feed.lanes(trim.consumer).map(|(stream, lane)| {
+        let goes = |(offset, event): (&Offset, &Arc<FeedEvent>)| {
+            (trim.offsets.binary_search(offset).is_ok() && event.is_expendable()).then_some(*offset)
+        };
+        let lanes = self.feed.lanes(trim.consumer).filter_map(|(stream, lane)| {
             let old = lane.range(..=trim.through.offset);
-            let offsets = old.filter_map(|(offset, it)| it.is_expendable().then_some(*offset));
-            (stream.clone(), offsets.collect::<Vec<_>>())
+            let offsets: Vec<_> = old.filter_map(goes).collect();
+            (!offsets.is_empty()).then(|| (stream.clone(), offsets))
         });
-        lanes.filter(|(_, offsets)| !offsets.is_empty()).collect()
+        lanes.collect()
     }
 
     /// Returns the operations that give up events of a stream: the gap first, so that no copy loses them without one. It
-    /// replaces the gap that waits already. Apply them before the next call.
+    /// replaces the gap that waits already. Apply them before the next call. `bytes_max` is the feed's share of the node.
     pub(crate) fn giving_up(
         &self,
         consumer: Consumer,
         stream: &StreamKey,
-        offsets: Vec<Offset>,
+        loss: &Loss,
+        bytes_max: usize,
     ) -> Vec<Operation> {
-        let event_at = |stream, offset| self.feed.lane(consumer, stream)?.get(&offset);
         let settling = |stream: &StreamKey, offsets| Operation::Settle {
             consumer,
             stream: stream.clone(),
             offsets,
         };
         // A consumer that refuses a gap has been told. Readers learn of theirs by the floor of the stream.
-        let needs_gap = |it: &&Arc<FeedEvent>| {
-            consumer != Consumer::Readers && !matches!(it.kind, EventKind::Gap(_))
+        let needs_gap = |event: &&Arc<FeedEvent>| {
+            consumer != Consumer::Readers && !matches!(event.kind, EventKind::Gap(_))
         };
-        let lost = offsets.iter().filter_map(|it| event_at(stream, *it));
-        let lost: Vec<_> = lost.filter(needs_gap).collect();
-        if lost.is_empty() {
-            return vec![settling(stream, offsets)];
+        let missed: Vec<_> = loss.events.iter().filter(needs_gap).collect();
+        let mut operations = Vec::new();
+        if !missed.is_empty() {
+            // A gap is as large as a small event. So a flood over many streams could fill a small node with their gaps.
+            let usage = self.budget.feed_usage();
+            let kept = usage.bytes.saturating_sub(usage.expendable_bytes);
+            let gaps_max = if kept > bytes_max / KEPT_FRACTION {
+                1
+            } else {
+                GAPS_MAX
+            };
+            let own = self.feed.gaps(consumer).find(|(of, _)| *of == stream);
+            let earlier = own.or_else(|| self.feed.gaps(consumer).nth(gaps_max - 1));
+            let joined = earlier.and_then(|(of, offset)| self.feed.event(consumer, of, offset));
+            let gap = gap_for(&joined.into_iter().chain(missed).collect::<Vec<_>>());
+            let replacing = earlier.map_or(Operation::Barrier, |(of, at)| settling(of, vec![at]));
+            operations.push(Reported::new(replacing, gap, vec![consumer]).into());
         }
-        let own = self.feed.gaps(consumer).find(|(of, _)| *of == stream);
-        let earlier = own.or_else(|| self.feed.gaps(consumer).nth(GAPS_MAX - 1));
-        let joined = earlier.and_then(|(of, offset)| event_at(of, offset));
-        let gap = gap_for(&joined.into_iter().chain(lost).collect::<Vec<_>>());
-        let replacing = earlier.map_or(Operation::Barrier, |(of, it)| settling(of, vec![it]));
-        let report = Reported::new(replacing, gap, vec![consumer]);
-        vec![report.into(), settling(stream, offsets)]
+        operations.extend(self.withdrawing_notices(stream, &loss.events));
+        if !loss.settled.is_empty() {
+            operations.push(settling(stream, loss.settled.clone()));
+        }
+        operations
     }
 }
 
 /// Returns the gap that stands for at least one event, in the stream of the first. Some of them may be gaps.
 fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
     let (stream, mut at) = (events[0].stream.clone(), events[0].at);
-    let only = events[0].record().filter(|_| events.len() == 1);
+    let only = (events[0].record()).filter(|_| events.len() == 1 && events[0].parts() == 1);
     let mut gap = Gap {
         count: 0,
         until: at,
@@ -159,7 +264,7 @@ fn gap_for(events: &[&Arc<FeedEvent>]) -> FeedEvent {
     for event in events {
         let (count, until, has_other_streams) = match &event.kind {
             EventKind::Gap(it) => (it.count, it.until, it.has_other_streams),
-            _ => (1, event.at, false),
+            _ => (event.parts() as u64, event.at, false),
         };
         gap.count += count;
         gap.has_other_streams |= has_other_streams || event.stream != stream;

@@ -113,7 +113,7 @@ impl Change {
                 | Operation::ForgetEpochs(_)
                 | Operation::Age { .. }
                 | Operation::Reported(_)
-                | Operation::Notified(_)
+                | Operation::Notified { .. }
                 | Operation::SkipTo(_)
                 | Operation::Barrier => false,
             },

@@ -490,7 +490,9 @@ impl PartitionLog {
                     self.raise_floor(stream, at, *last);
                 }
             }
-            Operation::Notified(inbox) => self.change(inbox, at, |it, _| it.is_notified = true),
+            Operation::Notified { inbox, is_notified } => {
+                self.change(inbox, at, |stream, _| stream.is_notified = *is_notified);
+            }
             Operation::Barrier | Operation::SkipTo(_) | Operation::Reported(_) => {}
         }
         at

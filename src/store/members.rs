@@ -443,11 +443,21 @@ impl PartitionLog {
         count: Number,
         committed: Offset,
     ) -> u64 {
+        tally.unread(count, self.committed_number(tally, room, committed))
+    }
+
+    /// Returns the last number that a room has given up to `committed`. `tally` is as in [`Self::unread_by`].
+    pub(super) fn committed_number(
+        &self,
+        tally: &Tally,
+        room: &StreamKey,
+        committed: Offset,
+    ) -> Number {
         let later = self.stream(room).into_iter();
         let mut later = later.flat_map(|stream| stream.after(committed));
         let next = later.find(|entry| entry.number > 0);
         let last = next.map_or(tally.number, |entry| entry.number - 1);
-        tally.unread(count, last.min(tally.number))
+        last.min(tally.number)
     }
 
     /// Returns the state of a membership for the user's index, or `None` if the room does not know the user.

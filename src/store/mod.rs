@@ -69,10 +69,10 @@ pub use self::eviction::Eviction;
 pub(crate) use self::eviction::{Evictor, Plan};
 pub use self::feed::{Feed, FeedEntry, FeedOffsets, Lane};
 pub use self::feed_event::{
-    Consumer, EventKind, FeedEvent, FeedFilter, Gap, MessageRecord, SortKey,
+    Consumer, EventKind, FeedEvent, FeedFilter, Gap, MessageRecord, Payer, SortKey, UnreadCount,
 };
-pub(crate) use self::feed_trim::FeedSurvey;
 pub use self::feed_trim::FeedTrim;
+pub(crate) use self::feed_trim::{FeedSurvey, Loss};
 pub use self::history::{Ballot, Branch, Epoch, Fork, History, Offset, Position, Process};
 pub use self::journal::{Change, Changes, CopyId, Journal, Place, Taken};
 pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned};

@@ -110,8 +110,8 @@ pub enum Operation {
         stream: StreamKey,
         offsets: Vec<Offset>,
     },
-    /// Records that the backend is told of the unread messages in an inbox. That lasts until the next [`Self::Read`].
-    Notified(StreamKey),
+    /// Records whether the backend is told of the unread messages in an inbox. A [`Self::Read`] ends that, too.
+    Notified { inbox: StreamKey, is_notified: bool },
     /// Stands for a [`Self::Barrier`] at each offset up to this one, and for at least one.
     SkipTo(Offset),
 }

@@ -244,7 +244,7 @@ impl PartitionLog {
         committed: Offset,
         sent: &SentMarks,
     ) -> Option<Arc<FeedEvent>> {
-        let event = self.feed.lane(consumer, stream)?.get(&offset)?;
+        let event = self.feed.event(consumer, stream, offset)?;
         let record = event.record();
         let erased = record.and_then(|it| self.erased_at(stream, it));
         if Some(offset).max(erased) > Some(committed) {

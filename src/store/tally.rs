@@ -85,7 +85,22 @@ impl Tally {
     pub(super) fn unread(&self, read: Number, last: Number) -> u64 {
         let later = &self.uncounted[self.uncounted.partition_point(|run| run.last <= read)..];
         let within = |run: &Run| (run.last.min(last) + 1).saturating_sub(run.first.max(read + 1));
-        (last.saturating_sub(read)).saturating_sub(later.iter().map(within).sum())
+        let uncounted = later.iter().take_while(|run| run.first <= last).map(within);
+        (last.saturating_sub(read)).saturating_sub(uncounted.sum())
+    }
+
+    /// Returns a function like [`Self::unread`] for many members. The runs are added up once, and each call is a binary search.
+    pub(super) fn counter(&self) -> impl Fn(Number, Number) -> u64 {
+        let (runs, mut sums) = (&self.uncounted, vec![0]);
+        for run in runs {
+            sums.push(sums[sums.len() - 1] + run.last + 1 - run.first);
+        }
+        let counted_through = move |number: Number| {
+            let before = runs.partition_point(|run| run.last <= number);
+            let begun = (runs.get(before)).map_or(0, |run| (number + 1).saturating_sub(run.first));
+            number.saturating_sub(sums[before] + begun)
+        };
+        move |read, last| counted_through(last).saturating_sub(counted_through(read))
     }
 
     /// Returns the run of messages that do not count, if it has this number.
@@ -195,6 +210,22 @@ mod tests {
         let unread = [0, 3, 5, 9, 10, 11].map(|read| tally.unread(read, 10));
         assert_eq!(unread, [6, 4, 4, 1, 0, 0]);
         assert_eq!(tally.unread(0, 4), 2);
+    }
+
+    #[test]
+    fn the_counter_for_many_members_agrees_with_the_count_for_one() {
+        for deleted in 0..256 {
+            let mut tally = Tally::default();
+            uncount(
+                &mut tally,
+                (1..=8).filter(|bit| deleted >> (bit - 1) & 1 == 1),
+                1,
+            );
+            let counter = tally.counter();
+            for (read, last) in (0..10).flat_map(|read| (0..10).map(move |last| (read, last))) {
+                assert_eq!(counter(read, last), tally.unread(read, last), "{tally:?}");
+            }
+        }
     }
 
     #[test]

@@ -1,9 +1,15 @@
 //! Finds the users who have not read a message in time, for the event `unread`.
 //!
-//! An inbox and a membership each have a flag: their user *is notified*. The operation that adds the event sets it, and
-//! reading clears it. So any owner can tell from its copy alone which events are due.
+//! An inbox and a membership each have a flag: their user *is notified*. It is set together with the event. Reading clears
+//! it, and so does the loss of the event. So any owner can tell from its copy alone which events are due.
+//!
+//! *Invariant:* a look reads each message and each member once. A sender chooses the number of messages, and how many of them
+//! are deleted, so no work may grow with the product.
 
-use super::feed_event::{Consumer, EventKind, FeedEvent};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::feed_event::{Consumer, EventKind, FeedEvent, UnreadCount};
 use super::history::Offset;
 use super::keyed::{Key, Value, Versioned};
 use super::log::PartitionLog;
@@ -33,11 +39,30 @@ pub(crate) struct Overdue {
 }
 
 impl Overdue {
-    /// Returns the messages after an offset that count as unread.
-    fn unread(self, stream: &Stream, read: Offset) -> impl Iterator<Item = &Entry> {
-        let committed = (stream.after(read)).take_while(move |it| it.offset <= self.committed);
-        committed.filter(|it| it.state_as_of(Offset::MAX) != Some(MessageState::Deleted))
+    /// Returns the messages after an offset for which a user may be notified now.
+    fn candidates(self, stream: &Stream, read: Offset) -> impl Iterator<Item = &Entry> {
+        let end = if self.is_displaced {
+            self.committed
+        } else {
+            self.through
+        };
+        unread(stream, read.max(self.after), end)
     }
+}
+
+/// Returns the messages after one offset and up to another that are not deleted.
+fn unread(stream: &Stream, read: Offset, through: Offset) -> impl Iterator<Item = &Entry> {
+    let entries = (stream.after(read)).take_while(move |entry| entry.offset <= through);
+    entries.filter(|entry| entry.state_as_of(Offset::MAX) != Some(MessageState::Deleted))
+}
+
+/// The result of a look at a stream.
+#[derive(Debug, Default)]
+pub(crate) struct Look {
+    /// The events, and then the flags of their users. So no copy has a flag without its event.
+    pub operations: Vec<Operation>,
+    /// Number of memberships that were read, also ended ones.
+    pub members: usize,
 }
 
 impl PartitionLog {
@@ -46,54 +71,63 @@ impl PartitionLog {
         !stream.is_room() || (1..=MEMBERS_MAX).contains(&self.count_live(stream))
     }
 
-    /// Returns an operation for each user who has to be notified.
-    pub(crate) fn notifying(&self, key: &StreamKey, overdue: Overdue) -> Vec<Operation> {
-        match (key, self.stream(key).filter(|_| self.reports_unread(key))) {
-            (_, None) => Vec::new(),
-            (StreamKey::Inbox(user), Some(inbox)) => {
-                Vec::from_iter(self.notifying_user(user, inbox, overdue))
-            }
-            (StreamKey::Room(_), Some(_)) => (self.keyed_of(key, Some(&Key::Members)))
-                .map_while(|(name, state, _)| match name {
-                    Key::Member(user) => Some(self.notifying_member(key, user, state, overdue)),
-                    _ => None,
-                })
-                .flatten()
-                .collect(),
-        }
+    /// Finds the users who have to be notified.
+    pub(crate) fn notifying(&self, key: &StreamKey, overdue: Overdue) -> Look {
+        let stream = self.stream(key).filter(|_| self.reports_unread(key));
+        let look = stream.and_then(|stream| match key {
+            StreamKey::Inbox(user) => self.notifying_user(user, stream, overdue),
+            StreamKey::Room(_) => self.notifying_members(key, stream, overdue),
+        });
+        look.unwrap_or_default()
     }
 
-    fn notifying_user(&self, user: &UserId, inbox: &Stream, overdue: Overdue) -> Option<Operation> {
-        let (key, after) = (StreamKey::from(user), overdue.after);
-        let first = overdue.unread(inbox, inbox.read.max(after)).next()?;
-        let is_due = first.offset <= overdue.through || overdue.is_displaced && inbox.read <= after;
-        (is_due && !inbox.is_notified).then(|| {
-            let count = overdue.unread(inbox, inbox.read).count() as u64;
-            let event = self.unread_event(&key, user, (first, count), overdue);
-            Reported::new(Operation::Notified(key), event, vec![Consumer::Webhook]).into()
+    fn notifying_user(&self, user: &UserId, inbox: &Stream, overdue: Overdue) -> Option<Look> {
+        if inbox.is_notified {
+            return None;
+        }
+        let first = overdue.candidates(inbox, inbox.read).next()?;
+        (first.offset <= overdue.through || inbox.read <= overdue.after).then(|| {
+            let key = StreamKey::from(user);
+            let users = vec![UnreadCount {
+                user: user.clone(),
+                count: unread(inbox, inbox.read, overdue.committed).count() as u64,
+            }];
+            let flag = Operation::Notified {
+                inbox: key.clone(),
+                is_notified: true,
+            };
+            Look {
+                operations: vec![self.reporting_unread(flag, &key, (first, users), overdue)],
+                members: 0,
+            }
         })
     }
 
-    fn notifying_member(
+    fn notifying_members(
         &self,
         room: &StreamKey,
-        user: &UserId,
-        state: &Versioned,
+        stream: &Stream,
         overdue: Overdue,
-    ) -> Option<Operation> {
-        let (member, version) = record(Some(state), self.erased(room))?;
-        let (tally, after) = (self.tally(room)?, overdue.after);
-        let mut unread = overdue.unread(self.stream(room)?, member.read.max(after));
-        let first = unread.find(|it| it.number > member.count && it.version >= member.since)?;
-        let has_older = tally.unread(member.count, first.number - 1) > 0;
-        let is_due = first.offset <= overdue.through
-            || overdue.is_displaced && member.read <= after && has_older;
-        // A member whose unread messages were all deleted has nothing to read, and would never be notified again.
-        let is_notified = member.is_notified && (has_older || first.number == member.count + 1);
-        (is_due && !is_notified).then(|| {
-            let count = self.unread_by(tally, room, member.count, overdue.committed);
-            let event = self.unread_event(room, user, (first, count), overdue);
-            let value = Value::Member(MembershipRecord {
+    ) -> Option<Look> {
+        let candidates = overdue.candidates(stream, 0);
+        let candidates: Vec<_> = candidates.filter(|entry| entry.number > 0).collect();
+        let tally = self.tally(room).filter(|_| !candidates.is_empty())?;
+        let (count, erased) = (tally.counter(), self.erased(room));
+        let last = self.committed_number(tally, room, overdue.committed);
+        // Returns the place of the message that a member is notified of, and the membership afterwards.
+        let notice = |member: MembershipRecord| {
+            let is_read =
+                |entry: &&Entry| entry.offset <= member.read || entry.number <= member.count;
+            // Only a merge puts messages after the read position that are older than the membership.
+            let place = (candidates.partition_point(is_read)..candidates.len())
+                .find(|place| candidates[*place].version >= member.since)?;
+            let first = candidates[place];
+            let has_older = count(member.count, first.number - 1) > 0;
+            let is_due =
+                first.offset <= overdue.through || member.read <= overdue.after && has_older;
+            // A member whose unread messages were all deleted has nothing to read, and would never be notified again.
+            let is_notified = member.is_notified && (has_older || first.number == member.count + 1);
+            let notified = MembershipRecord {
                 is_notified: true,
                 // So the same deleted messages do not end this notice, too.
                 count: if has_older {
@@ -102,31 +136,113 @@ impl PartitionLog {
                     first.number - 1
                 },
                 ..member
-            });
-            let put = Self::putting(
+            };
+            (is_due && !is_notified).then_some((place, notified))
+        };
+        let (mut by_message, mut flags, mut members) =
+            (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
+        for (key, state, _) in self.keyed_of(room, Some(&Key::Members)) {
+            let Key::Member(user) = key else { break };
+            members += 1;
+            if let Some((member, version)) = record(Some(state), erased)
+                && let Some((place, notified)) = notice(member)
+            {
+                by_message.entry(place).or_default().push(UnreadCount {
+                    user: user.clone(),
+                    count: count(member.count, last),
+                });
+                flags.push(Self::setting_member(room, user, notified, version));
+            }
+        }
+        let events = by_message.into_iter().map(|(place, users)| {
+            self.reporting_unread(
+                Operation::Barrier,
                 room,
-                Key::Member(user.clone()),
-                Versioned { version, value },
-            );
-            Reported::new(put, event, vec![Consumer::Webhook]).into()
+                (candidates[place], users),
+                overdue,
+            )
+        });
+        let operations = events.chain(flags).collect();
+        Some(Look {
+            operations,
+            members,
         })
     }
 
-    fn unread_event(
-        &self,
-        stream: &StreamKey,
+    fn setting_member(
+        room: &StreamKey,
         user: &UserId,
-        (entry, count): (&Entry, u64),
+        member: MembershipRecord,
+        version: Version,
+    ) -> Operation {
+        let value = Value::Member(member);
+        Self::putting(
+            room,
+            Key::Member(user.clone()),
+            Versioned { version, value },
+        )
+    }
+
+    /// Adds to an operation the one event for all users who have not read a message.
+    fn reporting_unread(
+        &self,
+        operation: Operation,
+        stream: &StreamKey,
+        (entry, users): (&Entry, Vec<UnreadCount>),
         overdue: Overdue,
-    ) -> FeedEvent {
-        FeedEvent {
+    ) -> Operation {
+        let event = FeedEvent {
             stream: stream.clone(),
             at: self.next_version(overdue.clock),
             kind: EventKind::Unread {
-                user: user.clone(),
-                count,
+                users: users.into(),
                 record: self.record_of(entry, overdue.committed),
             },
+        };
+        Reported::new(operation, event, vec![Consumer::Webhook]).into()
+    }
+
+    /// Returns the operations that clear the flags of the users whose `unread` is among these lost events. Otherwise a sender
+    /// whose events are given up could keep its recipients from being notified of anybody's messages.
+    pub(super) fn withdrawing_notices(
+        &self,
+        stream: &StreamKey,
+        lost: &[Arc<FeedEvent>],
+    ) -> Vec<Operation> {
+        let mut last_lost = BTreeMap::new();
+        for (event, record) in lost
+            .iter()
+            .filter_map(|event| Some((event, event.record()?)))
+        {
+            let users = event.unread_by().iter();
+            last_lost.extend(users.map(|unread| (&unread.user, record.position.offset)));
         }
+        // The flag of a user who has read the message belongs to a later event.
+        let withdrawing = |(user, message): (&UserId, Offset)| {
+            if stream.is_room() {
+                let state = self.keyed(stream, &Key::Member(user.clone()));
+                let (mut member, version) = record(state, self.erased(stream))?;
+                (std::mem::take(&mut member.is_notified) && member.read < message)
+                    .then(|| Self::setting_member(stream, user, member, version))
+            } else {
+                let inbox = self.stream(stream)?;
+                (inbox.is_notified && inbox.read < message).then(|| Operation::Notified {
+                    inbox: stream.clone(),
+                    is_notified: false,
+                })
+            }
+        };
+        last_lost.into_iter().filter_map(withdrawing).collect()
+    }
+
+    /// Returns the message from which a stream has to be looked at again, because an `unread` is lost: the next one of another
+    /// sender. An event about the same sender's would be lost in the same way.
+    pub(crate) fn after_lost_notice(&self, lost: &FeedEvent) -> Option<Offset> {
+        let EventKind::Unread { record, .. } = &lost.kind else {
+            return None;
+        };
+        let mut later = self.stream(&lost.stream)?.after(record.position.offset);
+        let other = later.find(|entry| entry.message.from() != record.message.from());
+        other.map(|entry| entry.offset)
     }
 }

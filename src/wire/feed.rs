@@ -9,7 +9,7 @@ use super::{Wire, WireError, proto};
 use crate::protocol::{Messages, StoredMessage};
 use crate::store::{
     Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, Key, Message, MessageRecord,
-    Operation, Reported, Rights,
+    Operation, Reported, Rights, UnreadCount,
 };
 
 /// Converts the event that an operation adds to the feed, if it has one.
@@ -98,6 +98,24 @@ fn read_record(
     })
 }
 
+impl Wire for UnreadCount {
+    type Proto = feed_event::UnreadCount;
+
+    fn into_proto(self) -> Self::Proto {
+        feed_event::UnreadCount {
+            user: self.user.into_proto(),
+            count: self.count,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            user: Wire::from_proto(proto.user)?,
+            count: number(proto.count)?,
+        })
+    }
+}
+
 impl Wire for FeedEvent {
     type Proto = proto::FeedEvent;
 
@@ -105,13 +123,8 @@ impl Wire for FeedEvent {
         let kind = match self.kind {
             EventKind::Message(record) => Kind::Message(record.into_proto()),
             EventKind::Changed(record) => Kind::Changed(record.into_proto()),
-            EventKind::Unread {
-                user,
-                count,
-                record,
-            } => Kind::Unread(feed_event::Unread {
-                user: user.into_proto(),
-                count,
+            EventKind::Unread { users, record } => Kind::Unread(feed_event::Unread {
+                users: users.to_vec().into_proto(),
                 record: Some(record.into_proto()),
             }),
             EventKind::Member {
@@ -154,11 +167,13 @@ fn read_event(proto: proto::FeedEvent, appended: Option<&Message>) -> Result<Fee
     let kind = match proto.kind.ok_or(WireError::UnknownKind("event"))? {
         Kind::Message(it) => EventKind::Message(read_record(it, appended)?),
         Kind::Changed(it) => EventKind::Changed(Wire::from_proto(it)?),
-        Kind::Unread(it) => EventKind::Unread {
-            user: Wire::from_proto(it.user)?,
-            count: number(it.count)?,
-            record: required(it.record)?,
-        },
+        Kind::Unread(unread) => {
+            ensure(!unread.users.is_empty(), "users of an event")?;
+            EventKind::Unread {
+                users: Vec::from_proto(unread.users)?.into(),
+                record: required(unread.record)?,
+            }
+        }
         Kind::Member(it) => EventKind::Member {
             user: Wire::from_proto(it.user)?,
             rights: it
@@ -219,14 +234,17 @@ impl Wire for FeedTrim {
             partition: self.partition.into_proto(),
             consumer: self.consumer.into_proto(),
             through: Some(self.through.into_proto()),
+            offsets: self.offsets,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        ensure(proto.offsets.is_sorted(), "order of events")?;
         Ok(Self {
             partition: Wire::from_proto(proto.partition)?,
             consumer: Wire::from_proto(proto.consumer)?,
             through: required(proto.through)?,
+            offsets: list(proto.offsets, number)?,
         })
     }
 }

@@ -378,7 +378,12 @@ impl Wire for Operation {
                 stream: Some(stream.into_proto()),
                 offsets,
             }),
-            Self::Notified(inbox) => operation::Kind::Notified(inbox.into_proto()),
+            Self::Notified { inbox, is_notified } => {
+                operation::Kind::Notified(operation::Notified {
+                    inbox: Some(inbox.into_proto()),
+                    is_notified,
+                })
+            }
             Self::Barrier | Self::Reported(_) => operation::Kind::Barrier(proto::Empty {}),
         };
         proto::Operation {
@@ -406,7 +411,10 @@ impl Wire for Operation {
                 stream: required(it.stream)?,
                 offsets: list(it.offsets, number)?,
             },
-            operation::Kind::Notified(inbox) => Self::Notified(Wire::from_proto(inbox)?),
+            operation::Kind::Notified(notified) => Self::Notified {
+                inbox: required(notified.inbox)?,
+                is_notified: notified.is_notified,
+            },
             operation::Kind::Recount(it) => Self::Recount {
                 stream: required(it.stream)?,
                 recount: Recount {

@@ -108,7 +108,7 @@ impl Told {
                 let known = self.members.entry(user.clone()).or_default();
                 *known = (*version, rights.is_none()).max(*known);
             }
-            EventKind::Unread { user, .. } => _ = self.notified.insert(user.clone()),
+            EventKind::Unread { users, .. } => _ = self.notified.insert(users[0].user.clone()),
             EventKind::Removed { key, version } => {
                 let known = self.removals.entry(key.clone()).or_default();
                 *known = (*version).max(*known);

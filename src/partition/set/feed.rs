@@ -7,7 +7,8 @@ use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::ring::PartitionId;
 use crate::store::{
-    Ballot, Consumer, FeedEvent, FeedTrim, Lane, Millis, Offset, Operation, PartitionLog, Position,
+    Ballot, Consumer, FeedEvent, FeedTrim, Lane, Loss, Millis, Offset, Operation, PartitionLog,
+    Position,
 };
 
 /// Time for which an owner keeps events that it sends to nobody: those for readers, and those of a consumer that it lacks.
@@ -36,7 +37,7 @@ impl<T> PartitionSet<T> {
         ctx: &Context<'_>,
         consumer: Consumer,
         stream: &StreamKey,
-    ) -> Option<impl Iterator<Item = (Position, &'a FeedEvent)> + use<'a, T>> {
+    ) -> Option<impl Iterator<Item = (Position, &'a Arc<FeedEvent>)> + use<'a, T>> {
         let (copy, committed) = self.sending(ctx, stream)?;
         let lane = copy.feed.lane(consumer, stream)?;
         let gaps = copy.feed.gaps(consumer).filter(|(of, _)| *of == stream);
@@ -44,7 +45,7 @@ impl<T> PartitionSet<T> {
         let first = (gaps.clone().into_iter()).filter_map(|it| lane.get_key_value(&it));
         let all = first.chain(lane.iter().filter(move |(it, _)| !gaps.contains(it)));
         let committed = all.take_while(move |(offset, _)| **offset <= committed);
-        Some(committed.map(|(offset, event)| (copy.history().position(*offset), &**event)))
+        Some(committed.map(|(offset, event)| (copy.history().position(*offset), event)))
     }
 
     /// Returns one of the [waiting events](Self::waiting_events) as it is to be sent now, if this node may still send it.
@@ -67,6 +68,31 @@ impl<T> PartitionSet<T> {
         copy.is_some_and(|it| it.history().position(0).epoch == epoch)
     }
 
+    /// Returns true if an event to which this node has given a position is still in its feed.
+    pub fn has_event(
+        &self,
+        ctx: &Context<'_>,
+        consumer: Consumer,
+        stream: &StreamKey,
+        at: Position,
+    ) -> bool {
+        self.owns_since(ctx, stream, at.epoch)
+            && self
+                .stored_event(ctx, consumer, stream, at.offset)
+                .is_some()
+    }
+
+    fn stored_event(
+        &self,
+        ctx: &Context<'_>,
+        consumer: Consumer,
+        stream: &StreamKey,
+        offset: Offset,
+    ) -> Option<&Arc<FeedEvent>> {
+        let copy = self.of(ctx.partition(stream)).copy()?;
+        copy.feed.event(consumer, stream, offset)
+    }
+
     /// Removes events of a stream that their consumer has taken.
     pub fn settle(
         &mut self,
@@ -75,6 +101,9 @@ impl<T> PartitionSet<T> {
         stream: &StreamKey,
         offsets: Vec<Offset>,
     ) {
+        if offsets.is_empty() {
+            return;
+        }
         let operation = Operation::Settle {
             consumer,
             stream: stream.clone(),
@@ -83,19 +112,48 @@ impl<T> PartitionSet<T> {
         self.apply(ctx, ctx.partition(stream), vec![operation]);
     }
 
-    /// Replaces events of a stream by a gap, if this node owns it.
-    pub fn give_up(
+    /// Adds a gap for one [part](FeedEvent::part) of an event, which its consumer refuses. The event goes if no other part
+    /// is still to be sent.
+    pub fn give_up_part(
         &mut self,
         ctx: &Context<'_>,
         consumer: Consumer,
         stream: &StreamKey,
-        offsets: Vec<Offset>,
+        (offset, part): (Offset, usize),
+        is_last: bool,
     ) {
+        if let Some(event) = self.stored_event(ctx, consumer, stream, offset) {
+            let (events, settled) = (
+                vec![event.part(part)],
+                Vec::from_iter(is_last.then_some(offset)),
+            );
+            self.lose(ctx, consumer, stream, &Loss { events, settled });
+        }
+    }
+
+    /// Replaces events of a stream by a gap.
+    fn give_up(
+        &mut self,
+        ctx: &Context<'_>,
+        consumer: Consumer,
+        stream: &StreamKey,
+        settled: Vec<Offset>,
+    ) {
+        let stored = |offset: &Offset| self.stored_event(ctx, consumer, stream, *offset);
+        let events = settled.iter().filter_map(stored).cloned().collect();
+        self.lose(ctx, consumer, stream, &Loss { events, settled });
+    }
+
+    /// Carries out a loss, if this node owns the stream.
+    fn lose(&mut self, ctx: &Context<'_>, consumer: Consumer, stream: &StreamKey, loss: &Loss) {
         let partition = ctx.partition(stream);
         let machine = self.of(partition);
         if let Some(copy) = machine.copy().filter(|_| machine.is_owner()) {
-            let given_up = Effect::GivenUp(consumer, stream.clone(), offsets.len());
-            self.apply(ctx, partition, copy.giving_up(consumer, stream, offsets));
+            let operations = copy.giving_up(consumer, stream, loss, ctx.config.feed.bytes_max);
+            self.apply(ctx, partition, operations);
+            self.await_reads_again(ctx, stream, &loss.events);
+            let count = loss.events.iter().map(|event| event.parts()).sum();
+            let given_up = Effect::GivenUp(consumer, stream.clone(), count);
             (self.effects).extend((consumer != Consumer::Readers).then_some(given_up));
         }
     }

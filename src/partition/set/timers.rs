@@ -28,6 +28,13 @@ impl UnreadTimers {
         }
     }
 
+    /// Sets a timer. If the stream has one, the earlier time and the earlier message count.
+    pub fn bring_forward(&mut self, stream: &StreamKey, timer: Timer) {
+        let old = self.by_stream.get(stream).copied().unwrap_or(timer);
+        let (due_ms, first) = (old.due_ms.min(timer.due_ms), old.first.min(timer.first));
+        self.set(stream, Timer { due_ms, first });
+    }
+
     /// Sets or replaces the timer of a stream.
     pub fn set(&mut self, stream: &StreamKey, timer: Timer) {
         if let Some(old) = self.by_stream.insert(stream.clone(), timer) {

@@ -1,20 +1,25 @@
 //! Adds the event `unread` to the feed when it is due.
 
+use std::sync::Arc;
+
 use super::PartitionSet;
 use super::timers::Timer;
 use crate::config::{WebhookEvent, millis};
 use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::ring::PartitionId;
-use crate::store::{Millis, Offset, Overdue, WhenFull};
+use crate::store::{FeedEvent, Millis, Offset, Overdue, WhenFull};
 
 /// Minimum time between two looks at a stream, each of which reads all its members.
 const LOOK_MS: Millis = 250;
-/// Size of the events after which a look leaves the other members to the next one. Each event has the whole message.
-const LOOK_BYTES: usize = 1024 * 1024;
+/// Time between two looks for each unit of the first one's work. A sender who deletes what was not read can have all members
+/// notified again and again. This allows 500 a second in one room.
+const WORK_MS: Millis = 2;
+/// Number of members whose reading is one unit of work. So is a look, and each of its operations.
+const MEMBERS_PER_WORK: usize = 32;
 /// Time that a new owner leaves to readers, whose acknowledgements had nowhere to go.
 const NEW_OWNER_MS: Millis = 2000;
-/// Number of streams and events after which a shard leaves the rest to its next tick.
+/// Work after which a shard leaves the rest to its next tick.
 const WORK_MAX: usize = 256;
 
 impl<T> PartitionSet<T> {
@@ -44,6 +49,23 @@ impl<T> PartitionSet<T> {
         }
     }
 
+    /// Sets the timer for the messages that the `unread` among these lost events of one stream has stood for.
+    pub(super) fn await_reads_again(
+        &mut self,
+        ctx: &Context<'_>,
+        stream: &StreamKey,
+        lost: &[Arc<FeedEvent>],
+    ) {
+        let notice = lost.iter().rfind(|event| !event.unread_by().is_empty());
+        if ctx.config.feed.filter.posts(WebhookEvent::Unread)
+            && let Some((copy, notice)) = self.of(ctx.partition(stream)).copy().zip(notice)
+            && let first @ Some(_) = copy.after_lost_notice(notice)
+        {
+            let due_ms = millis(ctx.now) + LOOK_MS;
+            self.unread.bring_forward(stream, Timer { due_ms, first });
+        }
+    }
+
     /// Looks at the streams whose timers are due.
     pub(super) fn report_unread(&mut self, ctx: &Context<'_>) {
         let mut work = 0;
@@ -54,7 +76,7 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Adds the events of one stream, and sets its next timer. Returns the number of events.
+    /// Adds the events of one stream, and sets its next timer. Returns the work that it took.
     fn look_for_unread(
         &mut self,
         ctx: &Context<'_>,
@@ -82,11 +104,10 @@ impl<T> PartitionSet<T> {
             first.map_or(0, |it| it - 1),
             ctx.config.feed.unread_after_ms,
         );
-        let mut through = 0;
+        let (mut through, mut next) = (0, None);
         for entry in stream.after(after) {
             if entry.offset > committed || entry.at_ms + wait_ms > now {
-                let (due_ms, first) = (soon.max(entry.at_ms + wait_ms), Some(entry.offset));
-                self.unread.set(key, Timer { due_ms, first });
+                next = Some(entry);
                 break;
             }
             through = entry.offset;
@@ -99,22 +120,14 @@ impl<T> PartitionSet<T> {
             committed,
             clock: ctx.clock(),
         };
-        let (mut operations, mut bytes) = (copy.notifying(key, overdue), 0);
-        operations.retain(|it| {
-            bytes += it.size();
-            bytes - it.size() < LOOK_BYTES
-        });
-        if bytes >= LOOK_BYTES {
-            self.unread.set(
-                key,
-                Timer {
-                    due_ms: soon,
-                    first,
-                },
-            );
+        let look = copy.notifying(key, overdue);
+        let work = look.operations.len() + look.members / MEMBERS_PER_WORK;
+        if let Some(entry) = next {
+            let rested = soon.max(now + work as Millis * WORK_MS);
+            let (due_ms, first) = (rested.max(entry.at_ms + wait_ms), Some(entry.offset));
+            self.unread.set(key, Timer { due_ms, first });
         }
-        let count = operations.len();
-        self.apply(ctx, partition, operations);
-        count
+        self.apply(ctx, partition, look.operations);
+        work
     }
 }

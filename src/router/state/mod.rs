@@ -129,7 +129,7 @@ pub struct Router {
     pub(super) lost_nodes: Mutex<LostNodes>,
     /// Wakes the consumers of the feed on each tick at which it has events.
     pub(super) feed_wake: Notify,
-    /// Time before which the feed is not searched for its oldest events again, in milliseconds.
+    /// Time before which the feed is not searched again for events to give up, in milliseconds.
     pub(super) feed_survey_ms: AtomicU64,
 
     // Operators

@@ -3,7 +3,7 @@
 use super::*;
 use crate::protocol::{Messages, Page};
 use crate::store::{
-    Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, MessageRecord, Reported,
+    Consumer, EventKind, FeedEntry, FeedEvent, FeedTrim, Gap, MessageRecord, Reported, UnreadCount,
 };
 
 fn record() -> MessageRecord {
@@ -52,9 +52,16 @@ fn operations() -> Vec<Operation> {
         rights,
         version: VERSION,
     };
-    let unread = EventKind::Unread {
-        user: user("bob"),
+    let notified = Operation::Notified {
+        inbox: inbox("bob"),
+        is_notified: true,
+    };
+    let count = |name| UnreadCount {
+        user: user(name),
         count: 3,
+    };
+    let unread = EventKind::Unread {
+        users: ["bob", "cy"].map(count).into(),
         record: record(),
     };
     let alone = [
@@ -73,7 +80,7 @@ fn operations() -> Vec<Operation> {
     ];
     let joined = [
         (append(), EventKind::Message(record())),
-        (Operation::Notified(inbox("bob")), unread),
+        (notified, unread),
         (settle.clone(), EventKind::Gap(gap)),
     ];
     let all = joined
@@ -119,6 +126,7 @@ pub fn requests() -> Vec<(&'static str, Request)> {
         partition,
         consumer,
         through: position(20),
+        offsets: vec![3, 20],
     };
     vec![
         ("feed", Request::Replica(partition, append.into())),

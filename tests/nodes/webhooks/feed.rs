@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::receiver::Receiver;
 use super::telling::field;
 use super::{DELIVERY, cluster_and_dead_receiver, cluster_and_receiver, hooked, session_at};
-use crate::support::{Cluster, PATIENCE, Signal, wait_until};
+use crate::support::{Cluster, Node, PATIENCE, Signal, wait_until};
 
 const ALL: &str = "--webhook-events=message,changed,member,read,removed";
 
@@ -128,4 +128,73 @@ fn beyond_its_share_the_feed_gives_up_the_oldest_events_and_says_how_many() {
     assert!((2000..2900).contains(&lost), "{lost}");
     let bodies: Vec<_> = events[1..].iter().map(|it| it["body"].clone()).collect();
     assert_eq!(bodies, (lost..3000).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_flood_in_a_shared_room_leaves_the_events_of_others_in_both_copies() {
+    let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-share=1"];
+    let (mut cluster, address) = cluster_and_dead_receiver(2, &flags);
+    let send = |user: &str, count: usize, body: &str| {
+        let (mut client, _) = session_at(&cluster.nodes[0], user);
+        for id in (0..count).map(|number| number.to_string()) {
+            let request = json!({"type": "send", "id": id, "to": {"room": "r"}, "body": body});
+            assert_eq!(client.request(&request)["status"], "accepted");
+        }
+    };
+    send("alice", 20, "hello");
+    send("mallory", 40, &"x".repeat(20_000));
+    wait_until(PATIENCE, "both copies keep to the share", || {
+        (cluster.nodes.iter()).all(|node| node.metric("ringpost_feed_bytes") < 201_000)
+    });
+    let has_given_up = |node: &Node| node.metric("ringpost_feed_dropped_total") > 0;
+    let owner = cluster
+        .nodes
+        .iter()
+        .position(has_given_up)
+        .expect("an owner");
+    cluster.nodes[owner].signal(Signal::Kill);
+    let receiver = Receiver::start(address, |_| 204);
+    wait_until(DELIVERY, "the feed is empty", || {
+        cluster.nodes[1 - owner].metric("ringpost_feed_bytes") == 0
+    });
+    let events = receiver.events_of("room:r");
+    let of_alice = events.iter().filter(|event| event["from"] == "alice");
+    assert_eq!(of_alice.count(), 20);
+    assert_eq!(events[0]["count"], 60 - (events.len() - 1));
+}
+
+#[test]
+fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_takes() {
+    let flags = ["--webhook-events=unread", "--unread-after=1s"];
+    let (cluster, address) = cluster_and_dead_receiver(2, &flags);
+    let (node, body) = (&cluster.nodes[0], "x".repeat(10_000));
+    let members: Vec<_> = (100..250).map(|number| format!("u{number}")).collect();
+    node.call_admin(
+        "PATCH",
+        "/v1/rooms/r/members",
+        &json!({"add": members}).to_string(),
+    );
+    let message = json!({"from": "ann", "to": {"room": "r"}, "body": body});
+    node.call_admin("POST", "/v1/send", &message.to_string());
+    let feed_bytes = |node: &Node| node.metric("ringpost_feed_bytes");
+    wait_until(DELIVERY, "both copies have the text once", || {
+        (cluster.nodes.iter()).all(|node| (10_000..20_000).contains(&feed_bytes(node)))
+    });
+    let receiver = Receiver::start(address, |request| {
+        if request.body.contains(r#""user":"u130""#) {
+            400
+        } else {
+            204
+        }
+    });
+    wait_until(2 * DELIVERY, "the feed is empty", || {
+        cluster.nodes.iter().all(|node| feed_bytes(node) == 0)
+    });
+    let (gaps, unread): (Vec<_>, Vec<_>) =
+        (receiver.events().into_iter()).partition(|event| event["type"] == "gap");
+    assert_eq!((gaps.len(), &gaps[0]["count"]), (1, &json!(1)));
+    let taken: Vec<_> = members.iter().filter(|user| *user != "u130").collect();
+    assert_eq!(json!(field(&unread, "user")), json!(taken));
+    assert!(unread.iter().all(|event| event["body"] == body));
+    assert!((receiver.requests().iter()).all(|request| request.body.len() <= 256 * 1024));
 }

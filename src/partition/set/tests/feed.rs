@@ -1,5 +1,7 @@
 //! The events that an owner adds to the feed, their bounds, and pages that go on in an archive.
 
+mod fairness;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -37,8 +39,12 @@ struct Node {
 
 impl Node {
     fn new(events: &[WebhookEvent]) -> Self {
-        let mut world = World::new(&["n1"]);
+        Self::of(World::new(&["n1"]), events)
+    }
+
+    fn of(mut world: World, events: &[WebhookEvent]) -> Self {
         let config = &mut world.config;
+        config.feed.bytes_max = 1 << 18;
         config.inboxes.age_max_ms = 10_000_000;
         config.rooms = StreamLimits {
             read_max: 3,
@@ -135,16 +141,17 @@ impl Node {
             .flatten();
         let read =
             |(at, _): (Position, _)| (at.offset, self.set.event(&ctx, consumer, key, at).unwrap());
-        let (offsets, events) = waiting.take(count).map(read).unzip();
+        let (offsets, events): (_, Vec<_>) = waiting.take(count).map(read).unzip();
         self.set.settle(&ctx, consumer, key, offsets);
-        events
+        let parts = |event: Arc<FeedEvent>| (0..event.parts()).map(move |part| event.part(part));
+        events.into_iter().flat_map(parts).collect()
     }
 
     /// Takes all events of the webhook, each as a short text.
     fn told(&mut self, key: &StreamKey) -> Vec<String> {
         let text = |it: Arc<FeedEvent>| match (&it.kind, it.record().map(|it| &it.message)) {
-            (EventKind::Unread { user, count, .. }, Some(message)) => {
-                format!("{user} {} {count}", message.id())
+            (EventKind::Unread { users, .. }, Some(message)) => {
+                format!("{} {} {}", users[0].user, message.id(), users[0].count)
             }
             (EventKind::Gap(gap), _) => format!("gap {}", gap.count),
             (_, Some(message)) => {
@@ -173,11 +180,15 @@ impl Node {
 
     /// Gives up all expendable events.
     fn trim(&mut self) {
+        self.trim_to(0);
+    }
+
+    fn trim_to(&mut self, bytes_max: usize) {
         let mut survey = FeedSurvey::default();
         self.set
             .copies()
             .for_each(|(id, copy)| survey.read(id, copy));
-        for trim in survey.finish(0) {
+        for trim in survey.finish(bytes_max) {
             self.set.trim_feed(&self.world.context(), &trim);
         }
     }
