@@ -64,6 +64,8 @@ struct Progress {
     streams: VecDeque<(StreamKey, Offset)>,
     /// The last id that was sent.
     id: Option<(Offset, MessageKey)>,
+    /// The end of the copy when all streams were sent. A replica gets the ids of later messages and changes with these.
+    ids_end: Option<Offset>,
 }
 
 impl Progress {
@@ -79,6 +81,7 @@ impl Progress {
             keyed: None,
             streams: lacking.collect(),
             id: None,
+            ids_end: None,
         }
     }
 
@@ -154,7 +157,12 @@ impl Progress {
         }
         // One more than can be taken, so that the space is full unless these are the last ones.
         let count = space.bytes / Chunk::ID_BYTES + 2;
-        let is_lacking = |id: &(Offset, MessageKey)| id.0 > self.since && Some(*id) > self.id;
+        let end = *self.ids_end.get_or_insert(copy.end());
+        let is_lacking = |&(offset, key): &(Offset, MessageKey)| {
+            offset > self.since
+                && Some((offset, key)) > self.id
+                && (offset <= end || copy.is_adopted(&key))
+        };
         let ids = copy.first_ids(count, is_lacking).into_iter();
         let taken: Vec<_> = ids.take_while(|_| space.take(Chunk::ID_BYTES)).collect();
         if let Some(&(key, offset)) = taken.last() {

@@ -293,6 +293,11 @@ impl PartitionLog {
         self.ids.get(key).map(|accepted| accepted.at)
     }
 
+    /// Returns true for an id that has come from another copy, without its message.
+    pub(crate) fn is_adopted(&self, key: &MessageKey) -> bool {
+        (self.ids.get(key)).is_some_and(|accepted| { accepted.author } == Author::UNKNOWN)
+    }
+
     /// Returns the change that gives a copy this owner and these branches.
     pub(super) fn head(&self) -> Change {
         Change::Head {

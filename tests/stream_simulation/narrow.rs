@@ -26,6 +26,10 @@ fn stored_bytes(world: &World) -> usize {
         .sum()
 }
 
+fn has_all_copies(world: &World) -> bool {
+    world.is_whole() && world.wrong_copies().is_none()
+}
+
 /// Returns three nodes with [`OLD_BYTES`] in two copies, on a network that has just become narrow.
 fn filled_cluster() -> World {
     let scenario = Scenario {
@@ -66,13 +70,10 @@ fn assert_copies_give_way_after(fault: Fault) {
     let start = world.now;
     world.strike(fault);
     world.run_until(start + 4 * SECOND);
-    assert!(
-        world.wrong_copies().is_some(),
-        "there is too little to copy"
-    );
+    assert!(!has_all_copies(&world), "there is too little to copy");
     // Even one node alone would have all the data by then.
     let deadline = start + 3 * OLD_BYTES as u64 * SECOND / NARROW / 2;
-    while world.wrong_copies().is_some() {
+    while !has_all_copies(&world) {
         assert_eq!(world.ledger.wrong, None);
         assert!(world.now < deadline, "the copying does not end");
         world.run_until(world.now + SECOND);

@@ -951,8 +951,9 @@ fn an_owner_whose_transfer_was_cut_short_keeps_the_marks_and_its_replicas_get_th
     cluster.block(1, 2);
     cluster.unwanted.insert(3);
     cluster.put(3, Key::Named("member".into()), Value::Maximum(2));
+    cluster.put(4, Key::Named("other".into()), Value::Maximum(1));
     cluster.run(2000);
-    // The replica gets a chunk that has only the entry.
+    // The replica gets a chunk that has only the first entry.
     cluster.chunk_bytes = 1;
     cluster.blocked.clear();
     let key = Key::Named("member".into());
