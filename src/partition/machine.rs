@@ -635,7 +635,7 @@ impl<T> Partition<T> {
     fn acknowledge(&mut self, step: &mut Step<'_, T>, to: Process, is_complete: bool) {
         if is_complete {
             self.aside.clear();
-            // The ids have arrived. A transfer that began before would have them without all of their messages.
+            // The last ids have arrived. A transfer that began before would have them without all of their messages.
             self.outgoing.clear();
         }
         // This acknowledgement covers the one before, if this step has several operations.
@@ -791,10 +791,15 @@ impl<T> Partition<T> {
             let Some(copy) = copy.filter(fits) else {
                 return;
             };
+            let has_ids = !chunk.content.ids.is_empty();
             copy.add(step.now, chunk.content, chunk.is_last);
             if chunk.is_last {
                 copy.fill();
                 return self.acknowledge(step, from, true);
+            }
+            if has_ids {
+                // A transfer from this copy that began before would have these ids without all of their messages.
+                self.outgoing.clear();
             }
         } else {
             if let Some(branch) = chunk.branch {

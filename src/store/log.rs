@@ -293,7 +293,7 @@ impl PartitionLog {
         self.ids.get(key).map(|accepted| accepted.at)
     }
 
-    /// Returns true for an id that has come from another copy, without its message.
+    /// Returns true for an id that has come by a merge, in a chunk or from the disk, and not by the operation of its message.
     pub(crate) fn is_adopted(&self, key: &MessageKey) -> bool {
         (self.ids.get(key)).is_some_and(|accepted| { accepted.author } == Author::UNKNOWN)
     }
@@ -362,7 +362,7 @@ impl PartitionLog {
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
         self.record_change(|| Change::Apply(now, operation.clone()));
-        let is_complete = self.is_complete();
+        let (is_complete, before) = (self.is_complete(), self.end());
         let epoch = self.branch.history.0.last_mut();
         let epoch = epoch.expect("an open copy has an epoch");
         epoch.last += 1;
@@ -372,6 +372,10 @@ impl PartitionLog {
         let at = epoch.last;
         if is_complete {
             self.branch.whole = at;
+        } else if let Some(point) = (self.resume_point.as_mut()).filter(|point| point.end == before)
+        {
+            // What the chunks have brought stays right for as long as no operation is missed.
+            point.end = at;
         }
         if let Operation::Reported(reported) = operation {
             self.add_event(at, reported);
@@ -457,7 +461,7 @@ impl PartitionLog {
             } => {
                 self.raise_floors(missing, at);
                 // An incomplete copy may lack messages of these branches that the owner already had, and an id without
-                // its message would keep the message from being merged. `SnapshotMeta` brings both.
+                // its message would keep the message from being merged. Chunks bring both.
                 if is_complete {
                     self.take_merged(at, branches, ids, *forgotten);
                 }

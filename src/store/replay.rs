@@ -166,7 +166,10 @@ fn apply(
             owner,
             branch,
             forks,
-        } => (copy.owner, copy.branch, copy.forks) = (owner, branch, forks),
+        } => {
+            copy.resume_point.take_if(|_| !branch.has_gap());
+            (copy.owner, copy.branch, copy.forks) = (owner, branch, forks);
+        }
         Change::Apply(at, operation) if !copy.history().0.is_empty() => {
             copy.apply(now(at), &operation);
         }

@@ -1244,6 +1244,7 @@ fn snapshot_with_changes() -> ReplicaMessage {
     let (mut state, mut chunk) = (stream(), SnapshotChunk::default());
     state.entries[0].set_changes(folded, [step]);
     chunk.content.streams.push(state);
+    chunk.end = 301;
     ReplicaMessage::Snapshot(chunk.into())
 }
 

@@ -158,13 +158,20 @@ impl Wire for SnapshotChunk {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
+        let chunk = Self {
             id: proto.id,
             branch: optional(proto.branch)?,
             end: number(proto.end)?,
             content: required(proto.content)?,
             is_last: proto.is_last,
-        })
+        };
+        // The next operation would otherwise put its message after one with a higher offset.
+        let mut streams = chunk.content.streams.iter();
+        ensure(
+            streams.all(|state| state.through <= chunk.end),
+            "range of entries",
+        )?;
+        Ok(chunk)
     }
 }
 

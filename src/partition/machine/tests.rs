@@ -797,6 +797,36 @@ fn a_transfer_resumes_in_the_middle_of_a_stream_after_each_broken_connection() {
 }
 
 #[test]
+fn a_transfer_restarts_if_its_source_gets_ids() {
+    let mut cluster = with_large_inbox_and_new_node();
+    let run_until = |cluster: &mut Cluster, is_there: fn(&PartitionLog) -> bool| {
+        while !cluster.nodes[&2].1.copy().is_some_and(is_there) {
+            assert!(cluster.now < 60_000, "the transfer does not get there");
+            cluster.run(10);
+        }
+    };
+    let fetch = |cluster: &mut Cluster, known| {
+        let (rival, resume) = (Process::default(), None);
+        let message = ReplicaMessage::Fetch {
+            id: 1,
+            known,
+            resume,
+        };
+        cluster.change(2, |partition, step| partition.receive(step, rival, message));
+        cluster.under_way.pop_back().unwrap().2
+    };
+    // A node forgets the transfers to those that are not live.
+    cluster.views.get_mut(&2).unwrap().push(Process::default());
+    run_until(&mut cluster, |copy| copy.messages(&inbox()).count() > 100);
+    let first = fetch(&mut cluster, vec![Branch::default()]);
+    assert!(matches!(first, ReplicaMessage::Snapshot(chunk) if !chunk.is_last));
+    run_until(&mut cluster, |copy| !copy.first_ids(1, |_| true).is_empty());
+    assert!(!cluster.copy(2).is_complete());
+    let second = fetch(&mut cluster, Vec::new());
+    assert!(matches!(second, ReplicaMessage::Report(report) if report.is_refusal));
+}
+
+#[test]
 fn a_resumed_transfer_repeats_a_stream_that_has_changed_meanwhile() {
     let mut cluster = with_large_inbox_and_new_node();
     while cluster.chunks.len() < 5 {
