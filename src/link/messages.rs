@@ -194,7 +194,7 @@ pub enum Question {
         latest: u32,
         /// An owner with an archive may go on there, and give an [`Answer::Page`]. Only with `latest`.
         reads_archive: bool,
-        /// `None` for an inbox, and for a backend.
+        /// `None` for a backend.
         reader: Option<Box<PageReader>>,
     },
     /// Asks the owner of a room for its clients, or any node for its sessions of a user.

@@ -73,10 +73,7 @@ impl Router {
             Some(place) => place.send(ArchiveRequest::Page {
                 page,
                 coverage,
-                user: match key {
-                    StreamKey::Inbox(user) => Some(user.clone()),
-                    StreamKey::Room(_) => reader.map(|reader| reader.user.clone()),
-                },
+                user: reader.map(|reader| reader.user.clone()),
                 reply_to,
             }),
             None => reply_to.answer(Outcome::Done, page_answer(&page, coverage)),

@@ -129,7 +129,7 @@ impl Router {
             return session.fail(id, refusal);
         }
         let owner = self.topology.load().owner(key.as_str());
-        let reader = matches!(key, StreamKey::Room(_)).then(|| PageReader {
+        let reader = Some(PageReader {
             user: session.user().clone(),
             grant,
         });

@@ -9,6 +9,7 @@ use super::feed::Lane;
 use super::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
 use super::history::Offset;
 use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
+use super::limits::{USER_MESSAGES_MIN, share};
 use super::log::PartitionLog;
 use super::message::{Message, MessageKey};
 use super::meta::{ChangeKind, MessageState};
@@ -65,6 +66,31 @@ impl PartitionLog {
             Err(Outcome::TooLarge)
         } else {
             self.budget.takes(change.charge())
+        }
+    }
+
+    /// Checks whether a user's edit stays within `user_percent` of the amendments that a stream keeps. An edit can be repeated
+    /// at will, and would push out those of all others. A delete cannot, and must not wait for an hour.
+    ///
+    /// # Errors
+    /// [`Outcome::RateLimited`] until the user's earlier amendments have gone.
+    pub(crate) fn admit_among_amendments(
+        &self,
+        stream: &StreamKey,
+        change: &Message,
+        user_percent: u8,
+    ) -> Result<(), Outcome> {
+        let own_max = share(AMENDMENTS_MAX, user_percent).max(USER_MESSAGES_MIN);
+        if change.deletes() || change.is_of_backend() || own_max >= AMENDMENTS_MAX {
+            return Ok(());
+        }
+        let events = self.amendments(stream).into_iter().flat_map(Lane::values);
+        let records = events.filter_map(|event| event.record());
+        let own = records.filter(|record| record.message.author == change.author);
+        if own.count() < own_max {
+            Ok(())
+        } else {
+            Err(Outcome::RateLimited)
         }
     }
 

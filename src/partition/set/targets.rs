@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use crate::error::Outcome;
-use crate::id::StreamKey;
+use crate::id::{StreamKey, UserId};
 use crate::store::{MessageKey, MessageName, MessageRecord, Millis};
 
 /// Maximum number of lookups of one shard, under way or answered. Further changes wait.
 const LOOKUPS_MAX: usize = 256;
-/// Maximum number of those that one sender has.
+/// Maximum number of those that one user has, or all backends together.
 const SENDER_LOOKUPS_MAX: usize = 64;
 /// Time after which a lookup is forgotten, because its change was not repeated.
 const KEPT_MS: Millis = 5000;
@@ -21,6 +21,8 @@ const KEPT_MS: Millis = 5000;
 pub struct Lookup {
     pub stream: StreamKey,
     pub target: MessageName,
+    /// The user who has sent the change. `None` for a backend, which must not wait behind the user whose message it changes.
+    pub user: Option<UserId>,
     /// The change that waits for the answer.
     pub change: MessageKey,
 }
@@ -30,6 +32,7 @@ pub struct Lookup {
 struct Started {
     at_ms: Millis,
     target: MessageName,
+    user: Option<UserId>,
     answer: Option<Result<MessageRecord, Outcome>>,
 }
 
@@ -47,12 +50,12 @@ impl ArchivedTargets {
         if self.by_change.len() >= LOOKUPS_MAX || self.by_change.contains_key(&lookup.change) {
             return;
         }
-        let own =
-            (self.by_change.values()).filter(|it| it.target.sender() == lookup.target.sender());
+        let own = (self.by_change.values()).filter(|started| started.user == lookup.user);
         if own.count() < SENDER_LOOKUPS_MAX / if is_next { 1 } else { 2 } {
             let started = Started {
                 at_ms: now,
                 target: lookup.target.clone(),
+                user: lookup.user.clone(),
                 answer: None,
             };
             self.by_change.insert(lookup.change, started);

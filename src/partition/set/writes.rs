@@ -283,6 +283,7 @@ fn check<T>(
         let lookup = Lookup {
             stream: stream.clone(),
             target: target.clone(),
+            user: (!message.is_of_backend()).then(|| message.sender()),
             change: key,
         };
         // Also out of order, so that the lookups of a burst run side by side.
@@ -296,6 +297,7 @@ fn check<T>(
         }
         let (both, config) = ((&targets.take(key, &target)?, message), ctx.config);
         copy.admit_amendment(stream, both, ctx.sent, config.message_bytes_max)?;
+        copy.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
         Admission::Amendment(
             PartitionLog::amending(stream, both, key, version, config.feed.filter).into(),
         )

@@ -32,7 +32,7 @@ pub enum ArchiveRequest {
     Page {
         page: Box<ArchivePage>,
         coverage: Coverage,
-        /// The user whose turn it takes. `None` for a backend that reads a room.
+        /// The user whose turn it takes. `None` for a backend.
         user: Option<UserId>,
         reply_to: ReplyTo,
     },

@@ -181,8 +181,7 @@ impl Archive {
                 }
             }
             ArchiveRequest::Lookup(lookup) => {
-                let user = UserId::new(lookup.target.sender()).ok();
-                let target = match self.in_time(user.as_ref(), self.find(&lookup)).await {
+                let target = match self.in_time(lookup.user.as_ref(), self.find(&lookup)).await {
                     Ok(found) => found.ok_or(Outcome::NotFound),
                     Err(ReadError::Database(_) | ReadError::BehindOwn) => Err(Outcome::Unreachable),
                     Err(ReadError::NotServed(_) | ReadError::TooMany) => Err(Outcome::Busy),

@@ -222,3 +222,20 @@ fn a_user_deletes_the_messages_of_a_backend_only_within_its_share() {
     let refusal = outcomes.find(|outcome| *outcome != Outcome::Done);
     assert_eq!(refusal, Some(Outcome::OverNodeShare));
 }
+
+#[test]
+fn the_edits_of_one_user_take_only_its_share_of_the_amendments_of_a_stream() {
+    let mut node = Node::new(Budget::default());
+    node.world.config.feed.filter = FeedFilter::new(&[], true);
+    let lobby = room("lobby");
+    for id in 0..128 {
+        let outcome = node.amend(&lobby, change(Edit, &id.to_string(), "2"));
+        assert_eq!(outcome, Outcome::Done);
+    }
+    let mut edit = change(Edit, "more", "2");
+    assert_eq!(node.amend(&lobby, edit.clone()), Outcome::RateLimited);
+    edit.mark_of_backend();
+    assert_eq!(node.amend(&lobby, edit), Outcome::Done);
+    let delete = change(Delete, "other", "null");
+    assert_eq!(node.amend(&lobby, delete), Outcome::Done);
+}
