@@ -91,6 +91,15 @@ impl Pool {
         Ok(rows)
     }
 
+    /// Opens a connection if the pool has none. A failure is left for the next caller to find.
+    pub async fn open_one(&self) {
+        if self.0.status().size == 0
+            && let Ok(connection) = self.get().await
+        {
+            connection.release();
+        }
+    }
+
     /// Closes the idle connections that would not be used again.
     pub fn close_old(&self) {
         self.0.retain(|_, metrics| metrics.age() < AGE_MAX);

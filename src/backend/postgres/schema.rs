@@ -93,6 +93,7 @@ impl Database {
         let first: Option<String> = session
             .value("SELECT quote_ident(current_schema())")
             .await?;
+        let (mut is_first_taken, mut doubtful) = (false, None);
         for row in session.query(SCHEMAS, &[(&used, Type::TEXT)]).await? {
             let (schema, is_in_path, is_readable): (String, bool, bool) =
                 (row.try_get(0)?, row.try_get(1)?, row.try_get(2)?);
@@ -105,16 +106,25 @@ impl Database {
                 return Ok(schema);
             }
             if first.as_ref() == Some(&schema) {
-                return Ok(schema);
-            }
-            if is_readable && owner(session, &schema).await?.as_deref() == Some(self.cluster()) {
+                let owner = owner(session, &schema).await?;
+                if owner.is_none_or(|owner| owner == self.cluster()) {
+                    return Ok(schema);
+                }
+                is_first_taken = true;
+            } else if !is_readable {
+                let what = "in PostgreSQL a schema has tables that this user cannot read; this node makes new ones, which is wrong if those are of its cluster";
+                doubtful.get_or_insert((what, schema));
+            } else if owner(session, &schema).await?.as_deref() == Some(self.cluster()) {
                 if is_in_path {
                     return Ok(schema);
                 }
                 // It may be another cluster with the same name, so these tables are neither used nor an error.
-                self.failures.warn("in PostgreSQL a schema outside the search_path has tables of a cluster with this name; this node makes new ones, and will not see those rows", &schema);
-                break;
+                let what = "in PostgreSQL a schema outside the search_path has tables of a cluster with this name; this node makes new ones, and will not see those rows";
+                doubtful = Some((what, schema));
             }
+        }
+        if let Some((what, schema)) = doubtful.filter(|_| !is_first_taken) {
+            self.failures.warn(what, &schema);
         }
         if let Some(schema) = &used {
             self.failures.warn(

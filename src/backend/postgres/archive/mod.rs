@@ -134,10 +134,12 @@ impl Archive {
     /// Each round also shows whether the database can be written.
     async fn keep_purging(&self) {
         loop {
+            // A login may take longer than a page has, and would then be broken off each time.
+            self.readers.close_old();
+            self.readers.open_one().await;
             if let Err(error) = self.purge().await {
                 self.report(&error);
             }
-            self.readers.close_old();
             self.writers.close_old();
             _ = timeout(PURGE_INTERVAL, self.removed.notified()).await;
         }

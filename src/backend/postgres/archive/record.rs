@@ -82,6 +82,8 @@ pub(super) struct Record {
     count: u64,
     /// The highest count before the database went back. Other nodes take its return as the sign that all is mended.
     highest_count: u64,
+    /// The lowest count to which the database has gone back. Two histories share the counts above it, with other events.
+    fork_count: Option<u64>,
     recent: [Recent; Class::ALL.len()],
     /// No event that the record has forgotten has a higher count.
     forgotten_count: u64,
@@ -136,10 +138,17 @@ impl Record {
     /// Forgets what is beyond the bounds. Call it only when the database has just shown that it has everything: a failover may
     /// take longer than the record lasts.
     pub fn forget_old(&mut self, now_ms: Millis) {
+        // Messages go with the removals after them, or a repair would bring back their text.
+        let mut removed_count = 0;
         for (class, recent) in Class::ALL.into_iter().zip(&mut self.recent) {
             while let Some(oldest) = recent.events.front()
-                && (recent.bytes > class.bytes_max() || oldest.at_ms + class.age_max_ms() < now_ms)
+                && (recent.bytes > class.bytes_max()
+                    || class == Class::Message && oldest.count <= removed_count
+                    || oldest.at_ms + class.age_max_ms() < now_ms)
             {
+                if class != Class::Message {
+                    removed_count = removed_count.max(oldest.count);
+                }
                 recent.bytes -= oldest.event.size();
                 self.forgotten_count = self.forgotten_count.max(oldest.count);
                 self.forgotten_ms = self.forgotten_ms.max(oldest.event.at.unix_ms());
@@ -154,10 +163,15 @@ impl Record {
 
     /// Takes a count of the database that is lower than [`Self::count`], and queues the events after it.
     pub fn go_back(&mut self, count: u64) -> Missing {
-        let recorded = self.write_again_after(count);
+        let all = self.recent.iter().flat_map(|recent| &recent.events);
+        let known = all.filter(|written| written.count > count).count();
+        // A restore may lead into the history before an earlier failover. Writing too much does no harm.
+        let fork_count = self.fork_count.map_or(count, |fork| fork.min(count));
+        self.fork_count = Some(fork_count);
+        let recorded = self.write_again_after(fork_count);
         let mut forgotten = 0;
         if self.forgotten_count > count {
-            forgotten = (self.count - count).saturating_sub(recorded as u64).max(1);
+            forgotten = (self.count - count).saturating_sub(known as u64).max(1);
             self.forgotten_count = count;
         }
         self.highest_count = self.highest_count.max(self.count);
@@ -303,7 +317,26 @@ mod tests {
         record.go_back(1);
         assert_eq!(repair(&mut record, 2), [2, 3]);
         assert_eq!(record.go_back(2).forgotten, 0);
-        assert_eq!(repair(&mut record, 10), [3, 4, 5]);
+        assert_eq!(repair(&mut record, 10), [2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn a_restore_into_the_history_before_a_failover_loses_no_delete() {
+        use Class::{Delete, Message};
+        let mut record = written(&[Message, Message, Message, Delete], 1);
+        record.go_back(1);
+        assert_eq!(repair(&mut record, 10), [4, 2, 3]);
+        record.go_back(3);
+        assert!(repair(&mut record, 10).contains(&4));
+    }
+
+    #[test]
+    fn a_message_is_not_kept_longer_than_a_delete_that_may_be_about_it() {
+        let classes = [[Class::Message].as_slice(), &vec![Class::Delete; 20_000]].concat();
+        let mut record = written(&classes, 1);
+        assert!(record.go_back(0).forgotten > 0);
+        let all = record.next_repair(usize::MAX, usize::MAX).unwrap().events;
+        assert!(all.iter().all(|event| Class::of(event) == Class::Delete));
     }
 
     #[test]

@@ -290,7 +290,10 @@ impl Writer<'_> {
                     let gap = GapRow::in_place_of(event, router.config.streams.ids_ms);
                     self.record.give_up_first(gap);
                 }
-                (Err(error), [_, _, ..]) if error.is_about_data() => {
+                // The removals at the front must not wait for the partition of a message behind them.
+                (Err(error), [_, _, ..])
+                    if error.is_about_data() || error.is_missing_partition() =>
+                {
                     events_max = repair.events.len() / 2;
                 }
                 (Err(error), _) => return Err(error),

@@ -5,6 +5,17 @@ CREATE TABLE ringpost_outbox (
     created_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
+-- The function is still there if an operator has dropped the tables to begin anew.
+CREATE OR REPLACE FUNCTION ringpost_outbox_notify() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    NOTIFY ringpost_outbox;
+    RETURN NULL;
+END
+$$;
+
+CREATE TRIGGER ringpost_outbox_notify AFTER INSERT ON ringpost_outbox
+    FOR EACH STATEMENT EXECUTE FUNCTION ringpost_outbox_notify();
+
 -- Messages that could not be sent at once, each for one recipient. Only the first one of a stream is tried.
 CREATE TABLE ringpost_outbox_waiting (
     id bigint GENERATED ALWAYS AS IDENTITY (CACHE 1) PRIMARY KEY,

@@ -49,24 +49,17 @@ CREATE TABLE ringpost_gaps (
 );
 
 -- Applies a batch of the feed. Repeats and any order of batches give the same texts.
--- The function is still there if an operator has dropped the tables to begin anew.
 CREATE OR REPLACE FUNCTION ringpost_archive(messages json, removals json, gaps json, dedupe_us bigint)
 RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    deleted record;
-    lock_time text := current_setting('lock_timeout');
 BEGIN
-    -- One writer at a time, so that each sees the rows and marks of the others. The first key is "ring" in ASCII: an application
-    -- may use small numbers such as the second one for locks of its own. The queue of writers may be long, and is no deadlock.
-    PERFORM set_config('lock_timeout', '0', true);
-    PERFORM pg_advisory_xact_lock(1919512167, 'ringpost_removals'::regclass::oid::integer);
-    PERFORM set_config('lock_timeout', lock_time, true);
+    -- One writer at a time, so that each sees the rows and marks of the others. A node that stands still cannot hold the lock,
+    -- because the whole transaction is one call.
+    PERFORM pg_advisory_xact_lock('ringpost_messages'::regclass::oid::bigint);
 
     INSERT INTO ringpost_removals AS known (stream, sender, version)
     SELECT stream, sender, max(version) FROM json_to_recordset(removals) AS (stream text, sender text, version bigint) GROUP BY 1, 2
     ON CONFLICT (stream, sender) DO UPDATE SET version = excluded.version, done_at = NULL WHERE excluded.version > known.version;
 
-    FOR deleted IN WITH written AS (
     INSERT INTO ringpost_messages AS known (stream, sender, id, body, state, ts, epoch, "offset", version, revision, meta, key, first_version)
     SELECT stream, sender, id, body, state, to_timestamp(ts / 1000.0), epoch, "offset", version, revision, meta, key,
         -- Both sides of a split may have accepted the message, each with a version of its own.
@@ -85,14 +78,7 @@ BEGIN
             ORDER BY state IS NOT DISTINCT FROM 'deleted' DESC, revision DESC, turn DESC LIMIT 1),
         version = excluded.version,
         moved_epoch = CASE WHEN excluded."offset" = known."offset" THEN known.moved_epoch ELSE excluded.epoch END,
-        moved_offset = CASE WHEN excluded."offset" = known."offset" THEN known.moved_offset ELSE excluded."offset" END
-    RETURNING sender, key, first_version, state)
-    SELECT * FROM written WHERE state = 'deleted' LOOP
-        -- A delete also takes the text of older messages with the same id, as it does in a node. This is no trigger, because
-        -- that would stay behind when an operator replaces the table by a partitioned one.
-        UPDATE ringpost_messages SET body = 'null', state = 'deleted', meta = NULL
-        WHERE sender = deleted.sender AND key = deleted.key AND first_version < deleted.first_version AND state IS DISTINCT FROM 'deleted';
-    END LOOP;
+        moved_offset = CASE WHEN excluded."offset" = known."offset" THEN known.moved_offset ELSE excluded."offset" END;
 
     INSERT INTO ringpost_gaps
     SELECT id, stream, count, to_timestamp(first_ts / 1000.0), to_timestamp(last_ts / 1000.0)
@@ -100,3 +86,15 @@ BEGIN
     ON CONFLICT DO NOTHING;
 END
 $$;
+
+-- A delete also takes the text of older messages with the same id, as it does in a node.
+CREATE OR REPLACE FUNCTION ringpost_delete_namesakes() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE ringpost_messages SET body = 'null', state = 'deleted', meta = NULL
+    WHERE sender = NEW.sender AND key = NEW.key AND first_version < NEW.first_version AND state IS DISTINCT FROM 'deleted';
+    RETURN NULL;
+END
+$$;
+
+CREATE TRIGGER ringpost_delete_namesakes AFTER INSERT OR UPDATE ON ringpost_messages
+    FOR EACH ROW WHEN (NEW.state = 'deleted') EXECUTE FUNCTION ringpost_delete_namesakes();

@@ -16,6 +16,8 @@ pub(super) const BYTES_MAX: usize = 4 * 1024 * 1024;
 #[derive(Debug)]
 pub(super) struct OutboxRow {
     pub id: i64,
+    /// A hash of its message. After a failover another row may have the id.
+    pub fingerprint: i32,
     /// A body of `POST /v1/send`. `None` if it is too large to be read.
     pub body: Option<Vec<u8>>,
 }
@@ -107,6 +109,8 @@ fn stream_name(to: &Recipient) -> String {
 pub(super) struct Round {
     /// The ids of the rows.
     pub rows: Vec<i64>,
+    /// The [`OutboxRow::fingerprint`] of each.
+    pub fingerprints: Vec<i32>,
     /// All their messages, in order.
     pub messages: Vec<RowMessage>,
 }
@@ -115,11 +119,17 @@ impl Round {
     /// Takes whole rows from the start, until [`MESSAGES_MAX`] or [`BYTES_MAX`] is reached.
     pub fn new(rows: Vec<OutboxRow>, message_bytes_max: usize) -> Self {
         let (mut round, mut bytes) = (Self::default(), 0);
-        for OutboxRow { id, body } in rows {
+        for OutboxRow {
+            id,
+            fingerprint,
+            body,
+        } in rows
+        {
             if round.messages.len() >= MESSAGES_MAX || bytes >= BYTES_MAX {
                 break;
             }
             round.rows.push(id);
+            round.fingerprints.push(fingerprint);
             let body = body.ok_or_else(|| {
                 let reason = format!("a row may have {} bytes", body_bytes_max(message_bytes_max));
                 Fault::new(ErrorCode::TooLarge, reason)
@@ -164,6 +174,7 @@ mod tests {
             let body = serde_json::json!({"from": "a", "id": "1", "to": to, "body": "x".repeat(text_bytes)});
             let row = |id| OutboxRow {
                 id,
+                fingerprint: 0,
                 body: Some(body.to_string().into()),
             };
             let round = Round::new((0..10).map(row).collect(), 65_536);

@@ -42,13 +42,17 @@ const NEXT_RETRIES: &str = "
     SELECT id, (SELECT message FROM ringpost_outbox_waiting WHERE id = heads.id), retry_at AS turn
     FROM heads WHERE retries > 0 AND retry_at <= now() ORDER BY turn, id";
 
+/// See [`OutboxRow::fingerprint`]. Only the beginning of a message counts, because a row may have a gigabyte.
+const FINGERPRINT: &str = "hashtext(substr(message, 1, 65536))";
+
 /// The messages of a round that are not sent. `$1` has the ids of all its rows.
 const UNSENT: &str = "
     SELECT * FROM unnest($2, $3, $4, $5, $6, $7) WITH ORDINALITY unsent (id, stream, body, code, reason, has_failed, place)";
 
-/// A row that is too large is cut, because its copy might never finish in time.
+/// `{is_same}` stands for the condition that a row is one that the round has read. A row that is too large is cut,
+/// because its copy might never finish in time.
 const SETTLE_NEW: &str = "
-    taken AS (DELETE FROM ringpost_outbox WHERE id = ANY ($1) RETURNING *),
+    taken AS (DELETE FROM ringpost_outbox WHERE {is_same} RETURNING *),
     failed AS (
         INSERT INTO ringpost_outbox_failed (outbox_id, message, created_at, code, reason)
         SELECT id, coalesce(body, substr(message, 1, 4194304)), created_at, code, reason FROM unsent JOIN taken USING (id)
@@ -61,7 +65,7 @@ const SETTLE_NEW: &str = "
 const SETTLE_WAITING: &str = "
     taken AS (
         DELETE FROM ringpost_outbox_waiting
-        WHERE id = ANY ($1) AND id NOT IN (SELECT id FROM unsent WHERE NOT has_failed)
+        WHERE {is_same} AND id NOT IN (SELECT id FROM unsent WHERE NOT has_failed)
         RETURNING id, outbox_id, message, created_at),
     failed AS (
         INSERT INTO ringpost_outbox_failed (outbox_id, message, created_at, code, reason)
@@ -87,7 +91,7 @@ impl Queue {
         };
         // As bytes, because in a database without an encoding one invalid text would fail the statement.
         let statement = format!(
-            "SELECT id, CASE WHEN bytes <= {row_bytes_max} THEN convert_to(message, getdatabaseencoding()) END
+            "SELECT id, CASE WHEN bytes <= {row_bytes_max} THEN convert_to(message, getdatabaseencoding()) END, {FINGERPRINT}
              FROM (SELECT *, octet_length(message) AS bytes, sum(octet_length(message)) OVER (ORDER BY turn, id) AS total
                    FROM ({next} LIMIT {MESSAGES_MAX}) next) sized
              WHERE total - bytes < {BYTES_MAX} AND {IS_HELD} ORDER BY turn, id"
@@ -97,6 +101,7 @@ impl Queue {
             Ok(OutboxRow {
                 id: it.try_get(0)?,
                 body: it.try_get(1)?,
+                fingerprint: it.try_get(2)?,
             })
         };
         rows.iter().map(row).collect()
@@ -129,7 +134,10 @@ impl Queue {
             (&codes as _, Type::TEXT_ARRAY),
             (&reasons as _, Type::TEXT_ARRAY),
             (&failures as _, Type::BOOL_ARRAY),
+            (&round.fingerprints as _, Type::INT4_ARRAY),
         ];
+        let is_same = format!("id = ANY ($1) AND {FINGERPRINT} = ($8)[array_position($1, id)]");
+        let settle = settle.replace("{is_same}", &is_same);
         let statement = format!("WITH unsent AS ({UNSENT}), {settle}");
         database.query(&statement, &parameters).await.map(drop)
     }
