@@ -243,7 +243,6 @@ impl PartitionLog {
             let replacing = earlier.map_or(Operation::Barrier, |(of, at)| settling(of, vec![at]));
             operations.push(Reported::new(replacing, gap, vec![consumer]).into());
         }
-        operations.extend(self.withdrawing_notices(stream, &loss.events));
         if !loss.settled.is_empty() {
             operations.push(settling(stream, loss.settled.clone()));
         }

@@ -1,7 +1,7 @@
 //! Finds the users who have not read a message in time, for the event `unread`.
 //!
 //! An inbox and a membership each have a flag: their user *is notified*. It is set together with the event. Reading clears
-//! it, and so does the loss of the event. So any owner can tell from its copy alone which events are due.
+//! it, and so does the loss of the event, unless the receiver has refused it. So any owner can tell from its copy alone which events are due.
 //!
 //! *Invariant:* a look reads each message and each member once. A sender chooses the number of messages, and how many of them
 //! are deleted, so no work may grow with the product.
@@ -204,7 +204,7 @@ impl PartitionLog {
 
     /// Returns the operations that clear the flags of the users whose `unread` is among these lost events. Otherwise a sender
     /// whose events are given up could keep its recipients from being notified of anybody's messages.
-    pub(super) fn withdrawing_notices(
+    pub(crate) fn withdrawing_notices(
         &self,
         stream: &StreamKey,
         lost: &[Arc<FeedEvent>],

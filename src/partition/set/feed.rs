@@ -113,7 +113,8 @@ impl<T> PartitionSet<T> {
     }
 
     /// Adds a gap for one [part](FeedEvent::part) of an event, which its consumer refuses. The event goes if no other part
-    /// is still to be sent.
+    /// is still to be sent. The user of an `unread` stays notified: a receiver that refuses each of them would hold up the
+    /// stream after every message.
     pub fn give_up_part(
         &mut self,
         ctx: &Context<'_>,
@@ -131,7 +132,7 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Replaces events of a stream by a gap.
+    /// Replaces events of a stream that this node serves by a gap. The users of an `unread` among them can be notified again.
     fn give_up(
         &mut self,
         ctx: &Context<'_>,
@@ -140,7 +141,12 @@ impl<T> PartitionSet<T> {
         settled: Vec<Offset>,
     ) {
         let stored = |offset: &Offset| self.stored_event(ctx, consumer, stream, *offset);
-        let events = settled.iter().filter_map(stored).cloned().collect();
+        let events: Vec<_> = settled.iter().filter_map(stored).cloned().collect();
+        let partition = ctx.partition(stream);
+        if let Some(copy) = self.of(partition).copy() {
+            self.apply(ctx, partition, copy.withdrawing_notices(stream, &events));
+        }
+        self.await_reads_again(ctx, stream, &events);
         self.lose(ctx, consumer, stream, &Loss { events, settled });
     }
 
@@ -151,7 +157,6 @@ impl<T> PartitionSet<T> {
         if let Some(copy) = machine.copy().filter(|_| machine.is_owner()) {
             let operations = copy.giving_up(consumer, stream, loss, ctx.config.feed.bytes_max);
             self.apply(ctx, partition, operations);
-            self.await_reads_again(ctx, stream, &loss.events);
             let count = loss.events.iter().map(|event| event.parts()).sum();
             let given_up = Effect::GivenUp(consumer, stream.clone(), count);
             (self.effects).extend((consumer != Consumer::Readers).then_some(given_up));

@@ -56,7 +56,9 @@ impl<T> PartitionSet<T> {
         stream: &StreamKey,
         lost: &[Arc<FeedEvent>],
     ) {
-        let notice = lost.iter().rfind(|event| !event.unread_by().is_empty());
+        let notices = lost.iter().filter(|event| !event.unread_by().is_empty());
+        let notice =
+            notices.min_by_key(|event| event.record().map(|record| record.position.offset));
         if ctx.config.feed.filter.posts(WebhookEvent::Unread)
             && let Some((copy, notice)) = self.of(ctx.partition(stream)).copy().zip(notice)
             && let first @ Some(_) = copy.after_lost_notice(notice)

@@ -222,6 +222,33 @@ fn recipients_whose_unread_is_given_up_are_notified_of_the_next_other_sender() {
 }
 
 #[test]
+fn a_room_is_looked_at_again_from_the_first_of_several_lost_unread() {
+    let mut node = large(&[WebhookEvent::Unread], 100);
+    node.add_members(["ann", "bob"].map(user));
+    for (from, id) in [("eve", "m1"), ("ann", "m2"), ("eve", "m3")] {
+        node.append(&room(), message(from, id, 1));
+        node.pass(20);
+    }
+    node.trim();
+    node.pass(20);
+    assert_eq!(node.told(&room()), ["gap 3", "bob m2 3", "ann m3 1"]);
+}
+
+#[test]
+fn an_unread_that_the_receiver_refuses_does_not_come_again_with_each_message() {
+    let mut node = large(&[WebhookEvent::Unread], 100);
+    add_members(&mut node, 1);
+    node.send(&room(), "a");
+    node.pass(20);
+    let lane = node.copy(&room()).feed.lane(Webhook, &room()).unwrap();
+    let (part, ctx) = ((*lane.keys().next().unwrap(), 0), node.world.context());
+    node.set.give_up_part(&ctx, Webhook, &room(), part, true);
+    node.append(&room(), message("eve", "b", 1));
+    node.pass(20);
+    assert_eq!(node.told(&room()), ["gap 1"]);
+}
+
+#[test]
 fn a_sender_who_deletes_its_messages_has_a_large_room_notified_at_a_bounded_rate() {
     let mut node = large(&[WebhookEvent::Unread], 100);
     add_members(&mut node, 1000);
