@@ -174,7 +174,7 @@ fn an_unread_for_many_members_waits_once_and_comes_for_each_that_the_receiver_ta
         "/v1/rooms/r/members",
         &json!({"add": members}).to_string(),
     );
-    let message = json!({"from": "ann", "to": {"room": "r"}, "body": body});
+    let message = json!({"from": "ann", "to": {"room": "r"}, "id": "m", "body": body});
     node.call_admin("POST", "/v1/send", &message.to_string());
     let feed_bytes = |node: &Node| node.metric("ringpost_feed_bytes");
     wait_until(DELIVERY, "both copies have the text once", || {
