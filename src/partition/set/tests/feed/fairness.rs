@@ -300,5 +300,6 @@ fn time_of_look(members: usize, messages: usize) -> Duration {
 fn a_look_for_unread_costs_the_sum_of_members_and_deleted_messages_and_not_their_product() {
     let apart = time_of_look(1000, 4) + time_of_look(2, 4000);
     let together = time_of_look(1000, 4000);
-    assert!(together < 5 * apart, "{together:?} and {apart:?}");
+    // The product would be several hundred times the sum. The rest is left for a busy machine.
+    assert!(together < 25 * apart, "{together:?} and {apart:?}");
 }
