@@ -4,19 +4,12 @@ use std::collections::VecDeque;
 
 use super::message::SnapshotChunk;
 use super::step::Members;
+use super::transfers::first_chunk_bytes;
 use crate::id::StreamKey;
 use crate::store::{
     Branch, Chunk, Entry, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog,
     ResumePoint, StreamState,
 };
-
-/// Size of a chunk, in bytes: 10 ms at 50 Mbit/s.
-pub(super) const CHUNK_BYTES: usize = 64 * 1024;
-
-/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit into a window at once.
-pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
-    chunk_bytes / 16
-}
 
 /// A transfer of another node's copies to this one. A replica adds them to its own copy; a candidate or owner merges them.
 #[derive(Debug, Default)]
@@ -71,8 +64,9 @@ struct Progress {
 impl Progress {
     fn new(copy: &PartitionLog, since: Offset, resume: Option<&ResumePoint>) -> Self {
         let lacking = copy.changed_after(since).into_iter().filter_map(|key| {
-            let after = resume.map_or(Some(0), |point| point.lacks_after(copy, &key))?;
-            Some((key, after))
+            let last = copy.stream(&key)?.last;
+            let after = resume.map_or(Some(0), |point| point.lacks_after(&key, last))?;
+            Some((key, after.min(copy.end())))
         });
         Self {
             since,

@@ -8,10 +8,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::message::ReplicaMessage;
-use super::snapshot::{CHUNK_BYTES, first_chunk_bytes};
 use crate::ring::PartitionId;
 use crate::store::{Millis, Process};
 
+/// Size of a chunk, in bytes: 10 ms at 50 Mbit/s.
+pub(super) const CHUNK_BYTES: usize = 64 * 1024;
 /// Time for which chunks may queue in the network.
 const QUEUE_MS: Millis = 50;
 /// A longer round trip is taken for a queue, not for distance.
@@ -22,6 +23,11 @@ const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
 /// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for this long.
 const STALLED_MS: Millis = 10_000;
+
+/// Returns the size of a transfer's first chunk. Most transfers are small, and many of these fit into a window at once.
+pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
+    chunk_bytes / 16
+}
 
 /// What a transfer is for. The most urgent comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

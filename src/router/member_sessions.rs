@@ -23,7 +23,8 @@ use crate::link::{Announcement, Answer, Question, Request};
 use crate::partition::Context;
 use crate::protocol::Outgoing;
 use crate::store::{Rights, Version};
-use crate::subscriptions::rooms::members::{Found, Terms};
+use crate::subscriptions::rooms::Found;
+use crate::subscriptions::rooms::members::Terms;
 
 /// Longest time for which a `welcome` or an announcement waits for the owners of rooms.
 const GATE_TIME: Duration = Duration::from_secs(1);

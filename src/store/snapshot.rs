@@ -4,7 +4,6 @@ use super::feed::{FeedEntry, FeedOffsets};
 use super::history::{Fork, Offset};
 use super::keyed::{Forgotten, KeyedEntry};
 use super::limits::Millis;
-use super::log::PartitionLog;
 use super::message::{MessageKey, StreamHash};
 use super::stream::Entry;
 use super::timeline::Timeline;
@@ -54,13 +53,13 @@ pub struct ResumePoint {
 }
 
 impl ResumePoint {
-    /// Returns the offset after which the receiver lacks the messages of a stream in `copy`, or `None` if it has the stream.
-    pub(crate) fn lacks_after(&self, copy: &PartitionLog, key: &StreamKey) -> Option<Offset> {
-        let has_changed = copy.stream(key).is_none_or(|stream| stream.last > self.end);
-        if has_changed || *key > self.stream {
+    /// Returns the offset after which the receiver lacks the messages of a stream, or `None` if it has the stream. `last` is
+    /// the last operation that has changed the stream.
+    pub(crate) fn lacks_after(&self, key: &StreamKey, last: Offset) -> Option<Offset> {
+        if last > self.end || *key > self.stream {
             Some(0)
         } else {
-            (*key == self.stream).then_some(self.through.min(copy.end()))
+            (*key == self.stream).then_some(self.through)
         }
     }
 }

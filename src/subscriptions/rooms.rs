@@ -122,6 +122,15 @@ struct Listener<H, J> {
     replay_until: Option<Position>,
 }
 
+/// When a session has found a room of its user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Found {
+    /// Before the client's `welcome`, so each list that the client asks for names the room.
+    AtStart,
+    /// The client may have got a list without the room.
+    Later,
+}
+
 /// What a listener knows of its user's membership.
 #[derive(Debug)]
 struct Member {
@@ -131,7 +140,7 @@ struct Member {
     needs_check: bool,
     /// The membership brings the session no messages, although it gives rights and events.
     is_muted: bool,
-    found: members::Found,
+    found: Found,
     /// Since the last merge, the session has got a page or a list from another epoch than the node read.
     has_other_epoch: bool,
     /// The session wants no message up to this version. It stands for the start of the session.

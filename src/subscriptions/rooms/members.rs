@@ -7,7 +7,7 @@
 //! An owner that knows nothing of the user may have begun with an empty copy, so its answer changes nothing. A listener that
 //! was never confirmed then stays *dormant*: it gets nothing until the next doubt.
 
-use super::{Fetch, Listener, Member, Posted, Room, Rooms, Stage};
+use super::{Fetch, Found, Listener, Member, Posted, Room, Rooms, Stage};
 use crate::id::{RoomName, SessionId, UserId};
 use crate::link::{MemberCheck, MemberGrant, Standing};
 use crate::protocol::presence::Profile;
@@ -21,15 +21,6 @@ pub struct Terms {
     /// The membership brings the session no messages, although it gives rights and events.
     pub is_muted: bool,
     pub found: Found,
-}
-
-/// When a session has found a room of its user.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
-    /// Before the client's `welcome`, so each list that the client asks for names the room.
-    AtStart,
-    /// The client may have got a list without the room.
-    Later,
 }
 
 /// Why a client is told of its membership.
