@@ -766,7 +766,7 @@ fn a_large_stream_and_its_ids_go_in_bounded_chunks_while_it_changes() {
             offsets: vec![round, 3000 - round],
         };
         cluster.change(1, |partition, step| {
-            partition.append_all(step, &[read, evict])
+            partition.append_all(step, &[read, evict]);
         });
         cluster.run(10);
     }
