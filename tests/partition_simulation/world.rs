@@ -194,6 +194,8 @@ pub struct Process {
     pub view: View,
     min_copies: usize,
     chunk_bytes: usize,
+    /// See [`Plan::calm`].
+    calm: Micros,
 }
 
 impl Disk {
@@ -230,7 +232,12 @@ impl Process {
             absent: self.view.absent,
             may_lack: self.view.may_lack,
             disk: ringpost::partition::LocalDisk::Usual,
-            chunk_bytes: self.chunk_bytes,
+            // With one message in each round trip, the last copies would not be complete by the end.
+            chunk_bytes: if now < self.calm {
+                self.chunk_bytes
+            } else {
+                self.chunk_bytes.max(4096)
+            },
         }
     }
 }
@@ -498,6 +505,7 @@ impl World {
             view: View::default(),
             min_copies: self.min_copies,
             chunk_bytes: self.chunk_bytes,
+            calm: self.plan.calm,
         };
         self.processes.insert(id.id, process);
         for other in self.ids() {
@@ -914,12 +922,16 @@ impl World {
                     }
                 }
                 Output::WantsChunk(from, wish) => {
-                    // Partitions without an owner are copied first. They wait only for parts that are already on their
-                    // way.
+                    // Partitions without an owner are copied first, and a copy that has begun is completed before others go
+                    // on. They wait only for chunks that are already on their way.
                     let has_owner = self.processes[&id.id].partitions[partition]
                         .owner()
                         .is_some();
-                    let longest = if has_owner { self.copying() } else { 50_000 };
+                    let longest = if has_owner && !wish.has_begun {
+                        self.copying()
+                    } else {
+                        50_000
+                    };
                     let delay = self.rng.below(longest);
                     self.after(
                         delay,
