@@ -818,9 +818,12 @@ fn a_transfer_restarts_if_its_source_gets_ids() {
     // A node forgets the transfers to those that are not live.
     cluster.views.get_mut(&2).unwrap().push(Process::default());
     run_until(&mut cluster, |copy| copy.messages(&inbox()).count() > 100);
+    // Only this operation is news for the rival: the copy does not claim what chunks have brought.
+    cluster.send(3001);
+    run_until(&mut cluster, |copy| copy.end() == 3001);
     let first = fetch(&mut cluster, vec![Branch::default()]);
     assert!(matches!(first, ReplicaMessage::Snapshot(chunk) if !chunk.is_last));
-    run_until(&mut cluster, |copy| !copy.first_ids(1, |_| true).is_empty());
+    run_until(&mut cluster, |copy| copy.first_ids(2, |_| true).len() == 2);
     assert!(!cluster.copy(2).is_complete());
     let second = fetch(&mut cluster, Vec::new());
     assert!(matches!(second, ReplicaMessage::Report(report) if report.is_refusal));
