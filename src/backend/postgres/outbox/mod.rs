@@ -42,7 +42,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// The pause between two looks at an empty outbox doubles from the first to the second of these. `LISTEN` would need a session
 /// of the server for itself, and `NOTIFY` makes the transactions of the application commit one after the other.
 const IDLE_PAUSE_MIN: Duration = Duration::from_millis(2);
-const IDLE_PAUSE_MAX: Duration = Duration::from_millis(50);
+const IDLE_PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Maximum time for a statement.
 const STATEMENT_TIME: Duration = Duration::from_secs(10);
 /// Time after which a round sends no further message.
