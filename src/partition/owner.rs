@@ -31,7 +31,7 @@ const APPEND_OPERATIONS_MAX: usize = 64;
 /// An operation of this size, in bytes, begins a new message.
 const OWN_APPEND_BYTES: usize = 4096;
 /// Number of places for uncommitted operations that an owner keeps when all are committed.
-const CHANGED_IDLE_MAX: usize = 32;
+const UNCOMMITTED_IDLE_MAX: usize = 32;
 
 /// Another member, as the owner knows it.
 #[derive(Debug)]
@@ -194,8 +194,8 @@ pub(super) struct Owner<T> {
     pub(super) waiters: VecDeque<Waiter<T>>,
     /// Those who wait until their operations are also on enough disks.
     pub(super) flushes: Flushes<T>,
-    /// Uncommitted operations with their streams, whose readers are woken by the commit.
-    changed: VecDeque<(Offset, StreamKey)>,
+    /// The operations that are not committed, each with the offset before it. The commit wakes the readers of their streams.
+    uncommitted: VecDeque<(Offset, Operation)>,
     pub(super) member_log: MemberLog,
     /// Number of replicas that an operation waits for.
     wanted: usize,
@@ -235,7 +235,7 @@ impl<T> Owner<T> {
             contact: Contact::Together,
             waiters: VecDeque::new(),
             flushes: Flushes::default(),
-            changed: VecDeque::new(),
+            uncommitted: VecDeque::new(),
             wanted: usize::MAX,
             short_since: None,
             barrier: None,
@@ -298,9 +298,7 @@ impl<T> Owner<T> {
         let operation = reported.as_ref().unwrap_or(operation);
         let before = self.copy.end();
         let offset = self.copy.apply(step.now, operation);
-        if let Some(stream) = operation.stream() {
-            self.changed.push_back((offset, stream.clone()));
-        }
+        self.uncommitted.push_back((before, operation.clone()));
         for peer in &mut self.peers {
             let PeerState::Following(progress) = &mut peer.state else {
                 continue;
@@ -308,23 +306,7 @@ impl<T> Owner<T> {
             if progress.acked == Some(before) {
                 progress.heard_ms = step.now;
             }
-            let (attempt, operation) = (progress.attempt, operation.clone());
-            // The operations of one step travel in one message.
-            if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
-                .rfind(|output| matches!(output, Output::Send { to, .. } if *to == peer.node))
-                && let ReplicaMessage::Append { operations, .. } = message
-                && operations.len() < APPEND_OPERATIONS_MAX
-                && operation.size() < OWN_APPEND_BYTES
-            {
-                operations.push(operation);
-                continue;
-            }
-            let message = ReplicaMessage::Append {
-                attempt,
-                offset: before + 1,
-                operations: vec![operation],
-            };
-            step.send(peer.node, message);
+            replicate(step, peer.node, progress.attempt, before, operation);
         }
         offset
     }
@@ -483,23 +465,38 @@ impl<T> Owner<T> {
         let forgotten = self.copy.forgotten.offset;
         let whole = continued.map(|branch| branch.whole);
         let whole = whole.filter(|whole| *whole >= forgotten).unwrap_or(0);
+        // A node without a copy begins before the messages that still wait for a copy, such as those that went to a dead replica.
+        // In its gap they would wait for all old data, and with them the later messages of their senders.
+        let waiting = (self.uncommitted.iter()).filter(|(before, _)| *before >= self.merged.max(1));
+        let waiting: Vec<_> = waiting.take_while(|_| branch.is_none()).collect();
+        let start = waiting
+            .first()
+            .map_or(self.copy.end(), |(before, _)| *before);
+        let mut known: Vec<Branch> = self.copy.known().cloned().collect();
+        known[0].whole = start;
+        if let Some(epoch) = known[0].history.0.last_mut() {
+            epoch.last = start;
+        }
         let Ballot { round, owner } = self.config.ballot;
         self.config.ballot = Ballot::after(round, owner);
         peer.state = PeerState::Following(Progress {
             attempt: self.config.ballot.round,
             acked: None,
             whole,
-            start: self.copy.end(),
+            start,
             is_complete: false,
             heard_ms: step.now,
         });
         let message = ReplicaMessage::Follow {
             ballot: self.config.ballot,
-            known: self.copy.known().cloned().collect(),
+            known,
             whole,
             forgotten,
         };
         step.send(node, message);
+        for (before, operation) in waiting {
+            replicate(step, node, self.config.ballot.round, *before, operation);
+        }
     }
 
     /// Does the work that is due. Returns the node that takes over, once that node has everything.
@@ -661,13 +658,14 @@ impl<T> Owner<T> {
         if !was_serving && self.is_serving() {
             step.out.push(Output::Serving);
         }
-        let done = self.changed.iter().take_while(|(at, _)| *at <= committed);
-        let done = self.changed.drain(..done.count());
-        let mut streams: Vec<StreamKey> = done.map(|(_, stream)| stream).collect();
+        let done = (self.uncommitted).partition_point(|(before, _)| *before < committed);
+        let done = self.uncommitted.drain(..done);
+        let streams = done.filter_map(|(_, operation)| operation.stream().cloned());
+        let mut streams: Vec<StreamKey> = streams.collect();
         streams.dedup();
-        if self.changed.is_empty() {
+        if self.uncommitted.is_empty() {
             // One call can change 1,000 members, and a node owns thousands of partitions.
-            self.changed.shrink_to(CHANGED_IDLE_MAX);
+            self.uncommitted.shrink_to(UNCOMMITTED_IDLE_MAX);
         }
         step.out.extend(streams.into_iter().map(Output::Committed));
         let is_done = |waiter: &Waiter<T>| waiter.last <= committed;
@@ -749,6 +747,30 @@ impl<T> Owner<T> {
         self.is_handing_over = self.ready_since.is_some() && now >= start;
         (self.is_handing_over && has_all).then_some(to)
     }
+}
+
+/// Sends a replica the operation that follows the offset `before`. The operations of one step travel in one message.
+fn replicate<T>(
+    step: &mut Step<'_, T>,
+    replica: Process,
+    attempt: u32,
+    before: Offset,
+    operation: &Operation,
+) {
+    if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
+        .rfind(|output| matches!(output, Output::Send { to, .. } if *to == replica))
+        && let ReplicaMessage::Append { operations, .. } = message
+        && operations.len() < APPEND_OPERATIONS_MAX
+        && operation.size() < OWN_APPEND_BYTES
+    {
+        return operations.push(operation.clone());
+    }
+    let message = ReplicaMessage::Append {
+        attempt,
+        offset: before + 1,
+        operations: vec![operation.clone()],
+    };
+    step.send(replica, message);
 }
 
 #[cfg(test)]

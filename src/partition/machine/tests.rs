@@ -301,6 +301,29 @@ fn an_older_complete_copy_and_a_newer_incomplete_one_are_merged() {
 }
 
 #[test]
+fn messages_that_went_to_a_dead_replica_do_not_wait_for_the_old_data_of_the_next_one() {
+    let mut cluster = Cluster::new(3);
+    cluster.min_copies = 2;
+    cluster.send(1);
+    cluster.run(100);
+    cluster.copies_nothing = true;
+    cluster.block(1, 2);
+    (2..=3).for_each(|id| cluster.send(id));
+    cluster.kill(2);
+    cluster.run(400);
+    let accepted = cluster
+        .accepted
+        .iter()
+        .map(|(id, copies, _)| (*id, *copies));
+    assert_eq!(accepted.collect::<Vec<_>>(), [(1, 2), (2, 2), (3, 2)]);
+    assert!(!cluster.copy(3).is_complete());
+    cluster.copies_nothing = false;
+    cluster.kill(1);
+    cluster.run(3000);
+    assert_eq!(cluster.read(Position::START).0, [2, 3]);
+}
+
+#[test]
 fn a_partition_recovers_if_the_node_that_takes_over_dies() {
     let mut cluster = Cluster::new(4);
     cluster.send(1);
