@@ -180,7 +180,7 @@ impl UnreadCount {
     }
 }
 
-/// The account in which an event counts when the feed is full, or its consumer is slow. Like an [`Author`], it means nothing
+/// The account in which an event counts when the feed is full, or its consumer is slow. Like an `Author`, it means nothing
 /// on other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Payer {
