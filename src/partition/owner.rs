@@ -31,7 +31,7 @@ const APPEND_OPERATIONS_MAX: usize = 64;
 /// An operation of this size, in bytes, begins a new message.
 const OWN_APPEND_BYTES: usize = 4096;
 /// Number of places for uncommitted operations that an owner keeps when all are committed.
-const UNCOMMITTED_IDLE_MAX: usize = 32;
+const UNCOMMITTED_IDLE_MAX: usize = 8;
 
 /// Another member, as the owner knows it.
 #[derive(Debug)]
