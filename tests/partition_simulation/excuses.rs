@@ -83,9 +83,10 @@ impl World {
         let has_died =
             |time| (self.deaths.iter()).any(|death| (sent.at..=sent.at + time).contains(death));
         let partition = self.clients[id.client].partition;
-        // Copies are merged after a division, and after the death of their owner.
+        // Copies are merged after a division, and after the death of their owner. That may be before the receipt: a repeat
+        // is recognised by its id, also if the merge has left the message out as expired.
         let is_merged = self.is_touched(partition, self.made_at(id))
-            || self.deaths.last() >= Some(&sent.accepted_at);
+            || self.deaths.last() >= Some(&self.made_at(id));
         match self.sync {
             None if sent.copies == 1 => Some(Excuse::LostAlone),
             Some(Sync::Within(time)) if has_died(time) => Some(Excuse::LostUnwritten),
