@@ -297,6 +297,25 @@ fn a_partition_of_any_shape_heals_within_ten_seconds() {
 }
 
 #[test]
+fn when_a_partition_heals_no_node_takes_one_of_its_own_side_for_dead() {
+    let name = "when_a_partition_heals_no_node_takes_one_of_its_own_side_for_dead";
+    simulate(name, 1000, |rng| {
+        let nodes = rng.random_range(3..=8);
+        let groups = groups(rng, nodes, 2);
+        Scenario::new(nodes, 3).started(nodes).then([
+            Op::Split(groups),
+            // By then each side has taken the other one for dead.
+            Op::Wait(ms(rng.random_range(12_000..20_000))),
+            Op::Watch,
+            Op::Heal,
+            Op::ExpectAgreement("heal of two sides", secs(10)),
+            Op::Wait(secs(10)),
+            Op::ExpectNoFalseDown,
+        ])
+    });
+}
+
+#[test]
 fn a_partition_of_fifty_heals_within_ten_seconds() {
     let name = "a_partition_of_fifty_heals_within_ten_seconds";
     simulate(name, 30, |rng| {

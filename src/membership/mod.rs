@@ -5,6 +5,8 @@
 //! - **Exchanges**: a node asks others for all their records. Nodes join this way, catch up on gossip that they have
 //!   missed, and find each other again after a network partition.
 //! - **Generations**: a restarted node is a new member that replaces the old one at once.
+//! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when it returns. So for a
+//!   while after its return it is not believed about deaths. Otherwise each heal would make healthy nodes drop each other.
 //! - **Views**: every change becomes an immutable [`View`] with its ring.
 //! - **Known members**: who belongs to the cluster although gossip has forgotten it; see [`known`].
 //! - **Checks**: a member may be malicious, so a record that would break others or could not be replaced never reaches
@@ -19,7 +21,7 @@ pub(crate) mod seeds;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -67,6 +69,9 @@ const ASK_RIVAL_EVERY: Duration = Duration::from_secs(1);
 /// If a timer is later than this, the node did not run or is overloaded. Less than the timeout of a probe, and more than
 /// the usual delays of a busy machine.
 const LATE: Duration = Duration::from_millis(100);
+/// Time after its return in which a member is not believed that others are down. A partition heals within this time, and
+/// then the member has heard from them itself.
+const DOUBT_RETURNED_FOR: Duration = Duration::from_secs(10);
 /// Maximum difference of two clocks, in milliseconds. A node could not replace a generation that is further ahead.
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -171,6 +176,8 @@ struct Watch {
     /// The wall clock, in milliseconds since 1970, if it is known.
     unix_ms: Option<u64>,
     refused: Option<Refused>,
+    /// The processes that are down or have just returned, each with the last time at which it was down.
+    away: BTreeMap<(NodeId, Generation), Duration>,
 }
 
 impl Watch {
@@ -182,6 +189,7 @@ impl Watch {
             networks: Vec::new(),
             unix_ms: None,
             refused: None,
+            away: BTreeMap::new(),
         }
     }
 
@@ -220,6 +228,26 @@ impl Watch {
             self.rival = Some(Rival { record, first_hand });
         }
         false
+    }
+
+    /// Notes which members are down now, and forgets those that have been back for [`DOUBT_RETURNED_FOR`].
+    fn observe(&mut self, now: Duration, members: &[Member]) {
+        self.away
+            .retain(|_, down_at| now < *down_at + DOUBT_RETURNED_FOR);
+        let down = members
+            .iter()
+            .filter(|member| member.state == MemberState::Down);
+        self.away
+            .extend(down.map(|member| ((member.id.clone(), member.generation), now)));
+    }
+
+    /// Returns true if a record says that a third node is down, and `sender` may have concluded that while it was cut off.
+    fn is_stale_verdict(&self, record: &Record, sender: &Identity) -> bool {
+        record.state() == State::Down
+            && ![&self.identity.id, &sender.id].contains(&&record.id().id)
+            && self
+                .away
+                .contains_key(&(sender.id.clone(), sender.generation))
     }
 
     /// Returns whether an identity is valid, and counts those that are not.
@@ -277,6 +305,8 @@ pub fn clocks_differ(caller: &NodeId, caller_ms: u64, me: &NodeId, own_ms: u64) 
 struct Watched<C> {
     codec: C,
     watch: Arc<Mutex<Watch>>,
+    /// The sender of the packet that is being decoded. foca decodes the header before the records.
+    sender: Identity,
 }
 
 impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
@@ -303,6 +333,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
             }
             _ => None,
         };
+        self.sender = header.src.clone();
         let mut watch = locked(&self.watch);
         let sender = Record::new(header.src.clone(), header.src_incarnation, State::Alive);
         if !about.is_none_or(|about| watch.believes(about)) || !watch.admits(&sender, true) {
@@ -319,7 +350,7 @@ impl<C: foca::Codec<Identity>> foca::Codec<Identity> for Watched<C> {
     fn decode_member(&mut self, buf: impl Buf) -> Result<Record, C::Error> {
         let record = self.codec.decode_member(buf)?;
         let mut watch = locked(&self.watch);
-        if watch.admits(&record, false) {
+        if !watch.is_stale_verdict(&record, &self.sender) && watch.admits(&record, false) {
             return Ok(record);
         }
         // foca ignores a record that says that this node is alive.
@@ -425,6 +456,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let codec = Watched {
             codec,
             watch: Arc::clone(&watch),
+            sender: identity.clone(),
         };
         let foca_config = foca::Config {
             probe_period: config.probe_period,
@@ -629,6 +661,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         };
         let mut members: Vec<Member> = self.records().into_iter().map(member_of).collect();
         members.sort_by(|a, b| a.id.cmp(&b.id));
+        self.watch().observe(self.effects.now, &members);
         let unix_ms = self.watch().unix_ms.unwrap_or_default();
         self.known.observe(self.effects.now, unix_ms, &members);
         let (old, census) = (&self.view, self.known.census());
@@ -763,7 +796,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             // If a member that is down came back after this node has forgotten it, no node would ever forget it.
             let is_known = self.view.member(&record.id().id).is_some();
             let is_news = record.state() != State::Down || !self.accepted || is_known;
-            is_news && self.watch().admits(record, false)
+            let mut watch = self.watch();
+            is_news
+                && !watch.is_stale_verdict(record, exchange.from.id())
+                && watch.admits(record, false)
         });
         if exchange.from.id().id != self.view.me {
             self.known.merge(exchange.known);

@@ -42,6 +42,8 @@ pub enum Op {
     Watch,
     /// No running node has been down anywhere, and none had to rejoin, since [`Op::Watch`].
     ExpectNoFalseAlarm,
+    /// No running node has become down anywhere since [`Op::Watch`]. Nodes may have rejoined.
+    ExpectNoFalseDown,
     /// No generation has changed since [`Op::Watch`].
     ExpectSameGenerations,
     /// All see all, and nothing else, so soon after the step before, and from then on to the end of
@@ -72,6 +74,7 @@ impl fmt::Display for Op {
             Self::Wait(time) => write!(f, "wait {time:?}"),
             Self::Watch => write!(f, "watch"),
             Self::ExpectNoFalseAlarm => write!(f, "expect no false alarm"),
+            Self::ExpectNoFalseDown => write!(f, "expect that no running node became down"),
             Self::ExpectSameGenerations => write!(f, "expect the same generations"),
             Self::ExpectAgreement(name, within) => {
                 write!(f, "expect agreement within {within:?} ({name})")
@@ -211,6 +214,7 @@ impl Run {
                 self.watched = world.revisions();
             }
             Op::ExpectNoFalseAlarm => return self.no_false_alarm(),
+            Op::ExpectNoFalseDown => return self.no_false_down(),
             Op::ExpectSameGenerations => return self.same_generations(),
             Op::ExpectAgreement(name, within) => return self.agreement(name, *within),
             Op::ExpectQuiet(time) => return self.quiet(*time),
@@ -226,11 +230,16 @@ impl Run {
         Ok(())
     }
 
-    fn no_false_alarm(&self) -> Result<(), String> {
+    fn no_false_down(&self) -> Result<(), String> {
         if let Some(first) = self.world.false_downs.first() {
             let count = self.world.false_downs.len();
             return Err(format!("{count} false alarms, the first by {first}"));
         }
+        Ok(())
+    }
+
+    fn no_false_alarm(&self) -> Result<(), String> {
+        self.no_false_down()?;
         let now = self.world.revisions();
         for (id, generation, revision) in &self.watched {
             let differs = now
