@@ -118,14 +118,28 @@ impl Told {
         None
     }
 
-    /// Compares this with what the owner has in the end. Describes the first difference.
-    fn differs(&self, consumer: Consumer, key: &StreamKey, copy: &PartitionLog) -> Option<String> {
+    /// Returns the messages that the consumer knows as deleted, and that the owner has under a later version.
+    fn stored_again(&self, key: &StreamKey, copy: &PartitionLog) -> Vec<MessageRecord> {
+        let told = copy.messages(key).filter_map(|entry| {
+            let told = self.messages.get(entry.message.id())?;
+            (told.message.is_deleted() && told.version < entry.version).then(|| told.clone())
+        });
+        told.collect()
+    }
+
+    /// Compares this with what the owner has in the end, apart from the `excused` messages. Describes the first difference.
+    fn differs(
+        &self,
+        consumer: Consumer,
+        (key, copy): (&StreamKey, &PartitionLog),
+        excused: &[MessageRecord],
+    ) -> Option<String> {
         for entry in copy.messages(key) {
             let (stored, told) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
             let is_same = |it: &MessageRecord| {
                 (it.message.state(), it.message.body()) == (stored.state(), stored.body())
             };
-            if !told.is_some_and(|it| entry.is_open() || is_same(it)) {
+            if !told.is_some_and(|it| entry.is_open() || is_same(it) || excused.contains(it)) {
                 return Some(format!("has {told:?} for {entry:?}"));
             }
         }
@@ -290,11 +304,37 @@ impl World {
         None
     }
 
+    /// Returns the messages that both sides of a split have accepted, one before a removal and one after it. A consumer
+    /// hears of both, and a deleted message stays deleted for it.
+    fn removed_and_stored_again(
+        &mut self,
+        consumer: Consumer,
+        stream: Target,
+    ) -> Vec<MessageRecord> {
+        let key = stream.key();
+        let Some(told) = self.backends[consumer as usize].streams.get(&key) else {
+            return Vec::new();
+        };
+        let mut processes = self
+            .machines
+            .iter()
+            .filter_map(|machine| machine.process.as_ref());
+        let found = processes
+            .find_map(|process| owned(&process.router, &key, |copy| told.stored_again(&key, copy)));
+        let mut found = found.unwrap_or_default();
+        found.retain(|record| {
+            let was_divided = self.is_harmed(stream, Harm::Divided, self.time_of(record.version));
+            self.excuse(Excuse::RemovedStoredAgain, was_divided)
+        });
+        found
+    }
+
     /// Describes a difference between what an owner has and what a consumer was told.
     fn mistold(&mut self, consumer: Consumer) -> Option<String> {
         let rooms = (0..self.scenario.rooms.max(self.scenario.conversations)).map(Target::Room);
         for stream in rooms.chain((0..self.scenario.users).map(Target::User)) {
             let key = stream.key();
+            let excused = self.removed_and_stored_again(consumer, stream);
             let told = &*self.backends[consumer as usize]
                 .streams
                 .entry(key.clone())
@@ -302,7 +342,7 @@ impl World {
             let compare = |copy: &PartitionLog| {
                 (
                     told.lacks_removal(&key, copy),
-                    told.differs(consumer, &key, copy),
+                    told.differs(consumer, (&key, copy), &excused),
                 )
             };
             let mut processes = self.machines.iter().filter_map(|it| it.process.as_ref());
