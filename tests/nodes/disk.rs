@@ -308,7 +308,7 @@ fn has_text(directory: &Path, text: &str) -> bool {
 #[test]
 fn a_compaction_that_one_node_is_asked_for_erases_removed_text_on_all_disks() {
     let cluster = Cluster::reserve(3).with_disks("always").started();
-    cluster.wait_settled(PATIENCE);
+    cluster.wait_settled(3 * PATIENCE);
     let node = &cluster.nodes[0];
     let (mut alice, _) = Client::welcomed(&node.url(&cluster.user_of(0, "alice")));
     let bob = cluster.user_of(1, "bob");

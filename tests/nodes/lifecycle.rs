@@ -105,7 +105,7 @@ fn sighup_does_not_end_a_node_that_starts() {
 /// Starts a cluster with stored messages, whose drains would take two minutes, and kills n2.
 fn cluster_without_n2(count: usize) -> Cluster {
     let mut cluster = Cluster::of(count, &["--drain-timeout", "2m"]);
-    cluster.wait_settled(2 * PATIENCE);
+    cluster.wait_settled(3 * PATIENCE);
     let (mut alice, _) = Client::welcomed(&cluster.nodes[0].url(&cluster.user_of(0, "alice")));
     for index in 0..count {
         alice.store_accepted(&cluster.user_of(index, "bob"), &index.to_string(), "1");

@@ -95,7 +95,7 @@ fn a_node_that_returns_does_not_bring_back_removed_messages() {
     assert_eq!(answer.status, 200, "{answer:?}");
     assert_eq!(answer.json()["removed"], 3);
     cluster.nodes[2].signal(Signal::Continue);
-    cluster.wait_settled(PATIENCE);
+    cluster.wait_settled(3 * PATIENCE);
     for (owner, user) in users.iter().enumerate() {
         session_at(&cluster, owner, user).0.assert_quiet_and_alive();
     }

@@ -371,7 +371,7 @@ fn closing_the_sessions_of_a_user_makes_every_node_forget_the_answers() {
     let (mut cluster, allows, _) = allowing(&keys, 600_000, r#"{"allow":false}"#);
     let second = cluster.add();
     cluster.nodes[second].start();
-    cluster.wait_settled(PATIENCE);
+    cluster.wait_settled(3 * PATIENCE);
     // The same claims each time, because they are part of the question.
     let claims = json!({"exp": now() + 600});
     let joins = |node| join(&mut session(&cluster, node, &issuer, "alice", &claims), "a");

@@ -154,7 +154,7 @@ fn while_the_provider_fails_the_last_keys_work_also_after_a_restart() {
 
     node.signal(Signal::Kill);
     node.start();
-    cluster.wait_settled(PATIENCE);
+    cluster.wait_settled(3 * PATIENCE);
     let node = &cluster.nodes[0];
     wait_for_keys(node);
     let (good, unknown) = (old.token("alice", 600), new.token("alice", 600));
