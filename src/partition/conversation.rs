@@ -61,17 +61,8 @@ impl Conversation<'_> {
         (state.is_some() || self.erased().is_some()) && self.member(user).is_none()
     }
 
-    /// Returns the position from which a member's session gets the room's messages: those with a version after `since`, when
-    /// the membership began, and after `not_before`, when the session began.
-    pub fn start(&self, since: Version, not_before: Version) -> Position {
-        let mut stored = self.copy.messages(&self.room);
-        let are_all_newer = stored.next().is_some_and(|oldest| oldest.version > since);
-        if since > not_before && are_all_newer && self.copy.last_dropped(&self.room) > 0 {
-            // The session's node asks late, and the room may have dropped messages since the addition. A start before them
-            // makes the node tell the client of the gap.
-            return Position::START;
-        }
-        let version = since.max(not_before);
+    /// Returns the position before the first message whose version is after this one, or the last position.
+    pub fn start_after(&self, version: Version) -> Position {
         let entries = self.copy.stream(&self.room).into_iter();
         let newest_first = entries.flat_map(|it| it.through(self.committed)).rev();
         // Versions rise with offsets, except for the messages that a merge has brought.

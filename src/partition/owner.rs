@@ -467,11 +467,8 @@ impl<T> Owner<T> {
         let whole = whole.filter(|whole| *whole >= forgotten).unwrap_or(0);
         // A node without a copy begins before the messages that still wait for a copy, such as those that went to a dead replica.
         // In its gap they would wait for all old data, and with them the later messages of their senders.
-        let waiting = (self.uncommitted.iter()).filter(|(before, _)| *before >= self.merged.max(1));
-        let waiting: Vec<_> = waiting.take_while(|_| branch.is_none()).collect();
-        let start = waiting
-            .first()
-            .map_or(self.copy.end(), |(before, _)| *before);
+        let start = replay_start(&self.uncommitted, self.merged).filter(|_| branch.is_none());
+        let start = start.unwrap_or(self.copy.end());
         let mut known: Vec<Branch> = self.copy.known().cloned().collect();
         known[0].whole = start;
         if let Some(epoch) = known[0].history.0.last_mut() {
@@ -494,7 +491,11 @@ impl<T> Owner<T> {
             forgotten,
         };
         step.send(node, message);
-        for (before, operation) in waiting {
+        for (before, operation) in self
+            .uncommitted
+            .iter()
+            .filter(|(before, _)| *before >= start)
+        {
             replicate(step, node, self.config.ballot.round, *before, operation);
         }
     }
@@ -747,6 +748,22 @@ impl<T> Owner<T> {
         self.is_handing_over = self.ready_since.is_some() && now >= start;
         (self.is_handing_over && has_all).then_some(to)
     }
+}
+
+/// Returns the offset after which a node without a copy can keep all `uncommitted` operations, if there are any after `merged`.
+fn replay_start(uncommitted: &VecDeque<(Offset, Operation)>, merged: Offset) -> Option<Offset> {
+    let mut start = None;
+    for (before, operation) in uncommitted
+        .iter()
+        .filter(|(before, _)| *before >= merged.max(1))
+    {
+        let start = start.get_or_insert(*before);
+        // The node would acknowledge the change of a message in its gap without keeping it, and count as its second copy.
+        if matches!(operation.plain(), Operation::Change { target, .. } if *target <= *start) {
+            *start = before + 1;
+        }
+    }
+    start
 }
 
 /// Sends a replica the operation that follows the offset `before`. The operations of one step travel in one message.

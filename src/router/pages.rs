@@ -80,7 +80,7 @@ pub(super) fn check_member(
     let check = match conversation.member(user) {
         Some(member) => MemberCheck::Member {
             grant: member.into(),
-            start: conversation.start(member.since, not_before),
+            start: conversation.start_after(member.since.max(not_before)),
             now: conversation.position(conversation.committed),
         },
         None if conversation.is_removed(user) => MemberCheck::Removed,

@@ -324,6 +324,27 @@ fn messages_that_went_to_a_dead_replica_do_not_wait_for_the_old_data_of_the_next
 }
 
 #[test]
+fn a_change_that_went_to_a_dead_replica_is_not_accepted_while_the_next_one_lacks_its_message() {
+    let mut cluster = Cluster::new(3);
+    cluster.min_copies = 2;
+    cluster.send(1);
+    cluster.run(100);
+    cluster.copies_nothing = true;
+    cluster.block(1, 2);
+    let target = cluster.copy(1).messages(&inbox()).next().unwrap();
+    let change = target.cancelling(&inbox());
+    cluster.change(1, |partition, step| {
+        let offset = partition.append(step, &change).unwrap();
+        partition.wait(step, 2, vec![(offset, Outcome::Done)]);
+    });
+    cluster.send(3);
+    cluster.kill(2);
+    cluster.run(400);
+    let accepted = cluster.accepted.iter().map(|(id, ..)| *id);
+    assert_eq!(accepted.collect::<Vec<_>>(), [1, 3]);
+}
+
+#[test]
 fn a_partition_recovers_if_the_node_that_takes_over_dies() {
     let mut cluster = Cluster::new(4);
     cluster.send(1);
