@@ -316,6 +316,21 @@ fn when_a_partition_heals_no_node_takes_one_of_its_own_side_for_dead() {
 }
 
 #[test]
+fn a_node_that_was_cut_off_learns_of_the_next_crash_within_five_seconds() {
+    let name = "a_node_that_was_cut_off_learns_of_the_next_crash_within_five_seconds";
+    simulate(name, 100, |rng| {
+        Scenario::new(24, 3).started(24).then([
+            Op::Split(vec![vec![0], (1..24).collect()]),
+            Op::Wait(secs(15)),
+            Op::Heal,
+            Op::Wait(secs(3)),
+            Op::Crash(rng.random_range(1..24)),
+            Op::ExpectAgreement("crash after a heal known", secs(5)),
+        ])
+    });
+}
+
+#[test]
 fn a_partition_of_fifty_heals_within_ten_seconds() {
     let name = "a_partition_of_fifty_heals_within_ten_seconds";
     simulate(name, 30, |rng| {

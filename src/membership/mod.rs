@@ -21,7 +21,7 @@ pub(crate) mod seeds;
 mod tests;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -178,6 +178,8 @@ struct Watch {
     refused: Option<Refused>,
     /// The processes that are down or have just returned, each with the last time at which it was down.
     away: BTreeMap<(NodeId, Generation), Duration>,
+    /// The members that are suspect.
+    suspects: BTreeSet<NodeId>,
 }
 
 impl Watch {
@@ -190,6 +192,7 @@ impl Watch {
             unix_ms: None,
             refused: None,
             away: BTreeMap::new(),
+            suspects: BTreeSet::new(),
         }
     }
 
@@ -230,21 +233,26 @@ impl Watch {
         false
     }
 
-    /// Notes which members are down now, and forgets those that have been back for [`DOUBT_RETURNED_FOR`].
+    /// Notes which members are suspect or down now, and forgets those that have been back for [`DOUBT_RETURNED_FOR`].
     fn observe(&mut self, now: Duration, members: &[Member]) {
+        let in_state = |state| members.iter().filter(move |member| member.state == state);
         self.away
             .retain(|_, down_at| now < *down_at + DOUBT_RETURNED_FOR);
-        let down = members
-            .iter()
-            .filter(|member| member.state == MemberState::Down);
+        let down = in_state(MemberState::Down);
         self.away
             .extend(down.map(|member| ((member.id.clone(), member.generation), now)));
+        self.suspects = in_state(MemberState::Suspect)
+            .map(|member| member.id.clone())
+            .collect();
     }
 
     /// Returns true if a record says that a third node is down, and `sender` may have concluded that while it was cut off.
+    /// The news of a real death follows that of a suspicion, so it is believed.
     fn is_stale_verdict(&self, record: &Record, sender: &Identity) -> bool {
+        let about = &record.id().id;
         record.state() == State::Down
-            && ![&self.identity.id, &sender.id].contains(&&record.id().id)
+            && ![&self.identity.id, &sender.id].contains(&about)
+            && !self.suspects.contains(about)
             && self
                 .away
                 .contains_key(&(sender.id.clone(), sender.generation))
