@@ -71,6 +71,21 @@ impl Conversation<'_> {
         self.position(first.map_or(self.committed, |it| it.offset - 1))
     }
 
+    /// Returns true if the room may have dropped messages with a version after this one: it has later ones, and has dropped
+    /// one behind the last earlier one. The versions of dropped messages are not kept.
+    pub fn may_have_dropped_after(&self, version: Version) -> bool {
+        let entries = self.copy.stream(&self.room).into_iter();
+        let mut newest_first = entries
+            .flat_map(|stream| stream.through(self.committed))
+            .rev()
+            .peekable();
+        let has_later = newest_first
+            .peek()
+            .is_some_and(|entry| entry.version > version);
+        let earlier = newest_first.find(|entry| entry.version <= version);
+        has_later && self.copy.last_dropped(&self.room) > earlier.map_or(0, |entry| entry.offset)
+    }
+
     /// Returns the members by name, from the first one or from the one that follows `after`.
     pub fn members(&self, after: Option<&UserId>) -> impl Iterator<Item = (&UserId, Membership)> {
         let after = after.map_or(Key::Members, |user| Key::Member(user.clone()));

@@ -308,7 +308,11 @@ impl Router {
         }
     }
 
-    fn send_gap<'a>(&self, room: &RoomName, listeners: impl IntoIterator<Item = &'a Arc<Session>>) {
+    pub(super) fn send_gap<'a>(
+        &self,
+        room: &RoomName,
+        listeners: impl IntoIterator<Item = &'a Arc<Session>>,
+    ) {
         let message = format!("messages of the room {room} may be missing");
         let error = Outgoing::from(Event::RoomError {
             room: room.clone(),

@@ -194,6 +194,13 @@ impl Router {
         if checked.news.is_some() || (is_welcomed && has_other_rights) {
             tell(true);
         }
+        // A protocol that knows only subscriptions cannot say this before the subscription has begun.
+        if checked.news.is_some()
+            && !session.needs_subscriptions
+            && matches!(answer, Some(MemberCheck::Member { has_gap: true, .. }))
+        {
+            self.send_gap(room, [session]);
+        }
         if checked.grant.is_none() {
             // The membership on which a `join` rests may have ended before this listener came.
             self.end_join_of_member(shard, ctx, session, room);

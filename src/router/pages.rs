@@ -81,6 +81,7 @@ pub(super) fn check_member(
         Some(member) => MemberCheck::Member {
             grant: member.into(),
             start: conversation.start_after(member.since.max(not_before)),
+            has_gap: member.since > not_before && conversation.may_have_dropped_after(member.since),
             now: conversation.position(conversation.committed),
         },
         None if conversation.is_removed(user) => MemberCheck::Removed,

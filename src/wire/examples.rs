@@ -606,6 +606,7 @@ fn answers_for_listeners() -> [(&'static str, Answer); 6] {
     let member = MemberCheck::Member {
         grant: GRANT,
         start: position(17),
+        has_gap: true,
         now: position(20),
     };
     let rooms = vec![RoomName::new("lobby").unwrap()];

@@ -44,13 +44,17 @@ impl Wire for MemberCheck {
         let kind = match self {
             Self::Unknown => member_check::Kind::Unknown(proto::Empty {}),
             Self::Removed => member_check::Kind::Removed(proto::Empty {}),
-            Self::Member { grant, start, now } => {
-                member_check::Kind::Member(member_check::Member {
-                    grant: Some(grant.into_proto()),
-                    start: Some(start.into_proto()),
-                    now: Some(now.into_proto()),
-                })
-            }
+            Self::Member {
+                grant,
+                start,
+                has_gap,
+                now,
+            } => member_check::Kind::Member(member_check::Member {
+                grant: Some(grant.into_proto()),
+                start: Some(start.into_proto()),
+                has_gap,
+                now: Some(now.into_proto()),
+            }),
         };
         proto::MemberCheck { kind: Some(kind) }
     }
@@ -62,6 +66,7 @@ impl Wire for MemberCheck {
             member_check::Kind::Member(it) => Self::Member {
                 grant: required(it.grant)?,
                 start: required(it.start)?,
+                has_gap: it.has_gap,
                 now: required(it.now)?,
             },
         })

@@ -53,7 +53,10 @@ impl Chat {
     }
 
     fn with(change: impl Fn(&mut Config)) -> Self {
-        let mut pair = Pair::with(1 << 20, change);
+        Self::of(Pair::with(1 << 20, change))
+    }
+
+    fn of(mut pair: Pair) -> Self {
         pair.latency = 2;
         pair.run(3 * SECOND);
         pair.run_until_settled();
@@ -287,6 +290,38 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
     chat.index_and_announce(&change);
     assert_eq!(chat.heard(&session).1, [true]);
+}
+
+#[test]
+fn a_session_that_learns_late_of_an_addition_is_told_if_messages_were_dropped_since() {
+    for (since_addition, has_gap) in [(0, false), (5, false), (30, true)] {
+        let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
+            node.config.streams.conversations.read_max = 20;
+            node
+        }));
+        let session = chat.connect();
+        let add = |chat: &Chat, user: &UserId| {
+            chat.write(&MemberUpdate {
+                add: vec![user.clone()],
+                ..MemberUpdate::default()
+            })
+        };
+        add(&chat, &UserId::new("other").unwrap());
+        chat.talk(30);
+        chat.pair.run(SECOND);
+        let change = add(&chat, &chat.user);
+        // Otherwise the room's owner would write the index, and announce the addition in time.
+        chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+            (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
+        });
+        chat.talk(since_addition);
+        chat.index_and_announce(&change);
+        chat.pair.run(SECOND);
+        let frames = read(&session);
+        let is_told = frames.iter().any(|frame| frame["code"] == "unknown");
+        assert_eq!(is_told, has_gap, "{frames:?}");
+        assert!(frames.iter().any(|frame| frame["type"] == "message"));
+    }
 }
 
 #[test]

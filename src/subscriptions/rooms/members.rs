@@ -223,7 +223,9 @@ impl<H: Clone, J, R> Room<H, J, R> {
                 checked.has_ended = before.is_some();
                 self.remove_member(id);
             }
-            MemberCheck::Member { grant, start, now } => {
+            MemberCheck::Member {
+                grant, start, now, ..
+            } => {
                 member.grant = Some(grant);
                 checked.grant = member.grant;
                 checked.has_ended = before.is_some_and(|before| before.since < grant.since);

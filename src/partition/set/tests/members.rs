@@ -129,27 +129,6 @@ fn unread_counts_dropped_messages_and_a_read_only_moves_forward() {
 }
 
 #[test]
-fn a_session_that_learns_late_of_an_addition_starts_before_the_messages_that_are_dropped_since() {
-    let start = |node: &Node, not_before| {
-        let conversation = node.set.conversation(&node.world.context(), &room());
-        let conversation = conversation.unwrap();
-        conversation.start(conversation.member(&user("ann")).unwrap().since, not_before)
-    };
-    let mut node = Node::new();
-    node.update(&["bob"], &[]).unwrap();
-    node.send(&stream(), "bob", 30);
-    node.update(&["ann"], &[]).unwrap();
-    let after = node.send(&stream(), "bob", 9);
-    assert_eq!(start(&node, Version::default()).offset, after[0].offset - 1);
-
-    // The room keeps ten. A message of her own moves the read position, and must not hide the gap.
-    node.send(&stream(), "ann", 5);
-    assert_eq!(start(&node, Version::default()), Position::START);
-    // A session that has begun later has missed nothing.
-    assert_eq!(start(&node, Version(u64::MAX)).offset, node.copy().end());
-}
-
-#[test]
 fn an_update_beyond_the_limit_changes_nothing() {
     let mut node = Node::new();
     node.world.config.room_members_max = 2;
