@@ -55,6 +55,10 @@ pub(super) enum DatabaseError {
     #[error("the search_path names no schema that exists and that this user may use")]
     NoSchema,
     #[error(
+        "the tables need a migration, but another session has a lock on one of them, as pg_dump does; the migration is tried again every few seconds"
+    )]
+    MigrationBlocked,
+    #[error(
         "the tables in the schema {schema} belong to the cluster {owner:?}, and this node to {own:?}; each cluster needs a schema of its own"
     )]
     OtherCluster {
@@ -82,6 +86,11 @@ impl DatabaseError {
         };
         let is_in_class = |state: &SqlState| CLASSES.contains(&state.code().get(..2).unwrap_or(""));
         error.code().is_some_and(is_in_class) && !self.is_missing_partition()
+    }
+
+    /// Returns true if the statement has waited for a lock for longer than `lock_timeout`.
+    pub fn is_lock_timeout(&self) -> bool {
+        matches!(self, Self::Driver(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE))
     }
 
     /// Returns true if a partitioned table has no partition for a row.

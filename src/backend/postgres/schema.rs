@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::time::Instant;
 use tokio_postgres::types::Type;
 
 use super::connection::{Connection, DatabaseError, Session, begin, literal};
@@ -23,6 +24,10 @@ const MIGRATIONS: [&str; 3] = [
 const LOCK: i64 = i64::from_be_bytes(*b"ringpost");
 /// Maximum time for one statement of a migration.
 const MIGRATION_TIME: Duration = Duration::from_secs(10);
+/// Maximum wait of a migration for a lock. The application's statements on that table queue behind it for so long.
+const MIGRATION_LOCK_TIME_MS: u32 = 100;
+/// Time for which no connection of a node tries to migrate after one has not got a lock.
+const MIGRATION_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum wait for a lock on a table or a row. Below the usual `deadlock_timeout`: if an operator's statement on several tables
 /// meets a transaction of ours, ours has to give way.
 const LOCK_TIME_MS: u32 = 750;
@@ -42,6 +47,8 @@ pub(crate) struct Database {
     router: Arc<Router>,
     /// The schema that the node has used so far. It stays there while that has tables, whatever becomes of the `search_path`.
     schema: Mutex<Option<String>>,
+    /// When a migration last failed to get a lock.
+    migration_blocked_at: Mutex<Option<Instant>>,
     failures: Failures,
 }
 
@@ -53,6 +60,7 @@ impl Database {
             failures: Failures::new(&router),
             router,
             schema: Mutex::default(),
+            migration_blocked_at: Mutex::default(),
         }
     }
 
@@ -152,7 +160,7 @@ impl Database {
         let done = version(session).await?;
         for (version, migration) in (1..).zip(MIGRATIONS).skip(done) {
             let note = format!("INSERT INTO ringpost_migrations VALUES ({version})");
-            session.execute(migration).await?;
+            self.run_migration(session, migration).await?;
             session.execute(&note).await?;
         }
         if !is_claimed {
@@ -160,6 +168,24 @@ impl Database {
             (session.query(claim, &[(&self.cluster(), Type::TEXT)])).await?;
         }
         Ok(())
+    }
+
+    /// Runs one migration, unless another session holds a lock that it needs, or has just held one.
+    async fn run_migration(&self, session: &Session, migration: &str) -> Result<(), DatabaseError> {
+        // Each new connection comes here, so without a pause one of them would always be in the queue for the lock.
+        let blocked_at = *locked(&self.migration_blocked_at);
+        if blocked_at.is_some_and(|at| at.elapsed() < MIGRATION_PAUSE) {
+            return Err(DatabaseError::MigrationBlocked);
+        }
+        let limit = format!("SET LOCAL lock_timeout = {MIGRATION_LOCK_TIME_MS}");
+        session.execute(&limit).await?;
+        match session.execute(migration).await {
+            Err(error) if error.is_lock_timeout() => {
+                *locked(&self.migration_blocked_at) = Some(Instant::now());
+                Err(DatabaseError::MigrationBlocked)
+            }
+            result => result,
+        }
     }
 
     /// Returns whether this cluster has claimed the tables. Fails if another one has.

@@ -169,3 +169,25 @@ fn tables_that_were_dropped_or_replaced_get_the_recent_messages_again() {
     node.log_with("the tables are gone");
     assert_eq!(node.metric("ringpost_archive_setbacks_total"), 2);
 }
+
+#[test]
+fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
+    let cluster = Cluster::reserve(1);
+    let Some(database) = Postgres::beside(&cluster) else {
+        return;
+    };
+    database.start();
+    let (mut sql, mut dump) = (database.session(), database.session());
+    sql.run(include_str!(
+        "../../../src/backend/postgres/migrations/1_outbox.sql"
+    ));
+    sql.run("CREATE TABLE ringpost_migrations (version integer PRIMARY KEY); INSERT INTO ringpost_migrations VALUES (1)");
+    dump.run("BEGIN; LOCK ringpost_outbox IN ACCESS SHARE MODE");
+    let cluster = database.as_outbox_of(cluster, "disable").started();
+    cluster.nodes[0].log_with("the tables need a migration");
+    sql.run("SET lock_timeout = '3s'");
+    sql.insert(message("bob", "meanwhile"));
+    dump.run("COMMIT");
+    relay_of(&cluster);
+    sql.wait_sent();
+}
