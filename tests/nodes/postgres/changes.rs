@@ -191,3 +191,24 @@ fn a_migration_that_meets_a_lock_gives_way_and_is_tried_again() {
     relay_of(&cluster);
     sql.wait_sent();
 }
+
+#[test]
+fn a_delete_that_a_new_table_refuses_waits_and_its_text_does_not_come_back() {
+    const BODIES: &str = "SELECT body FROM ringpost_messages";
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    sql.insert(message("bob", "secret"));
+    sql.wait_for(IDS, &["secret"]);
+    sql.insert(json!({"type": "delete", "from": "shop", "to": {"user": "bob"}, "id": "d", "target": "secret"}));
+    sql.wait_for(BODIES, &["null"]);
+    sql.run(
+        "BEGIN; CREATE TABLE picky (LIKE ringpost_messages INCLUDING ALL, CONSTRAINT no_state CHECK (state IS NULL));
+         ALTER TABLE picky OWNER TO node; DROP TABLE ringpost_messages; ALTER TABLE picky RENAME TO ringpost_messages; COMMIT",
+    );
+    wait_errors(&cluster, 4);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_messages"), ["0"]);
+    sql.run("ALTER TABLE ringpost_messages DROP CONSTRAINT no_state");
+    sql.wait_for(BODIES, &["null"]);
+    assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
+}

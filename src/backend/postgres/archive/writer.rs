@@ -283,8 +283,9 @@ impl Writer<'_> {
                     self.record.repaired(router.unix_ms(), &repair, count);
                     events_max = QUEUE.batch_events_max.min(events_max * 2);
                 }
-                // The table may have a constraint that it did not have the first time.
-                (Err(error), [event]) if error.is_about_data() => {
+                // The table may have a constraint that it did not have the first time. A refused delete or removal has to
+                // wait, or the messages behind it would bring back the text.
+                (Err(error), [event]) if error.is_about_data() && event.is_expendable() => {
                     self.archive.report(&error);
                     router.counters().feed_dropped.add();
                     let gap = GapRow::in_place_of(event, router.config.streams.ids_ms);
