@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::rows::GapRow;
-use crate::store::{EventKind, FeedEvent, Millis};
+use crate::store::{EventKind, FeedEvent, Millis, Version};
 
 const MINUTE_MS: Millis = 60_000;
 const MIB: usize = 1024 * 1024;
@@ -89,6 +89,8 @@ pub(super) struct Record {
     forgotten_count: u64,
     /// When the newest forgotten event happened.
     forgotten_ms: Millis,
+    /// When the newest forgotten delete or removal happened. No message up to then is written again after a setback.
+    forgotten_removal_at: Version,
     /// Events that have to be written again. They come from `recent`, and the feed waits until they are back there.
     again: VecDeque<Arc<FeedEvent>>,
     /// Gaps that have to be written after them.
@@ -138,16 +140,12 @@ impl Record {
     /// Forgets what is beyond the bounds. Call it only when the database has just shown that it has everything: a failover may
     /// take longer than the record lasts.
     pub fn forget_old(&mut self, now_ms: Millis) {
-        // Messages go with the removals after them, or a repair would bring back their text.
-        let mut removed_count = 0;
         for (class, recent) in Class::ALL.into_iter().zip(&mut self.recent) {
             while let Some(oldest) = recent.events.front()
-                && (recent.bytes > class.bytes_max()
-                    || class == Class::Message && oldest.count <= removed_count
-                    || oldest.at_ms + class.age_max_ms() < now_ms)
+                && (recent.bytes > class.bytes_max() || oldest.at_ms + class.age_max_ms() < now_ms)
             {
                 if class != Class::Message {
-                    removed_count = removed_count.max(oldest.count);
+                    self.forgotten_removal_at = self.forgotten_removal_at.max(oldest.event.at);
                 }
                 recent.bytes -= oldest.event.size();
                 self.forgotten_count = self.forgotten_count.max(oldest.count);
@@ -161,17 +159,35 @@ impl Record {
         }
     }
 
+    /// Forgets the messages that a forgotten delete or removal may be about, or a repair would bring back their text. Returns
+    /// how many of them were waiting to be written again.
+    fn forget_removed_messages(&mut self) -> u64 {
+        // Counts cannot tell: a repair writes a delete before its message, and so gives it the lower count.
+        let removal_at = self.forgotten_removal_at;
+        let is_kept =
+            |event: &FeedEvent| Class::of(event) != Class::Message || event.at > removal_at;
+        let Recent { events, bytes } = &mut self.recent[Class::Message as usize];
+        for written in events.iter().filter(|written| !is_kept(&written.event)) {
+            *bytes -= written.event.size();
+            self.forgotten_count = self.forgotten_count.max(written.count);
+        }
+        events.retain(|written| is_kept(&written.event));
+        let waiting = self.again.len();
+        self.again.retain(|event| is_kept(event));
+        (waiting - self.again.len()) as u64
+    }
+
     /// Takes a count of the database that is lower than [`Self::count`], and queues the events after it.
     pub fn go_back(&mut self, count: u64) -> Missing {
+        let mut forgotten = self.forget_removed_messages();
         let all = self.recent.iter().flat_map(|recent| &recent.events);
         let known = all.filter(|written| written.count > count).count();
         // A restore may lead into the history before an earlier failover. Writing too much does no harm.
         let fork_count = self.fork_count.map_or(count, |fork| fork.min(count));
         self.fork_count = Some(fork_count);
         let recorded = self.write_again_after(fork_count);
-        let mut forgotten = 0;
         if self.forgotten_count > count {
-            forgotten = (self.count - count).saturating_sub(known as u64).max(1);
+            forgotten += (self.count - count).saturating_sub(known as u64).max(1);
             self.forgotten_count = count;
         }
         self.highest_count = self.highest_count.max(self.count);
@@ -182,8 +198,17 @@ impl Record {
         }
     }
 
+    /// Queues all events, for a copy of the table that may lack the last rows.
+    pub fn write_all_again(&mut self) -> Missing {
+        let forgotten = self.forget_removed_messages();
+        Missing {
+            recorded: self.write_again_after(0),
+            forgotten,
+        }
+    }
+
     /// Queues the events that were written after this count. Returns their number.
-    pub fn write_again_after(&mut self, count: u64) -> usize {
+    fn write_again_after(&mut self, count: u64) -> usize {
         let mut events = Vec::new();
         for recent in &mut self.recent {
             let kept = (recent.events).partition_point(|written| written.count <= count);
@@ -256,7 +281,7 @@ impl Record {
 mod tests {
     use super::*;
     use crate::id::{StreamKey, UserId};
-    use crate::store::{Key, Message, MessageRecord, Position, Version};
+    use crate::store::{Key, Message, MessageRecord, Position};
 
     /// Returns the event with this number, which is also its time.
     fn event(class: Class, number: u64, text_bytes: usize) -> Arc<FeedEvent> {
@@ -337,6 +362,23 @@ mod tests {
         assert!(record.go_back(0).forgotten > 0);
         let all = record.next_repair(usize::MAX, usize::MAX).unwrap().events;
         assert!(all.iter().all(|event| Class::of(event) == Class::Delete));
+    }
+
+    #[test]
+    fn a_message_goes_with_its_delete_also_if_a_repair_has_put_the_delete_first() {
+        // After one step the message still waits to be written again.
+        for steps in [1, 2] {
+            let mut record = written(&[Class::Message, Class::Delete], 1);
+            record.go_back(0);
+            assert_eq!(repair(&mut record, steps), [2, 1][..steps]);
+            for number in 3..20_000 {
+                record.add(0, &[event(Class::Delete, number, 1)], record.count() + 1);
+            }
+            let missing = record.go_back(0);
+            assert_eq!(missing.recorded as u64 + missing.forgotten, 19_999);
+            let all = record.next_repair(usize::MAX, usize::MAX).unwrap().events;
+            assert!(all.iter().all(|event| Class::of(event) == Class::Delete));
+        }
     }
 
     #[test]

@@ -226,16 +226,15 @@ impl Writer<'_> {
         self.table = Some(survey.table);
         if is_whole && !is_replaced {
             return Ok(None);
-        } else if is_copy {
-            return Ok(Some(Missing {
-                recorded: self.record.write_again_after(0),
-                forgotten: 0,
-            }));
-        } else if is_whole {
+        } else if is_whole && !is_copy {
             row = None;
         }
         let count = row.map_or(0, |row| row.events);
-        let missing = self.record.go_back(count);
+        let missing = if is_copy {
+            self.record.write_all_again()
+        } else {
+            self.record.go_back(count)
+        };
         if missing.forgotten > 0 {
             let first_ms = row.map(|row| row.last_ms).or(self.first_ms);
             self.note_gap(GapRow {
