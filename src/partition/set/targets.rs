@@ -11,7 +11,7 @@ use crate::store::{MessageKey, MessageName, MessageRecord, Millis};
 
 /// Maximum number of lookups of one shard, under way or answered. Further changes wait.
 const LOOKUPS_MAX: usize = 256;
-/// Maximum number of those that one user has, or all backends together.
+/// Maximum number of those that one [account](UserId::account) has, or all backends together.
 const SENDER_LOOKUPS_MAX: usize = 64;
 /// Time after which a lookup is forgotten, because its change was not repeated.
 const KEPT_MS: Millis = 5000;
@@ -32,7 +32,8 @@ pub struct Lookup {
 struct Started {
     at_ms: Millis,
     target: MessageName,
-    user: Option<UserId>,
+    /// The account of [`Lookup::user`]. The anonymous clients of one address share one.
+    account: Option<UserId>,
     answer: Option<Result<MessageRecord, Outcome>>,
 }
 
@@ -50,12 +51,13 @@ impl ArchivedTargets {
         if self.by_change.len() >= LOOKUPS_MAX || self.by_change.contains_key(&lookup.change) {
             return;
         }
-        let own = (self.by_change.values()).filter(|started| started.user == lookup.user);
+        let account = lookup.user.as_ref().map(UserId::account);
+        let own = (self.by_change.values()).filter(|started| started.account == account);
         if own.count() < SENDER_LOOKUPS_MAX / if is_next { 1 } else { 2 } {
             let started = Started {
                 at_ms: now,
                 target: lookup.target.clone(),
-                user: lookup.user.clone(),
+                account,
                 answer: None,
             };
             self.by_change.insert(lookup.change, started);
@@ -89,5 +91,30 @@ impl ArchivedTargets {
     /// Forgets old lookups.
     pub(super) fn expire(&mut self, now: Millis) {
         self.by_change.retain(|_, it| now < it.at_ms + KEPT_MS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_anonymous_clients_of_one_address_share_the_lookups_of_one_user() {
+        let lookup = |address: u64, number: u8| {
+            let user = UserId::anonymous(address, number.into());
+            Lookup {
+                stream: StreamKey::Inbox(user.clone()),
+                target: MessageName::new(user.as_str(), "m"),
+                user: Some(user),
+                change: MessageKey([number; 16]),
+            }
+        };
+        let mut targets = ArchivedTargets::default();
+        for number in 1..=u8::MAX {
+            targets.look_up(0, lookup(1, number), true);
+        }
+        assert_eq!(targets.new.len(), SENDER_LOOKUPS_MAX);
+        targets.look_up(0, lookup(2, 0), true);
+        assert_eq!(targets.new.len(), SENDER_LOOKUPS_MAX + 1);
     }
 }
