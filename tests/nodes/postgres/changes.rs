@@ -212,3 +212,21 @@ fn a_delete_that_a_new_table_refuses_waits_and_its_text_does_not_come_back() {
     sql.wait_for(BODIES, &["null"]);
     assert_eq!(sql.run("SELECT count(*) FROM ringpost_gaps"), ["0"]);
 }
+
+#[test]
+fn a_node_says_that_the_archive_is_written_again_but_not_while_it_is_read_only() {
+    const LINE: &str = "the archive is written again";
+    let Some((cluster, _database, mut sql)) = started() else {
+        return;
+    };
+    let node = &cluster.nodes[0];
+    sql.run("ALTER ROLE node SET default_transaction_read_only = on");
+    sql.run(RECONNECT);
+    wait_errors(&cluster, 1);
+    node.call_admin("POST", "/v1/send", &message("bob", "waits").to_string());
+    wait_errors(&cluster, 8);
+    assert!(!node.log_text().contains(LINE));
+    sql.run("ALTER ROLE node RESET ALL");
+    sql.wait_for(IDS, &["waits"]);
+    node.log_with(LINE);
+}

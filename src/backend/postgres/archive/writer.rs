@@ -82,10 +82,13 @@ impl Writer<'_> {
         let router = &self.archive.router;
         let mut reader = FeedReader::new(Arc::clone(router), Consumer::Archive, (0, 1), QUEUE);
         let (mut health, mut next_survey) = (Health::default(), Instant::now());
+        // Only a write ends an outage: a read-only database answers surveys. A refused row begins none, as others go on.
+        let mut is_in_outage = false;
         loop {
             if Instant::now() >= next_survey {
                 if let Err(error) = self.survey_and_repair().await {
                     self.archive.report(&error);
+                    is_in_outage = true;
                     sleep(SURVEY_INTERVAL).await;
                     continue;
                 }
@@ -99,6 +102,9 @@ impl Writer<'_> {
                 Ok(count) => {
                     self.record.add(router.unix_ms(), &events, count);
                     self.publish_count();
+                    if std::mem::take(&mut is_in_outage) {
+                        tracing::info!(node = %router.me(), "the archive is written again");
+                    }
                     Response::Taken
                 }
                 Err(error) => {
@@ -107,6 +113,7 @@ impl Writer<'_> {
                 }
             };
             if response == Response::Unreachable {
+                is_in_outage = true;
                 next_survey = Instant::now();
             }
             let sent = reader.settle(response, &mut health, rand::random()).sent;
