@@ -111,6 +111,10 @@ fn a_node_that_cannot_delete_a_row_of_the_outbox_does_not_send_it() {
         return;
     };
     let mut bob = connect(&cluster, "bob");
+    let terms = || {
+        let log = cluster.nodes[0].log_text();
+        log.matches("this node sends the outbox").count()
+    };
     for (id, change, undo) in [
         (
             "right",
@@ -133,6 +137,7 @@ fn a_node_that_cannot_delete_a_row_of_the_outbox_does_not_send_it() {
             "ALTER TABLE away RENAME TO ringpost_outbox_failed",
         ),
     ] {
+        let terms_before = terms();
         sql.run(change);
         sql.run(RECONNECT);
         // Nothing would recognise its repeats.
@@ -141,6 +146,8 @@ fn a_node_that_cannot_delete_a_row_of_the_outbox_does_not_send_it() {
         sql.insert(transient);
         wait_errors(&cluster, 4);
         bob.assert_quiet_and_alive();
+        // The line of the term that has just failed may have been late.
+        assert!(terms() <= terms_before + 1, "{id}");
         sql.run(undo);
         bob.expect_messages(&[id]);
         sql.wait_sent();

@@ -125,8 +125,10 @@ impl OutboxRelay {
 
     /// Waits for the lease, and sends until the node has lost it or is no longer ready.
     async fn run_term(&self) -> Result<(), DatabaseError> {
-        // This creates the tables, also on a node that is not ready.
-        self.database.get().await?.release();
+        // A node that cannot settle a round must not become the relay. This also creates the tables, even if it is not ready.
+        for queue in [Queue::New, Queue::Backlog] {
+            queue.settle(&self.database, &Round::default()).await?;
+        }
         while !self.take_lease().await? {
             sleep(lease::RENEWAL).await;
         }
