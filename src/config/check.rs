@@ -2,13 +2,14 @@
 //!
 //! Keys, secrets and certificates are files, never values, so that no process list shows them.
 
-use std::fmt::{Debug, Display};
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeBounds;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
+use super::values::duration_text;
 use super::{
     Config, ConfigError, InboxConfig, MinCopies, PeerTrust, PostgresConfig, Redirect, UserTrust,
     address,
@@ -133,7 +134,8 @@ impl Config {
             ("drain-timeout", self.drain_timeout, Duration::ZERO),
             ("token-warning", self.users.expiry_warning, Duration::ZERO),
         ] {
-            bounded(key, time, least..=DAY, format!("{least:?} to 24h"))?;
+            let wanted = format!("{} to 24h", duration_text(least));
+            bounded_time(key, time, least..=DAY, wanted)?;
         }
         for (key, time) in [
             ("inbox-age", inbox.age_max),
@@ -141,31 +143,34 @@ impl Config {
             ("conversation-age", self.room.conversation_age),
             ("dedupe-window", inbox.dedupe_window),
         ] {
-            let wanted = "1ms to 720h, which is 30 days";
-            bounded(key, time, MOMENT..=30 * DAY, wanted)?;
+            bounded_time(key, time, MOMENT..=30 * DAY, "1ms to 30d")?;
         }
         let absences = Duration::from_secs(1)..=365 * DAY;
-        let wanted = "1s to 8760h, which is a year";
-        bounded("max-absence", self.max_absence, absences, wanted)?;
+        bounded_time("max-absence", self.max_absence, absences, "1s to 365d")?;
         let (interval, range) = (self.compact_interval, Duration::from_secs(10)..=30 * DAY);
-        bounded("compact-interval", interval, range, "10s to 720h")?;
+        bounded_time("compact-interval", interval, range, "10s to 30d")?;
         let leeway_max = Duration::from_secs(300);
-        bounded("jwt-leeway", self.users.leeway, ..=leeway_max, "at most 5m")?;
+        bounded_time("jwt-leeway", self.users.leeway, ..=leeway_max, "at most 5m")?;
 
         let (period, timeout) = (gossip.probe_period, gossip.probe_timeout);
         let suspicion = gossip.suspicion_timeout;
-        let wanted = format!("shorter than --probe-period, {period:?}");
-        bounded("probe-timeout", timeout, ..period, wanted)?;
+        let wanted = format!("shorter than --probe-period, {}", duration_text(period));
+        bounded_time("probe-timeout", timeout, ..period, wanted)?;
         let least = 2 * period;
-        let wanted =
-            format!("at least two probe periods, {least:?} with a --probe-period of {period:?}");
-        bounded("suspicion-timeout", suspicion, least.., wanted)?;
+        let wanted = format!(
+            "at least two probe periods, {} with a --probe-period of {}",
+            duration_text(least),
+            duration_text(period)
+        );
+        bounded_time("suspicion-timeout", suspicion, least.., wanted)?;
         let (timeout, least) = (limits.request_timeout, 2 * limits.request_timeout);
         let wanted = format!(
-            "at least two request time-outs, {least:?} with a --request-timeout of {timeout:?}, or a client that was \
-             told unknown could not repeat its message without sending it twice"
+            "at least two request time-outs, {} with a --request-timeout of {}, or a client that was \
+             told unknown could not repeat its message without sending it twice",
+            duration_text(least),
+            duration_text(timeout)
         );
-        bounded("dedupe-window", inbox.dedupe_window, least.., wanted)
+        bounded_time("dedupe-window", inbox.dedupe_window, least.., wanted)
     }
 
     fn check_addresses(&self) -> Checked {
@@ -414,7 +419,7 @@ fn refuse(key: &'static str, value: impl Display, reason: impl Into<String>) -> 
 }
 
 /// Refuses a value outside of its bounds, which `wanted` has in words.
-fn bounded<T: Copy + PartialOrd + Debug>(
+fn bounded<T: Copy + PartialOrd + Display>(
     key: &'static str,
     value: T,
     bounds: impl RangeBounds<T>,
@@ -423,8 +428,20 @@ fn bounded<T: Copy + PartialOrd + Debug>(
     if bounds.contains(&value) {
         return Ok(());
     }
-    let reason = format!("it must be {wanted}");
-    refuse(key, format_args!("{value:?}"), reason)
+    refuse(key, value, format!("it must be {wanted}"))
+}
+
+/// The same as [`bounded`] for a duration.
+fn bounded_time(
+    key: &'static str,
+    time: Duration,
+    bounds: impl RangeBounds<Duration>,
+    wanted: impl Display,
+) -> Checked {
+    if bounds.contains(&time) {
+        return Ok(());
+    }
+    refuse(key, duration_text(time), format!("it must be {wanted}"))
 }
 
 #[cfg(test)]

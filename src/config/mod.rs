@@ -233,11 +233,11 @@ pub struct Config {
     #[arg(value_name = "N", value_parser = min_copies, default_value = "auto", help_heading = "Stored messages")]
     pub min_copies: MinCopies,
 
-    /// How long a node may be absent and still count as a part of the cluster, 1s to 8760h. Default: 720h
+    /// How long a node may be absent and still count as a part of the cluster, 1s to 365d. Default: 30d
     ///
     /// Marks of removal are kept for this long, so that a node that comes back does not bring back what was removed.
     /// Time in which the whole cluster was stopped does not count.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "720h", help_heading = "Stored messages")]
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "30d", help_heading = "Stored messages")]
     pub max_absence: Duration,
 
     /// A directory where this node also keeps its messages. Default: none, messages are in memory only
@@ -256,7 +256,7 @@ pub struct Config {
 
     /// Time within which removed and expired messages leave `--data-dir`. Default: 1h
     ///
-    /// 10s to 720h. The node rewrites the files that have changed, which also shrinks them. A shorter time costs more
+    /// 10s to 30d. The node rewrites the files that have changed, which also shrinks them. A shorter time costs more
     /// writing. `POST /v1/compact` does it at once.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "1h", help_heading = "Stored messages")]
     pub compact_interval: Duration,
@@ -476,11 +476,11 @@ pub struct InboxConfig {
     #[arg(id = "max_inbox_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 1024 * 1024)]
     pub bytes_max: usize,
 
-    /// How long a message is stored. At most 720h. Default: 24h
+    /// How long a message is stored. At most 30d. Default: 24h
     #[arg(id = "inbox_age", value_name = "TIME", value_parser = parse_duration, default_value = "24h")]
     pub age_max: Duration,
 
-    /// How long a repeat of a message is recognised by its id. At most 720h. Default: 10m
+    /// How long a repeat of a message is recognised by its id. At most 30d. Default: 10m
     ///
     /// At least twice `--request-timeout`, so that it is longer than clients repeat a message.
     #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
@@ -544,7 +544,7 @@ pub struct RoomConfig {
     #[arg(id = "max_room_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 1024 * 1024)]
     pub bytes_max: usize,
 
-    /// How long messages of rooms are stored. At most 720h. Default: 1h
+    /// How long messages of rooms are stored. At most 30d. Default: 1h
     #[arg(id = "room_age", value_name = "TIME", value_parser = parse_duration, default_value = "1h")]
     pub age_max: Duration,
 
@@ -583,8 +583,8 @@ pub struct RoomConfig {
     #[arg(id = "max_conversation_bytes", value_name = "BYTES", value_parser = number::<usize>, default_value_t = 8 * 1024 * 1024)]
     pub conversation_bytes_max: usize,
 
-    /// How long messages of rooms with members are stored. At most 720h. Default: 720h
-    #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration, default_value = "720h")]
+    /// How long messages of rooms with members are stored. At most 30d. Default: 30d
+    #[arg(id = "conversation_age", value_name = "TIME", value_parser = parse_duration, default_value = "30d")]
     pub conversation_age: Duration,
 }
 

@@ -159,6 +159,26 @@ pub fn parse_duration(text: &str) -> Result<Duration, ValueError> {
     duration.ok_or(ValueError::Duration)
 }
 
+/// Writes a duration as [`parse_duration`] reads it, in the largest unit that divides it.
+pub(super) fn duration_text(time: Duration) -> String {
+    const UNITS_MS: [(&str, u128); 5] = [
+        ("d", 86_400_000),
+        ("h", 3_600_000),
+        ("m", 60_000),
+        ("s", 1000),
+        ("ms", 1),
+    ];
+    if time.is_zero() {
+        return "0s".to_owned();
+    }
+    for (unit, unit_ms) in UNITS_MS {
+        if time.as_nanos().is_multiple_of(unit_ms * 1_000_000) {
+            return format!("{}{unit}", time.as_millis() / unit_ms);
+        }
+    }
+    format!("{time:?}")
+}
+
 /// The whole milliseconds of a duration.
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)

@@ -617,7 +617,7 @@ impl Rules {
                 return refuse(&format!("bytes must be at most {most}"));
             }
             if (rule.age).is_some_and(|age| age.is_zero() || age > AGE_MAX) {
-                return refuse("age must be 1ms to 720h, which is 30 days");
+                return refuse("age must be 1ms to 30d");
             }
         }
         let rooms = rules

@@ -351,7 +351,7 @@ fn errors_in_a_file_name_the_line_or_the_rule() {
             "[[user]]\nname = \"a\"\nsend = \"members\"",
             "\"a\": \"members\"",
         ),
-        ("[[room]]\nname = \"a\"\nage = \"1000h\"", "720h"),
+        ("[[room]]\nname = \"a\"\nage = \"1000h\"", "30d"),
         (
             "[[room]]\nname = \"a\"\nage = \"soon\"",
             "line 3: it must be a duration",

@@ -225,7 +225,7 @@ fn messages_are_stored_for_at_most_thirty_days() {
         ("dedupe-window", |i| &mut i.dedupe_window),
     ] {
         for wrong in [Duration::ZERO, month + Duration::from_millis(1)] {
-            refused(key, "1ms to 720h, which is 30 days", |c| {
+            refused(key, "1ms to 30d", |c| {
                 *field(&mut c.inbox) = wrong;
             });
         }
@@ -234,6 +234,16 @@ fn messages_are_stored_for_at_most_thirty_days() {
     refused("request-timeout", "24h", |c| {
         c.limits.request_timeout = month;
     });
+}
+
+#[test]
+fn a_refused_duration_is_shown_in_the_largest_unit_that_divides_it() {
+    for text in ["366d", "8761h", "525601m", "31536001s", "999ms", "0s"] {
+        let time = crate::config::parse_duration(text).unwrap();
+        refused("max-absence", &format!("= {text}"), |config| {
+            config.max_absence = time
+        });
+    }
 }
 
 #[test]

@@ -220,13 +220,13 @@ fn invalid_settings_give_a_one_line_error_and_exit_code_2() {
             "--dedupe-window 10s",
             "--dedupe-window = 10s|two request time-outs, 30s",
         ),
-        ("--inbox-age 721h", "--inbox-age|1ms to 720h"),
+        ("--inbox-age 721h", "--inbox-age|1ms to 30d"),
         ("--max-header-bytes 4096", "--max-header-bytes = 4096|8192"),
         (
             "--max-message-bytes 0",
             "--max-message-bytes = 0|at least 1",
         ),
-        ("--handshake-timeout 0", "--handshake-timeout = 0ns|1ms"),
+        ("--handshake-timeout 0", "--handshake-timeout = 0s|1ms"),
         ("--drain-timeout soon", "--drain-timeout = soon|30s"),
         (
             "--insecure-peers=perhaps",
