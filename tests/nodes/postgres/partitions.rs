@@ -19,6 +19,15 @@ fn post(cluster: &Cluster, sender: &str) {
     cluster.nodes[0].call_admin("POST", "/v1/send", &list.to_string());
 }
 
+/// Partitions an archive that has so many events, and waits until the node has written them again into the new table.
+fn partition(cluster: &Cluster, sql: &mut Psql, events: u64) {
+    run_documented(sql, "partition.sql");
+    wait_until(PATIENCE, "the node has seen the new table", || {
+        cluster.nodes[0].metric("ringpost_archive_setbacks_total") == 1
+            && sql.run("SELECT events FROM ringpost_writers") == [(2 * events).to_string()]
+    });
+}
+
 /// Returns the statement that creates `messages_now` for the versions from this moment until the next year.
 fn partition_from_now(sql: &mut Psql) -> String {
     let now = sql
@@ -42,7 +51,7 @@ fn erasing_and_expiring_take_only_their_own_rows_of_a_partitioned_archive() {
     let mut sql = database.session();
     post(&cluster, "old");
     wait_archived(&cluster);
-    run_documented(&mut sql, "partition.sql");
+    partition(&cluster, &mut sql, 10);
     for _ in 0..2 {
         run_documented(&mut sql, "next-year.sql");
     }
@@ -51,6 +60,13 @@ fn erasing_and_expiring_take_only_their_own_rows_of_a_partitioned_archive() {
     post(&cluster, "leaver");
     post(&cluster, "new");
     sql.wait_for(COUNTS, &["leaver|10", "new|10", "old|10"]);
+    // Each row to be erased has the same place as one that has to stay, in another partition.
+    sql.wait_for(
+        "VACUUM FULL ringpost_messages;
+         SELECT count(*) FROM ringpost_messages gone JOIN ringpost_messages kept ON gone.ctid = kept.ctid
+         WHERE gone.sender = 'leaver' AND kept.sender = 'old'",
+        &["10"],
+    );
     cluster.nodes[0].call_admin("DELETE", "/v1/users/leaver", "");
     sql.wait_for(COUNTS, &["new|10", "old|10"]);
     // The same places as the rows that have to stay, in another partition.
@@ -71,11 +87,7 @@ fn messages_wait_for_a_missing_partition_but_not_for_a_dropped_one() {
     post(&cluster, "old");
     post(&cluster, "leaver");
     wait_archived(&cluster);
-    run_documented(&mut sql, "partition.sql");
-    wait_until(PATIENCE, "the node has seen the new table", || {
-        node.metric("ringpost_archive_setbacks_total") == 1
-            && sql.run("SELECT events FROM ringpost_writers") == ["40"]
-    });
+    partition(&cluster, &mut sql, 20);
     let create = partition_from_now(&mut sql);
     post(&cluster, "new");
     wait_until(3 * PATIENCE, "the rows are refused again and again", || {
