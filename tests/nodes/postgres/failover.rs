@@ -89,3 +89,27 @@ fn what_the_database_loses_while_its_writer_is_down_becomes_a_gap_and_erasures_h
     );
     cluster.nodes[0].log_with("no node can write again");
 }
+
+#[test]
+fn what_a_live_writer_has_forgotten_becomes_a_gap() {
+    let Some((cluster, database)) = with_archive(Cluster::reserve(1)) else {
+        return;
+    };
+    database.take_copy();
+    // 36 MB, of which a node remembers 32 MiB.
+    let body = "x".repeat(60_000);
+    for list in 0..60 {
+        let message = |number: u8| json!({"from": "ann", "to": {"room": "r"}, "id": format!("{list}-{number}"), "body": body});
+        let messages = (0..10).map(message).collect::<serde_json::Value>();
+        cluster.nodes[0].call_admin("POST", "/v1/send", &messages.to_string());
+    }
+    database
+        .session()
+        .wait_for("SELECT count(*) FROM ringpost_messages", &["600"]);
+    wait_archived(&cluster);
+    database.fall_back_to_copy();
+    database.promote();
+    let gaps = "SELECT count + (SELECT count(*) FROM ringpost_messages), stream, first_ts <= last_ts FROM ringpost_gaps";
+    database.session().wait_for(gaps, &["600||t"]);
+    cluster.nodes[0].log_with("no node can write again");
+}
