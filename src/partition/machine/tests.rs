@@ -829,7 +829,7 @@ fn a_transfer_resumes_in_the_middle_of_a_stream_after_each_broken_connection() {
     };
     while !has_all(&cluster) {
         assert!(cluster.now < 60_000, "the transfer does not end");
-        cluster.run(500);
+        cluster.run(200);
         cluster.under_way.clear();
         for (id, other) in [(1, 2), (2, 1)] {
             let other = cluster.nodes[&other].0;
