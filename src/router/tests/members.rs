@@ -285,7 +285,7 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
     chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
         (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
     });
-    chat.pair.run(5 * SECOND);
+    chat.pair.clock.advance_wall_clock(5000);
     let session = chat.connect();
     assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
     chat.index_and_announce(&change);

@@ -69,9 +69,9 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
     Arc::new(view)
 }
 
-/// A clock that the test advances.
+/// A clock that the test advances. Its wall clock stands still, unless [`Self::advance_wall_clock`] moves it.
 #[derive(Debug)]
-pub(crate) struct ManualClock(Instant, Mutex<Duration>);
+pub(crate) struct ManualClock(Instant, Mutex<Duration>, Mutex<u64>);
 
 thread_local! {
     /// Runs when this thread reads a wall clock next, as the router does when it has taken a shard's lock. It stands for
@@ -81,7 +81,15 @@ thread_local! {
 
 impl ManualClock {
     fn new() -> Self {
-        Self(SystemClock.now(), Mutex::default())
+        Self(
+            SystemClock.now(),
+            Mutex::default(),
+            Mutex::new(1_732_350_000_000),
+        )
+    }
+
+    fn advance_wall_clock(&self, by_ms: u64) {
+        *locked(&self.2) += by_ms;
     }
 }
 
@@ -94,7 +102,7 @@ impl Clock for ManualClock {
         if let Some(interruption) = INTERRUPTION.take() {
             interruption();
         }
-        1_732_350_000_000
+        *locked(&self.2)
     }
 }
 

@@ -30,7 +30,7 @@ enum Parcel {
 
 pub(super) struct Pair {
     pub nodes: [Arc<Router>; 2],
-    clock: Arc<ManualClock>,
+    pub clock: Arc<ManualClock>,
     /// Replies of each node to the other one.
     replies: [Arc<ReplyQueue>; 2],
     /// Parcels in transit: the step of arrival, the index of the receiver, and the content.
