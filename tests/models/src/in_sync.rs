@@ -1,0 +1,867 @@
+//! One partition on three nodes: its entry in the map, its owner, the in-sync set and a stand-in.
+//!
+//! The map is taken as agreed: one list of entries, of which each node has seen a prefix. [`crate::founding`] checks what stands
+//! behind that. The coordinator may elect any in-sync copy at any time.
+//!
+//! A request between two nodes and its answer are one step. So the model relies on the numbers of rule 6, by which a request
+//! that later ones have overtaken is ignored. Proposals to the map do travel, and may arrive after their sender has died.
+
+use arrayvec::ArrayVec;
+use stateright::{Model, Property};
+
+use crate::set::Set;
+
+const NODES: usize = 3;
+/// Bounds of the state's arrays.
+const OPERATIONS_MAX: usize = 3;
+const ENTRIES_MAX: usize = 5;
+
+const ONE_HISTORY: &str = "all committed operations form one history";
+const IN_SYNC_IS_WHOLE: &str = "each in-sync copy has all committed operations";
+const STAND_IN_HAS_THE_REST: &str = "a stand-in has all committed operations after its base";
+const NAMED_COPIES_AGREE: &str = "no copy that the map names has to give up an operation";
+const READS_ARE_FRESH: &str =
+    "an owner whose copies confirm its epoch has all committed operations";
+const FAILS_OVER: &str = "a later owner commits an operation";
+const IS_REBUILT: &str =
+    "a stand-in and an old copy save operations whose in-sync copies are all gone";
+const BEGINS_AGAIN: &str = "a partition commits an operation after a loss";
+
+/// The bounds of a check, and the rules that it follows.
+#[derive(Debug, Clone, Copy)]
+struct Partition {
+    /// Size of the first in-sync set.
+    replicas: usize,
+    min_copies: usize,
+    /// Operations that clients may add to the first one.
+    operations: u8,
+    /// Changes of the partition's entry.
+    changes: usize,
+    /// Restarts with an intact disk.
+    restarts: u8,
+    /// Restarts without a disk, or with one that lacks the last operations.
+    losses: u8,
+    bug: Option<Bug>,
+}
+
+/// A rule that is left out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Bug {
+    OwnerIgnoresItsProposal,
+    ProposalIgnoresVersion,
+    CopyEntersWhileBehind,
+    AnyCopyIsElected,
+    MapNamesIds,
+    ReplicaAcceptsOldEpoch,
+    RestartKeepsEpoch,
+    RestartForgetsEpoch,
+    OwnerWritesBeforeItOpens,
+    ReadsAreNotConfirmed,
+    StandInIsNotFenced,
+    OldCopyIsNotCompared,
+    CopyContinuesAfterLoss,
+}
+
+/// A process without a disk, or an intact disk. The number is never used again.
+type Holder = usize;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Operation {
+    epoch: u8,
+    /// Tells operations apart for the checks. Nodes compare only epochs and offsets.
+    content: u8,
+}
+
+/// The content of an operation that a partition has begun again without.
+const LOST: u8 = u8::MAX;
+
+type Log = ArrayVec<Operation, OPERATIONS_MAX>;
+
+/// Returns true if `log` has the position at which `start` ends. This is all that nodes can find out about two copies.
+fn continues(log: &[Operation], start: &[Operation]) -> bool {
+    let Some(last) = start.last() else {
+        return true;
+    };
+    log.get(start.len() - 1)
+        .is_some_and(|same| same.epoch == last.epoch)
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct StandIn {
+    holder: Holder,
+    /// Stands for the position after which the stand-in has all operations.
+    base: Log,
+}
+
+/// What the map says about the partition.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Entry {
+    epoch: u8,
+    owner: Option<Holder>,
+    in_sync: Set,
+    stand_in: Option<StandIn>,
+    /// The epoch with which the partition last began again, or 0.
+    loss_epoch: u8,
+}
+
+impl Entry {
+    fn named(&self) -> Set {
+        let stand_in = self.stand_in.iter().map(|stand_in| stand_in.holder);
+        stand_in.fold(self.in_sync, Set::with)
+    }
+
+    fn in_next_epoch(&self, owner: Option<Holder>) -> Self {
+        Self {
+            epoch: self.epoch + 1,
+            owner,
+            ..self.clone()
+        }
+    }
+}
+
+/// What a replica last told the owner.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Ack {
+    holder: Holder,
+    end: usize,
+    gap: usize,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct Owner {
+    /// Number of committed operations. `None` until the owner has opened the partition.
+    committed: Option<usize>,
+    /// By the number of the node.
+    acks: [Option<Ack>; NODES],
+    /// The copies that the owner's open proposal names.
+    proposed: Option<Set>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct Node {
+    holder: Holder,
+    /// Index of the newest entry that this node has seen.
+    seen: usize,
+    log: Log,
+    /// The copy lacks so many operations at the beginning of `log`. It knows only their position.
+    gap: usize,
+    /// The last loss that the copy has been made after; see [`Entry::loss_epoch`].
+    loss_epoch: u8,
+    owner: Option<Owner>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct State {
+    /// All entries that the partition has had.
+    map: ArrayVec<Entry, ENTRIES_MAX>,
+    nodes: [Node; NODES],
+    /// The proposals on their way to the coordinator, by the node that has sent them.
+    proposals: [Option<Entry>; NODES],
+    /// The faults and operations so far.
+    operations: u8,
+    restarts: u8,
+    losses: u8,
+    /// For the checks: what any owner has committed since the last loss, and whether one has contradicted that.
+    committed: Log,
+    has_two_histories: bool,
+}
+
+/// An event. Numbers are those of nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Action {
+    /// A node sees the entry with this index, which makes or keeps it the owner. Other news only makes a node refuse more, so it
+    /// learns that when a request forces it to.
+    Learn {
+        node: usize,
+        index: usize,
+    },
+    /// An owner applies the operation of a client.
+    Append(usize),
+    /// One operation goes to whichever of the two lacks it, and the replica acknowledges its copy.
+    Replicate {
+        owner: usize,
+        replica: usize,
+    },
+    /// A replica gives up its copy, and follows the owner from the last committed operation on.
+    Follow {
+        owner: usize,
+        replica: usize,
+    },
+    /// A snapshot fills the gap of a replica.
+    Fill {
+        owner: usize,
+        replica: usize,
+    },
+    Commit(usize),
+    /// An owner proposes a new in-sync copy or stand-in, that a holder leaves, or both.
+    Propose {
+        owner: usize,
+        enters: Option<usize>,
+        leaves: Option<Holder>,
+    },
+    /// The proposal of a node reaches the coordinator.
+    Apply(usize),
+    Elect(usize),
+    /// The coordinator begins an epoch without an owner.
+    Fence,
+    /// A node joins its old copy with the stand-in's operations, and proposes itself as the owner.
+    Rebuild(usize),
+    /// The partition begins again from a node's copy.
+    BeginAgain(usize),
+    Restart(usize),
+    /// A node restarts, and has only so many of its operations.
+    Lose {
+        node: usize,
+        kept: usize,
+    },
+}
+
+impl State {
+    fn newest(&self) -> &Entry {
+        self.map.last().expect("the map begins with an entry")
+    }
+
+    fn entry_at(&self, node: usize) -> &Entry {
+        &self.map[self.nodes[node].seen]
+    }
+
+    /// Returns the node of a holder, unless that is gone.
+    fn node_of(&self, holder: Holder) -> Option<usize> {
+        self.nodes.iter().position(|node| node.holder == holder)
+    }
+
+    fn copies(&self, holders: Set) -> impl Iterator<Item = &Node> {
+        self.nodes
+            .iter()
+            .filter(move |node| holders.contains(node.holder))
+    }
+
+    /// Lets a node see the entries up to `index`.
+    fn learn(&mut self, node: usize, index: usize) {
+        let node = &mut self.nodes[node];
+        if index <= node.seen {
+            return;
+        }
+        let entry = &self.map[index];
+        if entry.epoch != self.map[node.seen].epoch {
+            node.owner = (entry.owner == Some(node.holder)).then(Owner::default);
+        } else if let Some(owner) = &mut node.owner {
+            // The entry has changed, so the proposal is either applied, or never will be.
+            owner.proposed = None;
+        }
+        node.seen = index;
+    }
+
+    fn acknowledge(&mut self, owner: usize, replica: usize) -> Option<()> {
+        let Node { holder, gap, .. } = self.nodes[replica];
+        let end = self.nodes[replica].log.len();
+        self.nodes[owner].owner.as_mut()?.acks[replica] = Some(Ack { holder, end, gap });
+        Some(())
+    }
+}
+
+/// The rules. `None` means that an event cannot happen in this state.
+impl Partition {
+    fn has(self, bug: Bug) -> bool {
+        self.bug == Some(bug)
+    }
+
+    /// Returns the holders that an owner waits for, itself included.
+    fn awaited(self, state: &State, node: usize) -> Option<Set> {
+        let proposed = state.nodes[node].owner.as_ref()?.proposed;
+        let proposed = proposed.filter(|_| !self.has(Bug::OwnerIgnoresItsProposal));
+        Some(
+            state
+                .entry_at(node)
+                .named()
+                .union(proposed.unwrap_or_default()),
+        )
+    }
+
+    /// Returns true if the positions of a node's copy mean the same as those of the partition, as another node sees it.
+    fn is_comparable(self, state: &State, node: usize, seen_by: usize) -> bool {
+        state.nodes[node].loss_epoch == state.entry_at(seen_by).loss_epoch
+            || self.has(Bug::CopyContinuesAfterLoss)
+    }
+
+    /// Begins a request of an owner: the replica first sees as much of the map as the owner, and refuses an older epoch.
+    fn reach(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
+        state.learn(replica, state.nodes[owner].seen);
+        let is_current = state.entry_at(replica).epoch == state.entry_at(owner).epoch;
+        (is_current || self.has(Bug::ReplicaAcceptsOldEpoch)).then_some(())
+    }
+
+    fn append(self, state: &mut State, node: usize) -> Option<()> {
+        let entry = state.entry_at(node);
+        let is_open = state.nodes[node].owner.as_ref()?.committed.is_some();
+        let may_write = (is_open || self.has(Bug::OwnerWritesBeforeItOpens))
+            && entry.named().len() >= self.min_copies;
+        may_write.then_some(())?;
+        let epoch = entry.epoch;
+        state.operations += 1;
+        let content = state.operations;
+        state.nodes[node].log.push(Operation { epoch, content });
+        Some(())
+    }
+
+    fn replicate(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
+        self.reach(state, owner, replica)?;
+        self.is_comparable(state, replica, owner).then_some(())?;
+        let (ours, theirs) = (
+            state.nodes[owner].log.clone(),
+            state.nodes[replica].log.clone(),
+        );
+        if continues(&ours, &theirs) {
+            state.nodes[replica]
+                .log
+                .extend(ours.get(theirs.len()).copied());
+            return state.acknowledge(owner, replica);
+        }
+        let is_named = state
+            .entry_at(owner)
+            .named()
+            .contains(state.nodes[replica].holder);
+        let is_open = state.nodes[owner].owner.as_ref()?.committed.is_some();
+        let has_next = state.nodes[replica].gap <= ours.len() && continues(&theirs, &ours);
+        (is_named && !is_open && has_next).then_some(())?;
+        state.nodes[owner].log.push(theirs[ours.len()]);
+        Some(())
+    }
+
+    fn follow(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
+        self.reach(state, owner, replica)?;
+        let is_free = !self
+            .awaited(state, owner)?
+            .contains(state.nodes[replica].holder);
+        is_free.then_some(())?;
+        let from = &state.nodes[owner];
+        let gap = from.owner.as_ref()?.committed.unwrap_or(from.log.len());
+        state.nodes[replica].log = from.log[..gap].iter().copied().collect();
+        state.nodes[replica].gap = gap;
+        state.nodes[replica].loss_epoch = state.nodes[owner].loss_epoch;
+        state.acknowledge(owner, replica)
+    }
+
+    fn fill(self, state: &mut State, owner: usize, replica: usize) -> Option<()> {
+        self.reach(state, owner, replica)?;
+        self.is_comparable(state, replica, owner).then_some(())?;
+        let (ours, theirs) = (&state.nodes[owner].log, &state.nodes[replica].log);
+        (state.nodes[replica].gap > 0 && ours.len() == theirs.len() && continues(ours, theirs))
+            .then_some(())?;
+        state.nodes[replica].gap = 0;
+        state.acknowledge(owner, replica)
+    }
+
+    /// Commits what all awaited copies have. The first commit of an owner covers all that it holds, and opens the partition.
+    fn commit(self, state: &mut State, number: usize) -> Option<()> {
+        let node = &state.nodes[number];
+        let owner = node.owner.as_ref()?;
+        let mut end = node.log.len();
+        for holder in self.awaited(state, number)?.without(node.holder).iter() {
+            let mut acks = owner.acks.iter().flatten();
+            end = end.min(acks.find(|ack| ack.holder == holder)?.end);
+        }
+        let is_new = owner
+            .committed
+            .map_or(end == node.log.len(), |committed| end > committed);
+        is_new.then_some(())?;
+        // The mark of a loss also covers what an earlier owner commits on late acknowledgements.
+        if state.entry_at(number).epoch >= state.newest().loss_epoch {
+            let log = &node.log[..end];
+            if log.starts_with(&state.committed) {
+                state.committed = log.iter().copied().collect();
+            } else {
+                state.has_two_histories |= !state.committed.starts_with(log);
+            }
+        }
+        state.nodes[number].owner.as_mut()?.committed = Some(end);
+        Some(())
+    }
+
+    fn propose(
+        self,
+        state: &mut State,
+        number: usize,
+        enters: Option<usize>,
+        leaves: Option<Holder>,
+    ) -> Option<()> {
+        let node = &state.nodes[number];
+        let owner = node
+            .owner
+            .as_ref()
+            .filter(|owner| owner.proposed.is_none())?;
+        let mut entry = state.entry_at(number).clone();
+        if let Some(holder) = leaves {
+            entry.in_sync = entry.in_sync.without(holder);
+            entry.stand_in.take_if(|stand_in| stand_in.holder == holder);
+        }
+        if let Some(replica) = enters {
+            let Ack { holder, end, gap } = owner.acks[replica]?;
+            let has_caught_up = end >= owner.committed.unwrap_or(node.log.len());
+            let may_enter = has_caught_up || self.has(Bug::CopyEntersWhileBehind);
+            (may_enter && leaves != Some(holder) && !entry.in_sync.contains(holder))
+                .then_some(())?;
+            if gap == 0 {
+                entry.stand_in.take_if(|stand_in| stand_in.holder == holder);
+                entry.in_sync = entry.in_sync.with(holder);
+            } else {
+                let base = node.log[..gap].iter().copied().collect();
+                entry.stand_in = Some(StandIn { holder, base });
+            }
+        }
+        (entry != *state.entry_at(number) && entry.named().len() >= self.min_copies)
+            .then_some(())?;
+        state.nodes[number].owner.as_mut()?.proposed = Some(entry.named());
+        self.send(state, number, entry)
+    }
+
+    /// Sends a proposal. One that rests on an old entry would be refused, so the model leaves it out.
+    fn send(self, state: &mut State, node: usize, entry: Entry) -> Option<()> {
+        let is_current = state.nodes[node].seen == state.map.len() - 1;
+        let may_apply = is_current || self.has(Bug::ProposalIgnoresVersion);
+        may_apply.then_some(())?;
+        state.proposals[node] = Some(entry);
+        Some(())
+    }
+
+    fn change(self, state: &mut State, entry: Entry) {
+        state.map.push(entry);
+        if !self.has(Bug::ProposalIgnoresVersion) {
+            // They rest on the entry before this one.
+            state.proposals = Default::default();
+        }
+    }
+
+    fn elect(self, state: &mut State, node: usize) -> Option<()> {
+        let holder = state.nodes[node].holder;
+        let mut entry = state.newest().in_next_epoch(Some(holder));
+        if self.has(Bug::AnyCopyIsElected) {
+            entry.in_sync = entry.in_sync.with(holder);
+        }
+        entry.in_sync.contains(holder).then_some(())?;
+        self.change(state, entry);
+        Some(())
+    }
+
+    fn fence(self, state: &mut State) -> Option<()> {
+        let entry = state.newest();
+        (entry.owner.is_some() && entry.stand_in.is_some()).then_some(())?;
+        self.change(state, entry.in_next_epoch(None));
+        Some(())
+    }
+
+    fn rebuild(self, state: &mut State, number: usize) -> Option<()> {
+        state.learn(number, state.map.len() - 1);
+        let (node, entry) = (state.nodes[number].clone(), state.entry_at(number).clone());
+        let is_fenced = entry.owner.is_none() || self.has(Bug::StandInIsNotFenced);
+        let is_whole = node.gap == 0 && self.is_comparable(state, number, number);
+        (is_fenced && is_whole && !entry.in_sync.contains(node.holder)).then_some(())?;
+        let stand_in = entry.stand_in.as_ref()?;
+        let source = state.node_of(stand_in.holder)?;
+        self.reach(state, number, source)?;
+        let rest = state.nodes[source].log.clone();
+        let is_one_history = continues(&rest, &node.log) || continues(&node.log, &rest);
+        let fits = continues(&node.log, &stand_in.base)
+            && (is_one_history || self.has(Bug::OldCopyIsNotCompared));
+        fits.then_some(())?;
+        state.nodes[number]
+            .log
+            .extend(rest.into_iter().skip(node.log.len()));
+        let mut next = entry.in_next_epoch(Some(node.holder));
+        next.in_sync = Set::default().with(node.holder);
+        next.stand_in
+            .take_if(|stand_in| stand_in.holder == node.holder);
+        self.send(state, number, next)
+    }
+
+    fn begin_again(self, state: &mut State, number: usize) -> Option<()> {
+        let are_all_gone = state.copies(state.newest().in_sync).next().is_none();
+        are_all_gone.then_some(())?;
+        let holder = state.nodes[number].holder;
+        let mut entry = state.newest().in_next_epoch(Some(holder));
+        (entry.in_sync, entry.stand_in, entry.loss_epoch) =
+            (Set::default().with(holder), None, entry.epoch);
+        self.change(state, entry);
+        state.learn(number, state.map.len() - 1);
+        // What the copy lacks is lost, so it counts as whole from now on.
+        let loss_epoch = state.newest().loss_epoch;
+        let node = &mut state.nodes[number];
+        for operation in &mut node.log[..node.gap] {
+            operation.content = LOST;
+        }
+        (node.gap, node.loss_epoch) = (0, loss_epoch);
+        state.committed.clear();
+        Some(())
+    }
+
+    /// Starts a new process. It joins through the coordinator, so it sees the newest entry, and owns nothing in that epoch.
+    fn start(self, state: &mut State, number: usize) {
+        let newest = state.map.len() - 1;
+        let node = &mut state.nodes[number];
+        let keeps_epoch =
+            self.has(Bug::RestartKeepsEpoch) && state.map[newest].owner == Some(node.holder);
+        node.owner = keeps_epoch.then(Owner::default);
+        node.seen = if self.has(Bug::RestartForgetsEpoch) {
+            0
+        } else {
+            newest
+        };
+    }
+
+    fn lose(self, state: &mut State, number: usize, kept: usize) {
+        let node = &mut state.nodes[number];
+        if !self.has(Bug::MapNamesIds) {
+            node.holder = NODES + usize::from(state.losses);
+        }
+        node.log.truncate(kept);
+        node.gap = node.gap.min(kept);
+        state.losses += 1;
+        self.start(state, number);
+    }
+}
+
+/// The checks.
+impl Partition {
+    fn in_sync_is_whole(state: &State) -> bool {
+        let mut copies = state.copies(state.newest().in_sync);
+        copies.all(|copy| copy.gap == 0 && copy.log.starts_with(&state.committed))
+    }
+
+    fn stand_in_has_the_rest(state: &State) -> bool {
+        state.newest().stand_in.iter().all(|stand_in| {
+            let mut copies = state.copies(Set::default().with(stand_in.holder));
+            copies.all(|copy| {
+                copy.gap <= stand_in.base.len() && copy.log.starts_with(&state.committed)
+            })
+        })
+    }
+
+    fn named_copies_agree(state: &State) -> bool {
+        let logs = || state.copies(state.newest().named()).map(|copy| &copy.log);
+        logs().all(|one| logs().all(|other| one.starts_with(other) || other.starts_with(one)))
+    }
+
+    /// A copy that has left an epoch never confirms it again. So a confirmation after a request also held when the request came.
+    fn reads_are_fresh(self, state: &State) -> bool {
+        (0..NODES).all(|number| {
+            let node = &state.nodes[number];
+            let Some(committed) = node.owner.as_ref().and_then(|owner| owner.committed) else {
+                return true;
+            };
+            let confirms = |holder| {
+                let replica = state.node_of(holder);
+                replica.is_some_and(|replica| {
+                    state.entry_at(replica).epoch <= state.entry_at(number).epoch
+                })
+            };
+            let awaited = self.awaited(state, number).unwrap_or_default();
+            let may_answer = awaited.iter().all(confirms) || self.has(Bug::ReadsAreNotConfirmed);
+            !may_answer
+                || committed >= state.committed.len() && node.log.starts_with(&state.committed)
+        })
+    }
+
+    fn is_rebuilt(state: &State) -> bool {
+        let [.., before, _] = state.map.as_slice() else {
+            return false;
+        };
+        let are_all_gone = state.copies(before.in_sync).next().is_none();
+        let mut rebuilt = state.copies(state.newest().in_sync);
+        let is_saved = |stand_in: &StandIn| state.committed.len() > stand_in.base.len();
+        are_all_gone
+            && rebuilt.next().is_some()
+            && state.newest().stand_in.as_ref().is_some_and(is_saved)
+    }
+}
+
+impl Model for Partition {
+    type State = State;
+    type Action = Action;
+
+    /// Node 0 owns the partition, and has committed one operation.
+    fn init_states(&self) -> Vec<State> {
+        let committed = Log::from_iter([Operation {
+            epoch: 1,
+            content: 0,
+        }]);
+        let entry = Entry {
+            epoch: 1,
+            owner: Some(0),
+            in_sync: (0..self.replicas).collect(),
+            stand_in: None,
+            loss_epoch: 0,
+        };
+        let node = |holder| Node {
+            holder,
+            seen: 0,
+            log: if holder < self.replicas {
+                committed.clone()
+            } else {
+                Log::new()
+            },
+            gap: 0,
+            loss_epoch: 0,
+            owner: (holder == 0).then(|| Owner {
+                committed: Some(1),
+                ..Owner::default()
+            }),
+        };
+        vec![State {
+            map: [entry].into_iter().collect(),
+            nodes: std::array::from_fn(node),
+            proposals: Default::default(),
+            operations: 0,
+            restarts: 0,
+            losses: 0,
+            committed,
+            has_two_histories: false,
+        }]
+    }
+
+    fn actions(&self, state: &State, actions: &mut Vec<Action>) {
+        let may_change = state.map.len() <= self.changes;
+        actions.extend(may_change.then_some(Action::Fence));
+        for (number, node) in state.nodes.iter().enumerate() {
+            if may_change {
+                actions.extend(
+                    [
+                        Action::Apply,
+                        Action::Elect,
+                        Action::Rebuild,
+                        Action::BeginAgain,
+                    ]
+                    .map(|action| action(number)),
+                );
+            }
+            if state.restarts < self.restarts {
+                actions.push(Action::Restart(number));
+            }
+            if state.losses < self.losses {
+                let kept = (0..=node.log.len()).filter(|kept| *kept == 0 || *kept >= node.gap);
+                actions.extend(kept.map(|kept| Action::Lose { node: number, kept }));
+            }
+            let news = (node.seen + 1..state.map.len())
+                .filter(|index| state.map[*index].owner == Some(node.holder));
+            actions.extend(news.map(|index| Action::Learn {
+                node: number,
+                index,
+            }));
+            if node.owner.is_none() {
+                continue;
+            }
+            let owner = number;
+            let replicas = (0..NODES).filter(|replica| *replica != owner);
+            actions.extend((state.operations < self.operations).then_some(Action::Append(owner)));
+            actions.push(Action::Commit(owner));
+            for replica in replicas.clone() {
+                actions.push(Action::Replicate { owner, replica });
+                actions.push(Action::Follow { owner, replica });
+                actions.push(Action::Fill { owner, replica });
+            }
+            if !may_change {
+                continue;
+            }
+            let others = state.entry_at(owner).named().without(node.holder);
+            for enters in replicas.map(Some).chain([None]) {
+                let leaves = others.iter().map(Some).chain([None]);
+                actions.extend(leaves.map(|leaves| Action::Propose {
+                    owner,
+                    enters,
+                    leaves,
+                }));
+            }
+        }
+    }
+
+    fn next_state(&self, before: &State, action: Action) -> Option<State> {
+        let mut after = before.clone();
+        let state = &mut after;
+        match action {
+            Action::Learn { node, index } => state.learn(node, index),
+            Action::Append(owner) => self.append(state, owner)?,
+            Action::Replicate { owner, replica } => self.replicate(state, owner, replica)?,
+            Action::Follow { owner, replica } => self.follow(state, owner, replica)?,
+            Action::Fill { owner, replica } => self.fill(state, owner, replica)?,
+            Action::Commit(owner) => self.commit(state, owner)?,
+            Action::Propose {
+                owner,
+                enters,
+                leaves,
+            } => self.propose(state, owner, enters, leaves)?,
+            Action::Apply(node) => {
+                let entry = state.proposals[node].take()?;
+                self.change(state, entry);
+            }
+            Action::Elect(node) => self.elect(state, node)?,
+            Action::Fence => self.fence(state)?,
+            Action::Rebuild(node) => self.rebuild(state, node)?,
+            Action::BeginAgain(node) => self.begin_again(state, node)?,
+            Action::Restart(node) => {
+                state.restarts += 1;
+                self.start(state, node);
+            }
+            Action::Lose { node, kept } => self.lose(state, node, kept),
+        }
+        (after != *before).then_some(after)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        vec![
+            Property::<Self>::always(ONE_HISTORY, |_, state| !state.has_two_histories),
+            Property::<Self>::always(IN_SYNC_IS_WHOLE, |_, state| Self::in_sync_is_whole(state)),
+            Property::<Self>::always(STAND_IN_HAS_THE_REST, |_, state| {
+                Self::stand_in_has_the_rest(state)
+            }),
+            Property::<Self>::always(NAMED_COPIES_AGREE, |_, state| {
+                Self::named_copies_agree(state)
+            }),
+            Property::<Self>::always(READS_ARE_FRESH, |model, state| model.reads_are_fresh(state)),
+            Property::<Self>::sometimes(FAILS_OVER, |_, state| {
+                state.committed.iter().any(|operation| operation.epoch > 1)
+            }),
+            Property::<Self>::sometimes(IS_REBUILT, |_, state| Self::is_rebuilt(state)),
+            Property::<Self>::sometimes(BEGINS_AGAIN, |_, state| {
+                state
+                    .committed
+                    .iter()
+                    .any(|operation| operation.epoch == state.newest().loss_epoch)
+            }),
+        ]
+    }
+}
+
+mod tests {
+    use super::*;
+    use crate::check::{assert_promise_breaks, assert_promises_hold};
+
+    /// Each further event multiplies the states by five to ten. So each test raises only some of these bounds.
+    const SMALL: Partition = Partition {
+        replicas: 2,
+        min_copies: 2,
+        operations: 1,
+        changes: 3,
+        restarts: 0,
+        losses: 0,
+        bug: None,
+    };
+
+    #[test]
+    fn the_promises_hold_with_two_or_three_copies() {
+        for replicas in [2, 3] {
+            assert_promises_hold(
+                Partition {
+                    replicas,
+                    operations: 2,
+                    ..SMALL
+                },
+                &[FAILS_OVER],
+            );
+        }
+    }
+
+    #[test]
+    fn the_promises_hold_through_four_changes_of_the_entry() {
+        assert_promises_hold(
+            Partition {
+                changes: 4,
+                ..SMALL
+            },
+            &[FAILS_OVER],
+        );
+    }
+
+    #[test]
+    fn the_promises_hold_when_a_node_restarts_with_its_disk() {
+        assert_promises_hold(
+            Partition {
+                restarts: 1,
+                ..SMALL
+            },
+            &[FAILS_OVER],
+        );
+    }
+
+    #[test]
+    fn the_promises_hold_when_a_node_loses_its_data() {
+        assert_promises_hold(Partition { losses: 1, ..SMALL }, &[IS_REBUILT]);
+    }
+
+    #[test]
+    fn the_promises_hold_when_two_nodes_lose_their_data() {
+        assert_promises_hold(
+            Partition {
+                changes: 2,
+                losses: 2,
+                ..SMALL
+            },
+            &[BEGINS_AGAIN],
+        );
+    }
+
+    #[test]
+    fn the_promises_hold_if_one_copy_is_enough() {
+        let model = Partition {
+            min_copies: 1,
+            operations: 2,
+            changes: 2,
+            losses: 1,
+            ..SMALL
+        };
+        assert_promises_hold(model, &[FAILS_OVER, BEGINS_AGAIN]);
+    }
+
+    #[test]
+    fn each_rule_is_needed() {
+        let two_writes = Partition {
+            operations: 2,
+            ..SMALL
+        };
+        let restart = Partition {
+            restarts: 1,
+            ..SMALL
+        };
+        let loss = Partition { losses: 1, ..SMALL };
+        let bugs = [
+            (Bug::OwnerIgnoresItsProposal, SMALL, IN_SYNC_IS_WHOLE),
+            (Bug::ProposalIgnoresVersion, SMALL, IN_SYNC_IS_WHOLE),
+            (Bug::CopyEntersWhileBehind, SMALL, STAND_IN_HAS_THE_REST),
+            (Bug::AnyCopyIsElected, SMALL, IN_SYNC_IS_WHOLE),
+            (
+                Bug::MapNamesIds,
+                Partition {
+                    min_copies: 1,
+                    ..loss
+                },
+                ONE_HISTORY,
+            ),
+            (Bug::ReplicaAcceptsOldEpoch, SMALL, READS_ARE_FRESH),
+            (Bug::RestartKeepsEpoch, restart, IN_SYNC_IS_WHOLE),
+            (Bug::RestartForgetsEpoch, restart, READS_ARE_FRESH),
+            (
+                Bug::OwnerWritesBeforeItOpens,
+                two_writes,
+                NAMED_COPIES_AGREE,
+            ),
+            (Bug::ReadsAreNotConfirmed, SMALL, READS_ARE_FRESH),
+            (Bug::StandInIsNotFenced, SMALL, IN_SYNC_IS_WHOLE),
+            (
+                Bug::OldCopyIsNotCompared,
+                Partition {
+                    changes: 4,
+                    ..two_writes
+                },
+                NAMED_COPIES_AGREE,
+            ),
+            (Bug::CopyContinuesAfterLoss, loss, NAMED_COPIES_AGREE),
+        ];
+        for (bug, model, promise) in bugs {
+            assert_promise_breaks(
+                Partition {
+                    bug: Some(bug),
+                    ..model
+                },
+                promise,
+            );
+        }
+    }
+}
