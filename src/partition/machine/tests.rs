@@ -84,6 +84,17 @@ impl Cluster {
         cluster
     }
 
+    /// Starts three nodes that need two copies, and commits message 1. Then the replica gets nothing, and chunks are lost.
+    fn with_silent_replica() -> Self {
+        let mut cluster = Self::new(3);
+        cluster.min_copies = 2;
+        cluster.send(1);
+        cluster.run(100);
+        cluster.copies_nothing = true;
+        cluster.block(1, 2);
+        cluster
+    }
+
     fn start(&mut self, id: u32) {
         let me = Process {
             started_ms: self.now,
@@ -302,12 +313,7 @@ fn an_older_complete_copy_and_a_newer_incomplete_one_are_merged() {
 
 #[test]
 fn messages_that_went_to_a_dead_replica_do_not_wait_for_the_old_data_of_the_next_one() {
-    let mut cluster = Cluster::new(3);
-    cluster.min_copies = 2;
-    cluster.send(1);
-    cluster.run(100);
-    cluster.copies_nothing = true;
-    cluster.block(1, 2);
+    let mut cluster = Cluster::with_silent_replica();
     (2..=3).for_each(|id| cluster.send(id));
     cluster.kill(2);
     cluster.run(400);
@@ -325,12 +331,7 @@ fn messages_that_went_to_a_dead_replica_do_not_wait_for_the_old_data_of_the_next
 
 #[test]
 fn a_change_that_went_to_a_dead_replica_is_not_accepted_while_the_next_one_lacks_its_message() {
-    let mut cluster = Cluster::new(3);
-    cluster.min_copies = 2;
-    cluster.send(1);
-    cluster.run(100);
-    cluster.copies_nothing = true;
-    cluster.block(1, 2);
+    let mut cluster = Cluster::with_silent_replica();
     let target = cluster.copy(1).messages(&inbox()).next().unwrap();
     let change = target.cancelling(&inbox());
     cluster.change(1, |partition, step| {
