@@ -12,8 +12,9 @@ const API: &str = "ringpost/v1/api.proto";
 /// The calls between nodes and the format on disk. Both import what a partition stores.
 const PEER: &str = "ringpost/peer/v1/peer.proto";
 const JOURNAL: &str = "ringpost/disk/v1/journal.proto";
-const MEMBERS: &str = "ringpost/disk/v1/members.proto";
 const FILES: &str = "ringpost/disk/v1/files.proto";
+/// The partition map: its calls and its files.
+const CONSENSUS: &str = "ringpost/map/v1/consensus.proto";
 /// The file of a backup, and the calls that make and restore one.
 const BACKUP: &str = "ringpost/backup/v1/backup.proto";
 
@@ -42,7 +43,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".ringpost.store.v1.Operation.feed")
         .boxed(".ringpost.peer.v1.TransientMessages.Item.meta")
         .compile_fds(protox::compile(
-            [PEER, JOURNAL, FILES, MEMBERS, BACKUP],
+            [PEER, JOURNAL, FILES, BACKUP, CONSENSUS],
             ["proto"],
         )?)?;
     let descriptors = protox::compile(["centrifuge.proto", API], ["proto"])?;

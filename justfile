@@ -85,7 +85,7 @@ soak minutes="60" rate="3000" fault_seconds="120":
     RINGPOST_SOAK_MINUTES={{minutes}} RINGPOST_SOAK_RATE={{rate}} RINGPOST_SOAK_FAULT_SECONDS={{fault_seconds}} \
         cargo test --locked --profile checked --test soak -- --nocapture
 
-# Checks the rules of docs/partition-map.md with a model checker.
+# Checks the rules of docs/replication.md with a model checker.
 models:
     .ci/run models
 

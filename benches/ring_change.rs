@@ -14,6 +14,10 @@ use std::time::{Duration, Instant};
 use ringpost::auth::login::Principal;
 use ringpost::config::Config;
 use ringpost::id::{Generation, NodeId, UserId};
+use ringpost::map::{
+    Applicant, Coordinator, EntryChangeKind, EntryChanges, PartitionMap, Place, ProposedCopy,
+    Record, Standing, Token,
+};
 use ringpost::protocol::{Qos, Recipient, SendMeta, SendRequest};
 use ringpost::ring::view::{Member, MemberState, View};
 use ringpost::ring::{Partitions, Seed};
@@ -50,7 +54,7 @@ fn view(last: MemberState) -> Arc<View> {
         url: format!("ws://node-{number}:7001").into(),
         weight: 1,
         zone: None,
-        replicas: 2,
+        replicas: 1,
         draining: false,
         leaving: false,
         disk: None,
@@ -65,6 +69,71 @@ fn view(last: MemberState) -> Arc<View> {
     let mut view = View::new(me, seed, Partitions::DEFAULT, members.collect());
     view.accepted = true;
     Arc::new(view)
+}
+
+/// Applies the elections that the coordinator makes in a view.
+fn elect(map: &mut PartitionMap, view: &View) {
+    for record in Coordinator::new(None).decide(Duration::ZERO, 1, map, view, |_| true) {
+        map.apply(&record);
+    }
+}
+
+/// Returns the map of a settled cluster. Only the partitions of the last node have a second copy, because the first node cannot
+/// commit with a replica that never answers.
+fn settled_map(view: &View) -> PartitionMap {
+    let mut map = PartitionMap::founded(1);
+    for (member, token) in view.members.iter().zip(1..) {
+        let applicant = Applicant {
+            node: member.id.clone(),
+            process: member.generation,
+            token: Token(token),
+            inherited: Vec::new(),
+            place: Place {
+                peer: Arc::clone(&member.peer),
+                directory: None,
+            },
+            has_disk: false,
+            had_copies: false,
+            is_leaving: false,
+            has_drained: false,
+        };
+        map.apply(&applicant.next_record(&map).expect("it has to join"));
+    }
+    elect(&mut map, view);
+    let rebuilt = EntryChangeKind::Rebuilt { is_loss: false };
+    let all = view
+        .partitions
+        .all()
+        .map(|id| map.entries.of(id).change(id, rebuilt.clone()))
+        .collect();
+    map.apply(&Record::Entries(EntryChanges { unix_us: 1, all }));
+    let with_second_copy = |id| {
+        let copies = view.home(id).take(2).map(|place| ProposedCopy {
+            holder: map.members[&view.members[place].id].holder,
+            first: 0,
+        });
+        let is_of_last = view.home(id).next() == Some(NODES - 1);
+        is_of_last.then(|| {
+            map.entries
+                .of(id)
+                .change(id, EntryChangeKind::Name(copies.collect()))
+        })
+    };
+    let all = view.partitions.all().filter_map(with_second_copy).collect();
+    map.apply(&Record::Entries(EntryChanges { unix_us: 1, all }));
+    map
+}
+
+/// Returns the standing of the first node, which is the only voter.
+fn standing(router: &Router, map: &PartitionMap) -> Standing {
+    Standing {
+        map: Arc::new(map.clone()),
+        holder: Some(map.members[router.me()].holder),
+        lease_until: Duration::from_secs(3600),
+        coordinator: Some(router.me().clone()),
+        voters: vec![router.me().clone()],
+        ..Standing::default()
+    }
 }
 
 fn main() {
@@ -87,6 +156,8 @@ fn main() {
         Arc::<Hand>::clone(&clock),
     );
     router.apply_view(view(MemberState::Alive));
+    let mut map = settled_map(&view(MemberState::Alive));
+    router.apply_standing(standing(&router, &map));
     // The other nodes never answer. After this time, the node no longer waits for them.
     later(&router, Duration::from_secs(20));
 
@@ -125,8 +196,11 @@ fn main() {
     let quiet = Instant::now();
     later(&router, Duration::from_secs(1));
     let quiet = quiet.elapsed();
+    elect(&mut map, &view(MemberState::Down));
+    let after_failover = standing(&router, &map);
     let change = Instant::now();
     router.apply_view(view(MemberState::Down));
+    router.apply_standing(after_failover);
     let published = change.elapsed();
     later(&router, Duration::from_secs(1));
     let change = change.elapsed().saturating_sub(quiet);

@@ -151,7 +151,7 @@ metadata:
 spec:
   serviceName: ringpost-peers
   replicas: 3
-  # All pods start at once. Otherwise the first one would wait for ever for a second one (min_members).
+  # All pods start at once. Otherwise the first one would wait for ever for a majority.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -240,7 +240,7 @@ spec:
               port: admin
             periodSeconds: 1
             failureThreshold: 600
-          # A node is ready when it has found another one, has taken over all its users, and does not drain. A rolling
+          # A node is ready when it has a majority, has taken over all its users, and does not drain. A rolling
           # update waits for that.
           readinessProbe:
             httpGet:

@@ -37,6 +37,8 @@ mod backend;
 #[cfg(feature = "client")]
 pub mod client;
 #[cfg(feature = "server")]
+mod consensus;
+#[cfg(feature = "server")]
 mod credentials;
 #[cfg(feature = "server")]
 mod frontend;
@@ -88,6 +90,10 @@ mod limits;
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]
 pub mod link;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+#[cfg_attr(not(test), deny(clippy::disallowed_methods))]
+pub mod map;
 #[cfg(feature = "server")]
 #[doc(hidden)]
 #[cfg_attr(not(test), deny(clippy::disallowed_methods))]

@@ -8,8 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
-use ringpost::partition::{LocalDisk, Members, Partition, Step};
-use ringpost::store::{Budget, Grant, Operation, PartitionLog, Process, Version};
+use ringpost::map::{Entry, Holder, NamedCopy, Owner};
+use ringpost::partition::{Holding, LocalDisk, Members, Partition, Step};
+use ringpost::ring::PartitionId;
+use ringpost::store::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
 use ringpost::{Config, Node};
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
@@ -145,6 +147,21 @@ fn allocated() -> usize {
     stats.bytes_allocated - stats.bytes_deallocated + 16 * (stats.allocations - stats.deallocations)
 }
 
+/// Returns the entry of a partition that has only its owner's copy.
+fn owned_by(member: &Holding) -> Arc<Entry> {
+    let (node, holder, process) = (member.node.clone(), member.holder, member.process);
+    Arc::new(Entry {
+        epoch: EpochId::numbered(1),
+        owner: Some(Owner { holder, process }),
+        named: vec![NamedCopy {
+            node,
+            holder,
+            first: 0,
+        }],
+        ..Entry::default()
+    })
+}
+
 /// This is a hundredth of 1,000,000 memberships in 4,096 partitions, at their owner.
 #[test]
 fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_budget_counts() {
@@ -154,26 +171,34 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
     const MEMBERS: usize = 100;
     let _alone = ALONE.lock();
     let (live, version) = ([Process::default()], Version(1));
+    let holders = [Holding {
+        node: NodeId::new("n1").expect("a valid id"),
+        holder: Holder(1),
+        process: live[0],
+        is_live: true,
+        has_working_disk: false,
+        had_copies: false,
+    }];
     let members = Members {
         now: 1000,
         clock: version,
-        age_max_ms: 1000,
-        conversation_age_ms: 1000,
-        live: &live,
+        map: 1,
+        me: Some(holders[0].holder),
+        holders: &holders,
+        has_majority: true,
+        awaits_leases: false,
         preference: &live,
         zones: &[],
         replicas: 1,
         min_copies: 1,
-        absent: 0,
-        may_lack: false,
         disk: LocalDisk::Usual,
         chunk_bytes: 1,
         delays: &[],
     };
     let budget = Arc::new(Budget::default());
     let open = |_| {
-        let mut partition = Partition::<()>::new(live[0], Arc::clone(&budget));
-        partition.tick(&mut Step::new(members));
+        let mut partition = Partition::<()>::new(PartitionId(0), live[0], Arc::clone(&budget));
+        partition.update(&mut Step::new(members), &owned_by(&holders[0]));
         partition
     };
     let mut all: Vec<_> = (0..PARTITIONS).map(open).collect();

@@ -99,7 +99,9 @@ fn a_killed_node_is_down_everywhere_within_five_seconds() {
         let view = node.view().expect("the node answers");
         assert!(!view.on_ring("n2"), "{view:?}");
         let log = node.log_with("n2 is down");
-        assert_eq!(log.matches("n2 is down").count(), 1, "{log}");
+        // The coordinator also gives it as the reason for its elections.
+        let reports = log.matches("n2 is down").count() - log.matches("n2 is down: n").count();
+        assert_eq!(reports, 1, "{log}");
     }
     for user in &users {
         let owners: Vec<_> = cluster.running().map(|node| node.locate(user)).collect();
@@ -271,11 +273,8 @@ fn a_node_that_reaches_no_seed_logs_the_reason_for_each_one() {
     let names = seeds.map(|(seed, _)| seed);
     node.seeds = format!("{},{}", node.peer, names.join(","));
     node.start();
-    wait_until(2 * PATIENCE, "the node serves clients alone", || {
-        node.get_admin("/readyz").status == 200
-    });
+    node.wait_cut_off();
     let ready = node.get_admin("/readyz").text();
-    assert!(ready.contains("alone"), "{ready}");
     assert!(
         !ready.contains(&closed),
         "a public page names a seed: {ready}"
@@ -403,8 +402,8 @@ fn a_draining_node_is_not_ready_and_a_second_signal_ends_it_at_once() {
 
 #[test]
 fn a_node_becomes_ready_with_min_members_and_then_stays_ready() {
-    let mut cluster = Cluster::reserve(2).with(&["--min-members", "2"]);
-    cluster.start_in_order(&[0]);
+    let mut cluster = Cluster::reserve(3).with(&["--min-members", "3"]);
+    cluster.start_in_order(&[0, 1]);
     let says = |node: &Node, status: u16, what: &str| {
         let answer = node.get_admin("/readyz");
         answer.status == status && String::from_utf8_lossy(&answer.body).contains(what)
@@ -412,7 +411,7 @@ fn a_node_becomes_ready_with_min_members_and_then_stays_ready() {
     wait_until(PATIENCE, "the node waits for members", || {
         says(&cluster.nodes[0], 503, "--min-members")
     });
-    cluster.start_in_order(&[1]);
+    cluster.start_in_order(&[2]);
     cluster.wait_settled(3 * PATIENCE);
     cluster.nodes[1].signal(Signal::Kill);
     cluster.wait_down("n2", promised(DETECTED));
@@ -496,8 +495,9 @@ fn the_commands_work_with_a_running_cluster() {
 
 #[test]
 fn a_node_that_crashes_after_each_start_does_not_stop_the_others() {
-    /// Maximum time to connect and send a message. Without the crashes it takes some milliseconds.
-    const CONNECTED: Duration = Duration::from_secs(1);
+    /// Maximum time to connect and send a message. Without the crashes it takes some milliseconds. If the node was the
+    /// coordinator, a message of which it had a copy waits for an election of 1.5 s.
+    const CONNECTED: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::of(3, &[]);
     let users = [1, 2].map(|owner| cluster.user_of(owner, "bob"));
     let urls = [1, 2].map(|n: usize| cluster.nodes[n].url(&users[n - 1]));

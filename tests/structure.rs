@@ -12,6 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &["lib"],
     &["client"],
     &["node"],
+    &["consensus"],
     &["frontend", "peer", "admin", "backend", "storage"],
     &["api"],
     &["handler", "credentials"],
@@ -31,6 +32,7 @@ const LAYERS: &[&[&str]] = &[
     &["protocol"],
     &["websocket"],
     &["partition"],
+    &["map"],
     &["store"],
     &["membership"],
     &["ring"],
@@ -44,6 +46,7 @@ const LAYERS: &[&[&str]] = &[
 /// Folders in which no file imports itself by way of others.
 const WITHOUT_CIRCLES: &[&str] = &[
     "cli",
+    "consensus",
     "frontend",
     "protocol",
     "router",

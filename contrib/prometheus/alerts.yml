@@ -24,6 +24,26 @@ groups:
           description: "It has not found its cluster, is cut off, has not taken over the users that it owns, or drains."
           runbook_url: docs/operations.md#alert-ringpostnotready
 
+      - alert: RingpostNoMajority
+        expr: ringpost_has_majority == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has no majority of the voters"
+          description: "It stores nothing until enough voters are back or removed."
+          runbook_url: docs/operations.md#alert-ringpostnomajority
+
+      - alert: RingpostPartitionsUnavailable
+        expr: ringpost_partitions_unavailable > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value }} partitions are unavailable for {{ $labels.instance }}"
+          description: "Their stored messages wait until a node with an in-sync copy is back or removed."
+          runbook_url: docs/operations.md#alert-ringpostpartitionsunavailable
+
       - alert: RingpostViewsDiffer
         # The second condition detects a split into equal parts, where all nodes report the same number.
         expr: |

@@ -1,7 +1,7 @@
 # The settings of this chart. Change them with --set, or in a file of your own: -f my-values.yaml
 
-# Number of nodes. With three, one may crash without loss. To change it, use `helm upgrade`, not `kubectl scale`: the
-# Ingress needs a path for each node.
+# Number of nodes. With three, one may crash without loss. Two store nothing while one of them is dead.
+# To change it, use `helm upgrade`, not `kubectl scale`: the Ingress needs a path for each node.
 nodes: 3
 
 image:

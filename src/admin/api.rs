@@ -1,5 +1,6 @@
 //! The API over HTTP.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,10 +13,11 @@ use serde::Serialize;
 
 use super::{Admin, Answer, json};
 use crate::error::ErrorCode;
-use crate::id::{UserId, ZoneName};
+use crate::id::{NodeId, UserId, ZoneName};
+use crate::partition::Availability;
 use crate::protocol::Receipt;
 use crate::protocol::api::order::{Item, Order, Refused, parse};
-use crate::protocol::api::user::Removal;
+use crate::protocol::api::user::{IdempotencyKey, Removal};
 use crate::protocol::api::{Fault, bad, body_bytes_max, reply};
 use crate::ring::view::MemberState;
 use crate::util::json::to_vec;
@@ -32,11 +34,41 @@ struct Cluster<'a> {
     digest: String,
     sessions: u64,
     guests: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    coordinator: Option<&'a str>,
+    voters: Vec<&'a str>,
+    majority: bool,
+    /// The members of the map that are not live.
+    absent: Vec<&'a str>,
+    partitions: Partitions<'a>,
     members: Vec<Member<'a>>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     failed_seeds: Vec<FailedSeed>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
+}
+
+/// See [`Availability`].
+#[derive(Serialize)]
+struct Partitions<'a> {
+    total: usize,
+    unavailable: usize,
+    waiting_for: BTreeMap<&'a str, usize>,
+    copying: BTreeMap<&'a str, usize>,
+}
+
+impl<'a> Partitions<'a> {
+    fn new(counts: &'a Availability) -> Self {
+        let by_name = |counts: &'a BTreeMap<NodeId, usize>| -> BTreeMap<&'a str, usize> {
+            (counts.iter().map(|(node, count)| (node.as_str(), *count))).collect()
+        };
+        Self {
+            total: counts.total,
+            unavailable: counts.unavailable,
+            waiting_for: by_name(&counts.waiting_for),
+            copying: by_name(&counts.copying),
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -89,9 +121,13 @@ impl Admin {
     }
 
     /// Removes stored messages and returns their number.
-    pub(super) async fn remove(&self, removal: &Removal) -> Result<u64, Fault> {
+    pub(super) async fn remove(
+        &self,
+        removal: &Removal,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<u64, Fault> {
         let message = "a node has not answered; its messages may still be there, those of all others are removed";
-        let removed = self.service.remove(removal).await;
+        let removed = self.service.remove(removal, key).await;
         removed.map_err(|code| Fault::new(code, message))
     }
 
@@ -158,11 +194,21 @@ impl Admin {
             .collect();
         let (sessions, guests) = (router.session_count(), router.guest_count());
         let uneven_zones = topology.view.uneven_zones();
+        let standing = &topology.standing;
+        let absent = standing.map.members.keys().filter(|node| {
+            let seen = topology.view.member(node);
+            seen.is_none_or(|seen| seen.state == MemberState::Down)
+        });
         to_vec(&Cluster {
             node: topology.view.me.as_str(),
             digest: topology.view.ring.digest.to_string(),
             sessions,
             guests,
+            coordinator: standing.coordinator.as_ref().map(NodeId::as_str),
+            voters: standing.voters.iter().map(NodeId::as_str).collect(),
+            majority: router.has_majority(),
+            absent: absent.map(NodeId::as_str).collect(),
+            partitions: Partitions::new(topology.availability()),
             members: members.collect(),
             failed_seeds,
             warnings: uneven_zones.iter().map(ToString::to_string).collect(),
@@ -195,6 +241,14 @@ impl Admin {
 /// Returns the header `traceparent`, if there is exactly one and it is valid.
 pub(super) fn trace_of(headers: &HeaderMap) -> Option<TraceContext> {
     TraceContext::parse(single(headers, "traceparent")?)
+}
+
+/// Returns the header `Idempotency-Key`. One that cannot be used is refused, because its caller relies on it.
+pub(super) fn idempotency_key_of<B>(request: &Request<B>) -> Result<Option<IdempotencyKey>, Fault> {
+    const NAME: &str = "idempotency-key";
+    let headers = request.headers();
+    let key = || IdempotencyKey::new(single(headers, NAME).unwrap_or_default());
+    headers.contains_key(NAME).then(key).transpose()
 }
 
 /// Refuses a request whose body may not be JSON, with 415.

@@ -29,7 +29,7 @@ use crate::error::ErrorCode;
 use crate::id::{StreamKey, UserId};
 use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, too_large};
 use crate::protocol::api::route::{ROOM_USERS_MAX, position};
-use crate::protocol::api::user::{Removal, UserSession};
+use crate::protocol::api::user::{IdempotencyKey, Removal, UserSession};
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
 use crate::protocol::{
     self, PAGE_MESSAGES_MAX, Page, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind,
@@ -253,11 +253,12 @@ impl Api for ApiService {
         &self,
         request: Request<api::EraseRoomRequest>,
     ) -> Reply<api::RemoveResponse> {
-        let room = room_name(&request.into_inner().room)?;
+        let request = request.into_inner();
+        let (room, key) = (room_name(&request.room)?, key_of(&request.idempotency_key)?);
         let removed = self
             .0
             .service
-            .erase_room(&room)
+            .erase_room(&room, key.as_ref())
             .await
             .map_err(Fault::from)?;
         Ok(Response::new(api::RemoveResponse { removed }))
@@ -267,11 +268,12 @@ impl Api for ApiService {
         &self,
         request: Request<api::EraseUserRequest>,
     ) -> Reply<api::RemoveResponse> {
-        let user = user_id(&request.into_inner().user)?;
+        let request = request.into_inner();
+        let (user, key) = (user_id(&request.user)?, key_of(&request.idempotency_key)?);
         let removed = self
             .0
             .service
-            .erase_user(&user)
+            .erase_user(&user, key.as_ref())
             .await
             .map_err(Fault::from)?;
         Ok(Response::new(api::RemoveResponse { removed }))
@@ -284,15 +286,24 @@ impl Api for ApiService {
 
     async fn remove(&self, request: Request<api::RemoveRequest>) -> Reply<api::RemoveResponse> {
         use api::remove_request::What;
-        let removal = match &request.into_inner().what {
+        let request = request.into_inner();
+        let key = key_of(&request.idempotency_key)?;
+        let removal = match &request.what {
             None => return Err(bad("`what` is missing").into()),
             Some(What::Inbox(user)) => Removal::AllIn(StreamKey::Inbox(user_id(user)?)),
             Some(What::Room(room)) => Removal::AllIn(StreamKey::Room(room_name(room)?)),
             Some(What::SentBy(user)) => Removal::SentBy(user_id(user)?),
         };
-        let removed = self.0.remove(&removal).await?;
+        let removed = self.0.remove(&removal, key.as_ref()).await?;
         Ok(Response::new(api::RemoveResponse { removed }))
     }
+}
+
+/// Checks the field `idempotency_key`, which is empty if the call has none.
+fn key_of(field: &str) -> Result<Option<IdempotencyKey>, Fault> {
+    (!field.is_empty())
+        .then(|| IdempotencyKey::new(field))
+        .transpose()
 }
 
 /// Returns the recipients of a message to several users.

@@ -3,7 +3,7 @@
 use hyper::body::Incoming;
 use hyper::{Method, Request};
 
-use super::api::check_content_type;
+use super::api::{check_content_type, idempotency_key_of};
 use super::{Admin, Answer, json};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::api::reply;
@@ -61,15 +61,17 @@ impl Admin {
     }
 
     /// `DELETE /v1/rooms/{room}`: erases the messages and the members of a room.
-    pub(super) async fn erase_room(&self, room: RoomName) -> Answer {
-        let removed = self.service.erase_room(&room).await?;
+    pub(super) async fn erase_room(&self, request: &Request<()>, room: RoomName) -> Answer {
+        let key = idempotency_key_of(request)?;
+        let removed = self.service.erase_room(&room, key.as_ref()).await?;
         let room = Removal::AllIn(StreamKey::Room(room));
         Ok(json(200, reply::removed(&room, removed)))
     }
 
     /// `DELETE /v1/users/{user}`: erases the inbox, the memberships and the sent messages of a user.
-    pub(super) async fn erase_user(&self, user: UserId) -> Answer {
-        let removed = self.service.erase_user(&user).await?;
+    pub(super) async fn erase_user(&self, request: &Request<()>, user: UserId) -> Answer {
+        let key = idempotency_key_of(request)?;
+        let removed = self.service.erase_user(&user, key.as_ref()).await?;
         Ok(json(200, reply::removed(&Removal::SentBy(user), removed)))
     }
 }

@@ -9,6 +9,7 @@ mod keyless;
 mod members;
 mod metrics;
 mod page;
+mod removal;
 mod rights;
 
 use std::convert::Infallible;
@@ -33,6 +34,7 @@ use tokio_io_timeout::TimeoutStream;
 
 pub(crate) use self::centrifugo::CallSlots;
 use self::keyless::Keyless;
+pub(crate) use self::removal::MapWriter;
 use crate::credentials::{ApiKeys, KeyRights, Reloaded, ServerTls, speaks_plain_http};
 use crate::error::ErrorCode;
 use crate::id::StreamKey::{self, Inbox, Room};
@@ -72,6 +74,7 @@ pub(crate) struct Admin {
     pub service: Arc<BackendService>,
     pub backups: BackupService,
     pub inspector: Inspector,
+    pub map: Box<dyn MapWriter>,
     pub readiness: Arc<Readiness>,
     pub gauges: Arc<Gauges>,
     /// Keys of backends; `None`: every request is accepted.
@@ -262,16 +265,31 @@ impl Connection {
             let message = "a key of --api-keys-file is needed, as \"Authorization: Bearer KEY\"";
             return Err(Fault::with_status(401, ErrorCode::NotAllowed, message));
         }
-        if is_grpc {
+        if !is_grpc && centrifugo::method_of(request.uri().path()).is_some() {
+            return admin.call_centrifugo(request).await;
+        }
+        let is_read = rights::needed(&request) < KeyRights::All;
+        let call = pin!(self.call(request));
+        if is_read {
+            return call.await;
+        }
+        let read_at = admin.router.since_start();
+        match admin.service.unless_stale(read_at, call).await {
+            Ok(answer) => answer,
+            Err(refusal) if is_grpc => Ok(tonic::Status::from(Fault::from(refusal)).into_http()),
+            Err(refusal) => Err(refusal.into()),
+        }
+    }
+
+    /// Carries out a call of Ringpost's own API, in gRPC or HTTP. Its key is checked.
+    async fn call(&self, request: Request<Incoming>) -> Answer {
+        if grpc::is_grpc(&request) {
             refuse_browsers(&request)?;
             let Ok(response) = (self.grpc)(request).await;
             return Ok(response);
         }
-        if centrifugo::method_of(request.uri().path()).is_some() {
-            return admin.call_centrifugo(request).await;
-        }
         let is_of_dashboard = self.is_of_dashboard(&request);
-        admin.call(request, is_of_dashboard).await
+        self.admin.call(request, is_of_dashboard).await
     }
 }
 
@@ -319,10 +337,13 @@ impl Admin {
             "/v1/log-filter" => self.set_log_filter(&request, &mut body).await?,
             "/v1/compact" => json(200, reply::compacted(&self.compact().await?)),
             "/v1/cluster" => json(200, self.cluster()),
+            "/v1/cluster/members/{member}" => self.remove_node(&name, query).await?,
             "/v1/send" => self.send(&request, &mut body).await?,
             "/v1/backup" => self.backup_page(&request).await?,
             "/v1/restore" => self.restore(&request, &mut body).await?,
-            "/v1/users/{user}" if method == "DELETE" => self.erase_user(user_id(&name)?).await?,
+            "/v1/users/{user}" if method == "DELETE" => {
+                self.erase_user(&request, user_id(&name)?).await?
+            }
             "/v1/users/{user}" => self.user(&user_id(&name)?, query).await?,
             "/v1/users/{user}/rooms" => self.conversations(&request, user_id(&name)?).await?,
             "/v1/users/{user}/sessions" => {
@@ -331,7 +352,10 @@ impl Admin {
                 json(200, reply::closed(&user, closed))
             }
             "/v1/users/{user}/messages" => self.messages(&request, Inbox(user_id(&name)?)).await?,
-            "/v1/users/{user}/sent" => self.removed(Removal::SentBy(user_id(&name)?)).await?,
+            "/v1/users/{user}/sent" => {
+                self.removed(&request, Removal::SentBy(user_id(&name)?))
+                    .await?
+            }
             "/v1/rooms/{room}/messages" => self.messages(&request, Room(room_name(&name)?)).await?,
             "/v1/rooms/{room}/members" => {
                 self.members(&request, &mut body, room_name(&name)?).await?
@@ -340,7 +364,9 @@ impl Admin {
                 let (room, user) = (room_name(&name)?, user_id(&second_name)?);
                 self.member(&request, &mut body, room, user).await?
             }
-            "/v1/rooms/{room}" if method == "DELETE" => self.erase_room(room_name(&name)?).await?,
+            "/v1/rooms/{room}" if method == "DELETE" => {
+                self.erase_room(&request, room_name(&name)?).await?
+            }
             "/v1/rooms/{room}" => self.room(&room_name(&name)?, query).await?,
             "/v1/rooms" => self.rooms(query).await?,
             _ => unreachable!("a path without an answer: {pattern}"),
@@ -349,7 +375,7 @@ impl Admin {
 
     async fn messages<B>(&self, request: &Request<B>, key: StreamKey) -> Answer {
         if request.method() == Method::DELETE {
-            return self.removed(Removal::AllIn(key)).await;
+            return self.removed(request, Removal::AllIn(key)).await;
         }
         let page = messages_of(request.uri().query().unwrap_or_default())?;
         let page = self.service.messages(&key, page).await;
@@ -358,8 +384,9 @@ impl Admin {
         Ok(json(200, reply::messages(&key, &page)))
     }
 
-    async fn removed(&self, removal: Removal) -> Answer {
-        let removed = self.remove(&removal).await?;
+    async fn removed<B>(&self, request: &Request<B>, removal: Removal) -> Answer {
+        let key = api::idempotency_key_of(request)?;
+        let removed = self.remove(&removal, key.as_ref()).await?;
         Ok(json(200, reply::removed(&removal, removed)))
     }
 

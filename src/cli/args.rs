@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, Parser};
 use ringpost::Config;
 use ringpost::config::parse_duration;
-use ringpost::id::{RoomName, UserId};
+use ringpost::id::{NodeId, RoomName, UserId};
 
 use super::address::{AdminAddress, ClientAddress};
 use super::bench::BenchArgs;
@@ -40,6 +40,7 @@ pub enum Cli {
     Demo(DemoArgs),
     Locate(LocateArgs),
     Status(StatusArgs),
+    Remove(RemoveArgs),
     User(UserArgs),
     Room(RoomArgs),
     Rooms(RoomsArgs),
@@ -155,7 +156,7 @@ pub struct LocateArgs {
 ///
 /// Prints a table of the members (id, state, whether draining, generation, weight, share of the users, URL for clients,
 /// address for peers, zone), then the digest of the ring, which is the same on all nodes that agree, the number of
-/// sessions, and warnings.
+/// sessions, the coordinator and the voters, absent members, partitions that are unavailable or being copied, and warnings.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Example:
@@ -166,6 +167,36 @@ Exit codes: 0 shown, 1 the node did not answer.")]
 pub struct StatusArgs {
     #[command(flatten)]
     pub query: AdminQuery,
+}
+
+/// Take a node out of its cluster.
+///
+/// A live member moves its clients and its copies to the others, and stops, as after SIGTERM. For an absent member the
+/// command first says what would be lost. It shows the progress, and ends when the member is gone. A node that is started
+/// again joins as a new member.
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Example:
+  ringpost remove --node http://127.0.0.1:7201 n3
+  ringpost remove --node http://127.0.0.1:7201 --force n2 n3
+
+Exit codes: 0 removed, 1 refused or not finished (a sentence says why).")]
+pub struct RemoveArgs {
+    #[command(flatten)]
+    pub query: AdminQuery,
+
+    /// Remove an absent member although it has the only in-sync copies of some partitions
+    #[arg(long)]
+    pub accept_loss: bool,
+
+    /// Also without a majority; includes --accept-loss. Only for nodes that have ended: one that is just cut off may go
+    /// on with a cluster of its own
+    #[arg(long)]
+    pub force: bool,
+
+    /// The id of the node; with --force, several may be given
+    #[arg(value_name = "NAME", value_parser = NodeId::new, required = true)]
+    pub members: Vec<NodeId>,
 }
 
 /// How a command asks an admin address, and how it prints the answer.

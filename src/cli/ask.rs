@@ -130,6 +130,49 @@ fn members_table<const N: usize>(columns: [&str; N], members: &[Value]) -> Strin
     table(columns, &members.iter().map(row).collect::<Vec<_>>())
 }
 
+/// Returns the lines about the majority and the partitions. A healthy cluster of three or more has none.
+fn availability(cluster: &Value) -> Vec<String> {
+    let names = |field: &str| -> Vec<String> {
+        let all = cluster[field].as_array().into_iter().flatten();
+        all.map(text).collect()
+    };
+    let (voters, absent, partitions) = (names("voters"), names("absent"), &cluster["partitions"]);
+    let counts = |field: &str| partitions[field].as_object().into_iter().flatten();
+    let mut lines = Vec::new();
+    if !absent.is_empty() {
+        lines.push(format!("absent    {}", absent.join(" ")));
+    }
+    if cluster["majority"] == false {
+        lines.push("majority  no: this node stores nothing".to_owned());
+    }
+    if let Some(count @ 1..) = partitions["unavailable"].as_u64() {
+        let total = &partitions["total"];
+        lines.push(format!(
+            "waiting   {count} of {total} partitions are unavailable"
+        ));
+    }
+    for (node, count) in counts("waiting_for") {
+        lines.push(format!("waiting   {count} partitions wait for {node}"));
+    }
+    for (node, count) in counts("copying") {
+        lines.push(format!("copying   {count} partitions to {node}"));
+    }
+    let absent_voters = voters.iter().filter(|voter| absent.contains(voter)).count();
+    let advice =
+        "help      start the absent nodes; only if they are gone for good: ringpost remove";
+    if absent_voters > 0 && 2 * absent_voters >= voters.len() {
+        lines.push(format!("{advice} --force {}", absent.join(" ")));
+    } else {
+        let awaited = counts("waiting_for").filter(|(node, _)| absent.contains(node));
+        lines.extend(awaited.map(|(node, _)| format!("{advice} --accept-loss {node}")));
+    }
+    if voters.len() == 2 {
+        let note = "note      a cluster of two stops storing when one node dies, until that is back or removed";
+        lines.push(note.to_owned());
+    }
+    lines.iter().map(String::as_str).map(printable).collect()
+}
+
 fn shown(cluster: &Value) -> String {
     const COLUMNS: [&str; 9] = [
         "id",
@@ -153,7 +196,14 @@ fn shown(cluster: &Value) -> String {
     let [node, digest, sessions] =
         ["node", "digest", "sessions"].map(|field| printable(&text(&cluster[field])));
     let summary = format!("seen by   {node}\ndigest    {digest}\nsessions  {sessions}");
-    let mut parts = vec![table, summary];
+    let voters: Vec<String> = list("voters").iter().map(text).collect();
+    let map = match cluster["coordinator"].as_str() {
+        _ if voters.is_empty() => "none yet".to_owned(),
+        Some(coordinator) => format!("coordinator {coordinator}, voters {}", voters.join(" ")),
+        None => format!("no coordinator, voters {}", voters.join(" ")),
+    };
+    let mut parts = vec![table, summary, format!("map       {}", printable(&map))];
+    parts.extend(availability(cluster));
     for failed in &failed_seeds {
         let [seed, reason] = ["seed", "reason"].map(|field| printable(&text(&failed[field])));
         parts.push(format!("no answer {seed}: {reason}"));
@@ -239,7 +289,7 @@ mod tests {
     #[test]
     fn a_cluster_is_shown_as_a_table_with_digest_and_sessions_below() {
         let cluster = serde_json::from_str(
-            r#"{"node":"n1","digest":"00ab","sessions":7,"members":[
+            r#"{"node":"n1","digest":"00ab","sessions":7,"coordinator":"n22","voters":["n1","n22"],"members":[
                 {"id":"n1","generation":1732350000123,"state":"alive","draining":false,
                  "url":"ws://127.0.0.1:7001","peer":"127.0.0.1:7101","weight":1,"share":0.334,
                  "under_replicated":0},
@@ -268,6 +318,8 @@ mod tests {
                 "seen by   n1",
                 "digest    00ab",
                 "sessions  7",
+                "map       coordinator n22, voters n1 n22",
+                "note      a cluster of two stops storing when one node dies, until that is back or removed",
                 "warning   the zones are uneven"
             ]
         );

@@ -15,6 +15,7 @@ mod manual;
 mod open_files;
 mod outcome;
 pub mod output;
+mod remove;
 mod serve;
 mod settings;
 pub mod signals;
@@ -47,6 +48,7 @@ fn run() -> Outcome {
         Cli::Demo(args) => on_runtime(demo::run(args)),
         Cli::Locate(args) => on_runtime(ask::locate(args)),
         Cli::Status(args) => on_runtime(ask::status(args)),
+        Cli::Remove(args) => on_runtime(remove::run(args)),
         Cli::User(args) => on_runtime(inspect::user(args)),
         Cli::Room(args) => on_runtime(inspect::room(args)),
         Cli::Rooms(args) => on_runtime(inspect::rooms(args)),

@@ -93,6 +93,7 @@ async fn run_node(
         Some((signal, _)) = signals.recv() => {
             info!(signal, "draining; a second signal exits at once");
         }
+        () = node.dismissed() => info!("draining, because an operator removes this node"),
         never = notify_readiness(&node) => match never {},
         never = reload_on(&mut reloads, &node) => match never {},
     }

@@ -146,7 +146,8 @@ impl Config {
             bounded_time(key, time, MOMENT..=30 * DAY, "1ms to 30d")?;
         }
         let absences = Duration::from_secs(1)..=365 * DAY;
-        bounded_time("max-absence", self.max_absence, absences, "1s to 365d")?;
+        let absence = self.max_absence.unwrap_or(Self::MAX_ABSENCE);
+        bounded_time("max-absence", absence, absences, "1s to 365d")?;
         let (interval, range) = (self.compact_interval, Duration::from_secs(10)..=30 * DAY);
         bounded_time("compact-interval", interval, range, "10s to 30d")?;
         let leeway_max = Duration::from_secs(300);

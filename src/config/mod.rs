@@ -75,7 +75,7 @@ pub struct Config {
 
     /// How many live nodes, itself included, a node must have seen before it is ready. Default: 1
     ///
-    /// Changes the answer of `/readyz` only. With 2, a rolling restart stops if a restarted node finds no other one.
+    /// It founds no partition map before that either. With 2, a rolling restart stops if a restarted node finds no other one.
     #[arg(value_name = "N", value_parser = number::<u16>, default_value_t = 1)]
     pub min_members: u16,
 
@@ -236,9 +236,10 @@ pub struct Config {
     /// How long a node may be absent and still count as a part of the cluster, 1s to 365d. Default: 30d
     ///
     /// Marks of removal are kept for this long, so that a node that comes back does not bring back what was removed.
-    /// Time in which the whole cluster was stopped does not count.
-    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "30d", help_heading = "Stored messages")]
-    pub max_absence: Duration,
+    /// Time in which the whole cluster was stopped does not count. Without this setting, the partition map drops a node
+    /// that has no data directory after 5m.
+    #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = "Stored messages")]
+    pub max_absence: Option<Duration>,
 
     /// A directory where this node also keeps its messages. Default: none, messages are in memory only
     ///
@@ -292,6 +293,8 @@ pub struct Config {
 }
 
 impl Config {
+    /// [`Config::max_absence`] if it is not set, for a node with a data directory.
+    pub const MAX_ABSENCE: Duration = Duration::from_secs(30 * 24 * 3600);
     /// Largest [`Config::weight`]: a node of this weight has 64 times the ring points of the smallest.
     pub const WEIGHT_MAX: u16 = 64;
     /// Most [`Config::replicas`]. Every accepted message waits for all of them.
@@ -508,7 +511,7 @@ pub struct InboxConfig {
 impl InboxConfig {
     /// Largest [`Self::bytes_max`].
     pub const BYTES_MAX: usize = 16 * 1024 * 1024;
-    /// Largest [`Self::dedupe_ids_max`]: a merge sends all to the replicas in one operation, with 16 bytes each.
+    /// Largest [`Self::dedupe_ids_max`]: a full transfer of a copy has to carry them all, with 16 bytes each.
     pub const DEDUPE_IDS_MAX: usize = 1_000_000;
 }
 

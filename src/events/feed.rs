@@ -8,14 +8,14 @@ use serde::Serialize;
 use crate::id::{NodeId, StreamKey};
 use crate::protocol::conversation::name_of;
 use crate::store::{
-    Ballot, EventKind, FeedEvent, MessageName, MessageRecord, MessageState, Millis,
+    EpochId, EventKind, FeedEvent, MessageName, MessageRecord, MessageState, Millis,
 };
 use crate::util::json::{self, AsText, Verbatim};
 
 /// Returns the id of an event, which is the same on all nodes and at any position: 32 hexadecimal digits.
 ///
 /// A message is named by its stream, its sender and its id. After `dedupe_ms` the same id names a new message, so the period
-/// of that length in which it was accepted counts, too. Its version would tell apart what both sides of a split have accepted.
+/// of that length in which it was accepted counts, too. Its version would not do: after a loss, a repeat is accepted with a new one.
 pub fn event_id(event: &FeedEvent, dedupe_ms: Millis) -> String {
     let message = event.record().map(|it| {
         let period = it.version.unix_ms() / dedupe_ms.max(1);
@@ -67,7 +67,7 @@ struct EventJson<'a> {
 
 #[derive(Serialize)]
 struct MessageJson<'a> {
-    epoch: AsText<Ballot>,
+    epoch: AsText<EpochId>,
     offset: u64,
     from: &'a str,
     message_id: &'a str,
@@ -110,7 +110,7 @@ enum Details<'a> {
     Read {
         room: &'a str,
         user: &'a str,
-        epoch: AsText<Ballot>,
+        epoch: AsText<EpochId>,
         offset: u64,
     },
     Removed {

@@ -200,7 +200,7 @@ impl Handle {
             },
         };
         send.meta.kind.check(&send).map_err(bad)?;
-        Ok(self.service.send(from, &send, None))
+        Ok(self.service.send_for_program(from, &send))
     }
 
     /// Returns the sessions of a user on all nodes, as known to the user's owner.
@@ -245,7 +245,7 @@ impl Handle {
     }
 
     /// Removes all stored messages from a user's inbox, and returns their number. Clients that have not received them are
-    /// told that messages may be missing. A node that misses the removal loses them when it meets one that has it.
+    /// told that messages may be missing. A node that is away loses them when its copy catches up.
     ///
     /// # Errors
     /// [`ErrorCode::Unreachable`] if too few nodes have stored the removal in time. It may have happened all the same.
@@ -263,7 +263,7 @@ impl Handle {
     }
 
     async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
-        let removed = self.service.remove(removal);
+        let removed = self.service.remove(removal, None);
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
 
@@ -286,7 +286,7 @@ impl Handle {
     /// # Errors
     /// [`ErrorCode::Unreachable`] or [`ErrorCode::Unknown`] if a part has not finished in time. A repeat does the rest.
     pub async fn erase_user(&self, user: &UserId) -> Result<u64, Refusal> {
-        let removed = self.service.erase_user(user);
+        let removed = self.service.erase_user(user, None);
         self.unless_stopped(removed, ErrorCode::Unknown).await
     }
 
@@ -392,7 +392,7 @@ impl Room {
     /// # Errors
     /// See [`Handle::clear_inbox`].
     pub async fn erase(&self) -> Result<u64, Refusal> {
-        let removed = self.handle.service.erase_room(&self.name);
+        let removed = self.handle.service.erase_room(&self.name, None);
         self.handle
             .unless_stopped(removed, ErrorCode::Unknown)
             .await

@@ -57,4 +57,4 @@ pub use crate::protocol::room::RosterPage;
 pub use crate::protocol::{
     Messages, Page, Qos, RawMessage as Message, Receipt, Recipient, StoredMessage,
 };
-pub use crate::store::{Ballot as EpochNumber, Message as MessageContent, Position, Rights};
+pub use crate::store::{EpochId as EpochNumber, Message as MessageContent, Position, Rights};

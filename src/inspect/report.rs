@@ -34,6 +34,8 @@ pub enum Inspection {
     Settings,
     /// Replaces the filter of the log. The answer is the new filter, or `null` if the node's program does not take it.
     SetLogFilter(String),
+    /// Orders the node to drain and stop. The answer is `false` if its program does not take that order.
+    Leave,
 }
 
 /// What the handshake has said about a client.

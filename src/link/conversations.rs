@@ -8,7 +8,7 @@ use crate::protocol::StoredMessage;
 use crate::protocol::conversation::{
     Conversation, MemberPage, MemberUpdate, MembersQuery, Recency,
 };
-use crate::store::{Position, Rights, Version};
+use crate::store::{MessageKey, Position, Rights, Version};
 
 /// Maximum number of steps in one request. The receiver carries them out in one go.
 pub const STEPS_MAX: usize = 256;
@@ -43,7 +43,11 @@ pub enum Step {
         through: Version,
     },
     /// Erases a room. The answer is the [number](StepAnswer::Count) of its messages.
-    EraseRoom(RoomName),
+    EraseRoom {
+        room: RoomName,
+        /// Names the erasure, if its repeats have to be recognised.
+        id: Option<MessageKey>,
+    },
     /// Moves a read position. The answer is the [number](StepAnswer::Count) of its copies.
     Read {
         room: RoomName,
@@ -73,7 +77,11 @@ pub enum Step {
     /// Asks for the rooms in a user's index.
     Rooms(UserId),
     /// Sets the mark "all rooms" in a user's index, and expels the user from the rooms that it covers.
-    EraseUser(UserId),
+    EraseUser {
+        user: UserId,
+        /// Names the erasure, if its repeats have to be recognised.
+        id: Option<MessageKey>,
+    },
 }
 
 impl Step {
@@ -82,7 +90,7 @@ impl Step {
         match self {
             Self::Update { room, .. }
             | Self::Expel { room, .. }
-            | Self::EraseRoom(room)
+            | Self::EraseRoom { room, .. }
             | Self::Read { room, .. }
             | Self::Members { room, .. }
             | Self::Summary { room, .. } => StreamKey::Room(room.clone()),
@@ -90,7 +98,7 @@ impl Step {
             | Self::Release { user, .. }
             | Self::Index(IndexWrite { user, .. })
             | Self::Rooms(user)
-            | Self::EraseUser(user) => user.into(),
+            | Self::EraseUser { user, .. } => user.into(),
         }
     }
 
@@ -99,7 +107,7 @@ impl Step {
     pub fn takes_new_version(&self) -> bool {
         matches!(
             self,
-            Self::Update { .. } | Self::EraseRoom(_) | Self::EraseUser(_)
+            Self::Update { .. } | Self::EraseRoom { .. } | Self::EraseUser { .. }
         )
     }
 

@@ -148,7 +148,7 @@ pub struct Registration {
     pub since_ms: u64,
     /// Place after which the reader continues. `None` if it only wants transient messages.
     pub resume: Option<Resume>,
-    /// True if no owner has admitted the session yet. The limit of sessions applies to it.
+    /// True if no owner has confirmed the reader yet, with a position if it wants one. The limit of sessions applies to it.
     pub new: bool,
     /// Time in milliseconds for which that limit ignores the session, because it was told to move. 0 if it counts.
     pub leaving_ms: u64,
@@ -308,6 +308,8 @@ pub enum Request {
     TrimFeed(FeedTrim),
     /// Reports how many streams of the sender wait for a copy on this ring. Gets no reply.
     UnderReplicated(u64, Digest),
+    /// Says that the sender has registered its readers at the owners of this routing. Gets no reply.
+    Registered(Routing),
     Ask(Question),
     /// Reports sessions of the sender in a room whose members the receiver keeps.
     Members {
@@ -335,7 +337,11 @@ pub enum Request {
     Broadcast(Shared<TransientMessages>),
     /// Closes a session of the receiver, because a newer one of the user replaces it. Gets no reply.
     Replace(UserId, SessionId),
-    Remove(Remove),
+    Remove {
+        remove: Remove,
+        /// The receiver removes nothing once its own wall clock is past this time; see [`Steps::not_after_ms`].
+        not_after_ms: u64,
+    },
     Announce(Box<Announcement>),
     /// Adds marks to the receiver's index; see [`crate::store::SentMarks`]. Gets no reply.
     SentMarks(Vec<SentMark>),
@@ -364,13 +370,22 @@ pub enum Request {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remove {
     /// Sets a mark in a stream that the receiver owns.
-    Mark { stream: StreamKey, key: Key },
+    Mark {
+        stream: StreamKey,
+        key: Key,
+        /// The mark gets a higher version than this one.
+        above: Version,
+        /// Names the removal, if its repeats have to be recognised.
+        id: Option<MessageKey>,
+    },
     /// Removes the messages of one sender from all streams that the receiver owns.
     Search {
         /// The mark in the sender's inbox.
         mark: SentMark,
         /// Place of the partition where the search starts.
         from: u32,
+        /// Messages with a higher version than the mark stay.
+        spares_newer: bool,
     },
 }
 
@@ -418,6 +433,16 @@ impl Request {
     }
 }
 
+/// All that decides where a node sends the requests for each partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Routing {
+    /// The name of the generation of its map.
+    pub map: u64,
+    /// The index of the last record in that map that has changed an owner.
+    pub last_election: u64,
+    pub ring: Digest,
+}
+
 /// What a reply carries besides its outcome.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Answer {
@@ -438,8 +463,6 @@ pub enum Answer {
         recovered: Option<bool>,
         /// For an inbox: the user's index has rooms. For a room: members may have changed unseen by the reader.
         checks_members: bool,
-        /// The reader's position is in a branch that the owner has merged.
-        was_merged: bool,
     },
     /// Answers [`Question::Membership`], and a [`Question::History`] whose reader is wrong about its membership.
     Membership(Box<MemberCheck>),

@@ -31,7 +31,7 @@ pub use self::listeners::{
 };
 pub use self::messages::{
     Answer, Append, ClientReport, Contents, Delivery, Envelope, Extent, HOPS_MAX, MemberReport,
-    PeerId, Question, Registration, Remove, Reply, Request, Standing, Traced,
+    PeerId, Question, Registration, Remove, Reply, Request, Routing, Standing, Traced,
 };
 pub(crate) use self::send_queue::SendQueues;
 pub use self::send_queue::{Item, SenderHandle, Source, Ticket};
@@ -182,6 +182,7 @@ impl<T> Link<T> {
                 waiting.request,
                 Request::Register(_)
                     | Request::Unregister(..)
+                    | Request::Registered(_)
                     | Request::Replica(..)
                     | Request::SentMarks(_)
                     | Request::Members { .. }

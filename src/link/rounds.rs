@@ -128,7 +128,15 @@ impl<T> Rounds<T> {
         let round = self.all.get_mut(&id)?;
         for (place, result) in results {
             let slot = &mut round.results[place];
-            if let Err(outcome @ (NotOwner | Busy | Unreachable | Unknown)) = result {
+            // The partition waits for absent nodes, and a list does not wait with it.
+            let is_final = matches!(
+                (&round.steps[place], &result),
+                (
+                    Step::Rooms(_) | Step::Summary { .. } | Step::Members { .. },
+                    Err(Unreachable)
+                )
+            );
+            if !is_final && let Err(outcome @ (NotOwner | Busy | Unreachable | Unknown)) = result {
                 if outcome == Unknown {
                     *slot = result;
                 }
@@ -154,6 +162,13 @@ impl<T> Rounds<T> {
     pub fn pause(&mut self, id: RoundId, until: Duration) {
         if let Some(round) = self.all.get_mut(&id) {
             round.repeat_at = round.repeat_at.max(until);
+        }
+    }
+
+    /// Ends a round with the next tick, as if its deadline had passed.
+    pub fn give_up(&mut self, id: RoundId) {
+        if let Some(round) = self.all.get_mut(&id) {
+            round.deadline = Duration::ZERO;
         }
     }
 

@@ -292,6 +292,28 @@ impl<S: SenderHandle> SendQueues<S> {
         }
     }
 
+    /// Returns whether the sender of a message in this attempt `is_stale`, so that the attempt must not be sent. The stale messages
+    /// at the start of the send queue expire with the next tick; any others when they have got there.
+    pub fn expire_stale(
+        &mut self,
+        now: Duration,
+        ticket: &Ticket,
+        is_stale: impl Fn(&S) -> bool,
+    ) -> bool {
+        let Some(SendQueue { items, .. }) = self.by_key.get_mut(&ticket.send_queue) else {
+            return false;
+        };
+        let place = |number| items.partition_point(|item| item.number < number);
+        let mut attempt = items.range(place(ticket.numbers.start)..place(ticket.numbers.end));
+        if !attempt.any(|item| is_stale(&item.sender)) {
+            return false;
+        }
+        for item in items.iter_mut().take_while(|item| is_stale(&item.sender)) {
+            item.deadline = item.deadline.min(now);
+        }
+        true
+    }
+
     /// Begins the next attempt of each send queue that has waited long enough, or of all waiting send queues if there is `news`.
     /// Drops send queues whose sender `is_gone`, because the client sends the messages again. Returns expired messages.
     pub fn tick(

@@ -8,13 +8,13 @@
 //! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when it returns. So for a
 //!   while after its return it is not believed about deaths. Otherwise each heal would make healthy nodes drop each other.
 //! - **Views**: every change becomes an immutable [`View`] with its ring.
-//! - **Known members**: who belongs to the cluster although gossip has forgotten it; see [`known`].
 //! - **Checks**: a member may be malicious, so a record that would break others or could not be replaced never reaches
 //!   foca. Other processes with this node's name do not either: foca would spread that they are down, even a later one.
 //!
+//! Gossip says only who lives. Who belongs to the cluster is in the partition map.
+//!
 //! Time is a [`Duration`] since the start of the node and never runs backwards.
 
-pub mod known;
 pub(crate) mod seeds;
 
 #[cfg(test)]
@@ -39,7 +39,6 @@ use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use xxhash_rust::xxh3::xxh3_64;
 
-use self::known::{KnownConfig, KnownMember, KnownMembers, Remembered};
 use crate::config::GossipConfig;
 use crate::config::address::{self, AddressError};
 use crate::id::{Generation, NodeId};
@@ -376,9 +375,6 @@ pub enum Input {
         /// The clients have moved, so this node gives its copies away, too.
         is_leaving: bool,
     },
-    /// The drain has left this node's work to another one, so the cluster no longer counts this node. The census of the
-    /// view says when another node knows that.
-    Depart,
     /// This node's disk is in this state.
     Disk(DiskState),
     /// Leave the cluster. All later events are ignored.
@@ -419,8 +415,6 @@ pub struct Exchange {
     /// All records of the sender. An answer has none if the fingerprints are equal, and a request of a node that has
     /// other members has at most the record of the receiver.
     pub members: Vec<Record>,
-    /// What gossip does not say about members; see [`KnownMembers::news`].
-    pub known: Vec<KnownMember>,
 }
 
 /// The state machine of membership on one node. `C` encodes foca's packets.
@@ -433,7 +427,6 @@ pub struct Membership<C: foca::Codec<Identity>> {
     effects: Effects,
     rng: StdRng,
     view: Arc<View>,
-    known: KnownMembers,
     /// The seeds, as `host:port`.
     seeds: Vec<String>,
     exchange_interval: Duration,
@@ -484,14 +477,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             }),
         };
         let rng = StdRng::seed_from_u64(random);
-        let known = KnownMembers::new(identity.id.clone(), KnownConfig::default(), None);
         Self {
             foca: Foca::new(identity, foca_config, rng, codec),
             watch,
             effects: Effects::default(),
             rng: StdRng::seed_from_u64(!random),
             view: Arc::new(view),
-            known,
             seeds,
             exchange_interval: config.exchange_interval,
             exchange_at: Duration::ZERO,
@@ -507,24 +498,6 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     pub fn with_networks(self, networks: Vec<IpNet>) -> Self {
         self.watch().networks = networks;
         self
-    }
-
-    /// Counts the members by these settings. `remembered` is what the data directory has, if there is one.
-    #[must_use]
-    pub fn with_known(mut self, config: KnownConfig, remembered: Option<Remembered>) -> Self {
-        self.known = KnownMembers::new(self.view.me.clone(), config, remembered);
-        self.settle();
-        self
-    }
-
-    /// Records that this node has taken over its partitions; see [`KnownMembers::note_taken_over`].
-    pub fn note_taken_over(&mut self) {
-        self.known.note_taken_over();
-    }
-
-    /// Returns the known members if they are due for the data directory.
-    pub fn take_known(&mut self) -> Option<Vec<KnownMember>> {
-        self.known.take_due()
     }
 
     /// Sets the wall clock, in milliseconds since 1970. Generations that are far ahead of it are refused.
@@ -595,19 +568,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 self.change_identity(own);
                 self.gossip();
             }
-            Input::Depart => {
-                self.known.depart();
-                let members = self.foca.iter_members().map(Record::id);
-                let staying = members.filter(|member| !member.draining);
-                let some = staying.map(|member| Arc::clone(&member.peer));
-                for peer in some.sample(&mut self.rng, FANOUT.get()) {
-                    self.ask(Target::Peer(peer), Vec::new());
-                }
-            }
             Input::Disk(state) => {
                 let own = self.foca.identity();
-                if let Some(disk) = own.disk.filter(|disk| disk.state != state) {
-                    let own = own.revised(|own| own.disk = Some(Disk { state, ..disk }));
+                if own.disk.is_some_and(|disk| disk.state != state) {
+                    let own = own.revised(|own| own.disk = Some(Disk { state }));
                     self.change_identity(own);
                     self.gossip();
                 }
@@ -670,12 +634,9 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         let mut members: Vec<Member> = self.records().into_iter().map(member_of).collect();
         members.sort_by(|a, b| a.id.cmp(&b.id));
         self.watch().observe(self.effects.now, &members);
-        let unix_ms = self.watch().unix_ms.unwrap_or_default();
-        self.known.observe(self.effects.now, unix_ms, &members);
-        let (old, census) = (&self.view, self.known.census());
-        if (self.accepted, census) != (old.accepted, old.census) || members != old.members {
-            let mut view = old.with_members(members);
-            (view.accepted, view.census) = (self.accepted, census);
+        if self.accepted != self.view.accepted || members != self.view.members {
+            let mut view = self.view.with_members(members);
+            view.accepted = self.accepted;
             self.view = Arc::new(view);
             (self.effects.outputs).push_back(Output::ViewChanged(self.view()));
         }
@@ -762,24 +723,22 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     }
 
     fn ask(&mut self, target: Target, members: Vec<Record>) {
-        let exchange = self.exchange_with(members, &[]);
+        let exchange = self.exchange_with(members);
         (self.effects.outputs).push_back(Output::Exchange(target, exchange));
     }
 
-    /// Returns this node's side of an exchange. An answer says what it knows about `asked`.
-    fn exchange_with(&self, members: Vec<Record>, asked: &[NodeId]) -> Exchange {
+    /// Returns this node's side of an exchange.
+    fn exchange_with(&self, members: Vec<Record>) -> Exchange {
         Exchange {
             from: self.own_record(),
             digest: self.digest(),
             members,
-            known: self.known.news(asked),
         }
     }
 
     /// Handles the request of an exchange, and returns the answer.
     pub fn exchange_asked(&mut self, now: Duration, asked: Exchange) -> Exchange {
         let known = asked.digest;
-        let named: Vec<NodeId> = asked.known.iter().map(|it| it.id.clone()).collect();
         if !self.left {
             self.effects.set_now(now);
             let from = asked.from.id().clone();
@@ -791,7 +750,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             self.settle();
         }
         let is_same = self.digest() == known;
-        self.exchange_with(if is_same { Vec::new() } else { self.records() }, &named)
+        self.exchange_with(if is_same { Vec::new() } else { self.records() })
     }
 
     /// Takes over the records of another node. Returns false if that node's own record is refused.
@@ -809,9 +768,6 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 && !watch.is_stale_verdict(record, exchange.from.id())
                 && watch.admits(record, false)
         });
-        if exchange.from.id().id != self.view.me {
-            self.known.merge(exchange.known);
-        }
         if self.watch().admits(&exchange.from, true) {
             records.push(exchange.from);
         }

@@ -43,7 +43,6 @@ fn exchange(asking: &mut Membership<GossipCodec>, asked: &mut Membership<GossipC
         from: asking.own_record(),
         digest: asking.digest(),
         members: Vec::new(),
-        known: Vec::new(),
     };
     let answer = asked.exchange_asked(NOW, exchange);
     asking.handle(NOW, Input::ExchangeAnswered(answer));
@@ -59,7 +58,6 @@ fn hear_from(membership: &mut Membership<GossipCodec>, from: Identity, members: 
         from: Record::alive(from),
         digest: 0,
         members,
-        known: Vec::new(),
     };
     membership.handle(NOW, Input::ExchangeAnswered(answer));
 }
@@ -259,7 +257,6 @@ fn the_last_generation_cannot_be_exceeded() {
             from: Record::alive(node("n2", 1)),
             digest: 0,
             members: Vec::new(),
-            known: Vec::new(),
         },
     );
     let wire = crate::wire::proto::MemberList::from(answer);
@@ -363,7 +360,6 @@ fn senders_with_invalid_records_are_ignored() {
         from: Record::alive(stranger.clone()),
         digest: 0,
         members: members.to_vec(),
-        known: Vec::new(),
     };
     membership.exchange_asked(NOW, exchange);
     hear_from(&mut membership, stranger, members.to_vec());

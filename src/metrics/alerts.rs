@@ -168,6 +168,10 @@ fn not_ready(query: &mut Query) -> Option<Finding> {
     (query.value("ringpost_ready") == 0.0).then(Finding::default)
 }
 
+fn no_majority(query: &mut Query) -> Option<Finding> {
+    (query.value("ringpost_has_majority") == 0.0).then(Finding::default)
+}
+
 fn link_down(query: &mut Query) -> Option<Finding> {
     let live = query.value("ringpost_members_alive") + query.value("ringpost_members_suspect");
     above(live - 1.0, query.value("ringpost_links_connected"))
@@ -234,6 +238,12 @@ rules! {
     RingpostNotReady: warning after 2 min of Other(not_ready),
         "this node is not ready for clients",
         "It has not found its cluster, is cut off, has not taken over the users that it owns, or drains.";
+    RingpostNoMajority: critical after 1 min of Other(no_majority),
+        "this node has no majority of the voters",
+        "It stores nothing until enough voters are back or removed.";
+    RingpostPartitionsUnavailable: critical after 1 min of Above("ringpost_partitions_unavailable", 0.0),
+        "{value} partitions are unavailable for this node",
+        "Their stored messages wait until a node with an in-sync copy is back or removed.";
     RingpostMembersSuspect: warning after 5 min of Increased("ringpost_suspicions_total", 2),
         "Members of the cluster are suspected again and again",
         "Probes are lost or late: an overloaded node or a bad network.";
@@ -367,6 +377,7 @@ mod tests {
         fn ready() -> Self {
             let mut node = Self::default();
             node.readings.ready = true;
+            node.readings.has_majority = true;
             node
         }
 
@@ -475,6 +486,7 @@ mod tests {
             assert!(alerts[0].summary.contains(summary), "{alerts:?}");
         };
         check("not ready", |it| it.readings.ready = false);
+        check("no majority", |node| node.readings.has_majority = false);
         check("no link", |it| it.readings.members_suspect = 1);
         check("of peers", |it| it.counters.peer_tls_errors.add());
         check("unreachable", |it| it.counters.unreachable.add());

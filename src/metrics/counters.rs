@@ -102,12 +102,12 @@ counters! {
     sessions_over_limit,
     /// Sessions closed because a newer session of the same user replaced them.
     sessions_replaced,
+    /// Sessions closed because this node had lost the majority of the voters.
+    sessions_cut_off,
     /// Replicas replaced because they did not acknowledge.
     holders_passed_over,
     /// Transfers of a partition that were given up, because the other node sent no chunk at all for 10 s.
     transfers_stalled,
-    /// Messages and keyed entries that were not used, because their copy had missed removals that are forgotten.
-    outdated_set_aside,
     /// Times that the data directory could not be written, and damaged files that were found in it.
     disk_errors,
     /// Compactions of the data directory that have finished.
@@ -126,6 +126,16 @@ counters! {
     tunnel_bytes,
     /// Times that this node began to suspect a member.
     suspicions,
+    /// Records that have changed this node's partition map. After a start it repeats the last ones.
+    map_changes,
+    /// Times that these records have given a partition to an owner.
+    partition_elections,
+    /// Times that they have let a partition begin again, because all its in-sync copies were gone.
+    partition_losses,
+    /// Times that this node has learned of another coordinator.
+    coordinator_changes,
+    /// Changes of the voters that this node has made as the coordinator.
+    voter_changes,
     /// Requests refused because they named too many users or rooms.
     requests_too_large,
     /// Joins and presence subscriptions refused because the session, or all sessions of its user on this node, had too many.
@@ -152,6 +162,8 @@ counters! {
     connection_panics,
     /// Times that the network threads stood still, so that the node left its users to the others.
     network_stalls,
+    /// Times that the whole process, or the threads that serve the admin address, stood still for 2 s or more.
+    standstills,
     /// Handshakes and lookups refused because of an invalid or missing token or ticket.
     unauthorized,
     /// Handshakes refused because the node had too many connections.
@@ -174,6 +186,8 @@ counters! {
     members_over_limit,
     /// Changes of members that reached their owner too late to be carried out. The calling node repeats them while it waits.
     member_steps_late,
+    /// Removals of messages that reached their owner too late to be carried out. The calling node repeats them while it waits.
+    removals_late,
     /// Changes of memberships that reached a user's index or a room through the repair, not through their call.
     index_repairs,
     /// Rooms that a list of conversations named as unavailable, because their owner did not answer.
@@ -194,6 +208,8 @@ counters! {
     tokens_expired,
     /// API calls refused because of an invalid or missing key.
     api_unauthorized,
+    /// Changing calls of backends that were refused or broken off, because they may have waited while the node stood still.
+    api_stale_calls,
     /// Connections to the admin address closed at once because there were too many.
     admin_connections_over_limit,
     /// Connections to the admin address that failed in the TLS handshake.

@@ -79,6 +79,12 @@ readings! {
         gauge members_absent: usize,
         /// Copies that a message needs now: --min-copies, or what auto stands for.
         gauge min_copies: usize,
+        /// 1 while this node has a lease, which a coordinator gives only with a majority of the voters.
+        gauge has_majority: bool,
+        /// 1 if this node is the coordinator of the partition map.
+        gauge is_coordinator: bool,
+        /// Partitions of the whole cluster that have no live owner with an in-sync copy, as this node sees it.
+        gauge partitions_unavailable: usize,
         /// Open links to peers.
         gauge links_connected: usize,
         /// Open links that run through a third node, because the direct connection fails.

@@ -1,8 +1,9 @@
 //! Starts the parts of a node and stops them again.
 //!
-//! A node has threads of its own, in three runtimes. The *network* threads serve clients and the links to other nodes. The
+//! A node has threads of its own, in four runtimes. The *network* threads serve clients and the links to other nodes. The
 //! *control* threads run ticks, handshakes of other nodes and the admin address. One thread has only gossip, so that nothing
-//! makes a healthy node look dead. It also runs the [`watchdog`]. The [`Supervisor`] decides what a panic means.
+//! makes a healthy node look dead. It also runs the [`watchdog`]. One thread keeps the partition map.
+//! The [`Supervisor`] decides what a panic means.
 
 mod addresses;
 mod disk_watch;
@@ -17,7 +18,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, Once, OnceLock};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{FutureExt as _, OptionFuture, join};
+use futures_util::future::{FutureExt as _, OptionFuture};
 use tokio::net::TcpListener;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
@@ -28,31 +29,30 @@ use self::addresses::bind;
 use self::drain::Drain;
 use self::parts::Parts;
 use self::threads::Threads;
-use crate::admin::{Admin, CallSlots};
+use crate::admin::{Admin, CallSlots, MapWriter};
 use crate::backend::keys::KeyFetcher;
 use crate::backend::leases;
 use crate::config::{Config, ConfigError};
+use crate::consensus::{self, Directory, MapHandle};
 use crate::credentials::{self, ApiKeys, Reloaded, ServerTls, TokenKeys, Trust};
 use crate::error::RunError;
 use crate::events::QUEUES;
 use crate::handler::{Handle, Handler, Program, RawHandler};
-use crate::id::Generation;
+use crate::id::{Generation, NodeId};
 use crate::limits::admission::Admission;
 use crate::limits::anonymous::AnonymousIds;
-use crate::membership::known::{KnownConfig, KnownMember, Remembered};
+use crate::map::{Record, Standing};
 use crate::membership::{Identity, Input, Membership};
-use crate::metrics::counters::Counters;
 use crate::peer::{self, Command, Driver, Gate};
 use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
-use crate::router::{ProgramControls, TICK};
+use crate::router::{ProgramControls, Router, TICK};
 use crate::runtime::clock::{Clock as _, SystemClock};
 use crate::runtime::supervisor::Supervisor;
 use crate::runtime::tasks::{Tasks, wait_until};
 use crate::service::{BackupService, Inspector};
 use crate::session::SessionContext;
 use crate::storage::keys::KeyFiles;
-use crate::storage::members::{Found, MembersFile};
 use crate::store::Consumer;
 use crate::websocket::frame::{Compressor, FrameLimits};
 use crate::websocket::handshake::AllowedOrigin;
@@ -62,8 +62,12 @@ use crate::{frontend, storage};
 pub use self::addresses::Ready;
 pub use self::error::StartError;
 
-/// After this time without an answer from a seed, a node forms a cluster of its own.
+/// After this time without an answer from a seed, a node serves clients alone. It stores nothing without a majority.
 const BOOTSTRAP_GRACE: Duration = Duration::from_secs(5);
+/// Time for which the proposals of partitions are gathered, so that a failover takes few records.
+const PROPOSALS_GATHER: Duration = Duration::from_millis(10);
+/// A cluster that grows or shrinks has two voters for less than this time.
+const TWO_VOTERS_GRACE: Duration = Duration::from_secs(2);
 /// Maximum time for the last gossip at shutdown, and for the last receipts.
 const FAREWELL: Duration = Duration::from_millis(500);
 /// Maximum time for the last write to the data directory at shutdown.
@@ -77,6 +81,7 @@ pub struct Node {
     // Fields are dropped in this order: other nodes notice the end at once, and without its threads the node cannot report
     // the end of its sessions.
     gossip: Threads,
+    map_thread: Threads,
     network: Threads,
     control: Threads,
     _end: DropGuard,
@@ -89,6 +94,7 @@ pub struct Node {
     reloads: watch::Sender<()>,
     ready: Ready,
     handle: Handle,
+    map: MapHandle,
     commands: mpsc::Sender<Command>,
     ended: watch::Receiver<Option<RunError>>,
     /// Cancelled after the last write to the data directory.
@@ -160,7 +166,7 @@ impl Node {
         let prepared = Prepared::new(&config)?;
         let trust = prepared.trust;
         let halt = CancellationToken::new();
-        let [network, control, gossip] =
+        let [network, control, gossip, map_thread] =
             Threads::start(config.threads, &halt).map_err(StartError::Threads)?;
         let sessions = match program {
             None => network.handle.clone(),
@@ -176,8 +182,7 @@ impl Node {
         let alone = View::new(config.id.clone(), seed, partitions, vec![me.clone()]);
         let (parts, journal_writer) = Parts::new(&config, &trust, Arc::new(alone))?;
         let router = Arc::clone(&parts.router);
-        let found = journal_writer.as_ref().map(|writer| writer.found);
-        let (membership, members_file) = membership(&config, me, found, router.counters());
+        let membership = membership(&config, me);
         router.apply_view(membership.view());
         // There are no other nodes to ask.
         if config.seeds.iter().all(|seed| *seed == ready.peer) {
@@ -196,8 +201,18 @@ impl Node {
         let counters = Arc::clone(router.counters());
         let supervisor = Arc::new(Supervisor::new(config.id.clone(), counters, halt));
         let tasks = Tasks::supervised(&supervisor);
+        let map = start_map(
+            &map_thread,
+            &router,
+            &gate,
+            &driver,
+            journal_writer.as_ref(),
+            &tasks,
+        );
         let node = Self {
             gossip,
+            map_thread,
+            map,
             network,
             control,
             _end: tasks.stop.clone().drop_guard(),
@@ -222,7 +237,7 @@ impl Node {
         node.fetch_keys(key_fetchers);
         #[cfg(feature = "postgres")]
         node.use_database(trust.postgres);
-        node.spawn_writers(journal_writer.zip(members_file), driver.known.subscribe());
+        node.spawn_journal(journal_writer);
         node.follow_views(Arc::clone(&gate), driver.views.subscribe());
         node.serve_peers(peers, gate, driver);
         node.serve_operators(operators, trust.api_keys, trust.admin_tls);
@@ -256,6 +271,7 @@ impl Node {
             router: Arc::clone(&parts.router),
             service: Arc::clone(&parts.service),
             inspector: Inspector::new(Arc::clone(&parts.router)),
+            map: Box::new(self.map.clone()),
             backups: BackupService::new(Arc::clone(&parts.router), Arc::clone(&parts.readiness)),
             readiness: Arc::clone(&parts.readiness),
             gauges: Arc::clone(&parts.gauges),
@@ -265,6 +281,14 @@ impl Node {
             client_paths: crate::frontend::client_paths(),
             tasks: self.tasks.clone(),
         };
+        // On the threads of the admin address, and apart from the ticks, which may take long while calls are served.
+        let router = Arc::clone(&parts.router);
+        self.tasks.spawn_essential("beats", async move {
+            loop {
+                router.beat();
+                tokio::time::sleep(crate::router::BEAT).await;
+            }
+        });
         (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));
     }
 
@@ -335,6 +359,8 @@ impl Node {
         tasks.spawn_essential("leases", enforcing);
         let ordering = Arc::clone(router);
         tasks.spawn_essential("orders", async move { ordering.keep_ordering().await });
+        let telling = tell_of_two_voters(self.ready.id.clone(), self.map.standings());
+        tasks.spawn_essential("two voters", telling);
         if let Some(webhooks) = &self.parts.webhooks {
             for queue in 0..QUEUES {
                 let sending = Arc::clone(webhooks).send(queue);
@@ -388,17 +414,12 @@ impl Node {
         self.tasks.spawn_essential("outbox", relay.run());
     }
 
-    /// Writes the journal and the known members to the data directory, and watches its disk, on the present runtime.
-    fn spawn_writers(
-        &self,
-        writers: Option<(storage::JournalWriter, MembersFile)>,
-        known: watch::Receiver<Vec<KnownMember>>,
-    ) {
+    /// Writes the journal to the data directory, and watches its disk, on the present runtime.
+    fn spawn_journal(&self, writer: Option<storage::JournalWriter>) {
         let (tasks, router) = (&self.tasks, Arc::clone(&self.parts.router));
         tasks.spawn_essential("disk watch", disk_watch::run(router, self.commands.clone()));
         let (written, stop) = (self.written.clone(), tasks.stop.clone());
-        let writing = writers
-            .map(|(journal, members)| join(journal.run(stop.clone()), members.run(known, stop)));
+        let writing = writer.map(|writer| writer.run(stop));
         let writing = OptionFuture::from(writing).map(move |_| written.cancel());
         // After a panic there is no last write: the journal must not count as complete.
         tasks.spawn_essential_until(self.supervisor.halt.clone(), "journal", writing);
@@ -411,6 +432,8 @@ impl Node {
             commands: self.commands.clone(),
             network: self.network.handle.clone(),
             gossip: self.gossip.handle.clone(),
+            map: self.map.service(),
+            map_runtime: self.map_thread.handle.clone(),
             tasks: self.tasks.clone(),
         };
         peer::serve(listener, server);
@@ -430,13 +453,20 @@ impl Node {
     fn follow_views(&self, gate: Arc<Gate>, mut views: watch::Receiver<Arc<View>>) {
         let router = Arc::clone(&self.parts.router);
         let (network, tasks) = (self.network.handle.clone(), self.tasks.clone());
-        // Views and ticks share a task, so that they are never handled at the same time.
+        let mut standings = self.map.standings();
+        // The map's thread has begun already.
+        standings.mark_changed();
+        // Views, standings and ticks share a task, so that they are never handled at the same time.
         self.tasks.spawn_essential("ticks", async move {
             let mut ticks = tokio::time::interval(TICK);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 tokio::select! {
                     _ = ticks.tick() => router.tick(),
+                    Ok(()) = standings.changed() => {
+                        let standing = standings.borrow_and_update().clone();
+                        router.apply_standing(standing);
+                    }
                     Ok(()) = views.changed() => {
                         let view = Arc::clone(&views.borrow_and_update());
                         let before = router.topology().clone();
@@ -445,6 +475,17 @@ impl Node {
                         peer::spawn_links(&gate, &before, &now, &tasks);
                     }
                 }
+            }
+        });
+        let (router, map) = (Arc::clone(&self.parts.router), self.map.clone());
+        self.tasks.spawn_essential("proposals", async move {
+            loop {
+                router.wait_for_proposals().await;
+                tokio::time::sleep(PROPOSALS_GATHER).await;
+                router
+                    .take_proposals()
+                    .into_iter()
+                    .for_each(|record| map.submit(record));
             }
         });
         let router = Arc::clone(&self.parts.router);
@@ -475,6 +516,39 @@ impl Node {
             .router
             .controls
             .get_or_init(|| Box::new(controls));
+    }
+
+    /// Returns what this node knows of the partition map.
+    #[doc(hidden)]
+    pub fn standing(&self) -> Standing {
+        self.map.standings().borrow().clone()
+    }
+
+    /// Submits a record to the partition map. It may get lost.
+    #[doc(hidden)]
+    pub fn submit(&self, record: Record) {
+        self.map.submit(record);
+    }
+
+    /// Removes members from the partition map, on an operator's word that they are gone for good. That also works
+    /// without a majority. Repeat it until [`Node::standing`] shows the result.
+    #[doc(hidden)]
+    pub fn force_removal(&self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.map.force_removal(nodes.into_iter().collect());
+    }
+
+    /// Takes the word of the program that no process runs which this value of `awaits_leases` waits for. Only a program that
+    /// runs all nodes itself can know that. Repeat it until [`Node::standing`] shows the result.
+    #[doc(hidden)]
+    pub fn declare_leases_over(&self, index: u64) {
+        self.map.submit(Record::LeasesOver { index });
+    }
+
+    /// Waits until an operator removes this node with `ringpost remove`. The program should then call [`Node::drain`].
+    /// While no program waits here, that command is refused for this node.
+    pub async fn dismissed(&self) {
+        let mut orders = self.parts.router.is_dismissed.subscribe();
+        drop(orders.wait_for(|is_dismissed| *is_dismissed).await);
     }
 
     /// Returns the node's addresses.
@@ -541,10 +615,12 @@ impl Node {
         let timeout = config.drain_timeout;
         let has_events = config.webhook.url.is_some() || config.postgres.archive;
         let events_farewell = EVENTS_FAREWELL.min(timeout / 4) * u32::from(has_events);
-        let deadline = Instant::now() + timeout;
+        let began = Instant::now();
+        let deadline = began + timeout;
         tracing::info!(node = %self.ready.id, ?timeout, "draining");
         let router = &self.parts.router;
         let drain = self.drain.get_or_init(|| Drain::begin(Arc::clone(router)));
+        self.map.begin_drain();
         let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
         let left_the_ring = async {
             tell(Input::Drain { is_leaving: false }).await;
@@ -561,9 +637,9 @@ impl Node {
         tell(Input::Drain { is_leaving: true }).await;
         drain.give_copies_away(sessions_until).await;
         if drain.cluster_goes_on() {
-            tell(Input::Depart).await;
-            let has_departed = || router.topology().view.census.has_departed;
-            wait_until(Instant::now() + farewell, has_departed).await;
+            // A drain that has used up its time still leaves the map, or the others would miss its vote.
+            let until = sessions_until.max(Instant::now() + farewell);
+            self.map.leave(began, until).await;
         }
         self.send_last_events(Instant::now() + events_farewell)
             .await;
@@ -584,7 +660,54 @@ impl Node {
     }
 }
 
-/// Returns this node as a member, without its disk.
+impl MapWriter for MapHandle {
+    fn write(&self, record: Record) {
+        self.submit(record);
+    }
+
+    fn force_out(&self, node: NodeId) {
+        self.force_removal([node].into());
+    }
+}
+
+/// Logs what two voters mean, each time that the cluster comes to rest with two. Never returns.
+async fn tell_of_two_voters(node: NodeId, mut standings: watch::Receiver<Standing>) {
+    let has_two = |standing: &Standing| standing.voters.len() == 2;
+    while standings.wait_for(has_two).await.is_ok() {
+        tokio::time::sleep(TWO_VOTERS_GRACE).await;
+        if has_two(&standings.borrow()) {
+            tracing::info!(%node,
+                "a cluster of two stops storing when one node dies, until that is back or removed: it takes three to go on");
+        }
+        drop(standings.wait_for(|standing| !has_two(standing)).await);
+    }
+    std::future::pending::<()>().await;
+}
+
+/// Starts the tasks of the partition map on their thread. `journal` is `None` without a data directory.
+fn start_map(
+    thread: &Threads,
+    router: &Arc<Router>,
+    gate: &Arc<Gate>,
+    gossip: &Driver,
+    journal: Option<&storage::JournalWriter>,
+    tasks: &Tasks,
+) -> MapHandle {
+    let setup = consensus::Setup {
+        router: Arc::clone(router),
+        gate: Arc::clone(gate),
+        views: gossip.views.subscribe(),
+        seeds: gossip.seed_addresses(),
+        directory: journal.map(|journal| Directory {
+            is_intact: journal.is_intact,
+            had_copies: journal.had_copies,
+        }),
+    };
+    let _inside = thread.handle.enter();
+    MapHandle::start(setup, tasks)
+}
+
+/// Returns this node as a member.
 fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member {
     Member {
         id: config.id.clone(),
@@ -597,39 +720,19 @@ fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member 
         replicas: config.replicas,
         draining: false,
         leaving: false,
-        disk: None,
+        disk: config.data_dir.is_some().then_some(Disk {
+            state: DiskState::Working,
+        }),
         state: MemberState::Alive,
     }
 }
 
-/// Creates the membership, with the members that the data directory names. `found` is `None` without one.
-fn membership(
-    config: &Config,
-    mut me: Member,
-    found: Option<Found>,
-    counters: &Arc<Counters>,
-) -> (Membership<GossipCodec>, Option<MembersFile>) {
-    let open = |(path, found)| MembersFile::open(path, config, found, counters);
-    let (file, members) = config.data_dir.as_deref().zip(found).map(open).unzip();
-    let (state, unix_ms) = (DiskState::Working, SystemClock.unix_ms());
-    me.disk = (file.as_ref()).map(|file| Disk {
-        id: file.disk,
-        state,
-    });
-    let known = KnownConfig {
-        min_copies: config.min_copies,
-        absence: config.max_absence,
-        has_other_seeds: config.seeds.iter().any(|seed| **seed != *me.peer),
-    };
+/// Creates the membership of a node that has met no other yet.
+fn membership(config: &Config, me: Member) -> Membership<GossipCodec> {
     let identity = Identity::new(me);
     let (cluster, seeds, random) = (&config.cluster, config.seeds.clone(), rand::random());
-    let membership = Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
+    Membership::new(identity, cluster, seeds, config.gossip, GossipCodec, random)
         .with_networks(config.peer_networks())
-        .with_known(
-            known,
-            members.map(|members| Remembered { members, unix_ms }),
-        );
-    (membership, file)
 }
 
 /// Everything made of settings and files, which must be valid before the node starts.

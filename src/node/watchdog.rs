@@ -4,7 +4,8 @@
 //! While it is *stalled*, its probes fail and its gossip is silent, and the other nodes take over as after a crash. When
 //! the threads move again, it returns as after a network partition.
 //!
-//! The watchdog counts its own samples, not time. So it does not react to a pause of the whole process.
+//! The watchdog counts its own samples, not time. So it does not react to a pause of the whole process. The router
+//! notices that by the gap between two [beats](crate::router::Router::beat).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -26,7 +26,7 @@ struct Kept {
 pub(super) struct Listings(VecDeque<Kept>);
 
 impl Listings {
-    /// Returns the part of a copy at a cursor. It has `may_lack` set, because a copy does not know what others have.
+    /// Returns the part of a copy at a cursor.
     ///
     /// # Errors
     /// [`Outcome::Busy`] if the next entry is not committed.
@@ -51,7 +51,7 @@ impl Listings {
         Ok(Part {
             streams,
             next,
-            may_lack: true,
+            may_lack: false,
         })
     }
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use super::placement::{Owners, Placement};
-use super::step::LocalDisk;
+use super::step::{Holding, LocalDisk};
 use crate::config::{MinCopies, Shares};
 use crate::id::StreamKey;
+use crate::map::PartitionMap;
 use crate::ring::PartitionId;
-use crate::ring::view::{Member, View};
+use crate::ring::view::{Member, MemberState, View};
 use crate::store::{
-    FeedFilter, LimitRules, Millis, PartitionLog, Process, RetentionPolicy, SentMarks,
-    StreamLimits, Version,
+    FeedFilter, LimitRules, Millis, PartitionLog, RetentionPolicy, SentMarks, StreamLimits, Version,
 };
 
 /// The settings that all partitions of a node share.
@@ -75,24 +75,24 @@ pub struct Context<'a> {
     pub sent: &'a SentMarks,
     /// The members and the ring.
     pub view: &'a View,
-    /// The processes of `view`.
+    pub map: &'a PartitionMap,
+    /// This node has a lease, and sees a majority of the voters. Otherwise it stores nothing.
+    pub has_majority: bool,
+    /// It has had none for longer than a start or a change of voters takes.
+    pub is_cut_off: bool,
+    /// The processes of `view` and `map`.
     pub placement: &'a Placement,
     pub owners: &'a Owners,
     pub config: &'a PartitionConfig,
     /// The operator's rules, which give some streams other limits.
     pub rules: &'a dyn LimitRules,
-    pub disk: LocalDisk<'a>,
+    pub disk: LocalDisk,
 }
 
 impl<'a> Context<'a> {
     /// Returns the number of copies that a message needs now.
     pub fn min_copies(&self) -> usize {
-        (self.placement).min_copies(self.view, self.config.min_copies)
-    }
-
-    /// Returns the number of nodes that belong to the cluster and are not live.
-    pub fn absent(&self) -> usize {
-        self.view.census.absent
+        (self.placement).min_copies(self.config.min_copies)
     }
 
     /// Returns the partition that a stream belongs to.
@@ -100,12 +100,20 @@ impl<'a> Context<'a> {
         self.view.partition(key.as_str())
     }
 
-    /// Returns the ring's order of preference for a partition. Draining nodes come last, so that they keep a copy while
-    /// too few other nodes live. The first `replicas` nodes should hold the partition.
-    pub(super) fn preference(&self, partition: PartitionId) -> Vec<Process> {
-        let all = self.placement;
-        let on_ring = self.view.home(partition).map(|place| &all.processes[place]);
-        on_ring.chain(&all.draining).copied().collect()
+    /// Returns true if a partition cannot be served until something else happens than a failover: this node has lost its majority,
+    /// the in-sync copies are absent, or they are gone and a member that may have a copy is absent.
+    pub fn is_waiting(&self, partition: PartitionId) -> bool {
+        let (entry, holders) = (self.map.entries.of(partition), &self.placement.holders);
+        let in_sync = || {
+            holders
+                .iter()
+                .filter(|member| entry.is_in_sync(member.holder))
+        };
+        let is_dead = |member: &Holding| {
+            (self.view.member(&member.node)).is_none_or(|seen| seen.state == MemberState::Down)
+        };
+        let is_awaited = |member: &Holding| entry.mentions(&member.node) && is_dead(member);
+        self.is_cut_off || (in_sync().all(is_dead) && holders.iter().any(is_awaited))
     }
 
     /// Returns the limits of a stream: those of the configuration, unless a rule gives it others.
@@ -182,7 +190,7 @@ impl<'a> Context<'a> {
         all.take(self.placement.replicas)
     }
 
-    /// Returns true if this node owns the stream, or should own it while no owner is known.
+    /// Returns true if this node owns the stream, or is the ring's first node while the map gives no owner that lives.
     pub fn is_mine(&self, key: &StreamKey) -> bool {
         self.owner_elsewhere(self.partition(key)).is_none()
     }

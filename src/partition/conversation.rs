@@ -65,8 +65,8 @@ impl Conversation<'_> {
     pub fn start_after(&self, version: Version) -> Position {
         let entries = self.copy.stream(&self.room).into_iter();
         let newest_first = entries.flat_map(|it| it.through(self.committed)).rev();
-        // Versions rise with offsets, except for the messages that a merge has brought.
-        let recent = newest_first.take_while(|it| it.version > version || !it.earlier().is_empty());
+        // Versions rise with offsets, except for the messages that a restore has brought.
+        let recent = newest_first.take_while(|it| it.version > version || it.is_restored());
         let first = recent.filter(|it| it.version > version).last();
         self.position(first.map_or(self.committed, |it| it.offset - 1))
     }

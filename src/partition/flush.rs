@@ -1,6 +1,6 @@
 //! The owner's wait until an operation is on enough disks, whatever `--sync` says. Removals need that.
 
-use super::message::ReplicaMessage;
+use super::message::{Attempt, ReplicaMessage};
 use super::step::{Output, Step};
 use crate::error::Outcome;
 use crate::store::{Millis, Offset, Process};
@@ -13,10 +13,10 @@ struct Waiting<T> {
     offset: Offset,
     to: T,
     since: Millis,
-    /// The nodes that were asked, each with the attempt under which it follows. The owner's is 0.
-    asked: Vec<(Process, u32)>,
+    /// The nodes that were asked, each with the attempt under which it follows. `None` is the owner.
+    asked: Vec<(Option<Process>, Attempt)>,
     /// The nodes that have the operation on disk.
-    flushed: Vec<Process>,
+    flushed: Vec<Option<Process>>,
 }
 
 impl<T> Waiting<T> {
@@ -56,8 +56,8 @@ impl<T> Flushes<T> {
         });
     }
 
-    /// Handles [`ReplicaMessage::Flushed`].
-    pub fn flushed(&mut self, from: Process, attempt: u32, offset: Offset) {
+    /// Handles [`ReplicaMessage::Flushed`]. `from` is `None` for the owner itself.
+    pub fn flushed(&mut self, from: Option<Process>, attempt: Attempt, offset: Offset) {
         for waiting in self.0.iter_mut().filter(|it| it.offset == offset) {
             if waiting.asked.contains(&(from, attempt)) && !waiting.flushed.contains(&from) {
                 waiting.flushed.push(from);
@@ -68,8 +68,8 @@ impl<T> Flushes<T> {
     /// Stops counting the disk of a node whose copy the owner removes.
     pub fn forget(&mut self, node: Process) {
         for waiting in &mut self.0 {
-            waiting.asked.retain(|(asked, _)| *asked != node);
-            waiting.flushed.retain(|flushed| *flushed != node);
+            waiting.asked.retain(|(asked, _)| *asked != Some(node));
+            waiting.flushed.retain(|flushed| *flushed != Some(node));
         }
     }
 
@@ -78,9 +78,8 @@ impl<T> Flushes<T> {
     pub fn advance(
         &mut self,
         step: &mut Step<'_, T>,
-        me: Process,
         committed: Option<Offset>,
-        replicas: impl Fn(Offset) -> Vec<(Process, u32)>,
+        replicas: impl Fn(Offset) -> Vec<(Process, Attempt)>,
     ) {
         for mut waiting in std::mem::take(&mut self.0) {
             let offset = waiting.offset;
@@ -92,19 +91,21 @@ impl<T> Flushes<T> {
                 step.out.push(waiting.settle(Outcome::Unknown));
                 continue;
             }
-            for (to, attempt) in replicas(offset).into_iter().chain([(me, 0)]) {
+            let replicas = replicas(offset)
+                .into_iter()
+                .map(|(node, attempt)| (Some(node), attempt));
+            for (to, attempt) in replicas.chain([(None, 0)]) {
                 if waiting.asked.contains(&(to, attempt)) {
                     continue;
                 }
                 waiting.asked.push((to, attempt));
-                if to == me {
-                    step.out.push(Output::Flush {
+                match to {
+                    Some(replica) => step.send(replica, ReplicaMessage::Flush { attempt, offset }),
+                    None => step.out.push(Output::Flush {
                         to,
                         attempt,
                         offset,
-                    });
-                } else {
-                    step.send(to, ReplicaMessage::Flush { attempt, offset });
+                    }),
                 }
             }
             self.0.push(waiting);

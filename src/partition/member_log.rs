@@ -263,13 +263,13 @@ mod tests {
 
     use super::*;
     use crate::id::RoomName;
-    use crate::store::{Ballot, Process};
+    use crate::store::EpochId;
 
     /// Returns the number of changes that readers get for a removal which the owner of an empty copy makes.
     fn changes_for(key: Key, is_after_loss: bool) -> Option<usize> {
         let room = StreamKey::Room(RoomName::new("r").unwrap());
-        let mut copy = PartitionLog::new(Process::default(), &Arc::default());
-        copy.open(Ballot::after(1, Process::default()), is_after_loss);
+        let mut copy = PartitionLog::new(&Arc::default());
+        copy.open(EpochId::numbered(2), is_after_loss);
         let removal = Operation::Put {
             stream: room.clone(),
             key,

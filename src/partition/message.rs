@@ -1,171 +1,151 @@
-//! The messages that nodes exchange about one partition, and the configuration that they agree on.
+//! The messages that nodes exchange about one partition.
 
-use crate::store::{Ballot, Branch, Chunk, Offset, Operation, Process, ResumePoint};
+use crate::store::{
+    Branch, Chunk, EpochId, History, KeptOperation, Offset, Operation, ResumePoint,
+};
 
-/// A node that follows the owner, and whose acknowledgements count for commits.
+/// Numbers an owner's [`Order`]s. All that follows from an order carries its number, so late messages are recognised.
+pub type Attempt = u32;
+
+/// The right by which an owner begins something with another node. That node obeys only the latest order that it knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Replica {
-    pub node: Process,
-    /// True if the replica also has all earlier operations, and may take over.
-    pub is_complete: bool,
+pub struct Order {
+    /// The name of the generation of the map that has chosen the owner. The epochs of two clusters cannot be compared.
+    pub map: u64,
+    pub epoch: EpochId,
+    /// Rises with each order of a process for this partition.
+    pub attempt: Attempt,
 }
 
-/// The owner of a partition and its replicas. The owner is part of the ballot.
+/// What a node may do with a copy that cannot take the owner's next operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IfBehind {
+    /// Nothing, because the owner counts on this copy.
+    Refuse,
+    /// It may leave a gap in the copy, and fetch what has changed.
+    Fill,
+    /// It begins a new copy, and keeps the old one whole. That may have all that the partition's stand-in lacks.
+    KeepFormer,
+}
+
+/// Makes the receiver a replica: it gets all operations after `start`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Configuration {
-    /// Orders configurations. Every change takes a higher ballot.
-    pub ballot: Ballot,
-    /// Epoch in which this partition began empty.
-    pub root: Ballot,
-    /// Replicas, without the owner.
-    pub replicas: Vec<Replica>,
+pub struct Follow {
+    pub order: Order,
+    /// The owner's history, which ends with its own epoch.
+    pub history: History,
+    pub start: Offset,
+    /// The operations after `start` that are of earlier epochs. The others come by [`ReplicaMessage::Append`].
+    pub earlier: Vec<KeptOperation>,
+    /// A copy without the operations up to here has missed marks that the owner has forgotten.
+    pub forgotten: Offset,
+    pub if_behind: IfBehind,
 }
 
-impl Configuration {
-    /// Returns true if `node` has everything that was committed under this configuration.
-    pub fn includes(&self, node: Process) -> bool {
-        self.ballot.owner == node || self.replicas.iter().any(|replica| replica.node == node)
-    }
-
-    /// Returns true if `node` is the owner or a complete replica.
-    pub(super) fn is_complete_at(&self, node: Process) -> bool {
-        let mut replicas = self.replicas.iter();
-        self.ballot.owner == node || replicas.any(|it| it.node == node && it.is_complete)
-    }
-
-    /// Like [`Self::includes`], also for a process that has brought back the copy of an earlier one from its disk.
-    pub(super) fn covers(&self, node: Process, branch: &Branch) -> bool {
-        let last = branch.history.0.last();
-        let is_of_owner = last.is_some_and(|epoch| epoch.id.owner == self.ballot.owner);
-        let mut members = self.replicas.iter().map(|replica| replica.node);
-        let is_back = self.ballot.owner.id == node.id || members.any(|it| it.id == node.id);
-        self.includes(node) || (is_of_owner && is_back)
-    }
-
-    /// Returns true if this owner goes on when it meets the other one. The older root wins, so that a node that was cut
-    /// off and began empty never replaces a partition that has a past.
-    pub(super) fn beats(&self, other: &Self) -> bool {
-        self.root < other.root || (self.root == other.root && self.ballot > other.ballot)
-    }
-}
-
-/// A member's description of its copies.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A node's description of its copies.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Report {
-    /// Highest promised ballot. The member acknowledges nothing under a lower one.
-    pub promised: Ballot,
-    /// Newest configuration that the member knows.
-    pub newest: Option<Configuration>,
-    /// Branch of the member's copy, if it has one.
-    pub branch: Option<Branch>,
-    /// True if the member has operations that the receiver lacks. The receiver fetches them, and asks again.
-    pub has_more: bool,
-    /// True if the member refuses a message that does not fit its copy. The owner has to start again with this replica.
-    pub is_refusal: bool,
+    pub attempt: Attempt,
+    /// `None` if the node has no copy.
+    pub copy: Option<Branch>,
+    /// The copy keeps all its operations after this offset.
+    pub kept_from: Offset,
+    /// The first of those that the owner lacks: about 256 KiB at most.
+    pub operations: Vec<KeptOperation>,
+    /// An earlier copy, which the node keeps until `copy` is whole.
+    pub former: Option<Branch>,
 }
 
-/// Messages between nodes about one partition. `known` has the branches of which the sender has the messages.
+/// Messages between nodes about one partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplicaMessage {
-    /// Announces the owner, until every live member has answered. Other nodes pass it on, without `known`.
-    Owner {
-        config: Configuration,
-        known: Vec<Branch>,
-    },
-    /// Asks for permission to take over. The receiver seals its copy, unless it follows a live owner.
-    Prepare {
-        /// Ballot under which the candidate wants to open the partition.
-        ballot: Ballot,
-        /// Newest configuration that the candidate knows. So the receiver follows no owner that has handed over.
-        newest: Option<Configuration>,
-        known: Vec<Branch>,
-    },
-    /// Answers `Owner` and `Prepare`, or refuses a message that does not fit.
-    Report(Report),
-    /// Requests the next chunk of the copies that the sender lacks.
-    Fetch {
-        /// Distinguishes the requests of the sender.
-        id: u32,
-        /// Branches that the sender has, in its first request; empty in all others. The first branch is that of the
-        /// copy which gets the chunks: only streams that changed after it are needed.
-        known: Vec<Branch>,
-        /// In the first request of a replica: what its copy has kept from an earlier transfer.
-        resume: Option<ResumePoint>,
-    },
-    /// Answers `Fetch`.
-    Snapshot(Box<SnapshotChunk>),
-    /// Makes the receiver a replica, unless it has operations that the owner lacks. It gets all later operations.
-    Follow {
-        /// The owner's ballot. Each `Follow` has a higher round.
-        ballot: Ballot,
-        /// Branches that the owner's copy has. The first one is its own history.
-        known: Vec<Branch>,
-        /// Last operation up to which the replica's copy agrees with the owner's.
-        whole: Offset,
-        /// A copy without the operations up to here has missed marks that the owner has forgotten.
-        forgotten: Offset,
-    },
+    /// Begins replication, also after each new connection. The answer is `Acked`, or a `Report` if the copy does not fit.
+    Follow(Box<Follow>),
     /// Replicates the next operations.
     Append {
-        /// Round of the `Follow` that started this replica.
-        attempt: u32,
-        /// Offset of the first one.
-        offset: Offset,
+        attempt: Attempt,
+        /// Offset of the operation before the first one.
+        before: Offset,
+        /// The replica need not keep the operations up to here.
+        committed: Offset,
         operations: Vec<Operation>,
     },
-    /// Acknowledges everything up to `offset` that was sent since `Follow`.
+    /// Acknowledges everything up to `offset`.
     Acked {
-        /// Round of the `Follow` that started this replica, so that late acknowledgements of earlier ones are ignored.
-        attempt: u32,
+        attempt: Attempt,
         /// Last operation of the replica's copy.
         offset: Offset,
-        /// True if the copy has just become complete.
-        is_complete: bool,
+        /// 0 if the copy is whole. Otherwise it has the operations from this offset on.
+        tail: Offset,
     },
+    /// Asks whether the replica still follows this owner, before that answers a read.
+    Confirm { attempt: Attempt, question: u64 },
+    /// Answers `Confirm`, with its fields.
+    Confirmed { attempt: Attempt, question: u64 },
     /// Asks a replica to write its copy to disk now, because the operation at `offset` must survive a power failure.
-    Flush { attempt: u32, offset: Offset },
+    Flush { attempt: Attempt, offset: Offset },
     /// Answers `Flush`, with its fields.
-    Flushed { attempt: u32, offset: Offset },
-    /// Tells the receiver to delete its copy, unless it has operations that the owner lacks.
-    Remove { ballot: Ballot, known: Vec<Branch> },
+    Flushed { attempt: Attempt, offset: Offset },
+    /// Says that the sender does not obey this order or what follows from it. The owner gives a new one after a pause.
+    Refused { attempt: Attempt },
+    /// Requests the next chunk of what a replica's copy lacks.
+    Fetch {
+        attempt: Attempt,
+        /// Distinguishes the requests of the sender.
+        id: u32,
+        /// Present in the first request of a transfer.
+        begin: Option<Box<TransferStart>>,
+    },
+    /// Answers `Fetch`. `None` if the sender has no such transfer.
+    Snapshot(Option<Box<SnapshotChunk>>),
+    /// Asks for a `Report`, with the operations after an offset. An owner sends it that has to rebuild the partition.
+    Query { order: Order, after: Offset },
+    /// Answers `Query`, and a `Follow` that a copy cannot obey.
+    Report(Box<Report>),
+    /// Tells the owner of a copy that the entry does not name, and that the ring does not want.
+    Leftover,
+    /// Tells the receiver to delete its copies.
+    Drop(Order),
 }
 
 impl ReplicaMessage {
-    /// Returns true if the receiver no longer waits for the answer to its `Fetch`, if it has sent one.
+    /// Returns true if the receiver no longer waits for the answer to its `Fetch`.
     pub fn answers_fetch(&self) -> bool {
-        matches!(
-            self,
-            Self::Snapshot(_)
-                | Self::Report(Report {
-                    is_refusal: true,
-                    ..
-                })
-        )
+        matches!(self, Self::Snapshot(_))
     }
 
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
         const FIXED: usize = 64;
+        let of_kept = |all: &[KeptOperation]| all.iter().map(|kept| kept.operation.size()).sum();
         let content = match self {
             Self::Append { operations, .. } => operations.iter().map(Operation::size).sum(),
-            Self::Snapshot(chunk) => chunk.content.size(),
+            Self::Snapshot(Some(chunk)) => chunk.content.size(),
+            Self::Follow(follow) => of_kept(&follow.earlier),
+            Self::Report(report) => of_kept(&report.operations),
             _ => 0,
         };
         FIXED + content
     }
 }
 
-/// A chunk of a node's copies.
+/// What a replica has when a transfer begins.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TransferStart {
+    /// It needs only what has changed after this offset.
+    pub whole: Offset,
+    /// What its copy has kept from an earlier transfer.
+    pub resume: Option<ResumePoint>,
+}
+
+/// A chunk of the owner's copy.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SnapshotChunk {
     /// The request that this chunk answers.
     pub id: u32,
-    /// Branch of the copy that begins with this chunk, if one does.
-    pub branch: Option<Branch>,
     /// Last operation of the copy at this moment.
     pub end: Offset,
     /// The next part of what the receiver lacks.
     pub content: Chunk,
-    /// True if this chunk ends the last of the copies.
     pub is_last: bool,
 }

@@ -1,289 +1,215 @@
-//! The owner's work: orders operations, commits them, brings replicas up to date, and hands the partition over.
+//! The work of an in-sync owner: orders operations, commits them, brings replicas up to date, and hands the partition over.
 
 use std::collections::VecDeque;
 
 use super::flush::Flushes;
+use super::follower::{Follower, Progress};
 use super::member_log::MemberLog;
-use super::message::{Configuration, Replica, ReplicaMessage, Report};
-use super::step::{LocalDisk, Members, Output, Step};
-use crate::error::Outcome;
+use super::message::{Attempt, Follow, IfBehind, ReplicaMessage, Report, TransferStart};
+use super::naming::{Situation, next_named};
+use super::orders::Orders;
+use super::snapshot::OutgoingSnapshot;
+use super::step::{Members, Output, Step};
+use super::waiters::Waiter;
 use crate::id::StreamKey;
+use crate::map::{Entry, EntryChangeKind, Holder};
 use crate::store::{
-    Ballot, Branch, History, Merge, Millis, Offset, Operation, PartitionLog, Position, Process,
+    EpochId, KeptOperation, Millis, Offset, Operation, PartitionLog, Position, Process,
 };
 
-/// A replica is left out if it owes an acknowledgement for longer than this.
-const SILENT_MS: Millis = 1500;
-/// Interval at which the owner asks a member again for its report. A new connection triggers it at once.
-const REPEAT_MS: Millis = 5000;
-/// Time that the owner waits for a member's report. The member may be alive behind a broken connection.
-const PATIENCE_MS: Millis = 4000;
-/// Time before a replica that was left out is tried again.
+/// Time before a replica that was silent is tried again.
 const RETRY_MS: Millis = 5000;
-/// Time that operations wait for another replica while fewer than wanted follow.
+/// Least time between two orders to a replica that refuses them, as one does that has not seen its own join yet.
+const PAUSE_MS: Millis = 100;
+/// Time that operations wait for another copy while fewer than wanted are named.
 const SHORT_MS: Millis = 500;
 /// Time for which the ring's first node must have been ready before the owner hands over.
 const SETTLED_MS: Millis = 1000;
-/// Time after which an unfinished hand-over is cancelled.
+/// Time after which an owner takes operations again although its hand-over has not ended.
 const HAND_OVER_MS: Millis = 1000;
-/// Maximum number of operations in one message to a replica.
-const APPEND_OPERATIONS_MAX: usize = 64;
-/// An operation of this size, in bytes, begins a new message.
-const OWN_APPEND_BYTES: usize = 4096;
-/// Number of places for uncommitted operations that an owner keeps when all are committed.
-const UNCOMMITTED_IDLE_MAX: usize = 8;
+/// Time without a commit after which senders and readers no longer wait, although a copy still has to be replaced.
+const STALLED_MS: Millis = 5000;
+/// Time after a confirmation in which no other owner can have opened without this one. That takes a longer silence.
+const FRESH_MS: Millis = 1000;
+/// Number of committed operations that a replica may keep until the next one tells it of their commit.
+const UNTOLD_MAX: Offset = 8;
 
-/// Another member, as the owner knows it.
-#[derive(Debug)]
-struct Peer {
-    node: Process,
-    state: PeerState,
-    /// The member cannot become a replica before this time, because it did not acknowledge.
-    retry_at: Millis,
-    /// The member has not reported since it became live.
-    is_new: bool,
-}
-
-/// Whether other nodes may have gone on without this owner, and have confirmed removals that it lacks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Contact {
-    Together,
-    /// They may have, and none of them is back.
-    Apart,
-    /// They may have, and some that are back have not reported yet.
-    Meeting,
-}
-
-/// What the owner knows about a member's copy.
-#[derive(Debug)]
-enum PeerState {
-    /// The member has not reported its copies since `since`. The owner last asked at `asked`.
-    Unheard {
-        since: Millis,
-        asked: Option<Millis>,
-    },
-    /// The owner has merged everything that the member holds. Once `merged` is committed, that copy is redundant.
-    Idle {
-        copy: Option<Branch>,
-        merged: Offset,
-    },
-    /// The member is a replica, and gets all operations.
-    Following(Progress),
-}
-
-impl PeerState {
-    fn unheard(since: Millis) -> Self {
-        let asked = None;
-        Self::Unheard { since, asked }
-    }
-}
-
-/// How far a replica is.
-#[derive(Debug)]
-struct Progress {
-    /// Round of the last `Follow`.
-    attempt: u32,
-    /// Last acknowledged operation. `None` until the replica confirms `Follow` and counts for commits.
-    acked: Option<Offset>,
-    /// An incomplete replica lacks the operations after `whole` up to `start`.
-    whole: Offset,
-    start: Offset,
-    is_complete: bool,
-    /// Last time when the replica acknowledged something or had nothing to acknowledge.
-    heard_ms: Millis,
-}
-
-impl Progress {
-    /// Returns true if the replica has the operation at this offset, or gets it before any later message.
-    fn gets(&self, offset: Offset) -> bool {
-        self.is_complete || offset <= self.whole || offset > self.start
-    }
-
-    /// Returns true if the replica has the operation at this offset.
-    fn holds(&self, offset: Offset) -> bool {
-        let is_copied = self.gets(offset);
-        is_copied && self.acked >= Some(offset)
-    }
-}
-
-/// A sender that waits until its messages are committed.
-#[derive(Debug)]
-pub(super) struct Waiter<T> {
-    /// Offset of the last accepted one.
-    pub(super) last: Offset,
-    pub(super) to: T,
-    /// The outcome of each message, with its offset, or with 0 if the message was refused.
-    pub(super) outcomes: Vec<(Offset, Outcome)>,
-    /// The sender is told the position of each message, too.
-    pub(super) wants_positions: bool,
-}
-
-impl<T> Waiter<T> {
-    /// Tells the sender the outcomes without a commit: those of accepted messages are unknown.
-    pub(super) fn abandon(self) -> Output<T> {
-        self.settle(1, 1, |_| 0, Vec::new())
-    }
-
-    /// Tells the sender the outcomes. Accepted messages that fewer than `min` nodes hold have an unknown outcome. Counts at
-    /// most `max` copies, because there may be more while a partition moves.
-    fn settle(
-        self,
-        min: usize,
-        max: usize,
-        holders: impl Fn(Offset) -> usize,
-        positions: Vec<Position>,
-    ) -> Output<T> {
-        let mut copies = max;
-        let outcomes = self.outcomes.into_iter().map(|(offset, outcome)| {
-            if offset > 0 {
-                let held = holders(offset);
-                if held < min {
-                    return Outcome::Unknown;
-                }
-                copies = copies.min(held);
-            }
-            outcome
-        });
-        Output::Settled {
-            outcomes: outcomes.collect(),
-            copies,
-            positions,
-            to: self.to,
-        }
-    }
-
-    /// Returns the positions of the messages in a copy, if the sender wants them.
-    fn positions(&self, copy: &PartitionLog) -> Vec<Position> {
-        if !self.wants_positions {
-            return Vec::new();
-        }
-        let offsets = self.outcomes.iter().map(|(offset, _)| *offset);
-        offsets.map(|it| copy.history().position(it)).collect()
-    }
-}
-
-/// The disk of the owner's node.
-#[derive(Debug)]
-struct OwnDisk {
-    /// True if operations are committed only when they are on it. Else only the removal of other copies waits for it.
-    is_strict: bool,
+/// The disk of the owner's node under `--sync always`. Operations are committed only when they are on it.
+#[derive(Debug, Default)]
+struct StrictDisk {
     /// Last operation that is on it.
     written: Offset,
     /// Last operation that the owner waits for.
     awaited: Offset,
 }
 
-/// The owner's work: orders operations, commits them, and brings replicas up to date.
+/// The state of an owner, for one epoch.
 #[derive(Debug)]
 pub(super) struct Owner<T> {
-    /// The present configuration. Its ballot names this node.
-    pub(super) config: Configuration,
-    /// The last ballot that was announced to all members. [`Self::follow`] takes a higher one without an announcement.
-    pub(super) announced: Ballot,
-    pub(super) copy: PartitionLog,
-    /// Last operation that readers may see. `None` until the first commit of this owner.
+    me: Holder,
+    epoch: EpochId,
+    pub(super) copy: Box<PartitionLog>,
+    /// Last operation that readers may see. `None` until the owner has *opened*: all that it holds is committed.
     pub(super) committed: Option<Offset>,
-    /// Last operation that came from another copy. Readers wait until it is committed. Otherwise a reader that has seen
-    /// some of these messages elsewhere would get a position before them, and later all of them again.
-    merged: Offset,
-    peers: Vec<Peer>,
-    /// True if every live member has reported its copies or has had [`PATIENCE_MS`] to do so.
-    pub(super) has_heard_all: bool,
-    contact: Contact,
-    /// Senders whose messages are not committed yet, in the order of their arrival.
-    pub(super) waiters: VecDeque<Waiter<T>>,
+    followers: Vec<Follower>,
+    /// The other copies that the entry names.
+    named: Vec<Holder>,
+    /// Those, and the ones in the open proposal. No operation is committed without all of them.
+    awaited: Vec<Holder>,
+    /// Nodes that have failed as replicas, each with the time from which it is tried again.
+    passed_over: Vec<(Process, Millis)>,
+    /// Time since which an awaited copy fails, or this node has no majority. Meanwhile the owner takes no request.
+    stalled_since: Option<Millis>,
+    /// The number of the last [`ReplicaMessage::Confirm`].
+    question: u64,
+    /// A question that is not confirmed yet, and its time.
+    timed_question: Option<(u64, Millis)>,
+    /// The time of a question that was confirmed.
+    confirmed_ms: Option<Millis>,
+    /// In the order of their arrival.
+    waiters: VecDeque<Waiter<T>>,
     /// Those who wait until their operations are also on enough disks.
     pub(super) flushes: Flushes<T>,
-    /// The operations that are not committed, each with the offset before it. The commit wakes the readers of their streams.
-    uncommitted: VecDeque<(Offset, Operation)>,
     pub(super) member_log: MemberLog,
-    /// Number of replicas that an operation waits for.
+    /// Number of other copies that should be named.
     wanted: usize,
-    /// Time since which fewer replicas than `wanted` count.
+    /// Time since which fewer are.
     short_since: Option<Millis>,
-    /// Operation by which all wanted replicas must prove that they live, before the owner removes other copies.
-    barrier: Option<Offset>,
-    /// Time since which another node could take over as the ring's first one, with all wanted replicas complete.
+    /// Time since which another node could take over as the ring's first one, with all wanted copies in sync.
     ready_since: Option<Millis>,
-    /// The owner accepts nothing new, so that the replicas get everything.
-    pub(super) is_handing_over: bool,
-    disk: Option<OwnDisk>,
+    /// The owner accepts nothing new, so that no sender has to repeat its message.
+    is_handing_over: bool,
+    disk: Option<StrictDisk>,
 }
 
 impl<T> Owner<T> {
-    /// Opens the partition. If its copies are also stored on disk, `is_strict` says what waits for that; see [`OwnDisk`].
-    pub(super) fn new(ballot: Ballot, copy: PartitionLog, is_strict: Option<bool>) -> Self {
-        let root = copy.history().root().unwrap_or(ballot);
-        let disk = is_strict.map(|is_strict| OwnDisk {
-            is_strict,
-            written: 0,
-            awaited: 0,
-        });
+    /// Begins the epoch of an entry. [`Self::await_copies`] and [`Self::advance`] have to follow.
+    pub(super) fn new(
+        me: Holder,
+        entry: &Entry,
+        mut copy: Box<PartitionLog>,
+        is_strict: bool,
+    ) -> Self {
+        // The owner that has decided on a loss may have stopped before its copy had the mark.
+        let is_unmarked = entry.loss > Some(copy.history().position(0).epoch);
+        let is_loss = entry.loss == Some(entry.epoch) || is_unmarked || !copy.is_complete();
+        copy.open(entry.epoch, is_loss);
         Self {
-            config: Configuration {
-                ballot,
-                root,
-                replicas: Vec::new(),
-            },
-            announced: Ballot::ZERO,
-            committed: None,
-            merged: copy.end(),
+            me,
+            epoch: entry.epoch,
             member_log: MemberLog::new(copy.end()),
             copy,
-            peers: Vec::new(),
-            has_heard_all: false,
-            contact: Contact::Together,
+            committed: None,
+            followers: Vec::new(),
+            named: Vec::new(),
+            awaited: Vec::new(),
+            passed_over: Vec::new(),
+            stalled_since: None,
+            question: 0,
+            timed_question: None,
+            confirmed_ms: None,
             waiters: VecDeque::new(),
             flushes: Flushes::default(),
-            uncommitted: VecDeque::new(),
-            wanted: usize::MAX,
+            wanted: 0,
             short_since: None,
-            barrier: None,
             ready_since: None,
             is_handing_over: false,
-            disk,
+            disk: is_strict.then(StrictDisk::default),
         }
     }
 
-    fn me(&self) -> Process {
-        self.config.ballot.owner
+    /// Ends the epoch, and returns the copy. The outcome of all that is not committed is unknown.
+    pub(super) fn stop(mut self, step: &mut Step<'_, T>) -> Box<PartitionLog> {
+        self.abandon_waiters(step);
+        self.copy
     }
 
-    fn peer(&mut self, node: Process) -> Option<&mut Peer> {
-        self.peers.iter_mut().find(|peer| peer.node == node)
+    fn abandon_waiters(&mut self, step: &mut Step<'_, T>) {
+        step.out.extend(self.waiters.drain(..).map(Waiter::abandon));
+        step.out.extend(std::mem::take(&mut self.flushes).abandon());
     }
 
-    /// Returns true if readers are served: everything that was merged is committed.
-    pub(super) fn is_serving(&self) -> bool {
-        self.committed >= Some(self.merged)
+    /// Sets the copies without which nothing is committed: those of the entry, and those of the open proposal.
+    pub(super) fn await_copies(&mut self, entry: &Entry, proposal: Option<&EntryChangeKind>) {
+        let named = entry.named.iter().map(|copy| copy.holder);
+        self.named = named.filter(|holder| *holder != self.me).collect();
+        self.awaited.clone_from(&self.named);
+        if let Some(EntryChangeKind::Name(proposed)) = proposal {
+            let proposed = proposed.iter().map(|copy| copy.holder);
+            (self.awaited).extend(proposed.filter(|holder| !entry.names(*holder)));
+        }
     }
 
-    fn following(&self) -> impl Iterator<Item = (Process, &Progress)> {
-        self.peers.iter().filter_map(|peer| match &peer.state {
-            PeerState::Following(progress) => Some((peer.node, progress)),
-            _ => None,
-        })
+    // ---- state -----------------------------------------------------------------------------------
+
+    fn follower(&self, holder: Holder) -> Option<&Follower> {
+        self.followers
+            .iter()
+            .find(|follower| follower.holder == holder)
     }
 
-    /// Returns the last acknowledged operation of each replica that counts for commits.
-    pub(super) fn counted(&self) -> impl Iterator<Item = Offset> {
-        self.following().filter_map(|(_, progress)| progress.acked)
+    fn named_followers(&self) -> impl Iterator<Item = &Follower> {
+        (self.followers.iter()).filter(|follower| self.named.contains(&follower.holder))
     }
 
-    /// Returns the number of replicas that count for commits, and get all operations from `offset` on.
-    pub(super) fn counted_since(&self, offset: Offset) -> usize {
-        let counted = self.following().filter(|(_, it)| it.acked.is_some());
-        let has_all = |it: &Progress| it.is_complete || it.whole >= it.start || offset > it.start;
-        counted.filter(|(_, it)| has_all(it)).count()
+    /// Returns true if the owner has opened, and can expect its copies to answer.
+    pub(super) fn is_answering(&self) -> bool {
+        self.committed.is_some() && self.stalled_since.is_none()
     }
+
+    /// Returns true if the replicas have confirmed this owner a moment ago.
+    pub(super) fn is_fresh(&self, now: Millis) -> bool {
+        self.awaited.is_empty()
+            || self
+                .confirmed_ms
+                .is_some_and(|confirmed| now < confirmed + FRESH_MS)
+    }
+
+    /// Returns the number of copies that a new message will have, if the owner takes one now.
+    pub(super) fn accepting(&self) -> Option<usize> {
+        (self.is_answering() && !self.is_handing_over).then_some(1 + self.named.len())
+    }
+
+    /// Returns true if no replica still has to fetch old data.
+    pub(super) fn are_replicas_complete(&self) -> bool {
+        // An awaited copy that is absent has no follower, and is not reset when it returns.
+        let is_present = |holder: &Holder| self.follower(*holder).is_some();
+        let is_whole = |follower: &Follower| follower.tail() == Some(0);
+        self.awaited.iter().all(is_present) && self.followers.iter().all(is_whole)
+    }
+
+    /// Returns true if everything is committed, and exactly the wanted nodes have their copies in sync.
+    pub(super) fn is_settled(&self, members: &Members<'_>, entry: &Entry) -> bool {
+        let (end, wanted) = (self.copy.end(), members.wanted());
+        let is_settled = |follower: &Follower| {
+            follower.acked() == Some(end)
+                && follower.told_committed + UNTOLD_MAX >= end
+                && follower.confirmed == self.question
+                && wanted.contains(&follower.process)
+        };
+        self.committed == Some(end)
+            && self.stalled_since.is_none()
+            && self.waiters.is_empty()
+            && self.flushes.is_empty()
+            && self.passed_over.is_empty()
+            && members.first() == Some(self.me)
+            && members.is_at_home(entry)
+            && entry.named.len() == wanted.len()
+            && self.followers.len() + 1 == wanted.len()
+            && self.followers.iter().all(is_settled)
+            && members.has_majority
+    }
+
+    // ---- operations and reads ----------------------------------------------------------------------
 
     /// Applies an operation and sends it to the replicas. If it takes messages from a conversation, a second one changes
     /// the tally. Returns the last offset. [`Self::commit`] has to follow.
     pub(super) fn append(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
-        for last_text in self
-            .copy
-            .reporting_unfinished(operation, step.feed, step.clock)
-        {
+        assert!(
+            self.committed.is_some(),
+            "an owner appends only after it has made the named copies equal"
+        );
+        for last_text in (self.copy).reporting_unfinished(operation, step.feed, step.clock) {
             self.append_one(step, &last_text);
         }
         let recount = self.copy.recounting(operation);
@@ -292,388 +218,147 @@ impl<T> Owner<T> {
     }
 
     fn append_one(&mut self, step: &mut Step<'_, T>, operation: &Operation) -> Offset {
-        self.member_log
-            .note(step.now, &self.copy, operation.plain());
+        (self.member_log).note(step.now, &self.copy, operation.plain());
         let reported = self.copy.reporting(operation, step.feed, step.clock);
-        let operation = reported.as_ref().unwrap_or(operation);
         let before = self.copy.end();
-        let offset = self.copy.apply(step.now, operation);
-        self.uncommitted.push_back((before, operation.clone()));
-        for peer in &mut self.peers {
-            let PeerState::Following(progress) = &mut peer.state else {
-                continue;
-            };
-            if progress.acked == Some(before) {
-                progress.heard_ms = step.now;
-            }
-            replicate(step, peer.node, progress.attempt, before, operation);
+        let offset = (self.copy).apply(step.now, reported.as_ref().unwrap_or(operation));
+        let kept = self
+            .copy
+            .kept_after(before)
+            .next()
+            .expect("it is not committed");
+        for follower in self
+            .followers
+            .iter_mut()
+            .filter(|follower| follower.is_listening())
+        {
+            follower.excuse(step.now, before, self.question);
+            follower.send(step, kept, self.committed.unwrap_or_default());
         }
         offset
     }
 
-    /// See [`super::Partition::next_awaited`].
-    pub(super) fn next_awaited(&mut self) -> Option<Position> {
-        let disk = self.disk.as_mut()?;
-        let end = disk.is_strict.then(|| self.copy.end());
-        let next = end.or(self.barrier).filter(|next| *next > disk.awaited)?;
-        disk.awaited = next;
-        Some(self.copy.history().position(next))
+    /// Asks the replicas whether they still follow this owner. Returns the question for [`Waiter::question`].
+    pub(super) fn ask_replicas(&mut self, step: &mut Step<'_, T>) -> u64 {
+        let question = self.question + 1;
+        for follower in self
+            .followers
+            .iter_mut()
+            .filter(|follower| follower.is_listening())
+        {
+            follower.excuse(step.now, self.copy.end(), self.question);
+            let attempt = follower.attempt;
+            step.send(
+                follower.process,
+                ReplicaMessage::Confirm { attempt, question },
+            );
+        }
+        self.question = question;
+        self.timed_question.get_or_insert((question, step.now));
+        question
+    }
+
+    /// Answers a waiter in its turn.
+    pub(super) fn wait(&mut self, step: &mut Step<'_, T>, waiter: Waiter<T>) {
+        self.waiters.push_back(waiter);
+        self.commit(step);
     }
 
     /// See [`super::Partition::written`].
     pub(super) fn written(&mut self, step: &mut Step<'_, T>, through: Position) {
-        if let Some(disk) = &mut self.disk
-            && self.copy.history().position(through.offset) == through
-        {
+        if let Some(disk) = self.disk.as_mut().filter(|_| through.epoch == self.epoch) {
             disk.written = disk.written.max(through.offset);
             self.commit(step);
         }
     }
 
-    /// Begins the wait for a member's report anew, because the member is still sending its copies.
-    pub(super) fn restart_wait(&mut self, now: Millis, node: Process) {
-        let state = self.peer(node).map(|peer| &mut peer.state);
-        if let Some(PeerState::Unheard { since, .. }) = state {
-            *since = now;
-        }
-    }
-
-    /// Asks a member for its copies: it had more than this copy, or messages on the old connection may be lost.
-    pub(super) fn request_report(&mut self, now: Millis, node: Process) {
-        if let Some(peer) = self.peer(node) {
-            peer.state = PeerState::unheard(now);
-        }
-    }
-
-    /// Takes a ballot above `round`, so that all members follow this owner again.
-    pub(super) fn outbid(&mut self, step: &mut Step<'_, T>, round: u32) {
-        let round = self.config.ballot.round.max(round);
-        self.config.ballot = Ballot::after(round, self.me());
-        self.announce(step);
-    }
-
-    /// Sends the configuration to all live members.
-    pub(super) fn announce(&mut self, step: &mut Step<'_, T>) {
-        self.announced = self.config.ballot;
-        for &to in step.live.iter().filter(|&&node| node != self.me()) {
-            self.announce_to(step, to);
-        }
-    }
-
-    /// Sends the configuration to one member, which answers with a report.
-    pub(super) fn announce_to(&self, step: &mut Step<'_, T>, to: Process) {
-        let config = self.config.clone();
-        let known = self.copy.known().cloned().collect();
-        step.send(to, ReplicaMessage::Owner { config, known });
-    }
-
-    /// Appends everything that other copies have and the owner's lacks.
-    pub(super) fn merge(&mut self, step: &mut Step<'_, T>, others: &[PartitionLog]) {
-        let mut merge = Merge::new(&self.copy, others, step.now, step.age_max_ms);
-        merge.keep_conversations(step.now.checked_sub(step.conversation_age_ms));
-        let (feed, mut next) = (step.feed, Some(merge.events(&self.copy)));
-        step.feed = feed.for_merge();
-        while let Some(operations) = next {
-            for operation in operations {
-                self.merged = self.append(step, &operation);
-            }
-            next = merge.next_stage(&self.copy);
-        }
-        step.feed = feed;
-        for other in others {
-            for operation in self.copy.reporting_overruled(other, feed, step.clock) {
-                self.merged = self.append(step, &operation);
-            }
-        }
-        if merge.set_aside > 0 {
-            step.out.push(Output::SetAside(merge.set_aside));
-        }
-    }
-
-    /// Returns true if no replica has a gap.
-    pub(super) fn are_replicas_complete(&self) -> bool {
-        self.following().all(|(_, progress)| progress.is_complete)
-    }
-
-    /// Returns true if every live member has reported its copies, and they are merged.
-    pub(super) fn has_merged_all(&self, members: &Members<'_>) -> bool {
-        let is_heard = |peer: &Peer| {
-            !matches!(peer.state, PeerState::Unheard { .. }) && members.live.contains(&peer.node)
-        };
-        self.peers.len() + 1 == members.live.len() && self.peers.iter().all(is_heard)
-    }
-
-    /// Handles the report of a member that has no more than this owner.
-    pub(super) fn handle_report(&mut self, now: Millis, from: Process, report: Report) {
-        if report.is_refusal {
-            return self.request_report(now, from);
-        }
-        let newest = report.newest.map(|newest| newest.ballot.owner);
-        // Otherwise this is a late answer to `Prepare`. The member reports again when it hears of this owner.
-        let knows_owner = newest == Some(self.me());
-        let (copy, merged) = (report.branch, self.copy.end());
-        let epoch = |history: &History| history.0.last().map(|epoch| epoch.id);
-        let theirs = copy.as_ref().and_then(|branch| epoch(&branch.history));
-        let is_of_owner = theirs == epoch(self.copy.history());
-        let Some(peer) = self.peer(from).filter(|_| knows_owner) else {
-            return;
-        };
-        if let PeerState::Following(progress) = &peer.state {
-            if report.promised.round >= progress.attempt && !is_of_owner {
-                // The member has followed another owner since. Without new operations nothing else would show it.
-                peer.state = PeerState::unheard(now);
-            }
-        } else {
-            peer.state = PeerState::Idle { copy, merged };
-            peer.is_new = false;
-        }
-    }
-
-    /// Handles an acknowledgement. Returns true if the replica counts from now on, or is complete from now on.
-    pub(super) fn handle_ack(
-        &mut self,
-        now: Millis,
-        from: Process,
-        attempt: u32,
-        offset: Offset,
-        is_complete: bool,
-    ) -> bool {
-        let progress = match self.peer(from).map(|peer| &mut peer.state) {
-            Some(PeerState::Following(progress)) if progress.attempt == attempt => progress,
-            _ => return false,
-        };
-        let is_new = progress.acked.is_none() || is_complete;
-        progress.acked = progress.acked.max(Some(offset));
-        progress.is_complete |= is_complete;
-        progress.heard_ms = now;
-        is_new
-    }
-
-    /// Makes a member a replica if its copy is merged.
-    fn follow(&mut self, step: &mut Step<'_, T>, node: Process) {
-        let mut peers = self.peers.iter_mut();
-        let Some(peer) = peers.find(|peer| peer.node == node) else {
-            return;
-        };
-        let PeerState::Idle { copy: branch, .. } = &peer.state else {
-            return;
-        };
-        // A replica with operations of its own starts from zero, because they may have changed any stream.
-        let history = self.copy.history();
-        let continued = branch.as_ref().filter(|b| b.is_continued_by(history));
-        // So does one that has missed marks which are forgotten now.
-        let forgotten = self.copy.forgotten.offset;
-        let whole = continued.map(|branch| branch.whole);
-        let whole = whole.filter(|whole| *whole >= forgotten).unwrap_or(0);
-        // A node without a copy begins before the messages that still wait for a copy, such as those that went to a dead replica.
-        // In its gap they would wait for all old data, and with them the later messages of their senders.
-        let start = replay_start(&self.uncommitted, self.merged).filter(|_| branch.is_none());
-        let start = start.unwrap_or(self.copy.end());
-        let mut known: Vec<Branch> = self.copy.known().cloned().collect();
-        known[0].whole = start;
-        if let Some(epoch) = known[0].history.0.last_mut() {
-            epoch.last = start;
-        }
-        let Ballot { round, owner } = self.config.ballot;
-        self.config.ballot = Ballot::after(round, owner);
-        peer.state = PeerState::Following(Progress {
-            attempt: self.config.ballot.round,
-            acked: None,
-            whole,
-            start,
-            is_complete: false,
-            heard_ms: step.now,
-        });
-        let message = ReplicaMessage::Follow {
-            ballot: self.config.ballot,
-            known,
-            whole,
-            forgotten,
-        };
-        step.send(node, message);
-        for (before, operation) in self
-            .uncommitted
-            .iter()
-            .filter(|(before, _)| *before >= start)
-        {
-            replicate(step, node, self.config.ballot.round, *before, operation);
-        }
-    }
-
-    /// Does the work that is due. Returns the node that takes over, once that node has everything.
-    pub(super) fn advance(&mut self, step: &mut Step<'_, T>) -> Option<Process> {
-        let (me, now) = (self.me(), step.now);
-        self.peers.retain(|peer| step.live.contains(&peer.node));
-        for &node in step.live.iter().filter(|&&node| node != me) {
-            if self.peer(node).is_none() {
-                self.peers.reserve_exact(1);
-                self.peers.push(Peer {
-                    node,
-                    state: PeerState::unheard(now),
-                    retry_at: 0,
-                    is_new: true,
-                });
-            }
-        }
-        for peer in &mut self.peers {
-            let PeerState::Following(progress) = &mut peer.state else {
-                continue;
-            };
-            if progress.acked == Some(self.copy.end()) {
-                progress.heard_ms = now;
-            } else if step.is_silent(peer.node, progress.heard_ms, SILENT_MS) {
-                step.out.push(Output::Silent(peer.node));
-                peer.state = PeerState::unheard(now);
-                peer.retry_at = now + RETRY_MS;
-            }
-        }
-        let is_silent = |peer: &Peer, time| matches!(peer.state, PeerState::Unheard { since, .. } if step.is_silent(peer.node, since, time));
-        let is_unheard = |peer: &Peer| matches!(peer.state, PeerState::Unheard { .. });
-        let mut peers = self.peers.iter();
-        self.has_heard_all = peers.all(|peer| !is_unheard(peer) || is_silent(peer, PATIENCE_MS));
-        self.update_contact(step);
-        // The ring's next node replaces one that does not answer.
-        let is_out = |peer: &&Peer| now < peer.retry_at || is_silent(peer, SILENT_MS);
-        let silent = self.peers.iter().filter(is_out);
-        let silent: Vec<Process> = silent.map(|peer| peer.node).collect();
-        let home = step.wanted_without(&silent);
-        let wanted: Vec<Process> = home.iter().copied().filter(|&node| node != me).collect();
-        for &node in &wanted {
-            self.follow(step, node);
-        }
-        self.update_config(step);
-        for index in 0..self.peers.len() {
-            let peer = &mut self.peers[index];
-            if let PeerState::Unheard { asked, .. } = &mut peer.state
-                && asked.is_none_or(|asked| now >= asked + REPEAT_MS)
-            {
-                *asked = Some(now);
-                let node = peer.node;
-                self.announce_to(step, node);
-            }
-        }
-        self.wanted = wanted.len().min(step.replicas - 1);
-        self.commit(step);
-        let complete = self.following().filter(|(_, p)| p.is_complete);
-        let complete = complete.filter(|(node, _)| wanted.contains(node));
-        let has_all = complete.count() == wanted.len();
-        if !has_all {
-            self.barrier = None;
-        } else if home.len() == step.wanted().len() {
-            // While a wanted node is silent, the other copies may still be needed.
-            self.remove_others(step, &wanted);
-        }
-        let first = home.first().copied();
-        self.hand_over(now, first.filter(|&first| has_all && first != me))
-    }
-
-    fn update_contact(&mut self, members: &Members<'_>) {
-        let has_new = self.peers.iter().any(|peer| peer.is_new);
-        self.contact = match self.contact {
-            Contact::Together if !members.may_lack => Contact::Together,
-            _ if has_new => Contact::Meeting,
-            Contact::Meeting if !members.may_lack => Contact::Together,
-            _ => Contact::Apart,
-        };
-    }
-
-    /// Returns true if members that may have removed messages without this owner are back, and have not reported yet.
-    pub(super) fn is_meeting(&self) -> bool {
-        self.contact == Contact::Meeting
-    }
-
-    /// Returns true if everything is committed, and exactly the wanted nodes have complete copies.
-    pub(super) fn is_settled(&self, members: &Members<'_>) -> bool {
-        let end = Some(self.copy.end());
-        let home = members.wanted();
-        let is_settled = |peer: &Peer| {
-            let is_right = match &peer.state {
-                PeerState::Unheard { .. } => false,
-                PeerState::Idle { copy, .. } => copy.is_none() && !home.contains(&peer.node),
-                PeerState::Following(progress) => {
-                    progress.is_complete && progress.acked == end && home.contains(&peer.node)
-                }
-            };
-            is_right && members.now >= peer.retry_at && members.live.contains(&peer.node)
-        };
-        self.committed == end
-            && self.flushes.is_empty()
-            && home.first().is_none_or(|first| *first == self.me())
-            && self.peers.len() + 1 == members.live.len()
-            && self.peers.iter().all(is_settled)
-    }
-
-    /// Returns true if there are as many complete copies as wanted, on whichever nodes.
-    pub(super) fn has_copies(&self, members: &Members<'_>) -> bool {
-        let complete = self.following().filter(|(_, p)| p.is_complete);
-        1 + complete.count() >= members.wanted().len()
-    }
-
-    /// Announces a new configuration if the replicas that count have changed.
-    fn update_config(&mut self, step: &mut Step<'_, T>) {
-        let counted = self.following().filter(|(_, p)| p.acked.is_some());
-        let replicas = counted.map(|(node, progress)| Replica {
-            node,
-            is_complete: progress.is_complete,
-        });
-        let replicas: Vec<Replica> = replicas.collect();
-        let has_news = self.committed.is_some() || !replicas.is_empty();
-        if has_news && self.config.replicas != replicas {
-            self.config.replicas = replicas;
-            self.outbid(step, 0);
-        }
-    }
-
-    /// Commits operations that all replicas have acknowledged, and answers their senders.
+    /// Commits the operations that all awaited copies have acknowledged, and answers those who have waited for them.
     pub(super) fn commit(&mut self, step: &mut Step<'_, T>) {
-        self.commit_acknowledged(step);
+        let (epoch, offset) = (self.epoch, self.copy.end());
+        if let Some(disk) = self.disk.as_mut().filter(|disk| disk.awaited < offset) {
+            disk.awaited = offset;
+            step.out.pop_if(|last| matches!(last, Output::AwaitDisk(_)));
+            step.out.push(Output::AwaitDisk(Position { epoch, offset }));
+        }
+        if let Some(committed) = self.acknowledged(step) {
+            self.commit_through(step, committed);
+            self.answer_waiters(step, committed);
+        }
         if !self.flushes.is_empty() {
             let mut flushes = std::mem::take(&mut self.flushes);
-            flushes.advance(step, self.me(), self.committed, |offset| {
-                let replicas = self.following().filter(|(_, it)| it.gets(offset));
-                replicas.map(|(node, it)| (node, it.attempt)).collect()
+            flushes.advance(step, self.committed, |offset| {
+                let replicas = self
+                    .named_followers()
+                    .filter(|follower| follower.gets(offset));
+                replicas
+                    .map(|follower| (follower.process, follower.attempt))
+                    .collect()
             });
             self.flushes = flushes;
         }
     }
 
-    fn commit_acknowledged(&mut self, step: &mut Step<'_, T>) {
-        let now = step.now;
-        if self.counted().count() >= self.wanted {
+    /// Returns the last operation that may be committed, or `None` if no commit is possible now.
+    fn acknowledged(&mut self, members: &Members<'_>) -> Option<Offset> {
+        if self.named.len() >= self.wanted {
             self.short_since = None;
-        } else if now < *self.short_since.get_or_insert(now) + SHORT_MS {
-            return;
+        } else if members.now < *self.short_since.get_or_insert(members.now) + SHORT_MS {
+            return None;
         }
-        let (is_first, was_serving) = (self.committed.is_none(), self.is_serving());
-        // An owner whose disk has failed commits on the disks of its replicas alone. Else it could not hand over.
-        let is_holder = step.disk != LocalDisk::Refusing || self.counted().next().is_none();
-        let disk = self.disk.iter().filter(|disk| disk.is_strict && is_holder);
-        let acked = self.counted().chain(disk.map(|disk| disk.written));
-        let acked = acked.min().unwrap_or(self.copy.end());
-        let committed = acked.max(self.committed.unwrap_or_default());
-        self.committed = Some(committed);
-        self.member_log.commit(committed);
-        if is_first {
-            self.update_config(step);
+        let follows = |holder: &Holder| self.follower(*holder).and_then(Follower::acked).is_some();
+        if !members.has_majority || !self.awaited.iter().all(follows) {
+            return None;
         }
-        if !was_serving && self.is_serving() {
+        // Commits also wait for a replica that is not named yet. Otherwise a slow one would never have all that is committed, and
+        // nothing would bound the queue to it.
+        let end = self.copy.end();
+        let acked = self.followers.iter().filter_map(Follower::acked);
+        let acked = acked.chain(self.disk.as_ref().map(|disk| disk.written));
+        let acked = acked.min().unwrap_or(end);
+        match self.committed {
+            None => (acked == end).then_some(end),
+            Some(committed) => Some(acked.max(committed)),
+        }
+    }
+
+    fn commit_through(&mut self, step: &mut Step<'_, T>, committed: Offset) {
+        debug_assert!(committed <= self.copy.end());
+        if self.committed.replace(committed).is_none() {
             step.out.push(Output::Serving);
         }
-        let done = (self.uncommitted).partition_point(|(before, _)| *before < committed);
-        let done = self.uncommitted.drain(..done);
-        let streams = done.filter_map(|(_, operation)| operation.stream().cloned());
+        self.member_log.commit(committed);
+        let done = self
+            .copy
+            .kept_after(0)
+            .take_while(|kept| kept.before < committed);
+        let streams = done.filter_map(|kept| kept.operation.stream().cloned());
         let mut streams: Vec<StreamKey> = streams.collect();
         streams.dedup();
-        if self.uncommitted.is_empty() {
-            // One call can change 1,000 members, and a node owns thousands of partitions.
-            self.uncommitted.shrink_to(UNCOMMITTED_IDLE_MAX);
-        }
+        self.copy.commit(committed);
         step.out.extend(streams.into_iter().map(Output::Committed));
-        let is_done = |waiter: &Waiter<T>| waiter.last <= committed;
+    }
+
+    fn answer_waiters(&mut self, step: &mut Step<'_, T>, committed: Offset) {
+        let awaited = self
+            .awaited
+            .iter()
+            .filter_map(|holder| self.follower(*holder));
+        let confirmed = awaited.map(|follower| follower.confirmed).min();
+        let confirmed = confirmed.unwrap_or(self.question);
+        if let Some((_, asked_ms)) = self
+            .timed_question
+            .take_if(|(question, _)| *question <= confirmed)
+        {
+            self.confirmed_ms = Some(asked_ms);
+        }
+        let is_done = |waiter: &Waiter<T>| waiter.last <= committed && waiter.question <= confirmed;
         while self.waiters.front().is_some_and(is_done) {
             let waiter = self.waiters.pop_front().expect("there is one");
-            let replicas = |offset| self.following().filter(move |(_, p)| p.holds(offset));
-            let holders = |offset| usize::from(is_holder) + replicas(offset).count();
+            let replicas = |offset| {
+                self.named_followers()
+                    .filter(move |follower| follower.gets(offset))
+            };
+            let holders = |offset| 1 + replicas(offset).count();
             let positions = waiter.positions(&self.copy);
             (step.out).push(waiter.settle(step.min_copies, step.replicas, holders, positions));
         }
@@ -682,153 +367,342 @@ impl<T> Owner<T> {
         }
     }
 
-    /// Removes copies on nodes that are not wanted. All wanted replicas are complete.
-    fn remove_others(&mut self, step: &mut Step<'_, T>, wanted: &[Process]) {
-        let is_left = |peer: &&Peer| match &peer.state {
-            _ if wanted.contains(&peer.node) => false,
-            PeerState::Unheard { .. } | PeerState::Idle { copy: None, .. } => false,
-            PeerState::Idle { merged, .. } => Some(*merged) <= self.committed,
-            PeerState::Following(_) => true,
-        };
-        let left = self.peers.iter().filter(is_left);
-        let left: Vec<Process> = left.map(|peer| peer.node).collect();
-        if left.is_empty() {
-            return;
-        }
-        // An empty copy has nothing to lose, and an epoch without operations is forgotten sooner.
-        if !self.copy.is_empty() && !self.has_passed_barrier(step, wanted) {
-            return;
-        }
-        self.barrier = None;
-        for &node in &left {
-            self.flushes.forget(node);
-            if let Some(peer) = self.peer(node) {
-                let (copy, merged) = (None, 0);
-                peer.state = PeerState::Idle { copy, merged };
-            }
-        }
-        self.update_config(step);
-        let ballot = self.config.ballot;
-        for to in left {
-            let known = self.copy.known().cloned().collect();
-            step.send(to, ReplicaMessage::Remove { ballot, known });
-        }
+    // ---- the answers of replicas -------------------------------------------------------------------
+
+    /// Returns the follower that answers its last order.
+    fn answering(&mut self, from: Process, attempt: Attempt) -> Option<&mut Follower> {
+        let mut followers = self.followers.iter_mut();
+        followers.find(|follower| {
+            follower.process == from && follower.attempt == attempt && follower.is_listening()
+        })
     }
 
-    /// Returns true once the wanted replicas have proved that they live, by an operation that this appends first.
-    fn has_passed_barrier(&mut self, step: &mut Step<'_, T>, wanted: &[Process]) -> bool {
-        let Some(barrier) = self.barrier else {
-            self.barrier = Some(self.append(step, &Operation::Barrier));
-            return false;
-        };
-        let has_passed = |(node, progress): (Process, &Progress)| {
-            !wanted.contains(&node) || progress.acked >= Some(barrier)
-        };
-        // A node that loses its memory with its power must not have had the only copy.
-        let is_on_disk = self.disk.iter().all(|disk| disk.written >= barrier);
-        is_on_disk && self.following().all(has_passed)
-    }
-
-    /// Hands over to `to`, if there is one. Stops accepting messages. Returns `to` when all replicas have everything.
-    fn hand_over(&mut self, now: Millis, to: Option<Process>) -> Option<Process> {
-        let Some(to) = to else {
-            self.ready_since = None;
-            self.is_handing_over = false;
-            return None;
-        };
-        let start = *self.ready_since.get_or_insert(now) + SETTLED_MS;
-        let end = self.copy.end();
-        let has_all = self.committed == Some(end)
-            && self.counted().all(|acked| acked == end)
-            && self.flushes.is_empty();
-        if !has_all && now > start + HAND_OVER_MS {
-            // The replicas are too slow. Messages are accepted again for a while.
-            self.ready_since = None;
-        }
-        self.is_handing_over = self.ready_since.is_some() && now >= start;
-        (self.is_handing_over && has_all).then_some(to)
-    }
-}
-
-/// Returns the offset after which a node without a copy can keep all `uncommitted` operations, if there are any after `merged`.
-fn replay_start(uncommitted: &VecDeque<(Offset, Operation)>, merged: Offset) -> Option<Offset> {
-    let mut start = None;
-    for (before, operation) in uncommitted
-        .iter()
-        .filter(|(before, _)| *before >= merged.max(1))
-    {
-        let start = start.get_or_insert(*before);
-        // The node would acknowledge the change of a message in its gap without keeping it, and count as its second copy.
-        if matches!(operation.plain(), Operation::Change { target, .. } if *target <= *start) {
-            *start = before + 1;
-        }
-    }
-    start
-}
-
-/// Sends a replica the operation that follows the offset `before`. The operations of one step travel in one message.
-fn replicate<T>(
-    step: &mut Step<'_, T>,
-    replica: Process,
-    attempt: u32,
-    before: Offset,
-    operation: &Operation,
-) {
-    if let Some(Output::Send { message, .. }) = (step.out.iter_mut())
-        .rfind(|output| matches!(output, Output::Send { to, .. } if *to == replica))
-        && let ReplicaMessage::Append { operations, .. } = message
-        && operations.len() < APPEND_OPERATIONS_MAX
-        && operation.size() < OWN_APPEND_BYTES
-    {
-        return operations.push(operation.clone());
-    }
-    let message = ReplicaMessage::Append {
-        attempt,
-        offset: before + 1,
-        operations: vec![operation.clone()],
-    };
-    step.send(replica, message);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_message_of_a_group_has_its_own_outcome() {
-        let replica = Progress {
-            attempt: 1,
-            acked: Some(9),
-            whole: 3,
-            start: 7,
-            is_complete: false,
-            heard_ms: 0,
-        };
-        let settled = |outcomes: Vec<(Offset, Outcome)>, min_copies| {
-            let (last, to) = (9, ());
-            let waiter = Waiter {
-                last,
-                to,
-                outcomes,
-                wants_positions: false,
-            };
-            let holders = |offset| 1 + usize::from(replica.holds(offset));
-            match waiter.settle(min_copies, 2, holders, Vec::new()) {
-                Output::Settled {
-                    copies, outcomes, ..
-                } => (copies, outcomes),
-                other => panic!("{other:?}"),
-            }
-        };
-        let (new, old, refused) = (Outcome::Done, Outcome::Repeated, Outcome::InboxFull);
-        assert_eq!(
-            settled(vec![(2, old), (0, refused), (9, new)], 2),
-            (2, vec![old, refused, new])
+    /// Handles an acknowledgement. Returns true if only [`Self::commit`] has to follow, and not [`Self::advance`].
+    pub(super) fn handle_ack(
+        &mut self,
+        now: Millis,
+        (from, attempt): (Process, Attempt),
+        offset: Offset,
+        tail: Offset,
+    ) -> bool {
+        let (end, is_steady) = (
+            self.copy.end(),
+            self.is_answering() && !self.is_handing_over,
         );
-        // The replica still lacks the operations from 4 to 7.
-        let with_gap = vec![(5, old), (0, refused), (9, new)];
-        assert_eq!(settled(with_gap.clone(), 1), (1, vec![old, refused, new]));
-        let unknown = Outcome::Unknown;
-        assert_eq!(settled(with_gap, 2), (2, vec![unknown, refused, new]));
+        let Some(follower) = self.answering(from, attempt).filter(|_| offset <= end) else {
+            return true;
+        };
+        let is_as_before = follower.tail() == Some(tail);
+        follower.progress = Progress::Acked { offset, tail };
+        follower.confirmed = follower.confirmed.max(follower.asked_before);
+        (follower.heard_ms, follower.is_reported) = (now, false);
+        let holder = follower.holder;
+        is_steady
+            && is_as_before
+            && (self.named.contains(&holder) || self.named.len() >= self.wanted)
+    }
+
+    /// Handles [`ReplicaMessage::Confirmed`].
+    pub(super) fn handle_confirmed(
+        &mut self,
+        now: Millis,
+        (from, attempt): (Process, Attempt),
+        question: u64,
+    ) {
+        let (asked, end) = (self.question, self.copy.end());
+        if let Some(follower) = self.answering(from, attempt).filter(|_| question <= asked) {
+            follower.confirmed = follower.confirmed.max(question);
+            // A replica whose disk stands still confirms, and acknowledges nothing. It must count as silent.
+            if follower.acked() == Some(end) {
+                follower.heard_ms = now;
+            }
+        }
+    }
+
+    /// Handles [`ReplicaMessage::Refused`].
+    pub(super) fn handle_refusal(&mut self, from: Process, attempt: Attempt) {
+        if let Some(follower) = self.answering(from, attempt) {
+            follower.progress = Progress::Broken;
+        }
+    }
+
+    /// Starts again with a replica at once, because messages on the old connection may be lost.
+    pub(super) fn connected(&mut self, now: Millis, node: Process) {
+        for follower in self
+            .followers
+            .iter_mut()
+            .filter(|follower| follower.process == node)
+        {
+            follower.excuse(now, self.copy.end(), self.question);
+            (follower.progress, follower.attempt) = (Progress::Broken, 0);
+        }
+    }
+
+    /// Handles the report of an awaited copy that cannot follow. Before the owner has opened, it takes what continues its own
+    /// copy (rule 4). Returns a holder that should own the partition, because it has committed operations that this node lacks.
+    pub(super) fn handle_report(
+        &mut self,
+        now: Millis,
+        from: Process,
+        report: &Report,
+    ) -> Option<Holder> {
+        let follower = self.answering(from, report.attempt)?;
+        follower.progress = Progress::Unfit;
+        let (holder, end) = (follower.holder, self.copy.end());
+        let other = report.copy.as_ref().filter(|_| self.committed.is_none())?;
+        if other.history.end() <= end || !self.copy.history().is_prefix_of(&other.history) {
+            return None;
+        }
+        self.copy
+            .continue_with(now, &other.history, &report.operations);
+        // The epoch has had no operation and no reader yet, so it can begin later than the replicas were told.
+        self.copy.open(self.epoch, false);
+        if self.copy.end() == end {
+            // This node's directory must be an old one that was put back without a word.
+            return (!other.has_gap()).then_some(holder);
+        }
+        self.member_log = MemberLog::new(self.copy.end());
+        for follower in &mut self.followers {
+            (follower.progress, follower.attempt, follower.heard_ms) = (Progress::Broken, 0, now);
+        }
+        None
+    }
+
+    /// Sends the next chunk of what a replica lacks.
+    pub(super) fn send_chunk(
+        &mut self,
+        step: &mut Step<'_, T>,
+        (to, attempt): (Process, Attempt),
+        id: u32,
+        begin: Option<Box<TransferStart>>,
+    ) {
+        let mut followers = self
+            .followers
+            .iter_mut()
+            .filter(|follower| follower.is_listening());
+        let follower =
+            followers.find(|follower| follower.process == to && follower.attempt == attempt);
+        let chunk = follower.and_then(|follower| {
+            if let Some(begin) = begin {
+                follower.transfer = Some(Box::new(OutgoingSnapshot::new(&self.copy, &begin)));
+            }
+            let chunk = follower.transfer.as_mut()?.next_chunk(step, id, &self.copy);
+            follower.transfer.take_if(|_| chunk.is_last);
+            Some(Box::new(chunk))
+        });
+        step.send(to, ReplicaMessage::Snapshot(chunk));
+    }
+
+    /// Tells a node to drop its copy, if the wanted ones are in sync and the owner does not count on this one (rule 6).
+    pub(super) fn release(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        node: Process,
+    ) {
+        let member = step.others().find(|member| member.process == node);
+        let is_needed = member.is_none_or(|member| self.awaited.contains(&member.holder));
+        if !is_needed && step.is_at_home(entry) && !step.wanted().contains(&node) {
+            self.followers.retain(|follower| follower.process != node);
+            self.flushes.forget(node);
+            let order = orders.next(step, self.epoch);
+            step.send(node, ReplicaMessage::Drop(order));
+        }
+    }
+
+    // ---- time and members ------------------------------------------------------------------------
+
+    /// Does the work that is due. Returns what the owner would propose now, if it has no proposal open.
+    pub(super) fn advance(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+    ) -> Option<EntryChangeKind> {
+        self.pass_over_failing(step);
+        let failing = self
+            .followers
+            .iter()
+            .filter(|follower| follower.is_failing(step));
+        let failing = failing.map(|follower| follower.process);
+        let out: Vec<Process> = failing
+            .chain(self.passed_over.iter().map(|(node, _)| *node))
+            .collect();
+        // The ring's next node replaces one that does not answer.
+        let home = step.wanted_without(&out);
+        self.wanted = home.len().saturating_sub(1);
+        for member in step.others() {
+            let is_needed = home.contains(&member.process) || self.awaited.contains(&member.holder);
+            if is_needed && self.follower(member.holder).is_none() {
+                self.followers.reserve_exact(1);
+                (self.followers).push(Follower::new(step.now, member.holder, member.process));
+            }
+        }
+        let all: Vec<Process> = self
+            .followers
+            .iter()
+            .map(|follower| follower.process)
+            .collect();
+        for node in all.into_iter().filter(|node| !home.contains(node)) {
+            self.release(step, entry, orders, node);
+        }
+        for place in 0..self.followers.len() {
+            self.remind(step, entry, orders, place);
+        }
+        self.commit(step);
+        self.note_stall(step);
+        let situation = Situation {
+            me: self.me,
+            entry,
+            followers: &self.followers,
+            home: &home,
+            committed: self.committed.unwrap_or(self.copy.end()),
+        };
+        let named = next_named(step, situation).filter(|_| !self.has_unwritten_loss());
+        let named = named.map(EntryChangeKind::Name);
+        let is_ready =
+            named.is_none() && out.is_empty() && self.is_answering() && step.is_at_home(entry);
+        let successor = step.first().filter(|first| is_ready && *first != self.me);
+        let successor = self.hand_over(step.now, successor);
+        named.or(successor.map(EntryChangeKind::HandOver))
+    }
+
+    /// Returns true while this node, after a crash, would begin again once more. A copy that it had named would not fit then.
+    fn has_unwritten_loss(&self) -> bool {
+        let is_unwritten = |disk: &StrictDisk| disk.written < self.copy.end();
+        self.committed.is_none()
+            && self.copy.history().follows_loss()
+            && self.disk.as_ref().is_some_and(is_unwritten)
+    }
+
+    /// Forgets the replicas that are dead, and those that fail and are not awaited.
+    fn pass_over_failing(&mut self, step: &mut Step<'_, T>) {
+        let (now, end) = (step.now, self.copy.end());
+        self.passed_over
+            .retain(|(node, until)| now < *until && step.is_live(*node));
+        self.followers.retain_mut(|follower| {
+            let mut others = step.others();
+            if !others.any(|member| {
+                (member.holder, member.process) == (follower.holder, follower.process)
+            }) {
+                return false;
+            }
+            follower.excuse(now, end, self.question);
+            if !follower.is_failing(step) {
+                return true;
+            }
+            if !std::mem::replace(&mut follower.is_reported, true) {
+                step.out.push(Output::Silent(follower.process));
+            }
+            let is_awaited = self.awaited.contains(&follower.holder);
+            if !is_awaited {
+                self.passed_over.push((follower.process, now + RETRY_MS));
+            }
+            is_awaited
+        });
+    }
+
+    /// Sends a follower what is due: the order to follow, or the news of commits that no operation has brought it.
+    fn remind(&mut self, step: &mut Step<'_, T>, entry: &Entry, orders: &mut Orders, place: usize) {
+        let (follower, end) = (&mut self.followers[place], self.copy.end());
+        let committed = self.committed.unwrap_or_default();
+        let is_due = match follower.progress {
+            Progress::Broken => follower.attempt == 0 || step.now >= follower.ordered_ms + PAUSE_MS,
+            // Its acknowledgement may be lost with a disk that has failed for a while.
+            _ => {
+                follower.is_failing(step)
+                    && step.now >= follower.ordered_ms.max(follower.heard_ms) + RETRY_MS
+            }
+        };
+        if is_due {
+            self.order_to_follow(step, entry, orders, place);
+        } else if follower.acked() == Some(end) && follower.told_committed + UNTOLD_MAX < committed
+        {
+            follower.told_committed = committed;
+            let message = ReplicaMessage::Append {
+                attempt: follower.attempt,
+                before: end,
+                committed,
+                operations: Vec::new(),
+            };
+            step.send(follower.process, message);
+        }
+    }
+
+    /// Begins to replicate anew, with all operations that are not known to be committed.
+    fn order_to_follow(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        place: usize,
+    ) {
+        let follower = &mut self.followers[place];
+        let member = step
+            .others()
+            .find(|member| member.holder == follower.holder);
+        let if_behind = if self.awaited.contains(&follower.holder) {
+            IfBehind::Refuse
+        } else if member.is_some_and(|member| entry.former.contains(&member.node)) {
+            IfBehind::KeepFormer
+        } else {
+            IfBehind::Fill
+        };
+        let (history, start) = (self.copy.history().clone(), self.copy.kept_from());
+        let opened = history.0.last().map_or(0, |epoch| epoch.first - 1);
+        let is_earlier = |kept: &&KeptOperation| kept.before < opened;
+        let order = orders.next(step, self.epoch);
+        let follow = Follow {
+            order,
+            history,
+            start,
+            earlier: self
+                .copy
+                .kept_after(start)
+                .take_while(is_earlier)
+                .cloned()
+                .collect(),
+            forgotten: self.copy.forgotten.offset,
+            if_behind,
+        };
+        (follower.attempt, follower.progress) = (order.attempt, Progress::Asked);
+        (follower.ordered_ms, follower.asked_before) = (step.now, self.question);
+        (follower.told_committed, follower.transfer) = (0, None);
+        step.send(follower.process, ReplicaMessage::Follow(Box::new(follow)));
+        for kept in self.copy.kept_after(opened) {
+            follower.send(step, kept, self.committed.unwrap_or_default());
+        }
+    }
+
+    /// Notes whether anything can be committed. If that takes long, nobody waits for it, so waiters cannot pile up.
+    fn note_stall(&mut self, step: &mut Step<'_, T>) {
+        let works = |holder: &Holder| {
+            self.follower(*holder)
+                .is_some_and(|follower| !follower.is_failing(step))
+        };
+        if step.has_majority && self.awaited.iter().all(works) {
+            self.stalled_since = None;
+        } else if step.now >= *self.stalled_since.get_or_insert(step.now) + STALLED_MS {
+            self.abandon_waiters(step);
+        }
+    }
+
+    /// Hands over to `to`, if there is one. Stops accepting messages, and returns `to` when all are committed.
+    fn hand_over(&mut self, now: Millis, to: Option<Holder>) -> Option<Holder> {
+        if to.is_none()
+            || self
+                .ready_since
+                .is_some_and(|since| now > since + SETTLED_MS + HAND_OVER_MS)
+        {
+            // The replicas or the coordinator are too slow. An election is safe at any time, so this owner need not wait for it.
+            self.ready_since = None;
+        }
+        let ready_since = to.map(|_| *self.ready_since.get_or_insert(now));
+        self.is_handing_over = ready_since.is_some_and(|since| now >= since + SETTLED_MS);
+        let is_idle = self.committed == Some(self.copy.end())
+            && self.waiters.is_empty()
+            && self.flushes.is_empty();
+        to.filter(|_| self.is_handing_over && is_idle)
     }
 }

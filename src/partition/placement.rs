@@ -2,8 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::step::Holding;
 use crate::config::MinCopies;
 use crate::id::ZoneName;
+use crate::map::{Holder, Standing};
 use crate::ring::view::{DiskState, Member, MemberState, View};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::Process;
@@ -30,29 +32,40 @@ impl Owners {
         }
     }
 
-    /// Sets the owner of a partition. `is_ready` means that the owner is this node and knows all readers.
+    /// Sets the owner of a partition. `is_ready` means that requests are routed to this node, and that it knows all readers.
     pub(super) fn set(&self, partition: PartitionId, owner: Option<Process>, is_ready: bool) {
         let owner = owner.map_or(0, fingerprint);
         self.table[partition.get()].store(owner | u64::from(is_ready), Ordering::Relaxed);
     }
 
-    /// Returns true if this node owns the partition and knows all readers.
+    /// Returns true if requests for the partition are routed to this node, and it knows all readers.
     pub fn is_ready(&self, partition: PartitionId) -> bool {
         self.table[partition.get()].load(Ordering::Relaxed) & 1 == 1
     }
 }
 
-/// The members of one [`View`] as processes. It is computed once for each view, and must be used only with that view.
+/// The members of one [`View`] and of one map as processes. It is computed once for both, and must be used only with that view.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Placement {
     /// Processes in the order of the view's members.
     pub(super) processes: Vec<Process>,
-    /// Live members, this node included.
-    pub(super) live: Vec<Process>,
-    /// Live members that are about to stop, and still keep their copies.
-    pub(super) draining: Vec<Process>,
-    /// Live members with a data directory that works.
-    pub(crate) disks: Vec<Process>,
+    /// For each of them: whether it lives and has joined the map.
+    has_joined: Vec<bool>,
+    /// The name of the map's generation.
+    pub(super) map: u64,
+    /// This node's holder, once it has joined.
+    pub(super) me: Option<Holder>,
+    /// The members of the map.
+    pub(super) holders: Vec<Holding>,
+    /// Those of them that live, are about to stop, and still keep their copies.
+    draining: Vec<Process>,
+    /// Number of the map's members, without those that are leaving.
+    pub(crate) staying: usize,
+    /// Number of the map's members that are not live.
+    pub(crate) absent: usize,
+    /// A majority of the voters is live.
+    pub(crate) sees_majority: bool,
+    pub(super) awaits_leases: bool,
     /// Number of other live members that can store a message: those that do not refuse copies.
     pub(super) others_storing: usize,
     /// The zones of the live members that have one.
@@ -64,31 +77,59 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Computes the processes of a view.
-    pub fn new(view: &View) -> Self {
+    /// Computes the processes of a view and a map.
+    pub fn new(view: &View, standing: &Standing) -> Self {
+        let map = &standing.map;
+        let live = |node| {
+            view.member(node)
+                .filter(|member| member.state != MemberState::Down)
+        };
+        let live_voters = standing.voters.iter().filter_map(live).count();
         let mut all = Self {
             replicas: 1,
+            map: map.stamp.map.name,
+            me: standing.holder,
+            staying: map
+                .members
+                .values()
+                .filter(|member| !member.is_leaving)
+                .count(),
+            sees_majority: 2 * live_voters > standing.voters.len(),
+            awaits_leases: map.awaits_leases.is_some(),
             ..Self::default()
         };
+        for (node, joined) in &map.members {
+            let member = live(node)
+                .filter(|member| joined.has_joined && member.generation == joined.process);
+            let disk = member.and_then(|member| member.disk);
+            all.absent += usize::from(live(node).is_none());
+            all.holders.push(Holding {
+                node: node.clone(),
+                holder: joined.holder,
+                process: Process::new(node, joined.process),
+                is_live: member.is_some(),
+                has_working_disk: disk.is_some_and(|disk| disk.state == DiskState::Working),
+                had_copies: joined.had_copies,
+            });
+        }
         for (place, member) in view.members.iter().enumerate() {
             let process = Process::from(member);
+            let has_joined =
+                (all.holders.iter()).any(|joined| joined.is_live && joined.process == process);
             all.processes.push(process);
+            all.has_joined.push(has_joined);
             if member.state == MemberState::Down {
                 continue;
             }
-            all.live.push(process);
             (all.zones).extend(member.zone.clone().map(|zone| (process, zone)));
             all.sorted.push((fingerprint(process), place));
             // While nodes are restarted with another number, the highest one counts.
             all.replicas = all.replicas.max(member.replicas.into());
-            if (member.disk).is_some_and(|disk| disk.state == DiskState::Working) {
-                all.disks.push(process);
-            }
             if member.refuses_copies() {
                 continue;
             }
             all.others_storing += usize::from(member.id != view.me);
-            if member.draining && !member.leaving {
+            if has_joined && member.draining && !member.leaving {
                 all.draining.push(process);
             }
         }
@@ -96,14 +137,25 @@ impl Placement {
         all
     }
 
-    /// Returns the number of copies that a message needs under this setting.
-    pub fn min_copies(&self, view: &View, setting: MinCopies) -> usize {
-        setting.in_force(view.census.known, self.replicas)
+    /// Returns the number of live members.
+    pub fn live(&self) -> usize {
+        self.sorted.len()
     }
 
-    /// Returns true if members are absent, and too few are live to accept a message.
-    pub fn is_cut_off(&self, view: &View, setting: MinCopies) -> bool {
-        view.census.absent > 0 && self.live.len() < self.min_copies(view, setting)
+    /// Returns the number of copies that a message needs under this setting.
+    pub fn min_copies(&self, setting: MinCopies) -> usize {
+        setting.in_force(self.staying, self.replicas)
+    }
+
+    /// Returns the ring's order of preference for a partition, among the nodes that have joined the map. Draining nodes come last,
+    /// so that they keep a copy while too few other nodes live. The first `replicas` nodes should hold the partition.
+    pub(super) fn preference(&self, view: &View, partition: PartitionId) -> Vec<Process> {
+        let joined = view.home(partition).filter(|place| self.has_joined[*place]);
+        let mut order: Vec<Process> = joined.map(|place| self.processes[place]).collect();
+        if !order.is_empty() {
+            order.extend(&self.draining);
+        }
+        order
     }
 
     /// Returns the member that is this process, or `None` if the view has no such member or another generation of it.
@@ -112,7 +164,7 @@ impl Placement {
         view.members.get(place)
     }
 
-    /// Returns the owner of a partition, or the node that should own it while no owner is known.
+    /// Returns the owner of a partition, or the ring's first node while the map gives no owner that lives.
     pub fn owner<'a>(
         &self,
         view: &'a View,

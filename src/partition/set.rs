@@ -11,7 +11,7 @@ mod disk;
 mod feed;
 pub(super) mod members;
 mod reads;
-mod removal;
+pub(super) mod removal;
 pub(super) mod targets;
 mod timers;
 mod unread;
@@ -28,21 +28,37 @@ use super::backups::Listings;
 use super::context::Context;
 use super::machine::Partition;
 use super::message::ReplicaMessage;
-use super::step::{Members, Output, Step};
+use super::step::{LocalDisk, Members, Output, Step};
 use super::transfers::{CHUNK_BYTES, ChunkWish};
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
+use crate::map::EntryChange;
 use crate::ring::{PartitionId, Partitions};
 use crate::store::{
-    Budget, Consumer, Journal, Millis, Operation, PartitionLog, Position, Process, Retention,
-    SentMark,
+    Budget, Consumer, Journal, Millis, Offset, Operation, PartitionLog, Position, Process,
+    Retention, SentMark,
 };
 
 /// Each partition has its turn in every fifth tick, so every 250 ms.
 const TURNS: usize = 5;
 /// Time after which an unanswered question no longer measures how slow a node is.
 const PROBE_MS: Millis = 10_000;
+
+/// Time that a new owner waits for other nodes to register their readers. They may be alive behind a broken connection.
+const REGISTER_MS: Millis = 4000;
+
+/// Time in which another node repeats a registration that was refused: a few of its ticks.
+const REPEAT_REGISTER_MS: Millis = 200;
+
+/// How far all other live nodes have registered their readers.
+#[derive(Debug, Clone, Copy)]
+pub struct Registered {
+    /// They know the owners that the map has chosen up to this index.
+    pub index: u64,
+    /// They have the same ring as this node. So they agree with it where the map gives no owner that lives.
+    pub has_same_ring: bool,
+}
 
 /// The copies of inboxes and rooms on a node.
 #[derive(Debug, Clone, Copy, Default)]
@@ -60,6 +76,8 @@ pub struct StreamCounts {
 pub enum Effect<T> {
     /// Send a message about a partition to another node.
     Send(Process, PartitionId, ReplicaMessage),
+    /// Submit a change to the map. It may get lost.
+    Propose(EntryChange),
     /// Call [`PartitionSet::next_chunk`] later; see [`Output::WantsChunk`].
     WantsChunk(Process, PartitionId, ChunkWish),
     /// Tell a sender the outcomes of its messages; see [`Output::Settled`].
@@ -83,8 +101,6 @@ pub enum Effect<T> {
     Cancelled(usize),
     /// Report a replica that was left out because it does not acknowledge.
     Silent(PartitionId, Process),
-    /// Report messages and keyed entries that were set aside; see [`Output::SetAside`].
-    SetAside(PartitionId, usize),
     /// Pass on these marks, which a partition has brought into the node's index, and apply them to all partitions.
     SentMarks(Vec<SentMark>),
     /// Report events of the feed that their consumer will never get.
@@ -95,13 +111,13 @@ pub enum Effect<T> {
 
 /// A step that waits for the disk.
 #[derive(Debug)]
-enum Unwritten<T> {
+enum Unwritten {
     /// An acknowledgement to another node.
-    Output(Output<T>),
-    /// An owner that commits up to this position.
+    Ack(Process, ReplicaMessage),
+    /// See [`Output::AwaitDisk`].
     Own(Position),
-    /// The answer to a node, perhaps this one, that wants an operation on disk; see [`Output::Flush`].
-    Flushed(Process, ReplicaMessage),
+    /// The answer to a node that wants an operation on disk; see [`Output::Flush`].
+    Flushed(Option<Process>, ReplicaMessage),
 }
 
 /// The partitions of one shard of a node, and what they share: the wait for the disk, and the
@@ -135,14 +151,16 @@ pub struct PartitionSet<T> {
     /// Partitions that this node newly serves, or serves from another copy than before. The caller takes these, and makes
     /// their readers subscribe again.
     pub opened: BTreeSet<PartitionId>,
-    /// Partitions whose owner has changed. True if their readers are being registered at the new owner.
-    moved: BTreeMap<PartitionId, bool>,
+    /// The map has given partitions another owner. The caller takes this, and registers their readers there.
+    pub has_moved: bool,
+    /// The partitions whose requests are routed to this node, each with the time since which it waits for the readers of other
+    /// nodes. Until it has them all, it cannot tell that a user is offline.
+    unready: BTreeMap<PartitionId, Millis>,
+    /// No partition is ready before this time; see [`Self::note_refused_reader`].
+    readers_due_ms: Millis,
     journal: Option<Arc<Journal>>,
     /// Steps that wait for the disk, each with the number of changes that must be written first.
-    unwritten: VecDeque<(u64, PartitionId, Unwritten<T>)>,
-    /// Messages to new owners that wait until this node has registered its readers there. An owner that has reports
-    /// from all members takes a user without readers for offline.
-    held: BTreeMap<(PartitionId, Process), Vec<ReplicaMessage>>,
+    unwritten: VecDeque<(u64, PartitionId, Unwritten)>,
     /// Time that each live node has taken for its latest answer.
     delays: Vec<(Process, Millis)>,
     /// The question to each node by which the next such time is measured.
@@ -160,7 +178,7 @@ impl<T> PartitionSet<T> {
         partitions: Partitions,
     ) -> Self {
         let ids = partitions.all().skip(first).step_by(step);
-        let all = ids.map(|_| Partition::new(me, Arc::clone(budget)));
+        let all = ids.map(|id| Partition::new(id, me, Arc::clone(budget)));
         Self {
             me,
             partitions,
@@ -177,10 +195,11 @@ impl<T> PartitionSet<T> {
             targets: ArchivedTargets::default(),
             effects: VecDeque::new(),
             opened: BTreeSet::new(),
-            moved: BTreeMap::new(),
+            has_moved: false,
+            unready: BTreeMap::new(),
+            readers_due_ms: 0,
             journal: None,
             unwritten: VecDeque::new(),
-            held: BTreeMap::new(),
             delays: Vec::new(),
             probes: BTreeMap::new(),
             listings: Listings::default(),
@@ -191,27 +210,6 @@ impl<T> PartitionSet<T> {
     /// Takes the oldest effect. Effects must be carried out in this order.
     pub fn next_effect(&mut self) -> Option<Effect<T>> {
         self.effects.pop_front()
-    }
-
-    /// Returns true if partitions have changed their owner since the last call. The caller then registers their readers
-    /// at the new owners, and calls [`Self::readers_registered`].
-    pub fn take_moved(&mut self) -> bool {
-        let moved = self.moved.values_mut();
-        moved.for_each(|is_taken| *is_taken = true);
-        !self.moved.is_empty()
-    }
-
-    /// Sends the messages that waited for the registration of readers.
-    pub fn readers_registered(&mut self) {
-        self.moved.retain(|_, is_taken| !*is_taken);
-        self.held.retain(|&(partition, to), messages| {
-            let waits = self.moved.contains_key(&partition);
-            if !waits {
-                let messages = messages.drain(..);
-                (self.effects).extend(messages.map(|message| Effect::Send(to, partition, message)));
-            }
-            waits
-        });
     }
 
     fn place(&self, partition: PartitionId) -> usize {
@@ -235,22 +233,13 @@ impl<T> PartitionSet<T> {
         partition: PartitionId,
         change: impl FnOnce(&mut Partition<T>, &mut Step<'_, T>) -> R,
     ) -> R {
-        let preference = ctx.preference(partition);
+        let preference = ctx.placement.preference(ctx.view, partition);
         let mut step = Step::new(members(ctx, &preference, &self.delays));
         step.feed = ctx.config.feed.filter;
         let place = self.place(partition);
         let machine = &mut self.all[place];
-        let before = machine.owner();
         let result = change(machine, &mut step);
-        let owner = machine.owner();
-        if owner != before {
-            ctx.owners.set(partition, owner, false);
-            self.moved.insert(partition, false);
-            self.changing.remove(&partition);
-        }
-        let has_work = !machine.is_settled(&step)
-            || (owner == Some(self.me) && !ctx.owners.is_ready(partition));
-        include_if(&mut self.active, partition, has_work);
+        include_if(&mut self.active, partition, !machine.is_settled(&step));
         let served = machine.served().map(|(copy, _)| copy);
         if served.is_some_and(can_age) {
             self.retention.entry(partition).or_default();
@@ -265,32 +254,8 @@ impl<T> PartitionSet<T> {
         include_if(&mut self.reporting, partition, has_events);
         let needs_repair = served.is_some_and(PartitionLog::needs_repair);
         include_if(&mut self.repairing, partition, needs_repair);
-        if let (Some(journal), Some(position)) = (&self.journal, machine.next_awaited()) {
-            journal.hurry();
-            let own = Unwritten::Own(position);
-            (self.unwritten).push_back((journal.count(), partition, own));
-        }
         for output in step.out {
-            // An owner relies on an acknowledgement, and would be wrong if this node lost its memory now.
-            if let Output::Send { message, .. } = &output
-                && let ReplicaMessage::Acked { is_complete, .. } = message
-                && let Some(journal) = &self.journal
-                && let Some(count) = self.ack_waits_for(journal)
-            {
-                if journal.refuses() {
-                    // A failed disk confirms nothing. But a copy becomes complete only once, so that must not get lost.
-                    if !is_complete {
-                        continue;
-                    }
-                    let is_own = |it: &Unwritten<T>| matches!(it, Unwritten::Own(_));
-                    (self.unwritten).retain(|(_, id, it)| *id != partition || is_own(it));
-                }
-                journal.hurry();
-                let waiting = Unwritten::Output(output);
-                (self.unwritten).push_back((count, partition, waiting));
-            } else {
-                self.take_output(ctx, partition, output);
-            }
+            self.take_output(ctx, partition, output);
         }
         // After the outputs, because replicas must get the operations in their order.
         self.fold_urgent(ctx, partition);
@@ -298,17 +263,12 @@ impl<T> PartitionSet<T> {
     }
 
     fn take_output(&mut self, ctx: &Context<'_>, partition: PartitionId, output: Output<T>) {
-        use ReplicaMessage::{Append, Follow, Prepare};
+        use ReplicaMessage::{Append, Follow};
         let effect = match output {
             Output::Send { to, message } => {
-                let is_report = matches!(message, ReplicaMessage::Report(_));
-                let waits = is_report && self.moved.contains_key(&partition);
-                // Later messages to the same node wait, too, because the order matters.
-                if waits || self.held.contains_key(&(partition, to)) {
-                    return self.held.entry((partition, to)).or_default().push(message);
-                }
                 // The receiver always answers these.
-                if matches!(message, Prepare { .. } | Follow { .. } | Append { .. }) {
+                let asks = matches!(&message, Append { operations, .. } if !operations.is_empty());
+                if asks || matches!(message, Follow(_)) {
                     let probe = (partition, millis(ctx.now));
                     let last = self.probes.entry(to).or_insert(probe);
                     if probe.1 > last.1 + PROBE_MS {
@@ -317,6 +277,17 @@ impl<T> PartitionSet<T> {
                     }
                 }
                 Effect::Send(to, partition, message)
+            }
+            Output::Acknowledge {
+                to,
+                message,
+                is_just_filled,
+            } => {
+                return self.acknowledge(partition, to, message, is_just_filled);
+            }
+            Output::Propose(change) => Effect::Propose(change),
+            Output::AwaitDisk(position) => {
+                return self.await_disk(partition, Unwritten::Own(position));
             }
             Output::WantsChunk(node, wish) => Effect::WantsChunk(node, partition, wish),
             Output::Settled {
@@ -353,7 +324,6 @@ impl<T> PartitionSet<T> {
                     ReplicaMessage::Flushed { attempt, offset },
                 );
             }
-            Output::SetAside(count) => Effect::SetAside(partition, count),
             Output::Silent(node) => Effect::Silent(partition, node),
         };
         self.effects.push_back(effect);
@@ -369,12 +339,14 @@ impl<T> PartitionSet<T> {
         partition: PartitionId,
         mut messages: Vec<ReplicaMessage>,
     ) {
-        use ReplicaMessage::{Acked, Append, Report, Snapshot};
+        use ReplicaMessage::{Acked, Append, Refused, Report, Snapshot};
         if self.journal.iter().any(|journal| journal.is_full()) {
             // The owner finds this replica silent, or its next operation does not fit. Either way it starts again.
             messages.retain(|message| !matches!(message, Append { .. }));
         }
-        let is_answer = |it: &ReplicaMessage| matches!(it, Report(_) | Snapshot(_) | Acked { .. });
+        let is_answer = |it: &ReplicaMessage| {
+            matches!(it, Report(_) | Snapshot(_) | Refused { .. } | Acked { .. })
+        };
         let is_answer = messages.iter().any(is_answer);
         let probe = self.probes.get(&from);
         let probe = probe.filter(|(of, _)| is_answer && *of == partition);
@@ -387,9 +359,13 @@ impl<T> PartitionSet<T> {
                 self.delays.push((from, delay));
             }
         }
-        self.change(ctx, partition, |it, step| {
+        // The shards get a new map one after the other. A process that has just joined must know its epochs before it obeys anybody.
+        if self.is_outdated(ctx, partition) {
+            self.update_partition(ctx, partition);
+        }
+        self.change(ctx, partition, |machine, step| {
             for message in messages {
-                it.receive(step, from, message);
+                machine.receive(step, from, message);
             }
         });
     }
@@ -410,33 +386,86 @@ impl<T> PartitionSet<T> {
     pub fn connected(&mut self, ctx: &Context<'_>, node: Process) {
         self.probes.remove(&node);
         for id in self.ids() {
-            self.change(ctx, id, |it, step| it.connected(step, node));
+            // The others have nothing under way, and a cluster that starts has thousands of new connections.
+            if self.of(id).is_owner() || self.active.contains(&id) {
+                self.change(ctx, id, |machine, step| machine.connected(step, node));
+            }
         }
     }
 
-    /// Handles a change of the members or of the ring.
-    pub fn on_view(&mut self, ctx: &Context<'_>) {
-        let is_live = |node: &Process| ctx.placement.live.contains(node);
+    /// Handles a change of the map. With `has_other_members`, the members, the ring or the majority have changed, too.
+    pub fn update(&mut self, ctx: &Context<'_>, has_other_members: bool) {
+        let is_live = |node: &Process| ctx.placement.member(ctx.view, *node).is_some();
         self.delays.retain(|(node, _)| is_live(node));
         self.probes.retain(|node, _| is_live(node));
         for id in self.ids() {
-            self.change(ctx, id, Partition::tick);
+            if has_other_members || self.is_outdated(ctx, id) {
+                self.update_partition(ctx, id);
+            }
         }
+    }
+
+    /// Returns true if a partition has not seen its entry of the newest map yet.
+    fn is_outdated(&self, ctx: &Context<'_>, id: PartitionId) -> bool {
+        !Arc::ptr_eq(self.of(id).entry(), ctx.map.entries.of(id))
+    }
+
+    fn update_partition(&mut self, ctx: &Context<'_>, id: PartitionId) {
+        let (old, new) = (self.of(id).entry(), ctx.map.entries.of(id));
+        let has_moved = (old.epoch, old.owner) != (new.epoch, new.owner);
+        let owner = new.owner.map(|owner| owner.process);
+        let was_ready = ctx.owners.is_ready(id) && !has_moved;
+        ctx.owners.set(id, owner, was_ready);
+        if ctx.owner_elsewhere(id).is_some() {
+            ctx.owners.set(id, owner, false);
+            self.unready.remove(&id);
+        } else if !was_ready {
+            self.unready.entry(id).or_insert(millis(ctx.now));
+        }
+        if has_moved {
+            self.has_moved = true;
+            self.changing.remove(&id);
+        }
+        self.change(ctx, id, |machine, step| machine.update(step, new));
+    }
+
+    /// Records that this node has refused a reader, because its map has another owner. The reader's node may have a newer map, and
+    /// has then reported its readers as registered although it still has to repeat this one.
+    pub fn note_refused_reader(&mut self, ctx: &Context<'_>) {
+        self.readers_due_ms = millis(ctx.now) + REPEAT_REGISTER_MS;
+    }
+
+    /// Notes the partitions for which this node knows all readers by now.
+    pub fn note_readers(&mut self, ctx: &Context<'_>, registered: Registered) {
+        self.unready.retain(|id, since| {
+            let entry = self.all[id.get() / self.step].entry();
+            let owner = entry.owner.map(|owner| owner.process);
+            let is_known = registered.index >= entry.elected
+                && (owner == Some(self.me) || registered.has_same_ring);
+            let is_ready = (is_known && millis(ctx.now) >= self.readers_due_ms)
+                || millis(ctx.now) >= *since + REGISTER_MS;
+            ctx.owners.set(*id, owner, is_ready);
+            !is_ready
+        });
     }
 
     /// Does the work that is due. Call it every 50 ms.
     pub fn tick(&mut self, ctx: &Context<'_>) {
         self.turn = (self.turn + 1) % TURNS;
         let now = millis(ctx.now);
-        for partition in self.active.iter().copied().collect::<Vec<_>>() {
-            if self.of(partition).has_heard_all() {
-                // Members register their readers before they report their copies, so all readers are known now.
-                ctx.owners.set(partition, Some(self.me), true);
-            }
-            if self.place(partition) % TURNS != self.turn {
-                continue;
-            }
+        let has_turn = |id: &PartitionId| self.place(*id) % TURNS == self.turn;
+        for partition in self
+            .active
+            .iter()
+            .copied()
+            .filter(has_turn)
+            .collect::<Vec<_>>()
+        {
             self.change(ctx, partition, Partition::tick);
+        }
+        if !self.unwritten.is_empty() {
+            // The writer reports only new changes, and a rebuilt copy may have been on the disk already.
+            self.changes_written(ctx);
         }
         self.listings.expire(now);
         (self.member_logs).retain(|id| self.all[id.get() / self.step].expire_member_log(now));
@@ -479,7 +508,7 @@ impl<T> PartitionSet<T> {
         self.copies().flat_map(|(_, copy)| copy.streams_with_data())
     }
 
-    /// Returns this node's copies, without those that are set aside.
+    /// Returns this node's copies, without the former ones.
     pub fn copies(&self) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
         let all = self.ids().zip(&self.all);
         all.filter_map(|(id, partition)| Some((id, partition.copy()?)))
@@ -487,25 +516,28 @@ impl<T> PartitionSet<T> {
 
     /// Returns the number of streams with too few copies, and true if all partitions have their owner and copies.
     pub fn lacking(&self, ctx: &Context<'_>) -> (usize, bool) {
-        let (mut lacking, mut is_settled) = (0, true);
+        let (mut lacking, mut is_settled) = (0, self.unready.is_empty());
         for &id in &self.active {
-            let (partition, preference) = (self.of(id), ctx.preference(id));
+            let (partition, preference) = (self.of(id), ctx.placement.preference(ctx.view, id));
             let members = members(ctx, &preference, &self.delays);
-            let owner = partition.owner();
-            let has_owner = owner.is_some_and(|owner| members.live.contains(&owner));
-            let is_ready = !partition.is_owner() || ctx.owners.is_ready(id);
-            is_settled &= partition.is_at_home(&members) && is_ready;
-            if partition.lacks_copies(&members) || !has_owner {
+            let is_waiting = ctx.has_majority && ctx.is_waiting(id);
+            // A partition that waits for absent nodes is no work that this node could finish.
+            is_settled &= is_waiting || partition.is_at_home(&members);
+            if partition.lacks_copies(&members) {
                 lacking += partition.copy().map_or(0, |copy| copy.streams().len());
-                is_settled = false;
+                is_settled &= is_waiting;
             }
         }
         (lacking, is_settled)
     }
 
     /// Returns true if this node owns a partition or has a copy that others may need.
-    pub fn has_any(&self) -> bool {
-        self.all.iter().any(Partition::is_needed)
+    pub fn has_any(&self, ctx: &Context<'_>) -> bool {
+        self.ids().any(|id| {
+            let preference = ctx.placement.preference(ctx.view, id);
+            self.of(id)
+                .is_needed(&members(ctx, &preference, &self.delays))
+        })
     }
 }
 
@@ -517,15 +549,15 @@ fn members<'a>(
     Members {
         now: millis(ctx.now),
         clock: ctx.clock(),
-        age_max_ms: ctx.config.age_max_ms(ctx.rules),
-        conversation_age_ms: ctx.config.conversations.age_max_ms,
-        live: &ctx.placement.live,
+        map: ctx.placement.map,
+        me: ctx.placement.me,
+        holders: &ctx.placement.holders,
+        has_majority: ctx.has_majority,
+        awaits_leases: ctx.placement.awaits_leases,
         preference,
         zones: &ctx.placement.zones,
         replicas: ctx.placement.replicas,
         min_copies: ctx.min_copies(),
-        absent: ctx.absent(),
-        may_lack: ctx.view.census.may_lack,
         disk: ctx.disk,
         chunk_bytes: CHUNK_BYTES,
         delays,
@@ -546,10 +578,36 @@ fn can_age(copy: &PartitionLog) -> bool {
     !copy.is_empty() || copy.has_past()
 }
 
+/// Returns the owner's copy and its last committed offset, if it can be changed now.
+fn writable<'a, T>(
+    ctx: &Context<'_>,
+    partition: PartitionId,
+    machine: &'a Partition<T>,
+) -> Result<(&'a PartitionLog, Offset), Outcome> {
+    let serving = machine.served().zip(machine.accepting());
+    let (served, (_, copies)) =
+        (serving.filter(|_| ctx.has_majority)).ok_or_else(|| refusal(ctx, partition))?;
+    check_copies(ctx, copies).map(|()| served)
+}
+
+/// Checks whether an owner with so many named copies may take a new operation.
+fn check_copies(ctx: &Context<'_>, named: usize) -> Result<(), Outcome> {
+    let refuses = ctx.disk == LocalDisk::Refusing;
+    if usize::from(!refuses) + ctx.placement.others_storing < ctx.min_copies() {
+        Err(Outcome::Unreachable)
+    } else if refuses || named < ctx.min_copies() {
+        // Another member is about to become a replica, or the owner.
+        Err(Outcome::Busy)
+    } else {
+        Ok(())
+    }
+}
+
 /// Returns the outcome of a request that this node does not serve now.
 fn refusal(ctx: &Context<'_>, partition: PartitionId) -> Outcome {
     match ctx.owner_elsewhere(partition) {
         Some(_) => Outcome::NotOwner,
+        None if ctx.is_waiting(partition) => Outcome::Unreachable,
         None => Outcome::Busy,
     }
 }

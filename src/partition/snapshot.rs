@@ -1,26 +1,14 @@
-//! Snapshots on their way between nodes: the state of a transfer at its receiver and at its sender.
+//! Cuts the owner's copy into chunks, for a replica that lacks old data.
 
 use std::collections::VecDeque;
 
-use super::message::SnapshotChunk;
+use super::message::{SnapshotChunk, TransferStart};
 use super::step::Members;
 use super::transfers::first_chunk_bytes;
 use crate::id::StreamKey;
 use crate::store::{
-    Branch, Chunk, Entry, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog,
-    ResumePoint, StreamState,
+    Chunk, Entry, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog, StreamState,
 };
-
-/// A transfer of another node's copies to this one. A replica adds them to its own copy; a candidate or owner merges them.
-#[derive(Debug, Default)]
-pub(super) struct IncomingSnapshot {
-    /// The copies that have arrived so far, the last one perhaps in part. Empty at a replica.
-    pub(super) copies: Vec<PartitionLog>,
-    /// True once the first request is sent.
-    pub(super) has_begun: bool,
-    /// Id of the request that has no answer yet.
-    pub(super) asked: Option<u32>,
-}
 
 /// What is left of the size of a chunk.
 #[derive(Debug)]
@@ -41,10 +29,11 @@ impl Space {
     }
 }
 
-/// How far the transfer of one copy has come. The copy may change between two chunks: a replica gets these changes as
-/// operations, and any other receiver starts again.
+/// How far a transfer has come. The copy may change between two chunks: the replica gets these changes as operations.
 #[derive(Debug)]
-struct Progress {
+pub(super) struct OutgoingSnapshot {
+    /// True once a chunk is sent.
+    has_begun: bool,
     /// The receiver has all that has not changed after this offset.
     since: Offset,
     /// The end of the copy at its first chunk. Later events and messages are not sent: a transfer that followed them might never end.
@@ -61,14 +50,17 @@ struct Progress {
     ids_end: Option<Offset>,
 }
 
-impl Progress {
-    fn new(copy: &PartitionLog, since: Offset, resume: Option<&ResumePoint>) -> Self {
+impl OutgoingSnapshot {
+    /// Begins the transfer of what a replica lacks of this copy.
+    pub(super) fn new(copy: &PartitionLog, start: &TransferStart) -> Self {
+        let (since, resume) = (start.whole, start.resume.as_ref());
         let lacking = copy.changed_after(since).into_iter().filter_map(|key| {
             let last = copy.stream(&key)?.last;
             let after = resume.map_or(Some(0), |point| point.lacks_after(&key, last))?;
             Some((key, after.min(copy.end())))
         });
         Self {
+            has_begun: false,
             since,
             end: copy.end(),
             event: None,
@@ -79,16 +71,39 @@ impl Progress {
         }
     }
 
-    /// Returns what comes next. The copy is done if that leaves space.
-    fn next_content(&mut self, now: Millis, copy: &PartitionLog, space: &mut Space) -> Chunk {
-        // Events and marks go first, so that a copy which gets only a part has those of its messages. Ids go last, because an
-        // id without its message would keep that message from being merged.
-        Chunk {
+    /// Returns the chunk that answers the request `id`. `copy` is the one that the transfer began with, as it is now.
+    pub(super) fn next_chunk(
+        &mut self,
+        members: &Members<'_>,
+        id: u32,
+        copy: &PartitionLog,
+    ) -> SnapshotChunk {
+        let has_begun = std::mem::replace(&mut self.has_begun, true);
+        let space = &mut Space {
+            bytes: if has_begun {
+                members.chunk_bytes
+            } else {
+                first_chunk_bytes(members.chunk_bytes)
+            },
+            takes_any: has_begun,
+            is_full: false,
+        };
+        // After a loss the partition may go on from a copy that has got only a part. So events and marks go before their
+        // messages, and ids last: an id without its message would pass a repeat for stored.
+        let mut content = Chunk {
             feed: self.next_events(copy, space),
             keyed: self.next_keyed(copy, space),
-            streams: self.next_streams(now, copy, space),
+            streams: self.next_streams(members.now, copy, space),
             ids: self.next_ids(copy, space),
             meta: None,
+        };
+        let is_last = !space.is_full;
+        content.meta = (!has_begun || is_last).then(|| copy.snapshot_meta());
+        SnapshotChunk {
+            id,
+            end: copy.end(),
+            content,
+            is_last,
         }
     }
 
@@ -153,9 +168,7 @@ impl Progress {
         let count = space.bytes / Chunk::ID_BYTES + 2;
         let end = *self.ids_end.get_or_insert(copy.end());
         let is_lacking = |&(offset, key): &(Offset, MessageKey)| {
-            offset > self.since
-                && Some((offset, key)) > self.id
-                && (offset <= end || copy.is_adopted(&key))
+            offset > self.since && Some((offset, key)) > self.id && offset <= end
         };
         let ids = copy.first_ids(count, is_lacking).into_iter();
         let taken: Vec<_> = ids.take_while(|_| space.take(Chunk::ID_BYTES)).collect();
@@ -163,78 +176,5 @@ impl Progress {
             self.id = Some((offset, key));
         }
         taken
-    }
-}
-
-/// A transfer of this node's copies to another node.
-#[derive(Debug)]
-pub(super) struct OutgoingSnapshot {
-    /// Remaining copies: the index of each in the sender's copies, and the offset after which changes are needed.
-    left: Vec<(usize, Offset)>,
-    /// What the receiver has kept from an earlier transfer.
-    resume: Option<ResumePoint>,
-    /// For the last of the remaining copies. `None` before its first chunk.
-    progress: Option<Progress>,
-    /// True once a chunk is sent.
-    has_begun: bool,
-}
-
-impl OutgoingSnapshot {
-    /// Begins a transfer of what `copies` have and a receiver with the branches `known` lacks.
-    pub(super) fn new<'a>(
-        copies: impl Iterator<Item = &'a PartitionLog>,
-        known: &[Branch],
-        resume: Option<ResumePoint>,
-    ) -> Self {
-        let left = copies
-            .enumerate()
-            .filter_map(|(place, copy)| Some((place, copy.new_after(known)?)));
-        Self {
-            left: left.collect(),
-            resume,
-            progress: None,
-            has_begun: false,
-        }
-    }
-
-    /// Returns the chunk that answers the request `id`. `copies` are those that the transfer began with, as they are now.
-    pub(super) fn next_chunk<'a>(
-        &mut self,
-        members: &Members<'_>,
-        id: u32,
-        mut copies: impl Iterator<Item = &'a PartitionLog>,
-    ) -> SnapshotChunk {
-        let has_begun = std::mem::replace(&mut self.has_begun, true);
-        let mut space = Space {
-            bytes: if has_begun {
-                members.chunk_bytes
-            } else {
-                first_chunk_bytes(members.chunk_bytes)
-            },
-            takes_any: has_begun,
-            is_full: false,
-        };
-        let mut chunk = SnapshotChunk {
-            id,
-            ..SnapshotChunk::default()
-        };
-        if let Some((place, since)) = self.left.pop()
-            && let Some(copy) = copies.nth(place)
-        {
-            let is_first = self.progress.is_none();
-            let begin = || Progress::new(copy, since, self.resume.as_ref());
-            let mut progress = self.progress.take().unwrap_or_else(begin);
-            chunk.content = progress.next_content(members.now, copy, &mut space);
-            let is_done = !space.is_full;
-            chunk.branch = is_first.then(|| copy.branch.clone());
-            chunk.content.meta = (is_first || is_done).then(|| copy.snapshot_meta());
-            chunk.end = copy.end();
-            if !is_done {
-                self.left.push((place, since));
-                self.progress = Some(progress);
-            }
-        }
-        chunk.is_last = self.left.is_empty();
-        chunk
     }
 }

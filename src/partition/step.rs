@@ -1,9 +1,10 @@
 //! The input and output of one call of a partition's state machine.
 
-use super::message::ReplicaMessage;
+use super::message::{Attempt, ReplicaMessage};
 use super::transfers::ChunkWish;
 use crate::error::Outcome;
-use crate::id::{StreamKey, ZoneName};
+use crate::id::{NodeId, StreamKey, ZoneName};
+use crate::map::{Entry, EntryChange, Holder};
 use crate::ring::zones::spread;
 use crate::store::{FeedFilter, Millis, Offset, Position, Process, Version};
 
@@ -12,15 +13,28 @@ const SLOW_MAX_MS: Millis = 6000;
 
 /// What the state of this node's disk means for its partitions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum LocalDisk<'a> {
+pub enum LocalDisk {
     /// Nothing special, or the node has no disk.
     #[default]
     Usual,
-    /// The disk has failed under `--sync always`, so this node's copies do not count.
+    /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
     Refusing,
-    /// The node drains, and its disk outlasts it. It keeps a copy unless enough of `disks`, the live members with a disk
-    /// that works, have the partition.
-    Draining { disks: &'a [Process] },
+    /// The node drains, and its disk outlasts it. It keeps a copy unless enough other disks have the partition.
+    Draining,
+}
+
+/// A member of the partition map, with what gossip says about it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Holding {
+    pub node: NodeId,
+    pub holder: Holder,
+    /// The last process that has joined.
+    pub process: Process,
+    /// That process lives, and has joined this generation of the map.
+    pub is_live: bool,
+    pub has_working_disk: bool,
+    /// It had copies of partitions when it joined.
+    pub had_copies: bool,
 }
 
 /// The members and the ring's order for one partition, at one moment.
@@ -30,13 +44,18 @@ pub struct Members<'a> {
     pub now: Millis,
     /// The node's wall clock, as the lowest version for new messages and keyed entries.
     pub clock: Version,
-    /// Time after which the messages of every stream have expired.
-    pub age_max_ms: Millis,
-    /// Time after which the messages of conversations have expired, if that is later.
-    pub conversation_age_ms: Millis,
-    /// All live members, this node included.
-    pub live: &'a [Process],
-    /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end.
+    /// The name of the generation of this node's map.
+    pub map: u64,
+    /// This node's holder, once it has joined that generation.
+    pub me: Option<Holder>,
+    /// All members of the map, this node included. Any other holder is gone.
+    pub holders: &'a [Holding],
+    /// This node has a lease, and sees a majority of the voters. Otherwise it commits and confirms nothing.
+    pub has_majority: bool,
+    /// A holder that is gone may still run under its lease.
+    pub awaits_leases: bool,
+    /// Live members in the ring's order for this partition. Draining members come last, and are left out in the end. Empty
+    /// if all members drain.
     pub preference: &'a [Process],
     /// The zones of the members that have one. `preference` is already spread over them.
     pub zones: &'a [(Process, ZoneName)],
@@ -44,12 +63,8 @@ pub struct Members<'a> {
     pub replicas: usize,
     /// Number of copies that a message needs before its sender gets a receipt.
     pub min_copies: usize,
-    /// Number of nodes that belong to the cluster and are not live.
-    pub absent: usize,
-    /// True if absent nodes may have accepted messages that no live node has on its disk.
-    pub may_lack: bool,
     /// The state of this node's disk.
-    pub disk: LocalDisk<'a>,
+    pub disk: LocalDisk,
     /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with [`crate::store::SnapshotMeta`], is larger.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
@@ -57,6 +72,40 @@ pub struct Members<'a> {
 }
 
 impl<'a> Members<'a> {
+    /// Returns the live members of the map, without this node.
+    pub(super) fn others(&self) -> impl Iterator<Item = &'a Holding> + use<'a> {
+        let me = self.me;
+        (self.holders.iter()).filter(move |member| member.is_live && Some(member.holder) != me)
+    }
+
+    fn live(&self, process: Process) -> Option<&'a Holding> {
+        (self.holders.iter()).find(|member| member.process == process && member.is_live)
+    }
+
+    /// Returns true if this process lives, and has joined the map.
+    pub(super) fn is_live(&self, process: Process) -> bool {
+        self.live(process).is_some()
+    }
+
+    /// Like [`Self::is_live`], for the process of a holder.
+    pub(super) fn is_holder_live(&self, holder: Holder) -> bool {
+        (self.holders.iter()).any(|member| member.holder == holder && member.is_live)
+    }
+
+    /// Returns the holder that should own the partition.
+    pub(super) fn first(&self) -> Option<Holder> {
+        Some(self.live(*self.preference.first()?)?.holder)
+    }
+
+    /// Returns true if there are nodes that should hold the partition, and all of them are in sync.
+    pub(super) fn is_at_home(&self, entry: &Entry) -> bool {
+        let is_in_sync = |node: &Process| {
+            self.live(*node)
+                .is_some_and(|member| entry.is_in_sync(member.holder))
+        };
+        !self.preference.is_empty() && self.wanted().iter().all(is_in_sync)
+    }
+
     /// Returns the nodes that should hold the partition.
     pub(super) fn wanted(&self) -> &'a [Process] {
         &self.preference[..self.replicas.min(self.preference.len())]
@@ -124,6 +173,17 @@ pub enum Output<T> {
         to: Process,
         message: ReplicaMessage,
     },
+    /// Send an acknowledgement, after all earlier ones. It waits for the disk if the node's journal asks for that, and if the copy
+    /// `is_just_filled`: the owner may then let other copies go.
+    Acknowledge {
+        to: Process,
+        message: ReplicaMessage,
+        is_just_filled: bool,
+    },
+    /// Submit a change of the partition's entry to the map. It may get lost.
+    Propose(EntryChange),
+    /// Call [`super::Partition::written`] with this position when all changes so far are on disk.
+    AwaitDisk(Position),
     /// Call [`super::Partition::next_chunk`] when [`super::Transfers`] has space for a chunk from this node.
     WantsChunk(Process, ChunkWish),
     /// Tell the sender the outcomes of its messages. It repeats those whose outcome is unknown, with the same ids.
@@ -136,18 +196,16 @@ pub enum Output<T> {
         positions: Vec<Position>,
     },
     /// Send [`ReplicaMessage::Flushed`] with these fields when all changes so far are on disk: at once if the node has no
-    /// disk, and never if it has failed. If `to` is this node, give the message to [`super::Partition::receive`].
+    /// disk, and never if it has failed. If `to` is `None`, give it to [`super::Partition::receive`] as from this node.
     Flush {
-        to: Process,
-        attempt: u32,
+        to: Option<Process>,
+        attempt: Attempt,
         offset: Offset,
     },
-    /// Report that so many messages and keyed entries were set aside, because their copy had missed forgotten marks.
-    SetAside(usize),
     /// Wake the readers of this stream: more of it is committed.
     Committed(StreamKey),
     /// Begin to serve readers. All readers of the partition subscribe anew.
     Serving,
-    /// Report a replica that was left out because it does not acknowledge.
+    /// Report a replica that is replaced because it does not acknowledge.
     Silent(Process),
 }

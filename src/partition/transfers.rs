@@ -29,32 +29,20 @@ pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
     chunk_bytes / 16
 }
 
-/// What a transfer is for. The most urgent comes first.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Purpose {
-    /// A candidate needs the copy, so the partition has no owner meanwhile.
-    TakeOver,
-    /// The owner merges the copy, and some readers wait for that.
-    Merge,
-    /// A replica completes its copy.
-    Replica,
-}
-
 /// A partition's wish for a chunk. Lesser wishes are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ChunkWish {
-    pub purpose: Purpose,
-    /// False for the first chunk, which is small and goes first. So a copy that lacks little does not wait for large ones.
-    pub has_begun: bool,
+pub enum ChunkWish {
+    /// The first chunk of a transfer. It is small, so a copy that lacks little does not wait for large ones.
+    First,
+    Next,
 }
 
 impl ChunkWish {
     /// Returns the size of the chunk, in bytes. A single large message may exceed it.
     fn bytes(self) -> usize {
-        if self.has_begun {
-            CHUNK_BYTES
-        } else {
-            first_chunk_bytes(CHUNK_BYTES)
+        match self {
+            Self::First => first_chunk_bytes(CHUNK_BYTES),
+            Self::Next => CHUNK_BYTES,
         }
     }
 }
@@ -72,7 +60,7 @@ pub struct ChunkRequest {
 /// The transfers from one node.
 #[derive(Debug)]
 struct Window {
-    /// At most six wishes for each partition. Among equal wishes the lowest partition goes first, so that one copy after the
+    /// At most two wishes for each partition. Among equal wishes the lowest partition goes first, so that one copy after the
     /// other becomes complete.
     waiting: BTreeSet<(ChunkWish, PartitionId)>,
     /// The requests without an answer, the oldest first.
@@ -126,12 +114,12 @@ impl Transfers {
         window.waiting.insert((wish, partition));
     }
 
-    /// Takes a request that may be sent now, and whose purpose is at least as urgent as `least`. The caller calls
+    /// Takes a request that may be sent now. The caller calls
     /// [`super::Partition::next_chunk`], and [`Self::withdraw`] if the partition no longer wants the chunk.
-    pub fn next_request(&mut self, now: Millis, least: Purpose) -> Option<ChunkRequest> {
+    pub fn next_request(&mut self, now: Millis) -> Option<ChunkRequest> {
         self.windows.iter_mut().find_map(|(&from, window)| {
             let &(wish, partition) = window.waiting.first()?;
-            if wish.purpose > least || wish.bytes() > window.free_bytes(now) {
+            if wish.bytes() > window.free_bytes(now) {
                 return None;
             }
             window.waiting.pop_first();
@@ -206,11 +194,6 @@ mod tests {
     use crate::partition::SnapshotChunk;
     use crate::store::{SnapshotMeta, StreamHash};
 
-    const LATER_CHUNK: ChunkWish = ChunkWish {
-        purpose: Purpose::Replica,
-        has_begun: true,
-    };
-
     fn node(id: u32) -> Process {
         Process { started_ms: 0, id }
     }
@@ -221,11 +204,11 @@ mod tests {
             streams: vec![StreamHash(0); CHUNK_BYTES / 8],
             ..SnapshotMeta::default()
         });
-        ReplicaMessage::Snapshot(chunk.into())
+        ReplicaMessage::Snapshot(Some(chunk.into()))
     }
 
     fn requested(transfers: &mut Transfers, now: Millis) -> Vec<u16> {
-        let requests = std::iter::from_fn(|| transfers.next_request(now, Purpose::Replica));
+        let requests = std::iter::from_fn(|| transfers.next_request(now));
         requests.map(|request| request.partition.0).collect()
     }
 
@@ -236,7 +219,7 @@ mod tests {
         let (mut transfers, chunk) = (Transfers::default(), full_chunk());
         for partition in 0..300 {
             let from = node(u32::from(partition % 3));
-            transfers.want(from, PartitionId(partition), LATER_CHUNK);
+            transfers.want(from, PartitionId(partition), ChunkWish::Next);
         }
         let mut under_way: VecDeque<(Millis, ChunkRequest)> = VecDeque::new();
         let (mut free_at, mut used_ms, mut longest_ms) = (0, 0, 0);
@@ -244,10 +227,10 @@ mod tests {
             while let Some(&(_, request)) = under_way.front().filter(|(at, _)| *at <= now) {
                 under_way.pop_front();
                 transfers.answered(now, request.from, request.partition, &chunk);
-                transfers.want(request.from, request.partition, LATER_CHUNK);
+                transfers.want(request.from, request.partition, ChunkWish::Next);
                 used_ms += chunk_ms;
             }
-            while let Some(request) = transfers.next_request(now, Purpose::Replica) {
+            while let Some(request) = transfers.next_request(now) {
                 let start = free_at.max(now);
                 longest_ms = longest_ms.max(start - now);
                 free_at = start + chunk_ms;
@@ -273,21 +256,17 @@ mod tests {
     }
 
     #[test]
-    fn urgent_and_small_chunks_go_first_and_one_copy_ends_before_the_next_goes_on() {
+    fn small_chunks_go_first_and_one_copy_ends_before_the_next_goes_on() {
         let mut transfers = Transfers::default();
-        let wish = |purpose, has_begun| ChunkWish { purpose, has_begun };
         for partition in 1..=3 {
-            transfers.want(node(1), PartitionId(partition), LATER_CHUNK);
+            transfers.want(node(1), PartitionId(partition), ChunkWish::Next);
         }
-        transfers.want(node(1), PartitionId(8), wish(Purpose::Replica, false));
-        transfers.want(node(1), PartitionId(9), wish(Purpose::TakeOver, true));
-        assert_eq!(requested(&mut transfers, 0), [9, 8]);
-        for partition in [9, 8] {
-            transfers.answered(1000, node(1), PartitionId(partition), &full_chunk());
-        }
-        assert_eq!(requested(&mut transfers, 2000), [1, 2]);
+        transfers.want(node(1), PartitionId(8), ChunkWish::First);
+        assert_eq!(requested(&mut transfers, 0), [8, 1]);
+        transfers.answered(1000, node(1), PartitionId(8), &full_chunk());
+        assert_eq!(requested(&mut transfers, 2000), [2]);
         transfers.answered(3000, node(1), PartitionId(1), &full_chunk());
-        transfers.want(node(1), PartitionId(1), LATER_CHUNK);
+        transfers.want(node(1), PartitionId(1), ChunkWish::Next);
         assert_eq!(requested(&mut transfers, 3000), [1]);
     }
 
@@ -295,7 +274,7 @@ mod tests {
     fn only_a_node_that_sends_nothing_is_given_up() {
         let mut transfers = Transfers::default();
         for partition in 1..=3 {
-            transfers.want(node(1), PartitionId(partition), LATER_CHUNK);
+            transfers.want(node(1), PartitionId(partition), ChunkWish::Next);
         }
         assert_eq!(requested(&mut transfers, 0), [1, 2]);
         let answered_ms = STALLED_MS - 1;
@@ -304,16 +283,5 @@ mod tests {
         let stalled = transfers.take_stalled(answered_ms + STALLED_MS);
         assert_eq!(stalled, [2, 3].map(|id| (node(1), PartitionId(id))));
         assert!(transfers.windows.is_empty());
-    }
-
-    #[test]
-    fn a_take_over_may_go_on_while_other_transfers_wait() {
-        let mut transfers = Transfers::default();
-        transfers.want(node(1), PartitionId(1), LATER_CHUNK);
-        assert_eq!(transfers.next_request(0, Purpose::TakeOver), None);
-        let (purpose, has_begun) = (Purpose::TakeOver, false);
-        transfers.want(node(1), PartitionId(2), ChunkWish { purpose, has_begun });
-        let request = transfers.next_request(0, Purpose::TakeOver).unwrap();
-        assert_eq!(request.partition, PartitionId(2));
     }
 }

@@ -9,6 +9,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
@@ -17,10 +18,10 @@ use tonic::{Code, Status};
 
 use super::channel::Channel;
 use super::connection::Connector;
+use super::seed_addresses::{SeedAddress, SeedAddresses};
 use super::{Gate, MESSAGE_BYTES_MAX, endpoint};
 use crate::error::RunError;
 use crate::id::NodeId;
-use crate::membership::known::KnownMember;
 use crate::membership::seeds::Failure;
 use crate::membership::{Exchange, Identity, Input, Membership, Output, Target, clocks_differ};
 use crate::ring::uneven::UnevenZones;
@@ -68,8 +69,6 @@ pub(crate) struct Driver {
     queue: mpsc::Receiver<Command>,
     /// Has the newest view.
     pub views: watch::Sender<Arc<View>>,
-    /// Has the known members as the data directory should have them.
-    pub known: watch::Sender<Vec<KnownMember>>,
     /// The reason when the node must end.
     pub ended: watch::Sender<Option<RunError>>,
     /// Limits how often the log names other processes with this node's id.
@@ -93,16 +92,21 @@ impl Driver {
             pool: Arc::new(GossipPool {
                 gate,
                 readiness,
+                seed_addresses: watch::Sender::new(SeedAddresses::new(&seeds)),
                 seeds,
                 peers: Mutex::default(),
             }),
             commands,
             queue,
-            known: watch::Sender::default(),
             ended: watch::Sender::default(),
             namesakes: LogThrottle::default(),
             zone_log: ZoneLog::default(),
         }
+    }
+
+    /// Returns a receiver that has the addresses of the seeds, and the nodes there.
+    pub fn seed_addresses(&self) -> watch::Receiver<SeedAddresses> {
+        self.pool.seed_addresses.subscribe()
     }
 
     /// Handles commands and timers. Never returns.
@@ -130,10 +134,7 @@ impl Driver {
     /// membership goes on as after a pause of the process. The node can still drain.
     async fn keep_silent(&mut self, started: Instant) {
         let command = timeout(SILENCE_STEP, self.queue.recv()).await;
-        if let Ok(Some(
-            command @ Command::Input(Input::Drain { .. } | Input::Depart | Input::Leave),
-        )) = command
-        {
+        if let Ok(Some(command @ Command::Input(Input::Drain { .. } | Input::Leave))) = command {
             self.take(started.elapsed(), command);
         }
     }
@@ -192,12 +193,6 @@ impl Driver {
         if let Some(refused) = self.membership.take_refused() {
             gate.doubt(refused.count, refused.node, refused.reason);
         }
-        if gate.router.has_taken_over() {
-            self.membership.note_taken_over();
-        }
-        if let Some(known) = self.membership.take_known() {
-            self.known.send_replace(known);
-        }
         while let Some(output) = self.membership.poll_output() {
             match output {
                 Output::Send(to, packet) => self.pool.send(&to, packet),
@@ -253,9 +248,13 @@ impl Driver {
                         Ok(addresses) => {
                             let is_one_host = is_one_host(&addresses);
                             // Asked concurrently, so that an address that does not answer delays no others.
-                            let answers = stream::iter(addresses).map(|it| ask(it.to_string()));
-                            let answers = answers.buffer_unordered(32);
-                            (is_one_host, answers.collect().await)
+                            let ask = |address: SocketAddr| {
+                                ask(address.to_string()).map(move |answer| (address, answer))
+                            };
+                            let answers = stream::iter(addresses).map(ask).buffer_unordered(32);
+                            let (addresses, answers): (Vec<_>, Vec<_>) = answers.unzip().await;
+                            pool.note_addresses(seed, &addresses, &answers);
+                            (is_one_host, answers)
                         }
                     };
                     pool.seed_asked(seed, is_one_host, &answers);
@@ -267,10 +266,10 @@ impl Driver {
 
 /// Decodes the member list of a peer. Skips and counts members with invalid values.
 fn decode(gate: &Gate, list: MemberList) -> Result<Exchange, Status> {
-    let count = list.members.len() + list.known.len();
+    let count = list.members.len();
     let exchange = Exchange::try_from(list);
     let exchange = exchange.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let skipped = count - exchange.members.len() - exchange.known.len();
+    let skipped = count - exchange.members.len();
     if skipped > 0 {
         gate.doubt(skipped as u64, "?", "a value is out of bounds");
     }
@@ -359,6 +358,7 @@ struct GossipPool {
     readiness: Arc<Readiness>,
     /// The configured seeds, as `host:port`.
     seeds: Vec<String>,
+    seed_addresses: watch::Sender<SeedAddresses>,
     /// The peers by their `host:port`.
     peers: Mutex<HashMap<String, Peer>>,
 }
@@ -374,6 +374,23 @@ struct Peer {
 }
 
 impl GossipPool {
+    /// Publishes which node has answered at each address of a seed.
+    fn note_addresses(
+        &self,
+        seed: &str,
+        addresses: &[SocketAddr],
+        answers: &[Result<NodeId, Status>],
+    ) {
+        let found = addresses
+            .iter()
+            .zip(answers)
+            .map(|(address, answer)| SeedAddress {
+                address: *address,
+                node: answer.as_ref().ok().cloned(),
+            });
+        (self.seed_addresses).send_if_modified(|known| known.note(seed, found.collect()));
+    }
+
     /// Handles the answers of a seed, from all addresses of its name: nodes, and errors.
     fn seed_asked(&self, seed: &str, is_one_host: bool, answers: &[Result<NodeId, Status>]) {
         let router = &self.gate.router;

@@ -22,7 +22,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKES_MAX: usize = 256;
 /// Most handshakes of one address, so that a single host cannot keep the nodes out.
 const HANDSHAKES_PER_ADDRESS_MAX: usize = 32;
-/// Most connections after their handshake. A peer has two, or up to four while connections are replaced, and a
+/// Most connections after their handshake. A peer has up to three, or twice that while connections are replaced, and a
 /// cluster has a few hundred nodes at most.
 const CONNECTIONS_MAX: usize = 1024;
 /// Every HTTP/2 connection begins with these bytes (RFC 9113, section 3.4).

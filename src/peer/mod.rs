@@ -2,7 +2,8 @@
 //!
 //! Each node calls every other one twice: [`gossip`] finds out who lives, and [`links`] carry requests. They have separate
 //! connections and threads, so that a full link never makes a healthy node look dead. The [`listener`] accepts both kinds,
-//! the [`server`] answers their calls, and the [`Gate`] checks every caller.
+//! the [`server`] answers their calls, and the [`Gate`] checks every caller. The [`map_calls`] are a third kind, mostly
+//! between the coordinator of the partition map and each other node.
 //!
 //! A link whose direct [`route`] is broken runs through a [`tunnel`] at a third node. Gossip needs none: the failure
 //! detector asks other members to probe a silent one, and its news spread from node to node.
@@ -12,9 +13,11 @@ mod connection;
 mod gossip;
 mod links;
 mod listener;
+mod map_calls;
 mod metadata;
 mod path;
 mod route;
+mod seed_addresses;
 mod server;
 mod silence;
 mod subtasks;
@@ -35,6 +38,8 @@ pub(crate) use self::gossip::{Command, Driver, LAST_WORDS};
 use self::links::Newest;
 pub(crate) use self::links::spawn_links;
 pub(crate) use self::listener::serve;
+pub(crate) use self::map_calls::{MapCalls, MapService};
+pub(crate) use self::seed_addresses::SeedAddresses;
 pub(crate) use self::server::Server;
 use crate::config::Config;
 use crate::credentials::PeerTls;
@@ -49,8 +54,8 @@ use crate::wire::proto::Caller;
 
 /// Most characters of a peer's text in the log.
 const REASON_CHARS_MAX: usize = 300;
-/// Far above all usual messages. The largest ones list a whole partition: its streams and events in the first chunk of a
-/// transfer, and its ids at the end of a merge.
+/// Far above all usual messages. The largest one lists a whole partition: its streams and events in the first chunk of a
+/// transfer.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The windows are wide and never adaptive: h2 treats many small unread DATA frames as an attack, and allows half of the
 /// connection's window for them.

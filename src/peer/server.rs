@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower_service::Service as _;
 
 use super::connection::{PeerInfo, PeerStream};
+use super::map_calls::{MAP_BYTES_MAX, MapService};
 use super::subtasks::{Spawner, Subtasks};
 use super::{
     CONNECTION_WINDOW, Command, FRAME_BYTES_MAX, Gate, HEADERS_BYTES_MAX, KEEPALIVE_INTERVAL,
@@ -26,8 +27,9 @@ use crate::link::PeerId;
 use crate::membership::Input;
 use crate::runtime::tasks::Tasks;
 use crate::wire::proto::links_server::{Links, LinksServer};
+use crate::wire::proto::map::consensus_server::{Consensus, ConsensusServer};
 use crate::wire::proto::peer_server::{Peer, PeerServer};
-use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch};
+use crate::wire::proto::{GossipEnd, GossipPacket, MemberList, RawBytes, RequestBatch, map};
 
 /// Most calls on one connection at the same time.
 const CALLS_MAX: u32 = 256;
@@ -43,6 +45,9 @@ pub(crate) struct Server {
     pub network: Handle,
     /// The runtime for gossip.
     pub gossip: Handle,
+    /// Answers the calls about the partition map, on its runtime.
+    pub map: Arc<dyn MapService>,
+    pub map_runtime: Handle,
     pub tasks: Tasks,
 }
 
@@ -53,6 +58,8 @@ enum Purpose {
     Gossip,
     /// One link or one tunnel. Probes may come before it.
     Link,
+    /// Any number of calls about the partition map.
+    Map,
 }
 
 impl Server {
@@ -65,6 +72,7 @@ impl Server {
         let connection = Connection {
             gate: Arc::clone(&self.gate),
             commands: self.commands.clone(),
+            map: Arc::clone(&self.map),
             info: stream.info.clone(),
             spawner,
             purpose,
@@ -78,6 +86,7 @@ impl Server {
         let runtime = match purpose {
             Some(Purpose::Gossip) => &self.gossip,
             Some(Purpose::Link) => &self.network,
+            Some(Purpose::Map) => &self.map_runtime,
             None => return,
         };
         // Fails only if the connection has ended.
@@ -95,6 +104,7 @@ impl Server {
 struct Connection {
     gate: Arc<Gate>,
     commands: mpsc::Sender<Command>,
+    map: Arc<dyn MapService>,
     info: PeerInfo,
     spawner: Spawner,
     /// `None` until the first call.
@@ -120,12 +130,18 @@ impl Connection {
         let gossip = PeerServer::from_arc(Arc::clone(&connection))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let map = ConsensusServer::from_arc(Arc::clone(&connection))
+            .max_decoding_message_size(MAP_BYTES_MAX)
+            .max_encoding_message_size(MAP_BYTES_MAX);
         let links = LinksServer::from_arc(connection)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let route = service_fn(move |call: hyper::Request<Incoming>| {
-            if call.uri().path().split('/').nth(1) == Some(LinksServer::<Self>::NAME) {
+            let service = call.uri().path().split('/').nth(1);
+            if service == Some(LinksServer::<Self>::NAME) {
                 links.clone().call(call)
+            } else if service == Some(ConsensusServer::<Self>::NAME) {
+                map.clone().call(call)
             } else {
                 gossip.clone().call(call)
             }
@@ -147,7 +163,7 @@ impl Connection {
         let before = *self.purpose.borrow();
         match (before, purpose) {
             (None, _) => self.purpose.send_modify(|it| *it = Some(purpose)),
-            (Some(Purpose::Gossip), Purpose::Gossip) => {}
+            (Some(Purpose::Gossip), Purpose::Gossip) | (Some(Purpose::Map), Purpose::Map) => {}
             _ => {
                 return Err(Status::unimplemented(
                     "a link needs a connection of its own",
@@ -220,5 +236,20 @@ impl Links for Connection {
     async fn probe(&self, request: Request<RawBytes>) -> Answered<RawBytes> {
         self.caller_of(&request)?;
         Ok(Response::new(path::PROBE))
+    }
+}
+
+#[tonic::async_trait]
+impl Consensus for Connection {
+    async fn ask(&self, request: Request<map::Request>) -> Answered<map::Reply> {
+        let peer = self.caller_of(&request)?;
+        let is_first = self.purpose.borrow().is_none();
+        self.dedicate(Purpose::Map)?;
+        if is_first {
+            // The connection moves meanwhile, so the timers of this call belong to its new runtime.
+            tokio::task::yield_now().await;
+        }
+        let reply = self.map.answer(&peer.node, request.into_inner()).await;
+        reply.map(Response::new)
     }
 }

@@ -51,8 +51,6 @@ impl Member {
 /// The data directory of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disk {
-    /// A random number that changes when the directory may have lost messages. So others know what it can vouch for.
-    pub id: u64,
     pub state: DiskState,
 }
 
@@ -66,23 +64,6 @@ pub enum DiskState {
     Refusing,
 }
 
-/// What a node knows about all members of its cluster, also those that gossip has forgotten.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Census {
-    /// Number of nodes that belong to the cluster, this one included. Those that have left by a drain or have been
-    /// absent for `--max-absence` do not.
-    pub known: usize,
-    /// Number of those that are not live.
-    pub absent: usize,
-    /// True if nodes that are not live may have accepted messages which no live node has on its disk.
-    pub may_lack: bool,
-    /// True if at least as many members as are live went missing together, and they can accept messages with two copies
-    /// among themselves. This node is then probably on the smaller side of a split, or on one of two equal ones.
-    pub is_minority: bool,
-    /// This node has left by a drain, and another one has confirmed that.
-    pub has_departed: bool,
-}
-
 /// A ring that is built on first use. Building takes milliseconds and views come in bursts, so the publisher of a view
 /// builds its ring beforehand ([`LazyLock::force`]).
 pub type LazyRing = LazyLock<Ring, Box<dyn FnOnce() -> Ring + Send>>;
@@ -94,7 +75,6 @@ pub struct View {
     pub members: Vec<Member>,
     /// This node has received the member list of another node. Until then `members` may be incomplete.
     pub accepted: bool,
-    pub census: Census,
     pub seed: Seed,
     pub partitions: Partitions,
     pub ring: Arc<LazyRing>,
@@ -108,15 +88,10 @@ pub struct View {
 
 impl View {
     /// Creates the view of the node `me`. The ring has the members that are neither down nor draining, whose ids must
-    /// differ. It leaves out those that refuse copies, unless all of them do. The census has only the live members.
+    /// differ. It leaves out those that refuse copies, unless all of them do.
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut places, mut nodes) = (Vec::new(), Vec::new());
-        let live = members.iter().filter(|it| it.state != MemberState::Down);
-        let census = Census {
-            known: live.count(),
-            ..Census::default()
-        };
         let all_refuse = !members.iter().any(Member::takes_copies);
         for (place, member) in members.iter().enumerate() {
             let stays = member.state != MemberState::Down && !member.draining;
@@ -139,7 +114,6 @@ impl View {
             entrances: entrances.collect(),
             members,
             accepted: false,
-            census,
             seed,
             partitions,
             ring: Arc::new(LazyLock::new(Box::new(build))),
@@ -177,7 +151,7 @@ impl View {
     }
 
     /// Returns the ring's order of preference for a partition, as indexes of `members`.
-    pub fn home(&self, partition: PartitionId) -> impl Iterator<Item = usize> {
+    pub fn home(&self, partition: PartitionId) -> impl Iterator<Item = usize> + Clone {
         let indexes = self.ring.preference(partition).iter();
         indexes.map(|index| self.places[usize::from(*index)])
     }

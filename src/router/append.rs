@@ -7,7 +7,7 @@ use super::state::origin::{Origin, Waiter};
 use super::state::senders::Sender;
 use super::state::shard::Shard;
 use crate::error::Outcome;
-use crate::link::{Answer, Append, Item, Request, Ticket};
+use crate::link::{Answer, Append, Item, Request, Source, Ticket};
 use crate::metrics::histogram::Histogram;
 use crate::partition::Context;
 use crate::store::Message;
@@ -21,6 +21,16 @@ impl Router {
         append: Append,
         ticket: Ticket,
     ) {
+        let is_stale = |sender: &Sender| match sender {
+            Sender::Backend(pending) => pending.read_at.is_some_and(|at| self.is_stale(at)),
+            Sender::Session(_) => false,
+        };
+        if matches!(ticket.send_queue.1, Source::Backends(_))
+            && shard.send_queues.expire_stale(ctx.now, &ticket, is_stale)
+        {
+            let busy = (Outcome::Busy, &Answer::None);
+            return shard.send_queues.outcome(ctx.now, &ticket, busy, |_, _| ());
+        }
         let Some(owner) = ctx.owner_elsewhere(ctx.partition(&append.to)) else {
             return self.append(shard, ctx, append, Waiter::SendQueue(ticket));
         };

@@ -43,14 +43,12 @@ impl Router {
         answer
     }
 
-    /// Answers with the next part of a partition that this node serves. A node that has restarted, and takes over nothing
-    /// for lack of members, answers with what its disk had.
+    /// Answers with the next part of a partition that this node serves. If the partition waits for absent nodes or for a
+    /// majority, answers with the copy that this node has, which may be the last one.
     pub(super) fn save_here(&self, cursor: &Cursor, reply_to: ReplyTo) {
         let shard = self.mutex_of(cursor.partition);
-        let is_stranded =
-            self.takeover.is_deferred() && self.lacks_members() && !self.waits_for_absent();
         let saved = self.with_locked(shard, |shard, ctx, _| {
-            if is_stranded {
+            if ctx.is_waiting(cursor.partition) {
                 shard.streams.save_unserved(ctx, cursor)
             } else {
                 shard.streams.save(ctx, cursor)

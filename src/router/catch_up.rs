@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::vec;
 
 use super::config::PACED_BYTES;
@@ -269,43 +269,6 @@ impl Router {
         let StreamKey::Room(name) = key else { return };
         let listeners = rooms.by_name.get(name).into_iter().flat_map(Room::live);
         self.send_gap(name, listeners.map(|(session, _)| session));
-    }
-
-    /// Notes the position of a page or of a list that a member's session has `asked` for. The caller holds no shard's lock.
-    ///
-    /// The client relies on the node for all that follows. But in a split the answer may be of one side, while the node reads
-    /// the other one, and has passed over its messages from before the session.
-    pub(super) fn note_answer(
-        &self,
-        session: &Arc<Session>,
-        room: &RoomName,
-        top: Position,
-        asked: Instant,
-    ) {
-        let key = StreamKey::Room(room.clone());
-        let shard = &mut *self.shard(&key);
-        let Some(known) = shard.rooms.by_name.get_mut(room) else {
-            return;
-        };
-        if known.merged_at > Some(asked) {
-            // The news of the merge has overtaken the answer, so the epochs no longer tell the sides apart.
-            self.send_gap(room, [session]);
-        } else if (shard.directory.position(&key)).is_some_and(|node| node.epoch != top.epoch) {
-            known.note_other_epoch(session.id());
-        }
-    }
-
-    /// Tells the members that have had an [answer of another epoch](Self::note_answer) that messages may be missing, because
-    /// the node has read a branch that is merged now.
-    pub(super) fn branch_was_merged(&self, rooms: &mut LocalRooms, room: &RoomName) {
-        let Some(known) = rooms.by_name.get_mut(room) else {
-            return;
-        };
-        known.merged_at = Some(self.now());
-        let noted = known.take_other_epochs();
-        if !noted.is_empty() {
-            self.send_gap(room, &noted);
-        }
     }
 
     pub(super) fn send_gap<'a>(

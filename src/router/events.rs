@@ -61,7 +61,7 @@ impl Router {
     /// Emits `node_down` for the nodes that were lost a while ago.
     pub(super) fn emit_deaths(&self) {
         let (now, topology) = (self.clock.since_start(), self.topology.load());
-        let is_apart = self.is_cut_off() || topology.view.census.is_minority;
+        let is_apart = !self.has_majority();
         // A busy node skips views, and may find a slow one down. So it may hear of a drain only with the loss, or later.
         let is_refuted = |peer: &PeerId| {
             let record = topology.view.member(&peer.node);

@@ -42,6 +42,10 @@ impl Router {
             Inspection::SetLogFilter(filter) => {
                 to_vec(&controls.and_then(|it| it.set_log_filter(&filter)))
             }
+            Inspection::Leave => {
+                let is_repeat = *self.is_dismissed.borrow();
+                to_vec(&(is_repeat || self.is_dismissed.send(true).is_ok()))
+            }
         };
         json.into()
     }

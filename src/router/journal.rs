@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use super::state::Router;
 use super::state::journal::{Compactions, JournalHandle};
-use super::state::topology::Topology;
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::link::Answer;
@@ -34,24 +33,22 @@ impl Router {
         self.clock.since_start()
     }
 
-    /// Records all changes in a journal from now on. `has_loss` is true if `copies` may lack the last messages.
+    /// Records all changes in a journal from now on. `copies` are those of an earlier process.
     #[must_use]
     pub fn with_journal(
         mut self,
         handle: JournalHandle,
         mut copies: BTreeMap<PartitionId, Vec<PartitionLog>>,
-        has_loss: bool,
     ) -> Self {
-        // Other nodes get these marks before this one reports any copy.
+        // Other nodes get these marks before this one serves any copy.
         let (now, left_ms) = (millis(self.clock.since_start()), self.sent_marks_ms());
         for copy in copies.values().flatten() {
             self.sent.add_from(now, copy, left_ms);
         }
         for shard in &self.shards {
-            (locked(shard).streams).attach_journal(&handle.journal, &mut copies, has_loss);
+            (locked(shard).streams).attach_journal(&handle.journal, &mut copies);
         }
         self.journal = Some(handle);
-        self.takeover.defer_for_absent(self.clock.since_start());
         self
     }
 
@@ -94,12 +91,10 @@ impl Router {
     }
 
     /// Returns what the state of this node's disk means for its partitions.
-    pub(super) fn local_disk<'a>(&self, topology: &'a Topology) -> LocalDisk<'a> {
+    pub(super) fn local_disk(&self) -> LocalDisk {
         match &self.journal {
             Some(handle) if handle.journal.refuses() => LocalDisk::Refusing,
-            Some(_) if self.is_draining() => LocalDisk::Draining {
-                disks: &topology.placement.disks,
-            },
+            Some(_) if self.is_draining() => LocalDisk::Draining,
             _ => LocalDisk::Usual,
         }
     }

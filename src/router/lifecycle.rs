@@ -108,7 +108,7 @@ impl Router {
         let inbox = &session.inbox;
         self.with_shard(inbox, |shard, _, _| {
             let reader = shard.directory.reader_mut(inbox, session.id());
-            if reader.is_some_and(|reader| !reader.new) {
+            if reader.is_some_and(|reader| reader.is_admitted) {
                 self.announce_session(shard, session, false);
             }
             self.close_reader(shard, inbox, session.id());

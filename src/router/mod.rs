@@ -26,6 +26,7 @@
 //! | `transient`, `fan_out` | transient messages; any message to the listeners of a room |
 //! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
 //! | `anonymous` | the limits of anonymous clients |
+//! | `standstill` | whether a call of a backend has waited while this node stood still |
 //! | `state/` | [`Router`] and its parts |
 //! | `session`, `outbox`, `backlog`, `room_turns`, `memberships`, `config` | one client, and the settings |
 //! | `observer` | what happens to messages and sessions, for operators |
@@ -74,6 +75,7 @@ mod roster;
 mod session;
 mod settle;
 mod shard_lock;
+mod standstill;
 mod state;
 mod stats;
 mod tick;
@@ -97,6 +99,7 @@ pub use self::state::journal::JournalHandle;
 pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::{BackendReceipt, PendingReceipt};
+pub(crate) use self::state::standstill::{BEAT, DELAY_MAX};
 pub use self::state::topology::Topology;
 pub use self::tick::TICK;
 

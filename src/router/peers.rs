@@ -65,18 +65,16 @@ impl Router {
             self.send_reports(shard, ctx);
             (shard.watches).ask_again(|_, owner| owner == Some(peer));
         });
-        if self.has_joined() {
-            if let Some(member) = self.topology.load().view.member(peer) {
-                locked(&self.transfers).connected(member.into());
-            }
-            self.with_each_shard(|shard, ctx, topology| {
-                if let Some(member) = topology.view.member(peer) {
-                    // The measured operation may never be acknowledged.
-                    shard.timed_append = None;
-                    shard.streams.connected(ctx, member.into());
-                }
-            });
-        }
+        self.report_registered(peer);
+        let Some(process) = self.topology.load().view.member(peer).map(Process::from) else {
+            return;
+        };
+        locked(&self.transfers).connected(process);
+        self.with_each_shard(|shard, ctx, _| {
+            // The measured operation may never be acknowledged.
+            shard.timed_append = None;
+            shard.streams.connected(ctx, process);
+        });
     }
 
     /// Handles a batch of requests from a peer. The replies go to `replies`, now or later.
@@ -150,7 +148,10 @@ impl Router {
                     self.append(shard, ctx, append, Waiter::ReplyTo(reply_to()));
                 });
             }
-            Request::Remove(remove) => return self.remove_here(remove, reply_to()),
+            Request::Remove {
+                remove,
+                not_after_ms,
+            } => return self.remove_here(remove, not_after_ms, reply_to()),
             Request::Steps(steps) => return self.take_steps(steps, reply_to()),
             Request::Reindex(partitions) => self.reindex(partitions),
             Request::Inspect(it) => answer = Answer::Inspected(self.inspect(it)),
@@ -187,6 +188,7 @@ impl Router {
                 let shard = self.mutex_of(eviction.partition);
                 self.with_locked(shard, |shard, ctx, _| Self::evict(shard, ctx, &eviction));
             }
+            Request::Registered(routing) => self.reports.registered(&peer.node, routing),
             Request::UnderReplicated(streams, ring) => {
                 self.reports
                     .receive(&peer.node, UnderReplicated { streams, ring });

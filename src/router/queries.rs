@@ -8,11 +8,10 @@ use tokio::sync::oneshot;
 
 use super::anonymous::check_exists;
 use super::member_updates::no_member;
-use super::memberships::MemberStatus;
 use super::pages::{Span, check_member, index_names, read_page};
 use super::session::Session;
 use super::state::Router;
-use super::state::origin::Origin;
+use super::state::origin::{Origin, Waiter};
 use super::state::replies::ReplyTo;
 use super::state::shard::Shard;
 use crate::error::Outcome;
@@ -146,24 +145,14 @@ impl Router {
             estimate = estimate.max(work::ARCHIVE);
         }
         let estimate = self.user_work.begin_page(&session, estimate);
-        let (user_work, jobs) = (
-            self.user_work.clone(),
-            Arc::downgrade(&self.conversations.jobs),
-        );
-        let asked = self.now();
+        let user_work = self.user_work.clone();
         let origin = Origin::callback(move |outcome, answer| {
             let mut cost = 0;
             if let Some(page) = answer.page(page) {
-                let (upto, least) = match &answer {
-                    Answer::History(history) => (history.upto, work::of_history(history)),
-                    _ => (page.top, work::ARCHIVE),
+                let least = match &answer {
+                    Answer::History(history) => work::of_history(history),
+                    _ => work::ARCHIVE,
                 };
-                if let (StreamKey::Room(room), Some(jobs)) = (&key, jobs.upgrade())
-                    && session.member_status(room) != MemberStatus::NoMember
-                {
-                    let (session, room) = (Arc::clone(&session), room.clone());
-                    jobs.push(move |router| router.note_answer(&session, &room, upto, asked));
-                }
                 let (id, messages) = (RequestId::new(id), page.messages.len());
                 let reply = Reply::History {
                     id,
@@ -187,7 +176,6 @@ impl Router {
             user_work.end_page(&session, estimate, cost);
         });
         self.ask(&owner, question, origin, self.deadline());
-        self.run_jobs();
     }
 
     /// Asks an owner, which may be this node. The caller must not hold a shard's lock.
@@ -198,19 +186,39 @@ impl Router {
         origin: Origin,
         deadline: Instant,
     ) {
-        match origin {
-            _ if *owner != self.me => self.request(owner, Request::Ask(question), origin, deadline),
-            Origin::ReplyTo(reply_to) => self.answer_to(question, reply_to),
-            Origin::Callback(callback) => self.answer_to(question, ReplyTo::Callback(callback)),
-            _ => {
-                let (outcome, answer) = self.answer(question);
-                self.settle_with(origin, outcome, answer, None);
+        let reply_to = match origin {
+            _ if *owner != self.me => {
+                return self.request(owner, Request::Ask(question), origin, deadline);
             }
-        }
+            Origin::ReplyTo(reply_to) => reply_to,
+            Origin::Callback(callback) => ReplyTo::Callback(callback),
+            _ => self
+                .later(|router, outcome, answer| router.settle_with(origin, outcome, answer, None)),
+        };
+        self.answer_to(question, reply_to);
+        self.run_jobs();
     }
 
-    /// Answers a question: at once, unless it needs the archive.
+    /// Answers a question. One about stored data waits until the replicas have confirmed that this node is still the owner.
+    /// [`Self::run_jobs`] has to follow.
     pub(super) fn answer_to(&self, question: Question, reply_to: ReplyTo) {
+        let key = match &question {
+            Question::History { key, .. } => key.clone(),
+            Question::Membership { room, .. } => StreamKey::Room(room.clone()),
+            Question::IndexNames { user, .. } => user.into(),
+            _ => return self.answer_now(question, reply_to),
+        };
+        let confirmed = self.later(|router, outcome, _| match outcome {
+            Outcome::Done => router.answer_now(question, reply_to),
+            _ => reply_to.answer(outcome, Answer::None),
+        });
+        self.with_shard(&key, |shard, ctx, _| {
+            shard.streams.confirm(ctx, &key, Waiter::ReplyTo(confirmed));
+        });
+    }
+
+    /// Answers a question at once, unless it needs the archive.
+    fn answer_now(&self, question: Question, reply_to: ReplyTo) {
         match question {
             Question::History {
                 key,
@@ -302,7 +310,7 @@ impl Router {
     }
 
     /// Answers a question about users or a room, if this node may serve them.
-    pub(super) fn answer(&self, question: Question) -> (Outcome, Answer) {
+    fn answer(&self, question: Question) -> (Outcome, Answer) {
         let answer = match question {
             Question::Online(users) => {
                 let online = users.iter().map(|user| {
@@ -383,7 +391,8 @@ impl Router {
                 (ctx.may_serve(key)).then(|| shard.rosters.clients(room, bytes_max))
             }
             StreamKey::Inbox(_) => {
-                let readers = shard.directory.readers(key).iter().filter(|it| !it.new);
+                let readers = shard.directory.readers(key).iter();
+                let readers = readers.filter(|reader| reader.is_admitted);
                 let sessions = readers.filter_map(|it| it.session.as_ref());
                 let open = sessions.filter(|it| !it.outbox().is_closing());
                 let entries: Vec<_> = open.map(|session| session.entry()).collect();

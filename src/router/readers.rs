@@ -99,7 +99,8 @@ impl Router {
         }
     }
 
-    /// Registers a reader of any node, if this node owns its stream.
+    /// Registers a reader of any node, if this node owns its stream. While the partition waits, the outcome is `Done` without
+    /// a position.
     pub(super) fn register_subscriber(
         &self,
         shard: &mut Shard,
@@ -109,6 +110,7 @@ impl Router {
     ) -> (Outcome, Answer) {
         let (key, session) = (it.key, it.session);
         if !ctx.is_mine(&key) {
+            shard.streams.note_refused_reader(ctx);
             return (Outcome::NotOwner, Answer::None);
         }
         let mut known = shard.directory.subscribers(&key).iter();
@@ -124,6 +126,9 @@ impl Router {
         let (mut progress, mut reply) = (None, (Outcome::Done, Answer::None));
         if let Some(resume) = it.resume {
             let resumed = shard.streams.subscribe(ctx, &key, resume, !it.new);
+            if resumed == Err(Outcome::Busy) {
+                shard.streams.refresh(ctx, &key);
+            }
             match (resumed, shard.streams.served(ctx, &key)) {
                 (Ok(resumed), Some(served)) => {
                     let recovered = resumed.recovered;
@@ -140,20 +145,18 @@ impl Router {
                         position: begun.confirmed(),
                         recovered,
                         checks_members,
-                        was_merged: recovered == Some(true)
-                            && (resume.position())
-                                .is_some_and(|at| !served.copy.history().knows(at)),
                     };
                     progress = Some(begun);
                 }
-                // The reader registers again. Until then it gets only transient messages, and its user is online.
+                // In both cases the reader registers again. Until then it gets only transient messages, and its user is online.
+                (Err(Outcome::Unreachable), _) => {}
                 (Ok(_) | Err(Outcome::Busy), _) if !it.new || is_known && !key.is_room() => {
                     reply.0 = Outcome::Busy;
-                    if key.is_room() {
-                        shard.await_listeners(ctx.now, key.clone());
-                    }
                 }
                 (resumed, _) => return (resumed.err().unwrap_or(Outcome::Busy), Answer::None),
+            }
+            if progress.is_none() && key.is_room() {
+                shard.await_listeners(ctx.now, key.clone());
             }
         }
         let subscriber = Subscriber {
@@ -226,7 +229,11 @@ impl Router {
         let Some(reader) = reader.filter(|it| !it.registered && it.nonce == nonce) else {
             return;
         };
-        let session = reader.session.clone();
+        let (session, is_new) = (reader.session.clone(), !reader.is_admitted);
+        let is_waiting = outcome == Outcome::Done
+            && reader.resume.is_some()
+            && !matches!(answer, Answer::Registered { .. });
+        reader.is_waiting = is_waiting;
         match outcome {
             Outcome::Done => {}
             Outcome::TooMany => {
@@ -236,7 +243,10 @@ impl Router {
                     let message = "the user has as many sessions as are allowed";
                     session.refuse(ErrorCode::NotAllowed, message, CloseCode::TooManySessions);
                 }
-                shard.directory.close(key, id);
+                // Others have heard of a session that has waited, so it ends like any other.
+                if is_new {
+                    shard.directory.close(key, id);
+                }
                 return;
             }
             _ => {
@@ -244,7 +254,7 @@ impl Router {
                 return;
             }
         }
-        if reader.new
+        if is_new
             && let Answer::Registered {
                 recovered: Some(false),
                 ..
@@ -255,8 +265,8 @@ impl Router {
             reader.resume = Some(Resume::Unread);
             return self.register(shard, ctx, key, id);
         }
-        reader.registered = true;
-        let is_new = std::mem::replace(&mut reader.new, false);
+        (reader.registered, reader.is_admitted) = (!is_waiting, true);
+        reader.new &= is_waiting;
         if let (Some(session), Some(false)) = (&session, reader.leaving) {
             reader.leaving = Some(self.redirect(session));
         }
@@ -272,24 +282,17 @@ impl Router {
             start = Some((position, recovered));
             reader.resume = Some(Resume::After(position));
         }
+        if is_waiting {
+            // Other nodes may store messages during the wait, and a later "now" would skip them.
+            if session.is_some() && before == Some(Resume::Now) {
+                reader.resume = Some(Resume::Unread);
+            }
+            shard.directory.wait(ctx.partition(key), key, id);
+        }
         let has_gap = matches!(start, Some((_, Some(false))));
-        let limits = &self.config.node.limits;
         match session {
             Some(session) if is_new && session.outbox().is_held() => {
-                let welcome = Some(session.welcome(&self.me, limits, start));
-                if has_members {
-                    // A full node refuses most sessions here, before anybody has heard of them.
-                    if !self.admit_member(&session) {
-                        return;
-                    }
-                    self.find_rooms(shard, &session, welcome);
-                } else if session.outbox().open(welcome) {
-                    session.prune_positions();
-                } else {
-                    return;
-                }
-                self.emit_connected(&session);
-                self.announce_session(shard, &session, true);
+                self.admit_session(shard, &session, start, has_members);
             }
             // The client learns of the gap when it reconnects with its position.
             Some(session) if has_gap => {
@@ -309,6 +312,31 @@ impl Router {
         }
     }
 
+    /// Gives a session its `welcome`, and tells others of it. `start` is `None` if it has no inbox, or that is not served.
+    fn admit_session(
+        &self,
+        shard: &mut Shard,
+        session: &Arc<Session>,
+        start: Option<Start>,
+        has_members: bool,
+    ) {
+        let welcome = Some(session.welcome(&self.me, &self.config.node.limits, start));
+        if has_members {
+            // A full node refuses most sessions here, before anybody has heard of them.
+            if !self.admit_member(session) {
+                return;
+            }
+            self.find_rooms(shard, session, welcome);
+        } else if !session.outbox().open(welcome) {
+            return;
+        } else if start.is_some() {
+            // Only an owner that serves the inbox knows that the user has no rooms.
+            session.prune_positions();
+        }
+        self.emit_connected(session);
+        self.announce_session(shard, session, true);
+    }
+
     /// Lets the listeners of a room go on from the owner's answer to a registration at `before`.
     fn room_registered(
         &self,
@@ -324,7 +352,6 @@ impl Router {
                 position,
                 recovered,
                 checks_members,
-                was_merged,
             },
         ) = (key, answer)
         else {
@@ -342,9 +369,6 @@ impl Router {
         } else if before.is_some_and(|it| it.epoch != position.epoch) {
             // Followers learn of the new owner from their position, but messages still wait before it.
             self.offer_gap(shard, name);
-        }
-        if was_merged {
-            self.branch_was_merged(&mut shard.rooms, name);
         }
         if let Some(room) = room_at(&mut shard.rooms, key).filter(|_| checks_members) {
             room.doubt_all(Some(position));

@@ -15,7 +15,7 @@ use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Remove, Request};
-use crate::partition::Partition;
+use crate::partition::{MarkScope, Partition};
 use crate::store::{Key, Millis, PartitionLog, SearchStep, SentMark, Version};
 use crate::util::lock::locked;
 
@@ -26,25 +26,48 @@ const MARKS_MAX: usize = 512;
 
 impl Router {
     /// Like [`Self::remove_here`], for a task of this node, which awaits the outcome and the answer.
-    pub fn remove_and_wait(&self, remove: Remove) -> oneshot::Receiver<(Outcome, Answer)> {
+    pub fn remove_and_wait(
+        &self,
+        remove: Remove,
+        not_after_ms: u64,
+    ) -> oneshot::Receiver<(Outcome, Answer)> {
         let (reply_to, answer) = oneshot::channel();
-        self.remove_here(remove, ReplyTo::Task(reply_to));
+        self.remove_here(remove, not_after_ms, ReplyTo::Task(reply_to));
         answer
     }
 
-    /// Removes messages from the streams that this node owns.
-    pub(super) fn remove_here(&self, remove: Remove, reply_to: ReplyTo) {
+    /// Removes messages from the streams that this node owns, unless its wall clock is past `not_after_ms`.
+    pub(super) fn remove_here(&self, remove: Remove, not_after_ms: u64, reply_to: ReplyTo) {
         let part = RemovalPart::first(reply_to);
         let outcome = match remove {
-            Remove::Mark { stream, key } => self.remove_from(&stream, key, &part),
-            Remove::Search { mark, from } => self.search(&mark, from, &part),
+            Remove::Mark {
+                stream,
+                key,
+                above,
+                id,
+            } => {
+                let scope = MarkScope::Committed { above, id };
+                self.remove_from(&stream, key, scope, not_after_ms, &part)
+            }
+            Remove::Search {
+                mark,
+                from,
+                spares_newer,
+            } => self.search(&mark, from, spares_newer, not_after_ms, &part),
         };
         part.settle(outcome);
     }
 
     /// Removes a sender's messages from some partitions, beginning at the place `from`. A search may cover millions of
     /// streams, so the answer says where to go on.
-    fn search(&self, mark: &SentMark, from: u32, part: &RemovalPart) -> Outcome {
+    fn search(
+        &self,
+        mark: &SentMark,
+        from: u32,
+        spares_newer: bool,
+        not_after_ms: u64,
+        part: &RemovalPart,
+    ) -> Outcome {
         // From now on, a partition that this node begins to serve loses these messages by itself.
         let now = millis(self.clock.since_start());
         self.sent.add(now, mark);
@@ -52,17 +75,23 @@ impl Router {
             self.observer.forget(&StreamKey::from(&mark.sender));
         }
         let key = Key::MessagesFrom(mark.sender.clone());
+        let (scope, newest) = if spares_newer {
+            (MarkScope::UpTo(mark.version), mark.version)
+        } else {
+            (MarkScope::ALL, Version(u64::MAX))
+        };
         // The order must not depend on a hash map: simulations with the same seed have to run alike.
         let streams = |partition: &Partition<Waiter>| -> BTreeSet<StreamKey> {
             let sent = partition.copy().into_iter().flat_map(PartitionLog::sent);
-            let theirs = sent.filter(|(_, from, _)| *from == mark.sender.as_str());
+            let theirs = sent
+                .filter(|(_, from, version)| *from == mark.sender.as_str() && *version <= newest);
             theirs.map(|(stream, ..)| stream.clone()).collect()
         };
         let (until, mut outcome) = (self.clock.now() + SEARCH_TIME, Outcome::Done);
         let mut next = None;
         for (following, partition) in (1u32..).zip(self.partitions()).skip(from as usize) {
             for stream in self.look_at(partition, streams) {
-                match self.remove_from(&stream, key.clone(), part) {
+                match self.remove_from(&stream, key.clone(), scope, not_after_ms, part) {
                     // The other owners are asked as well.
                     Outcome::Done | Outcome::NotOwner => {}
                     failure => outcome = failure,
@@ -72,6 +101,11 @@ impl Router {
                 next = Some(following);
                 break;
             }
+        }
+        // The leader of the search asks only the members that it sees. One that it takes for dead may still own partitions, and
+        // would go on serving the messages.
+        if next.is_none() && !self.topology.load().sees_all_owners() {
+            outcome = Outcome::Busy;
         }
         (part.removing.next).store(next.unwrap_or(0), Ordering::Relaxed);
         let step = SearchStep {
@@ -83,10 +117,22 @@ impl Router {
         outcome
     }
 
-    fn remove_from(&self, stream: &StreamKey, key: Key, part: &RemovalPart) -> Outcome {
+    fn remove_from(
+        &self,
+        stream: &StreamKey,
+        key: Key,
+        scope: MarkScope,
+        not_after_ms: u64,
+        part: &RemovalPart,
+    ) -> Outcome {
         let waiter = |messages, version| Waiter::Removal(part.another(messages, version));
         let removed = self.with_shard(stream, |shard, ctx, _| {
-            shard.streams.remove(ctx, stream, key, waiter)
+            // The version of the mark would come from this same reading of the clock.
+            if ctx.unix_ms() > not_after_ms {
+                self.counters.removals_late.add();
+                return Err(Outcome::Busy);
+            }
+            shard.streams.remove(ctx, stream, key, scope, waiter)
         });
         removed.err().unwrap_or(Outcome::Done)
     }

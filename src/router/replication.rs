@@ -1,45 +1,26 @@
-//! How far replication is: when this node may take over partitions, which chunks it fetches, and how many streams lack copies.
+//! How far replication is: whether this node has a majority, which chunks it fetches, and how many streams lack copies.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::state::Router;
 use super::state::reports::UnderReplicated;
+use super::state::topology::Topology;
 use crate::config::millis;
 use crate::id::NodeId;
 use crate::link::Request;
-use crate::partition::Purpose;
 use crate::ring::view::MemberState;
 use crate::util::lock::locked;
 
 impl Router {
-    /// Returns true once, when this node may begin to take over partitions.
-    pub(super) fn resume_takeover(&self) -> bool {
-        // If other members serve messages, there is nothing to wait for.
-        let has_owner = |id| self.look_at(id, |it| it.owner().is_some());
-        let is_formed = || self.takeover.is_formed(self.clock.since_start());
-        let has_enough = || {
-            self.journal.is_none()
-                || (self.has_min_members() && !self.is_cut_off() && !self.waits_for_absent())
-        };
-        self.has_joined()
-            && self.takeover.is_deferred()
-            && (is_formed() && has_enough() || self.partitions().any(has_owner))
-            && self.takeover.resume()
-    }
-
     /// Asks other nodes for as many chunks as the windows and the disk allow.
     pub(super) fn request_chunks(&self) {
         let journal = self.journal.as_ref().map(|handle| &handle.journal);
-        loop {
-            // A partition without an owner does not wait for the disk. For the others a later tick goes on.
-            let least = if journal.is_some_and(|journal| journal.delays_transfers()) {
-                Purpose::TakeOver
-            } else {
-                Purpose::Replica
-            };
+        // If the disk is behind, a later tick goes on.
+        while !journal.is_some_and(|journal| journal.delays_transfers()) {
             let now = millis(self.clock.since_start());
-            let Some(request) = locked(&self.transfers).next_request(now, least) else {
+            let Some(request) = locked(&self.transfers).next_request(now) else {
                 return;
             };
             let is_sent = self.with_locked(self.mutex_of(request.partition), |shard, ctx, _| {
@@ -80,28 +61,32 @@ impl Router {
         alive.count() >= self.config.node.min_members.into()
     }
 
-    /// Returns whether this node has just started, and waits for members that its data directory names.
-    pub(crate) fn waits_for_absent(&self) -> bool {
-        self.takeover.is_deferred()
-            && self.topology.load().view.census.absent > 0
-            && self.takeover.waits_for_absent(self.clock.since_start())
-    }
-
     /// Returns the number of copies that a message needs now.
     pub(crate) fn min_copies(&self) -> usize {
-        let topology = self.topology.load();
-        (topology.placement).min_copies(&topology.view, self.config.streams.min_copies)
+        (self.topology.load().placement).min_copies(self.config.streams.min_copies)
     }
 
-    /// Returns whether members are absent, and too few are live to accept a message.
+    /// Returns whether this node has joined the map, has a lease, and sees a majority of the voters.
+    pub(crate) fn has_majority(&self) -> bool {
+        self.has_majority_in(&self.topology.load(), self.clock.since_start())
+    }
+
+    /// Like [`Self::has_majority`], for a caller that has the topology and the time.
+    pub(super) fn has_majority_in(&self, topology: &Topology, now: Duration) -> bool {
+        topology.standing.holder.is_some()
+            && topology.placement.sees_majority
+            && self.majority.has_lease(now)
+    }
+
+    /// Returns whether this node has been without a majority for a while.
     pub(crate) fn is_cut_off(&self) -> bool {
-        let topology = self.topology.load();
-        (topology.placement).is_cut_off(&topology.view, self.config.streams.min_copies)
+        self.majority.is_cut_off()
     }
 
-    /// Returns whether this node is not ready until more members come: it is cut off, or waits for `--min-members`.
-    pub(crate) fn lacks_members(&self) -> bool {
-        self.is_cut_off() || !(self.has_taken_over() || self.has_min_members())
+    /// Returns whether enough members live for `--min-copies`.
+    pub(crate) fn has_min_copies(&self) -> bool {
+        let placement = &self.topology.load().placement;
+        placement.absent == 0 || placement.live() >= self.min_copies()
     }
 
     /// Returns whether enough members that stay could store a message without this node.
@@ -113,19 +98,25 @@ impl Router {
 
     /// Returns the number of streams here with too few copies, plus one while a partition lacks an owner or a copy.
     pub fn under_replicated(&self) -> u64 {
+        let (lacking, is_settled) = self.count_lacking();
+        lacking + u64::from(!is_settled)
+    }
+
+    /// Returns the number of streams here with too few copies, and true if no partition is on its way to this node or from it.
+    fn count_lacking(&self) -> (u64, bool) {
         // A partition counts only once its shard has applied the last change.
         let topology = self.topology.load_full();
         let is_applied = || {
             let is_same = Arc::ptr_eq(&self.topology.load(), &topology);
             is_same && self.views_in_progress.load(Ordering::Acquire) == 0
         };
-        let (mut lacking, mut is_settled) = (0, self.has_joined() && is_applied());
+        let (mut lacking, mut is_settled) = (0, self.has_majority() && is_applied());
         self.with_each_shard(|shard, ctx, _| {
             let (streams, settled) = shard.streams.lacking(ctx);
             lacking += streams as u64;
             is_settled &= settled;
         });
-        lacking + u64::from(!is_settled || !is_applied())
+        (lacking, is_settled && is_applied())
     }
 
     /// Returns the last known value of [`Self::under_replicated`] for any member. After a ring change it is at least 1
@@ -145,8 +136,9 @@ impl Router {
     /// Counts this node's under-replicated streams, and reports them to the other nodes if that is due.
     pub(super) fn report_replication(&self) {
         let ring = self.topology.load().view.ring.digest;
-        let streams = self.under_replicated();
-        if streams == 0 && self.has_min_members() && self.takeover.is_allowed() {
+        let (lacking, is_settled) = self.count_lacking();
+        let streams = lacking + u64::from(!is_settled);
+        if is_settled && self.has_joined() && self.has_min_members() {
             self.takeover.complete();
         }
         if self
@@ -168,6 +160,6 @@ impl Router {
             return self.topology.load().others_stay()
                 && shards.any(|it| locked(it).streams.streams_with_data().next().is_some());
         }
-        shards.any(|shard| locked(shard).streams.has_any())
+        shards.any(|shard| self.with_locked(shard, |shard, ctx, _| shard.streams.has_any(ctx)))
     }
 }

@@ -364,13 +364,18 @@ impl Router {
         self.send_reports(shard, ctx);
         let now = self.clock.now();
         for room in std::mem::take(&mut shard.rooms.restless) {
+            let readers = shard.directory.readers(&StreamKey::Room(room.clone()));
+            let is_waiting = readers.iter().any(|reader| reader.is_waiting);
             let known = shard.rooms.by_name.get(&room);
-            let late = known.map(|known| known.late(|ticket| ticket.give_up(now)));
+            let late = known.map(|known| known.late(|ticket| ticket.give_up(now, is_waiting)));
             for session in late.into_iter().flatten() {
                 let who = (&*session, Standing::Gone);
                 self.remove_listener_in(shard, ctx, who, &room);
             }
-            self.settle_room(shard, ctx, &room, None);
+            // A room that waits is settled by the next answer to its registration.
+            if !is_waiting {
+                self.settle_room(shard, ctx, &room, None);
+            }
         }
         shard.repeats.expire(ctx.now);
         self.announce_gaps(shard, ctx.now);

@@ -10,7 +10,6 @@ use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::link::{Answer, Contents, Envelope, Request};
 use crate::partition::{Context, Effect, ReplicaMessage};
-use crate::ring::PartitionId;
 use crate::store::Consumer;
 use crate::util::lock::locked;
 use crate::util::span;
@@ -45,8 +44,13 @@ impl Router {
         // Load the topology under the shard's lock: a newer one is applied to this shard after the lock is released.
         let topology = self.topology.load();
         let access = self.config.access.load();
+        let now = self.clock.since_start();
+        let has_majority = self.has_majority_in(&topology, now);
         let ctx = Context {
-            now: self.clock.since_start(),
+            now,
+            map: &topology.standing.map,
+            has_majority,
+            is_cut_off: !has_majority && self.is_cut_off(),
             unix_us: self.clock.unix_us(),
             sent: &self.sent,
             view: &topology.view,
@@ -54,7 +58,7 @@ impl Router {
             owners: &self.owners,
             config: &self.config.streams,
             rules: &access.rules,
-            disk: self.local_disk(&topology),
+            disk: self.local_disk(),
         };
         let result = f(&mut shard, &ctx, &topology);
         self.carry_out(&mut shard, &ctx, &topology);
@@ -76,20 +80,6 @@ impl Router {
     /// Returns the time until which a message about copies may wait in a link's queue.
     pub(super) fn replica_deadline(&self) -> Instant {
         self.clock.now() + REPLICA_TIMEOUT
-    }
-
-    /// Reports data of a partition that was set aside, because it may have been removed long ago.
-    fn report_set_aside(&self, partition: PartitionId, count: usize) {
-        self.counters.outdated_set_aside.add_many(count as u64);
-        if let Some(copies) = locked(&self.set_aside_warnings).allow() {
-            let _span = span::partition(&self.me, partition.0).entered();
-            tracing::warn!(
-                copies,
-                messages_and_entries = count,
-                "an outdated copy is set aside: it was away for longer than --max-absence, and has missed removals that are \
-                 forgotten by now; its data from before these removals is not used"
-            );
-        }
     }
 
     fn report_given_up(&self, consumer: Consumer, stream: &StreamKey, count: usize) {
@@ -117,11 +107,15 @@ impl Router {
                     // Without a connection drop the message: each new connection begins by comparing both copies.
                     if let Some(link) = link.filter(|link| link.is_connected()) {
                         let now = self.clock.now();
-                        if let ReplicaMessage::Append { offset, .. } = message {
+                        if let ReplicaMessage::Append {
+                            before, operations, ..
+                        } = &message
+                            && !operations.is_empty()
+                        {
                             shard.timed_append.get_or_insert(TimedAppend {
                                 replica: to,
                                 partition,
-                                offset,
+                                offset: before + 1,
                                 sent: now,
                             });
                         }
@@ -164,7 +158,7 @@ impl Router {
                 Effect::Cancelled(count) => {
                     self.counters.open_messages_cancelled.add_many(count as u64);
                 }
-                Effect::SetAside(partition, count) => self.report_set_aside(partition, count),
+                Effect::Propose(change) => self.proposals.push(change),
                 Effect::GivenUp(to, stream, count) => self.report_given_up(to, &stream, count),
                 Effect::LookUp(lookup) => {
                     let (change, archive) = (lookup.change, self.archive.as_ref());

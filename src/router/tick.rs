@@ -24,7 +24,10 @@ impl Router {
                 self.settle(Some(origin), outcome, Some(link.node()));
             }
         }
-        self.update_shards(self.resume_takeover());
+        if self.observe_majority() {
+            self.update_shards(true);
+        }
+        self.update_shards(false);
         self.tick_transfers();
         self.tick_catch_ups();
         self.tick_members(now);
@@ -47,8 +50,12 @@ impl Router {
         self.run_jobs();
     }
 
-    /// Does the work of all shards that is due. `has_new_view` is true if there is a new view.
+    /// Does the work of all shards that is due. `has_new_view` is true if there are other members or another ring, or if this node
+    /// has got or lost its majority.
     pub(super) fn update_shards(&self, has_new_view: bool) {
+        let topology = self.topology.load_full();
+        let registered = (self.reports)
+            .registered_at(topology.links().map(|link| link.node()), topology.routing());
         self.with_each_shard(|shard, ctx, topology| {
             if has_new_view {
                 let is_live = |node: &NodeId| topology.link(node).is_some();
@@ -56,7 +63,12 @@ impl Router {
                 // These rooms may have waited for subscribers that are gone now.
                 (shard.to_deliver).extend(shard.directory.retain_nodes(is_live));
             }
-            let has_moved = shard.streams.take_moved() || has_new_view;
+            if has_new_view {
+                shard.streams.update(ctx, true);
+            } else {
+                shard.streams.tick(ctx);
+            }
+            let has_moved = std::mem::take(&mut shard.streams.has_moved) || has_new_view;
             if has_moved {
                 // Register the readers whose streams have another owner now.
                 let is_outdated =
@@ -64,13 +76,14 @@ impl Router {
                 for (key, id) in shard.directory.readers_of(is_outdated) {
                     self.register(shard, ctx, &key, id);
                 }
-                shard.streams.readers_registered();
             }
-            match (self.takeover.is_allowed(), has_new_view) {
-                (true, true) => shard.streams.on_view(ctx),
-                (true, false) => shard.streams.tick(ctx),
-                (false, _) => {}
-            }
+            shard.streams.note_readers(ctx, registered);
+            let has_news = has_moved || !shard.streams.opened.is_empty();
+            shard.directory.end_waiting(ctx.now, has_news, |partition| {
+                // The map of a node without a majority may be old, so only the owner knows.
+                !ctx.is_waiting(partition)
+                    || ctx.is_cut_off && ctx.owner_elsewhere(partition).is_some()
+            });
             self.serve_opened(shard, ctx);
             shard.awaited.retain(|_, until| ctx.now < *until);
             for key in std::mem::take(&mut shard.to_deliver) {
@@ -78,7 +91,7 @@ impl Router {
             }
             // A backend may not repeat its message, so the message is always sent.
             let is_gone = |it: &Sender| matches!(it, Sender::Session(it) if it.is_gone());
-            for (to, item, outcome) in shard.send_queues.tick(ctx.now, has_new_view, is_gone) {
+            for (to, item, outcome) in shard.send_queues.tick(ctx.now, has_moved, is_gone) {
                 self.send_receipts(&to, vec![item], outcome, &Answer::None, &self.timings.local);
             }
             if has_moved {
@@ -90,6 +103,11 @@ impl Router {
             shard.user_budgets.expire(ctx.now);
             shard.reservations.expire(ctx.now);
         });
+        if self.reports.note_own(topology.routing()) {
+            for link in topology.links() {
+                self.report_registered(link.node());
+            }
+        }
     }
 
     /// Runs the next turn of the room that has waited longest. Returns whether there was one.

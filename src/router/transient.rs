@@ -21,7 +21,7 @@ use crate::link::Contents;
 use crate::link::{Envelope, HOPS_MAX, Request, Traced};
 use crate::protocol::{Recipient, SendRequest, Shared, TransientMessages};
 use crate::ring::PartitionId;
-use crate::store::Meta;
+use crate::store::{Meta, SendCondition};
 use crate::util::lock::locked;
 use crate::util::trace::TraceContext;
 
@@ -140,12 +140,24 @@ impl Router {
         let (mut here, mut unaware) = (Outcome::Offline, Vec::new());
         {
             let shard = &mut *locked(self.mutex_of(partition));
-            if let (false, Contents::Messages(it)) = (to_guests, &envelope.payload)
-                && let Some((copy, _)) = shard.streams.of(partition).served()
-                && !copy.meets(to, || it.from.clone(), envelope.condition)
-            {
-                return self.settle_or_count(envelope, sender, Outcome::NotAllowed);
+            // The copy of a node without a majority may lack changes of members.
+            let served = (shard.streams.of(partition).served()).filter(|_| !self.is_cut_off());
+            if let (false, Contents::Messages(messages)) = (to_guests, &envelope.payload) {
+                let refusal = match served {
+                    Some((copy, _)) => {
+                        (!copy.meets(to, || messages.from.clone(), envelope.condition))
+                            .then_some(Outcome::NotAllowed)
+                    }
+                    None => (envelope.condition == SendCondition::Writer)
+                        .then_some(Outcome::Unreachable),
+                };
+                if let Some(outcome) = refusal {
+                    return self.settle_or_count(envelope, sender, outcome);
+                }
             }
+            let lacks_members = to.is_room() && served.is_none();
+            let misses_removal =
+                |node: &NodeId| lacks_members || shard.directory.misses_removal(to, node);
             for reader in shard.directory.readers(to) {
                 // The listeners of a room may get the message later, so the room takes the sender and answers it then.
                 if let Some(session) = &reader.session {
@@ -156,7 +168,7 @@ impl Router {
                     }
                     continue;
                 }
-                let is_unaware = !to_guests && shard.directory.misses_removal(to, &self.me);
+                let is_unaware = !to_guests && misses_removal(&self.me);
                 let guarded = is_unaware.then(|| Envelope {
                     skips_members: true,
                     ..envelope.clone()
@@ -169,8 +181,11 @@ impl Router {
             }
             if !to_guests {
                 nodes = shard.directory.guest_nodes(to);
-                let misses_removal = |node: &&NodeId| shard.directory.misses_removal(to, node);
-                unaware = nodes.iter().filter(misses_removal).cloned().collect();
+                unaware = nodes
+                    .iter()
+                    .filter(|node| misses_removal(node))
+                    .cloned()
+                    .collect();
             }
         }
         self.counters

@@ -1,4 +1,4 @@
-//! Applies a new view of the members to the links and the shards.
+//! Applies a new view of the members, and a new partition map, to the links and the shards.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -7,50 +7,37 @@ use super::state::Router;
 use super::state::origin::Origin;
 use super::state::peer_link::PeerLink;
 use super::state::topology::Topology;
-use crate::error::Outcome;
+use crate::error::{CloseCode, Outcome};
+use crate::id::NodeId;
 use crate::link::{Envelope, Link, Request};
-use crate::ring::view::{Census, Member, MemberState, View};
+use crate::map::{EntryChanges, Record, Standing};
+use crate::ring::view::{Member, MemberState, View};
 use crate::util::lock::locked;
 
 impl Router {
     /// Starts a cluster with this node as its first member. [`Self::apply_view`] joins an existing cluster.
     pub fn join(&self) {
-        self.views_in_progress.fetch_add(1, Ordering::AcqRel);
-        if self.takeover.join() {
-            self.update_shards(true);
-        }
-        self.views_in_progress.fetch_sub(1, Ordering::AcqRel);
+        self.takeover.join();
     }
 
     /// Applies a new view: opens and closes links, sets the owner of every session, and routes requests again that
-    /// waited for lost members. Calls must not overlap.
+    /// waited for lost members. Calls must not overlap with each other, nor with [`Self::apply_standing`] and [`Self::tick`].
     pub fn apply_view(&self, view: Arc<View>) -> Arc<Topology> {
         let old = self.topology.load_full();
         let links = view.members.iter();
         let new = Arc::new(Topology {
             links: links.map(|member| self.link_for(&old, member)).collect(),
-            ..Topology::alone(view, &self.owners)
+            ..Topology::alone(view, old.standing.clone(), &self.owners)
         });
-        self.views_in_progress.fetch_add(1, Ordering::AcqRel);
-        let before = (self.min_copies(), self.is_cut_off());
-        self.topology.store(Arc::clone(&new));
-        self.log_min_copies(before, &new.view);
-        let has_joined = new.view.accepted && self.takeover.join();
-        if has_joined {
-            self.takeover.defer_while_forming(self.clock.since_start());
+        self.change_topology(&old, &new);
+        if new.view.accepted {
+            self.takeover.join();
         }
         let is_suspect = |member: &Member| member.state == MemberState::Suspect;
         let was_suspect = |member: &Member| old.view.member(&member.id).is_some_and(is_suspect);
         let members = new.view.members.iter();
         let suspicions = members.filter(|member| is_suspect(member) && !was_suspect(member));
         (self.counters.suspicions).add_many(suspicions.count() as u64);
-        // Most views only have other suspicions, which matter to no shard.
-        let is_same =
-            new.placement == old.placement && new.view.ring.digest == old.view.ring.digest;
-        if has_joined || !is_same {
-            self.update_shards(true);
-        }
-        self.views_in_progress.fetch_sub(1, Ordering::AcqRel);
         self.redirects.note_shared_url(&new.view);
         for link in old.links() {
             let current = new.link(link.node());
@@ -59,6 +46,7 @@ impl Router {
             }
             if current.is_none_or(|current| !Arc::ptr_eq(current, link)) {
                 self.retire(link);
+                self.reports.forget(link.node());
                 // A node that drains has reported the end of each session.
                 if old.view.member(link.node()).is_some_and(|it| !it.leaving) {
                     locked(&self.lost_nodes).lose(self.clock.since_start(), link.member.clone());
@@ -68,16 +56,101 @@ impl Router {
         new
     }
 
-    /// Logs a change of the number of copies that a message needs, or of whether this node is cut off.
-    fn log_min_copies(&self, (copies_before, was_cut_off): (usize, bool), view: &View) {
-        let (node, min_copies) = (&self.me, self.min_copies());
-        let Census { known, absent, .. } = view.census;
-        if min_copies != copies_before {
-            tracing::info!(%node, min_copies, known, absent, "--min-copies auto has another value now");
+    /// Applies what this node knows of the partition map now, and of its own place in it.
+    pub fn apply_standing(&self, standing: Standing) {
+        self.majority.set_lease(standing.lease_until);
+        let old = self.topology.load_full();
+        let Standing {
+            map,
+            holder,
+            coordinator,
+            voters,
+            ..
+        } = &old.standing;
+        let is_same = Arc::ptr_eq(map, &standing.map)
+            && (holder, coordinator, voters)
+                == (&standing.holder, &standing.coordinator, &standing.voters);
+        if is_same {
+            if self.observe_majority() {
+                self.update_shards(true);
+            }
+            return;
         }
-        if self.is_cut_off() && !was_cut_off && self.has_joined() {
-            tracing::warn!(%node, min_copies, known, absent,
-                "fewer members are alive than --min-copies: this node accepts no stored messages");
+        let new = Arc::new(Topology {
+            links: old.links.clone(),
+            ..Topology::alone(Arc::clone(&old.view), standing, &self.owners)
+        });
+        self.change_topology(&old, &new);
+    }
+
+    /// Takes the record that this node has to submit to the map, if its partitions have proposed something.
+    pub fn take_proposals(&self) -> Option<Record> {
+        let (unix_us, all) = (self.clock.unix_us(), self.proposals.take());
+        (!all.is_empty()).then_some(Record::Entries(EntryChanges { unix_us, all }))
+    }
+
+    /// Waits until [`Self::take_proposals`] may have a record.
+    pub async fn wait_for_proposals(&self) {
+        self.proposals.wait().await;
+    }
+
+    /// Publishes a topology, and tells the shards what is new in it.
+    fn change_topology(&self, old: &Topology, new: &Arc<Topology>) {
+        self.views_in_progress.fetch_add(1, Ordering::AcqRel);
+        let copies_before = self.min_copies();
+        self.topology.store(Arc::clone(new));
+        let min_copies = self.min_copies();
+        if min_copies != copies_before {
+            let (members, absent) = (new.placement.staying, new.placement.absent);
+            tracing::info!(node = %self.me, min_copies, members, absent, "--min-copies auto has another value now");
+        }
+        // Most views only have other suspicions, which matter to no shard.
+        let is_same =
+            new.placement == old.placement && new.view.ring.digest == old.view.ring.digest;
+        if self.observe_majority() || !is_same {
+            self.update_shards(true);
+        } else if !Arc::ptr_eq(&new.standing.map, &old.standing.map) {
+            // Readers follow their owners with the next tick. That searches all sessions, and records may come much more often.
+            self.with_each_shard(|shard, ctx, _| shard.streams.update(ctx, false));
+        }
+        self.views_in_progress.fetch_sub(1, Ordering::AcqRel);
+    }
+
+    /// Tells another node the routing by which this one has registered its readers.
+    pub(super) fn report_registered(&self, node: &NodeId) {
+        if let Some(routing) = self.reports.own() {
+            // If this is lost, the other node waits for some seconds, or until the next connection.
+            let _ = self.push_to(node, Request::Registered(routing), None);
+        }
+    }
+
+    /// Notes whether this node has a majority. Returns true if that has changed.
+    pub(super) fn observe_majority(&self) -> bool {
+        let was_cut_off = self.is_cut_off();
+        let has_changed = (self.majority).observe(self.clock.since_start(), self.has_majority());
+        let voters = &self.topology.load().standing.voters;
+        match (was_cut_off, self.is_cut_off()) {
+            (false, true) => tracing::warn!(node = %self.me, ?voters,
+                "this node has no majority of the voters: it stores nothing until enough of them are back"),
+            (true, false) => {
+                tracing::info!(node = %self.me, "this node has a majority of the voters again");
+            }
+            _ => {}
+        }
+        // A node that drains gives up its vote, and moves its sessions at its own pace.
+        if !was_cut_off && self.is_cut_off() && self.majority.has_had_one() && !self.is_draining() {
+            self.close_cut_off_sessions();
+        }
+        has_changed
+    }
+
+    /// Closes all sessions, so that their clients try other nodes. Those that come back are admitted.
+    fn close_cut_off_sessions(&self) {
+        let reason = "this node has lost the majority of its cluster: try another";
+        for session in self.sessions_by_shard().flatten() {
+            if session.outbox().finish(CloseCode::TryLater, reason) {
+                self.counters.sessions_cut_off.add();
+            }
         }
     }
 

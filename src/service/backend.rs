@@ -8,17 +8,18 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
+use crate::config::millis;
 use crate::error::{ErrorCode, Outcome};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::inspect::Observation;
 use crate::link::{Answer, Question, Remove, Request};
 use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
-use crate::protocol::api::user::{Removal, UserReport};
+use crate::protocol::api::user::{IdempotencyKey, Removal, UserReport};
 use crate::protocol::presence::{Clients, LIST_BYTES_MAX};
 use crate::protocol::room::RosterPage;
 use crate::protocol::{Messages, Page, SendRequest};
-use crate::router::{BackendReceipt, PendingReceipt, Router};
-use crate::store::{Key, SentMark};
+use crate::router::{BackendReceipt, DELAY_MAX, PendingReceipt, Router};
+use crate::store::{Key, MessageKey, SentMark, Version};
 use crate::util::trace::TraceContext;
 
 /// Maximum bytes of messages from backends without a receipt on one node, a guess. Above it they get `rate_limited`.
@@ -71,7 +72,19 @@ impl BackendService {
         trace: Option<TraceContext>,
     ) -> oneshot::Receiver<BackendReceipt> {
         let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_of(send));
-        self.send_with(memory.ok(), from, send, trace)
+        let read_at = Some(self.router.since_start());
+        self.send_with(memory.ok(), read_at, from, send, trace)
+    }
+
+    /// Like [`Self::send`], for the program that runs this node. Its messages are sent after a standstill too: it has stood
+    /// still as well, and need not look at their receipts.
+    pub fn send_for_program(
+        &self,
+        from: &UserId,
+        send: &SendRequest<'_>,
+    ) -> oneshot::Receiver<BackendReceipt> {
+        let memory = Arc::clone(&self.capacity).try_acquire_many_owned(memory_of(send));
+        self.send_with(memory.ok(), None, from, send, None)
     }
 
     /// Like [`Self::send`], but waits for capacity for up to `--request-timeout`, and then for the receipt. So a caller
@@ -89,7 +102,8 @@ impl BackendService {
         };
         let permits = tokio::time::timeout_at(self.router.deadline().into(), permits).await;
         let (_share, memory) = permits.ok().flatten().unzip();
-        let receipt = self.send_with(memory, from, send, trace);
+        let read_at = Some(self.router.since_start());
+        let receipt = self.send_with(memory, read_at, from, send, trace);
         receipt.await.unwrap_or_else(|_| ErrorCode::Unknown.into())
     }
 
@@ -97,6 +111,7 @@ impl BackendService {
     fn send_with(
         &self,
         memory: Option<OwnedSemaphorePermit>,
+        read_at: Option<Duration>,
         from: &UserId,
         send: &SendRequest<'_>,
         trace: Option<TraceContext>,
@@ -105,8 +120,11 @@ impl BackendService {
         counters.messages_of_backends.add();
         counters.received_bytes.add_many(send.body.len() as u64);
         let (sender, receipt) = oneshot::channel();
-        if let Some(memory) = memory {
-            let pending = PendingReceipt::new(sender, memory);
+        // The node may have stood still in the middle of a list of messages.
+        if read_at.is_some_and(|read_at| self.router.is_stale(read_at)) {
+            let _ = sender.send(ErrorCode::Unreachable.into());
+        } else if let Some(memory) = memory {
+            let pending = PendingReceipt::new(sender, memory, read_at);
             self.router.send_for_backend(from, send, trace, pending);
         } else {
             self.router.note_over_rate(from, None, send);
@@ -298,17 +316,53 @@ impl BackendService {
     ///
     /// Fails with [`ErrorCode::Unreachable`] if the mark has too few copies, and with [`ErrorCode::Unknown`] if a member has
     /// not finished its search for a sender's messages in time. Some or all messages may be removed all the same.
-    pub async fn remove(&self, removal: &Removal) -> Result<u64, ErrorCode> {
+    ///
+    /// A repeat with the same `key` finishes what the first call has left, and removes nothing newer.
+    pub async fn remove(
+        &self,
+        removal: &Removal,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<u64, ErrorCode> {
+        let id = key.map(|key| match removal {
+            Removal::AllIn(stream) => key.id(stream, "messages"),
+            Removal::SentBy(sender) => key.id(&sender.into(), "sent"),
+        });
+        self.remove_once(removal, id).await
+    }
+
+    /// Like [`Self::remove`], with the `id` by which the owner of the mark recognises a repeat.
+    pub(super) async fn remove_once(
+        &self,
+        removal: &Removal,
+        id: Option<MessageKey>,
+    ) -> Result<u64, ErrorCode> {
+        // The streams that a search visits cannot tell a repeat from the first call, so both remove only up to the version of
+        // the mark. That has to cover the messages of an owner whose clock is ahead.
+        let spares_newer = id.is_some() && matches!(removal, Removal::SentBy(_));
+        let above = if spares_newer {
+            self.latest_clock().await
+        } else {
+            Version::default()
+        };
         let deadline = self.router.deadline();
         let (stream, key) = match removal {
             Removal::AllIn(stream) => (stream.clone(), Key::Messages),
             Removal::SentBy(sender) => (sender.into(), Key::Sent),
         };
-        let mut removed = 0;
+        let (mut removed, mut failure) = (0, ErrorCode::Unreachable);
         let version = loop {
             let owner = self.router.topology().owner(stream.as_str());
             let (stream, key) = (stream.clone(), key.clone());
-            let answer = self.remove_at(&owner, Remove::Mark { stream, key }, deadline);
+            let answer = self.remove_at(
+                &owner,
+                Remove::Mark {
+                    stream,
+                    key,
+                    above,
+                    id,
+                },
+                deadline,
+            );
             if let Some((
                 outcome,
                 Answer::Removed {
@@ -320,8 +374,12 @@ impl BackendService {
                 if outcome == Outcome::Done {
                     break version;
                 }
+                if outcome == Outcome::Unknown {
+                    // The owner has the mark, and commits it when its replicas answer.
+                    failure = ErrorCode::Unknown;
+                }
             }
-            self.pause(deadline, ErrorCode::Unreachable).await?;
+            self.pause(deadline, failure).await?;
         };
         let Removal::SentBy(sender) = removal else {
             return Ok(removed);
@@ -332,7 +390,7 @@ impl BackendService {
             let nodes = topology.links().map(|link| link.node());
             let searches = nodes
                 .chain([self.router.me()])
-                .map(|node| self.search_at(node, &mark));
+                .map(|node| self.search_at(node, &mark, spares_newer));
             let mut is_done = true;
             for (messages, has_searched_all) in join_all(searches).await {
                 removed += messages;
@@ -347,13 +405,25 @@ impl BackendService {
         }
     }
 
+    /// Returns a version that the wall clock of no live node has reached. It waits only briefly for one that does not answer.
+    async fn latest_clock(&self) -> Version {
+        let nodes = self.router.live_nodes();
+        let deadline = self.router.deadline().min(self.router.now() + DELAY_MAX);
+        let clocks = join_all(nodes.iter().map(|node| self.clock_of(node, deadline))).await;
+        let latest_ms = clocks.into_iter().flatten().max().unwrap_or_default();
+        Version::at_ms(latest_ms.saturating_add(1))
+    }
+
     /// Removes a sender's messages in a node's streams. Returns their number, and whether the node has searched all streams.
-    async fn search_at(&self, node: &NodeId, mark: &SentMark) -> (u64, bool) {
+    async fn search_at(&self, node: &NodeId, mark: &SentMark, spares_newer: bool) -> (u64, bool) {
         let (mut removed, mut is_done, mut from) = (0, true, 0);
         loop {
-            let mark = mark.clone();
-            let answer =
-                self.remove_at(node, Remove::Search { mark, from }, self.router.deadline());
+            let search = Remove::Search {
+                mark: mark.clone(),
+                from,
+                spares_newer,
+            };
+            let answer = self.remove_at(node, search, self.router.deadline());
             let Some((outcome, Answer::Removed { messages, next, .. })) = answer.await else {
                 return (removed, false);
             };
@@ -367,20 +437,48 @@ impl BackendService {
         }
     }
 
+    /// Has a node carry out a removal. Like a change of members, it is valid only for a short time on that node's own clock. So
+    /// it does not begin after its own repeat if either node stands still.
     async fn remove_at(
         &self,
         node: &NodeId,
         remove: Remove,
         deadline: Instant,
     ) -> Option<(Outcome, Answer)> {
-        let answer = if node == self.router.me() {
-            let answer = self.router.remove_and_wait(remove);
+        let clock_ms = self.clock_of(node, deadline).await?;
+        if self.router.has_just_woken() {
+            return None;
+        }
+        let now = self.router.now();
+        let valid_for = DELAY_MAX.min(deadline.saturating_duration_since(now));
+        let not_after_ms = clock_ms.saturating_add(millis(valid_for));
+        if node == self.router.me() {
+            let answer = self.router.remove_and_wait(remove, not_after_ms);
             tokio::task::yield_now().await;
-            answer
-        } else {
-            (self.router).request_and_wait(node, Request::Remove(remove), deadline)
+            return answer.await.ok();
+        }
+        let request = Request::Remove {
+            remove,
+            not_after_ms,
         };
-        answer.await.ok()
+        let answer = self.router.request_and_wait(node, request, deadline).await;
+        if matches!(answer, Ok((Outcome::Unknown, Answer::None))) {
+            // The request may still be on its way.
+            tokio::time::sleep(valid_for.saturating_sub(self.router.now() - now)).await;
+        }
+        answer.ok()
+    }
+
+    /// Returns the wall clock of a node in milliseconds since the Unix epoch, or `None` if the node has not answered.
+    async fn clock_of(&self, node: &NodeId, deadline: Instant) -> Option<u64> {
+        if node == self.router.me() {
+            return Some(self.router.unix_ms());
+        }
+        let answer = self.router.request_and_wait(node, Request::Clock, deadline);
+        match answer.await {
+            Ok((_, Answer::Count(unix_ms))) => Some(unix_ms),
+            _ => None,
+        }
     }
 
     /// Compacts the data directories of all live members, and returns their ids, sorted. What was removed before the call

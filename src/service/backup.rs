@@ -197,9 +197,7 @@ impl BackupService {
             tokio::task::yield_now().await;
             let answer = self.router.save_and_wait(cursor.clone(), deadline).await;
             self.check_readable()?;
-            if let Ok((Outcome::Done, Answer::Saved(mut part))) = answer {
-                // A node that is cut off takes over all partitions, with what little it has of them.
-                part.may_lack |= self.router.lacks_members();
+            if let Ok((Outcome::Done, Answer::Saved(part))) = answer {
                 return Ok(*part);
             }
             self.pause(deadline, cursor.partition).await?;
@@ -209,7 +207,6 @@ impl BackupService {
     /// Carries out one step of a restore.
     pub async fn restore(&self, request: RestoreRequest) -> Result<RestoreReply, BackupError> {
         let RestoreRequest { backup, step } = request;
-        self.check_nothing_lost()?;
         let (progress, mut skipped) = (self.progress(backup).await?, Skipped::default());
         self.check_ready()?;
         let blocks = match (step, progress) {
@@ -284,7 +281,6 @@ impl BackupService {
     /// Stores the progress of a restore. All its states have one version, so the greater number wins, and the mark wins over
     /// all numbers, whichever node's clock is wrong. The mark is forgotten like any other.
     async fn record(&self, backup: u64, value: Value) -> Result<(), BackupError> {
-        self.check_nothing_lost()?;
         let version = Version(1);
         let state = Versioned { version, value };
         let entry = SavedStream::of_entry(progress_room(), progress_key(backup), state);
@@ -352,14 +348,6 @@ impl BackupService {
         }
     }
 
-    /// Fails if the blocks that the progress counts may be gone with their nodes.
-    fn check_nothing_lost(&self) -> Result<(), BackupError> {
-        if self.router.topology().view.census.may_lack {
-            return Err(BackupError::MayLack);
-        }
-        Ok(())
-    }
-
     fn check_ready(&self) -> Result<(), BackupError> {
         let why = self.readiness.why_not_ready();
         why.map_or(Ok(()), |why| Err(BackupError::NotReady(why)))
@@ -368,7 +356,13 @@ impl BackupService {
     /// Like [`Self::check_ready`], but passes where the node waits for an operator, who may want a backup first.
     fn check_readable(&self) -> Result<(), BackupError> {
         match self.readiness.not_ready() {
-            None | Some(NotReady::CutOff | NotReady::TooFewMembers | NotReady::DiskFails) => Ok(()),
+            None
+            | Some(
+                NotReady::NoMajority
+                | NotReady::TooFewCopies
+                | NotReady::TooFewMembers
+                | NotReady::DiskFails,
+            ) => Ok(()),
             Some(why) => Err(BackupError::NotReady(why.as_str())),
         }
     }

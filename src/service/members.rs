@@ -6,8 +6,8 @@ use tokio::sync::oneshot;
 
 use super::backend::BackendService;
 use crate::error::{ErrorCode, Refusal};
-use crate::id::{RoomName, UserId};
-use crate::protocol::api::user::Removal;
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::protocol::api::user::{IdempotencyKey, Removal};
 use crate::protocol::conversation::{
     Conversations, ENTRIES_MAX, MemberPage, MemberUpdate, MembersQuery, RoomsQuery,
 };
@@ -54,21 +54,39 @@ impl BackendService {
         self.call(LARGE, begin).await
     }
 
-    /// Erases the messages and the members of a room, and returns the number of the messages.
-    pub async fn erase_room(&self, room: &RoomName) -> Result<u64, Refusal> {
-        let begin = |done| self.router.erase_room(room.clone(), done);
+    /// Erases the messages and the members of a room, and returns the number of the messages. A repeat with the same `key`
+    /// erases nothing.
+    pub async fn erase_room(
+        &self,
+        room: &RoomName,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<u64, Refusal> {
+        let id = key.map(|key| key.id(&StreamKey::Room(room.clone()), "erase room"));
+        let begin = |done| self.router.erase_room(room.clone(), id, done);
         self.call(LARGE, begin).await
     }
 
     /// Erases the memberships, the inbox and the sent messages of a user, and returns the number of these messages. The
-    /// memberships go first, because they are rights to send more. After an error a repeat does the rest.
-    pub async fn erase_user(&self, user: &UserId) -> Result<u64, Refusal> {
-        let begin = |done| self.router.erase_memberships(user.clone(), done);
+    /// memberships go first, because they are rights to send more. After an error a repeat does the rest. With the same `key`
+    /// it does no part twice.
+    pub async fn erase_user(
+        &self,
+        user: &UserId,
+        key: Option<&IdempotencyKey>,
+    ) -> Result<u64, Refusal> {
+        let id = |part| key.map(|key| key.id(&user.into(), part));
+        let begin = |done| {
+            self.router
+                .erase_memberships(user.clone(), id("erase memberships"), done);
+        };
         self.call(LARGE, begin).await?;
         let mut removed = 0;
-        for removal in [Removal::AllIn(user.into()), Removal::SentBy(user.clone())] {
+        for (removal, part) in [
+            (Removal::AllIn(user.into()), "erase inbox"),
+            (Removal::SentBy(user.clone()), "erase sent"),
+        ] {
             let message = "a node has not answered; the memberships have ended, but messages may still be there";
-            let result = self.remove(&removal).await;
+            let result = self.remove_once(&removal, id(part)).await;
             removed += result.map_err(|code| Refusal::new(code, message))?;
         }
         Ok(removed)

@@ -6,6 +6,7 @@ mod inspector;
 mod liveness;
 mod members;
 mod readiness;
+mod standstill;
 
 pub(crate) use self::backend::{BackendService, ROOMS_MAX};
 pub(crate) use self::backup::BackupService;

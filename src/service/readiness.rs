@@ -17,9 +17,9 @@ pub(super) enum NotReady {
     WrongClock,
     NotJoined,
     DiskFails,
-    CutOff,
+    NoMajority,
+    TooFewCopies,
     TooFewMembers,
-    WaitsForAbsent,
     TakesOver,
 }
 
@@ -34,9 +34,9 @@ impl NotReady {
             }
             Self::NotJoined => "no other node has answered yet",
             Self::DiskFails => "the data directory cannot be written",
-            Self::CutOff => "fewer members are alive than --min-copies",
+            Self::NoMajority => "no majority of the voters is in reach",
+            Self::TooFewCopies => "fewer members are alive than --min-copies",
             Self::TooFewMembers => "fewer members are alive than --min-members",
-            Self::WaitsForAbsent => "members that the data directory names are not back yet",
             Self::TakesOver => "streams are being taken over",
         }
     }
@@ -90,14 +90,14 @@ impl Readiness {
             Some(NotReady::NotJoined)
         } else if router.disk_state() == Some(DiskState::Refusing) && !router.others_can_store() {
             Some(NotReady::DiskFails)
+        } else if !router.has_taken_over() && !router.has_min_members() {
+            Some(NotReady::TooFewMembers)
         } else if router.is_cut_off() {
-            Some(NotReady::CutOff)
+            Some(NotReady::NoMajority)
+        } else if !router.has_min_copies() {
+            Some(NotReady::TooFewCopies)
         } else if router.has_taken_over() {
             None
-        } else if !router.has_min_members() {
-            Some(NotReady::TooFewMembers)
-        } else if router.waits_for_absent() {
-            Some(NotReady::WaitsForAbsent)
         } else {
             Some(NotReady::TakesOver)
         }

@@ -133,8 +133,6 @@ pub(super) struct Disk {
     damaged: BTreeSet<String>,
     set_aside: SetAside,
     marker: Marker,
-    /// The [`Journal::count`] that includes the marks of a loss which this process has found.
-    loss_marked_at: u64,
     /// Groups that need a new checkpoint before the older journals can go. The journal knows of further ones.
     stale: BTreeSet<usize>,
     needs_repair: bool,
@@ -149,7 +147,7 @@ pub(super) struct Disk {
 }
 
 impl Disk {
-    /// Takes over what was found in the directory. The copies must have their journal, and the marks of a loss, by now.
+    /// Takes over what was found in the directory. The map's files must know of a loss by now.
     pub fn new(settings: Settings, lock: Option<Lock>, found: Recovered, has_gaps: bool) -> Self {
         let stays_complete = settings.journal.is_strict && found.loss.is_none();
         let is_new = found.files.is_empty();
@@ -167,7 +165,6 @@ impl Disk {
             } else {
                 Marker::Wrong
             },
-            loss_marked_at: settings.journal.count(),
             stale: if has_gaps {
                 (0..GROUPS).collect()
             } else {
@@ -221,7 +218,7 @@ impl Disk {
             self.append(source, taken.records)?;
         }
         let written = (!self.needs_repair).then_some(taken.count);
-        if journal.is_strict && written.is_some_and(|count| count >= self.loss_marked_at) {
+        if journal.is_strict && written.is_some() {
             self.mark_complete()?;
         }
         let request = self.request.filter(|it| it.after_count <= taken.count);

@@ -8,7 +8,7 @@
 //! | `record`, `manifest` | files of checksummed records, and the list of those that count |
 //! | `recovery`, `set_aside` | reading at the start: what is damaged or missing, and where a damaged file goes |
 //! | `disk` | appending to the journal, compaction, and the repair after a failure |
-//! | `members` | the file that names the other nodes |
+//! | `map_files` | the log of the partition map, and the tokens of the last processes |
 //! | `keys` | the files with the last keys of identity providers |
 //! | `archive` | the file with the counts of the archive's writers |
 //! | `writer` | the task that drives `disk`, and tells the router what is written |
@@ -20,7 +20,7 @@ mod disk;
 mod error;
 pub(crate) mod keys;
 mod manifest;
-pub(crate) mod members;
+pub(crate) mod map_files;
 mod record;
 mod recovery;
 mod set_aside;
@@ -34,7 +34,6 @@ use self::data_dir::Lock;
 use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
-use self::members::Found;
 use self::recovery::Recovered;
 pub(crate) use self::writer::JournalWriter;
 use crate::config::{Config, DiskSync};
@@ -109,20 +108,24 @@ fn open_directory(router: Router, config: &Config, path: &Path) -> Result<Journa
         requests: Arc::clone(&handle.compactions),
     };
     let (urgent, has_gaps) = (Arc::clone(&handle.urgent), replay.needs_checkpoints());
-    let router = router.with_journal(handle, replay.end(), found.loss.is_some());
+    let copies = replay.end();
+    let had_copies = !copies.is_empty();
+    let router = router.with_journal(handle, copies);
     let is_new = found.files.is_empty();
+    let noted = if is_new || found.loss.is_some() {
+        map_files::note_loss(path, found.loss)
+    } else {
+        Ok(())
+    };
     let writer = JournalWriter {
-        found: match found.loss {
-            _ if is_new => Found::Nothing,
-            Some(_) => Found::Part,
-            None => Found::All,
-        },
+        had_copies,
+        is_intact: !is_new && found.loss.is_none(),
         router: Arc::new(router),
         journal,
         urgent,
         disk: Arc::new(Mutex::new(Disk::new(settings, lock, found, has_gaps))),
     };
-    let started = locked(&writer.disk).start(&*writer.router);
+    let started = noted.and_then(|()| locked(&writer.disk).start(&*writer.router));
     if let Err(error) = started {
         // The kernel makes a file system read-only when its disk fails. One without files was mounted so by mistake.
         let was_writable = error.kind() == io::ErrorKind::ReadOnlyFilesystem && !is_new;

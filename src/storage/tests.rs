@@ -20,7 +20,7 @@ use crate::id::{NodeId, StreamKey, UserId};
 use crate::protocol::{Qos, Receipt, Recipient, SendMeta, SendRequest};
 use crate::router::BackendReceipt;
 use crate::router::RouterConfig;
-use crate::router::tests::view;
+use crate::router::tests::{found, view};
 use crate::runtime::clock::SystemClock;
 use crate::service::BackendService;
 
@@ -56,7 +56,7 @@ async fn messages_are_refused_while_the_disk_stalls_and_accepted_afterwards() {
     let gate = Arc::clone(&journal_writer.disk);
     let stop = CancellationToken::new();
     let journal_writer = tokio::spawn(journal_writer.run(stop.clone()));
-    node.join();
+    found(&node);
     let ticking = Arc::clone(&node);
     let ticks = tokio::spawn(async move {
         loop {
@@ -120,7 +120,7 @@ async fn a_node_that_stops_reports_and_replaces_a_deleted_file() {
     journal_writer.unwrap().run(stop).await;
     assert_eq!(first.counters().disk_errors.get(), 1);
     let (_, journal_writer) = open(node(&config), &config).unwrap();
-    assert_eq!(journal_writer.unwrap().found, Found::All);
+    assert!(journal_writer.unwrap().is_intact);
 }
 
 #[test]

@@ -10,7 +10,6 @@ use tokio::time::{MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::{Commit, Disk, Source};
-use super::members::Found;
 use crate::config::DiskSync;
 use crate::ring::PartitionId;
 use crate::router::Router;
@@ -46,8 +45,10 @@ pub(crate) struct JournalWriter {
     /// Notified when something must be written at once.
     pub(super) urgent: Arc<Notify>,
     pub(super) disk: Arc<Mutex<Disk>>,
-    /// What the directory had when the node started.
-    pub found: Found,
+    /// When the node started, the directory had files, with all that the last process has confirmed.
+    pub is_intact: bool,
+    /// It had copies of partitions, whole or not.
+    pub had_copies: bool,
 }
 
 impl JournalWriter {

@@ -159,7 +159,7 @@ impl PartitionLog {
         self.feed.remove(Consumer::Readers, key, &offsets);
     }
 
-    /// Returns the stored message that a record is about. Only a merge brings back one that was amended.
+    /// Returns the stored message that a record is about. Only a restore brings back one that was amended.
     fn stored(&self, key: &StreamKey, record: &MessageRecord) -> Option<&Entry> {
         let mut named = self
             .stream(key)?
@@ -197,33 +197,14 @@ impl PartitionLog {
             };
             (
                 offset,
-                Entry::new(it.position.offset, 0, message, it.version, &[]),
+                Entry::new(it.position.offset, 0, message, it.version, false),
             )
         };
         all.map(entry).collect()
     }
-
-    /// Returns the operations that apply the edits of one side of a split to the messages that the other side still had.
-    pub(super) fn merging_amendments(&self) -> Vec<Operation> {
-        let lanes = self.feed.lanes(Consumer::Readers);
-        let all = lanes.flat_map(|(key, lane)| {
-            last_states(lane, Offset::MAX)
-                .into_iter()
-                .map(move |(_, it)| (key, it))
-        });
-        let replacing = |(key, amended): (_, MessageRecord)| {
-            let entry = self.stored(key, &amended)?;
-            let mut record = self.record_of(entry, Offset::MAX);
-            // The mark of a delete has done its work already.
-            let is_later = !amended.message.is_deleted() && record.update(&amended);
-            is_later.then(|| entry.replacing(key, &record.message, record.revision))
-        };
-        all.filter_map(replacing).collect()
-    }
 }
 
-/// Returns the latest state of each message that was amended up to an offset, by the offset of its last amendment. After a merge
-/// these two may be different amendments.
+/// Returns the latest state of each message that was amended up to an offset, by the offset of its last amendment.
 fn last_states(lane: &Lane, through: Offset) -> Vec<(Offset, MessageRecord)> {
     let mut states = IndexMap::new();
     for (offset, record) in lane

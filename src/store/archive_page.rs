@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::feed_event::{MessageRecord, SortKey};
-use super::history::{Ballot, Offset, Position};
+use super::history::{EpochId, Offset, Position};
 use super::limits::Millis;
 use super::log::PartitionLog;
 use super::read::Served;
@@ -38,7 +38,7 @@ pub struct PageQuery {
 struct Search {
     offset: Offset,
     /// The epochs whose offsets can be compared with it.
-    epochs: Vec<Ballot>,
+    epochs: Vec<EpochId>,
     /// Messages of other epochs count up to this offset, because clients get positions in later epochs than those of the messages.
     others_through: Offset,
     /// The rank of the best message so far; lower is better.
@@ -106,8 +106,8 @@ impl ArchivePage {
         if self.is_known {
             let mut later =
                 (copy.stream(key).into_iter()).flat_map(|it| it.after(at.offset.saturating_sub(1)));
-            // A message that a merge has appended may be older than some before the position.
-            let next = later.find(|it| it.offset == at.offset || it.earlier().is_empty());
+            // A message that a restore has appended may be older than some before the position.
+            let next = later.find(|it| it.offset == at.offset || !it.is_restored());
             self.end = next.map(|entry| copy.record_of(entry, 0));
             // An offset before all that the stream has may be one of an earlier cluster, whatever its epoch says.
             let is_inside =
@@ -180,9 +180,9 @@ impl ArchivePage {
         let Some(stream) = served.stream else {
             return Coverage::Lacking;
         };
-        // All that the stream has dropped is older than such a message. A merge appends old ones.
+        // All that the stream has dropped is older than such a message. A restore appends old ones.
         let whole_after = whole_after(served.copy, &self.query.stream, stream);
-        let is_recent = |it: &Entry| it.offset > whole_after && it.earlier().is_empty();
+        let is_recent = |it: &Entry| it.offset > whole_after && !it.is_restored();
         // After a loss or a restore the archive may have messages that the stream never had.
         let history = served.copy.history();
         let after_loss = history
@@ -190,7 +190,7 @@ impl ArchivePage {
             .iter()
             .rfind(|it| it.lossy)
             .map_or(0, |it| it.first);
-        let began = Version::at_ms(history.root().unwrap_or_default().owner.started_ms);
+        let began = Version(history.root().unwrap_or_default().began_us);
         let is_sure = |it: &Entry| is_recent(it) && it.offset >= after_loss && it.version >= began;
         let mut is_rest_hidden = false;
         for entry in stream.through(served.committed).rev() {
@@ -289,7 +289,7 @@ impl ArchivePage {
             bytes += record.message.size();
             page.push(record);
         }
-        // The feed and the archive may have a merged message with two offsets.
+        // The feed and the archive may have a restored message with two offsets.
         page.dedup_by(|one, next| one.is_same(next, self.query.dedupe_ms));
         page.reverse();
         (page, more)

@@ -331,7 +331,7 @@ impl PartitionLog {
                     promised_bytes += ENTRY_BYTES + message.size();
                 }
                 // The first message of each part is enough for `Entry::is_restored`.
-                let earlier = (operations.len() == first).then_some(Position::START);
+                let is_restored = operations.len() == first;
                 if stream.is_room() {
                     number = saved.number.max(number + 1);
                 }
@@ -345,7 +345,7 @@ impl PartitionLog {
                         number,
                         is_read: false,
                     },
-                    earlier: earlier.into_iter().collect(),
+                    is_restored,
                 });
                 offset = Some(self.end() + operations.len() as Offset);
             }
@@ -379,7 +379,7 @@ impl PartitionLog {
     }
 
     /// Returns true if history that a stream lacks precedes what the stream has left after an eviction. Versions rise
-    /// within a stream, except after a merge, so a remembered id counts, too.
+    /// within a stream, except after a restore, so a remembered id counts, too.
     fn has_evicted(&self, stream: &Stream, key: &MessageKey, version: Version) -> bool {
         let (first, last) = (stream.entries.front(), stream.entries.back());
         let is_known = || self.accepted(key).is_some();

@@ -1,4 +1,4 @@
-//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in docs/replication.md.
+//! Messages that change: edits, deletes, appends and cancels; see "Messages that change" in docs/stored-data.md.
 //!
 //! A change is stored in the entry of its target, as a [`Step`], so it goes wherever that message goes, and counts in no
 //! limit of messages. A later operation *folds* committed steps into the message. Only the offset of the last one stays.
@@ -231,20 +231,6 @@ impl Entry {
         self.set_changes(folded, later);
     }
 
-    /// Returns the entry without a trace of the offsets after `end`. Changes that are folded stay in the text, so the
-    /// entry has to be merged into the result before that is served.
-    pub(super) fn before(&self, end: Offset) -> Self {
-        let mut entry = self.clone();
-        if let Some(revision) = self.revision() {
-            let mut folded = revision.folded.clone();
-            if folded.offset > end {
-                folded.offset = 0;
-            }
-            entry.set_changes(folded, self.steps_through(end).iter().cloned());
-        }
-        entry
-    }
-
     // ---- for readers ----------------------------------------------------------------------------
 
     fn target(&self, kind: ChangeKind) -> MessageChange<'_> {
@@ -320,8 +306,8 @@ impl Entry {
         self.replacing(stream, &self.message.deleted(), version)
     }
 
-    /// Returns the operation that cancels an open message whose sender has fallen silent. It has the lowest possible
-    /// version, so that it loses against any later append on the other side of a split.
+    /// Returns the operation that cancels an open message whose sender has fallen silent. Its version is the one after
+    /// that of the message's last change.
     pub(crate) fn cancelling(&self, stream: &StreamKey) -> Operation {
         let meta = Meta {
             change: Some(self.target(ChangeKind::Cancel)),
@@ -567,9 +553,9 @@ impl PartitionLog {
         self.change_entry(key, at, target, |stream, place| stream.fold(place, through));
     }
 
-    // ---- merges and backups ---------------------------------------------------------------------
+    // ---- backups --------------------------------------------------------------------------------
 
-    /// Returns a message of another copy or of a backup as this copy takes it: deleted, if a mark says so.
+    /// Returns a message of a backup as this copy takes it: deleted, if a mark says so.
     pub(super) fn unless_deleted(
         &self,
         key: &StreamKey,
@@ -594,85 +580,4 @@ impl PartitionLog {
         let covered = named.filter(|it| it.version <= mark && !it.is_deleted());
         covered.map(|it| it.deleting(stream, mark)).collect()
     }
-
-    /// Returns the operations that merge the changes of another copy into this one, which has its messages and keyed
-    /// entries already. Only what has changed after `since` is looked at. `is_new` says whether this copy lacked the
-    /// other one's operation at an offset.
-    ///
-    /// Each message that the other copy has changed is replaced, even by the same text: readers of either copy may lack it.
-    pub(super) fn merging_changes(
-        &self,
-        other: &Self,
-        since: Offset,
-        is_new: impl Fn(Offset) -> bool,
-    ) -> Vec<Operation> {
-        let mut operations = Vec::new();
-        for key in other.changed_after(since) {
-            let (Some(here), Some(there)) = (self.stream(&key), other.stream(&key)) else {
-                continue;
-            };
-            if there.changes.is_none() && self.marks() == 0 {
-                continue;
-            }
-            let has_changed = |it: &Entry| it.revision().is_some() && it.last_change() > since;
-            for theirs in other
-                .messages(&key)
-                .filter(|it| is_new(it.last_change()) || has_changed(it))
-            {
-                let Some(own) = counterpart(here, there, theirs) else {
-                    continue;
-                };
-                // A copy with a gap claims a change that it has skipped, so an operation may be known and not be here.
-                let lacks =
-                    is_new(theirs.last_change()) || theirs.change_version() > own.change_version();
-                if lacks && (theirs.revision().is_some() || own.is_deleted()) {
-                    let version = own.change_version().max(theirs.change_version());
-                    let message = self.unless_deleted(&key, merged(own, theirs), own.version);
-                    operations.push(own.replacing(&key, &message, version));
-                }
-            }
-        }
-        // The other copy may have dropped what it has deleted.
-        let marks = other.keyed_entries(None).filter(|it| it.offset > since);
-        operations
-            .extend(marks.flat_map(|it| self.deleting(&it.stream, &it.key, it.state.version)));
-        operations
-    }
-}
-
-/// Returns the message of `here` that is the same as `theirs` of `there`. Versions tell the messages of a reused id apart.
-/// They differ only if both sides of a split have accepted the message, and then it is the last one with its id.
-fn counterpart<'a>(here: &'a Stream, there: &Stream, theirs: &'a Entry) -> Option<&'a Entry> {
-    let (from, id) = (theirs.message.from(), theirs.message.id());
-    let same = here.named(from, id).find(|it| it.version == theirs.version);
-    same.or_else(|| {
-        let is_last = there.named(from, id).next()?.offset == theirs.offset;
-        here.named(from, id).next().filter(|_| is_last)
-    })
-}
-
-/// Returns the state that a message gets if two copies have changed it independently.
-fn merged(own: &Entry, theirs: &Entry) -> Message {
-    let (mut winner, mut loser) = (own.as_of(Offset::MAX), theirs.as_of(Offset::MAX));
-    if winner.is_deleted() || loser.is_deleted() {
-        return own.message.deleted();
-    }
-    if theirs.change_version() > own.change_version() {
-        std::mem::swap(&mut winner, &mut loser);
-    }
-    let (mut state, mut body) = (winner.state(), winner.body());
-    let is_edited = [state, loser.state()].contains(&Some(MessageState::Edited));
-    if let (false, Some(short), Some(long)) = (is_edited, text_of(body), text_of(loser.body()))
-        && long.starts_with(short)
-    {
-        // The sender has repeated appends on the winner's side, or that side has missed some.
-        if state == Some(MessageState::Open) && (long != short || loser.state().is_none()) {
-            state = loser.state();
-        }
-        body = loser.body();
-    }
-    let mut message = own.message.in_state(state, body);
-    // A user's text on either side puts the message into that user's account.
-    message.author = winner.author.max(loser.author);
-    message
 }

@@ -17,6 +17,9 @@ pub const PART_BYTES: usize = 256 * 1024;
 /// Approximate size of an id, of a floor, and of a stream or message without its text, in bytes.
 const ITEM_BYTES: usize = 48;
 
+/// Maximum number of kept operations in one change.
+const KEPT_PART_MAX: usize = 16;
+
 /// Fills one part after the other.
 struct Cutter {
     /// What each part begins as.
@@ -47,13 +50,18 @@ impl PartitionLog {
         self.recorder = Some(recorder);
     }
 
-    /// Returns the changes that make this copy from nothing. The branches come last, so that a copy claims nothing if
+    /// Returns the changes that make this copy from nothing. The history comes after the content, so that a copy claims nothing if
     /// only some of the changes reach the disk.
     fn as_changes(&self, now: Millis, part_bytes: usize) -> impl Iterator<Item = Change> + use<> {
         let parts = self.parts(now, part_bytes).into_iter();
         let parts = parts.map(move |chunk| Change::Part { now, chunk });
         let begin = std::iter::once(Change::Begin);
-        begin.chain(parts).chain([self.head()])
+        let kept: Vec<_> = self.kept_after(0).cloned().collect();
+        let kept: Vec<_> = (kept.chunks(KEPT_PART_MAX))
+            .map(|part| Change::Kept(part.to_vec()))
+            .collect();
+        let head = Change::Head(self.branch.clone());
+        begin.chain(parts).chain([head]).chain(kept)
     }
 
     fn parts(&self, now: Millis, bytes_max: usize) -> Vec<Chunk> {
@@ -62,7 +70,6 @@ impl PartitionLog {
                 streams: Vec::new(),
                 floors: Vec::new(),
                 horizon: self.horizon,
-                forks: Vec::new(),
                 clock: self.clock,
                 forgotten: self.forgotten,
                 timeline: self.timeline.clone(),

@@ -1,4 +1,4 @@
-//! The events of the feed, and who consumes them; see "The feed" in docs/replication.md.
+//! The events of the feed, and who consumes them; see "The feed" in docs/stored-data.md.
 
 use std::sync::Arc;
 
@@ -57,14 +57,6 @@ impl FeedFilter {
         }
     }
 
-    /// Returns the filter for a merge. The webhook hears of messages and reads from their first owner. The archive needs the new positions.
-    #[must_use]
-    pub fn for_merge(self) -> Self {
-        let webhook =
-            self.webhook & !Self::new(&[WebhookEvent::Message, WebhookEvent::Read], false).webhook;
-        Self { webhook, ..self }
-    }
-
     /// Returns the filter for a restore, which is no news for the webhook.
     #[must_use]
     pub fn for_restore(self) -> Self {
@@ -109,8 +101,8 @@ impl MessageRecord {
         }
     }
 
-    /// Returns true for another record of the same message in the same stream. Two owners may have accepted it, with two
-    /// versions. After `dedupe_ms` its id names a new message.
+    /// Returns true for another record of the same message in the same stream. After a loss it may have been accepted again, with
+    /// another version. After `dedupe_ms` its id names a new message.
     pub fn is_same(&self, other: &Self, dedupe_ms: Millis) -> bool {
         let (own, theirs) = (&self.message, &other.message);
         (own.from(), own.id()) == (theirs.from(), theirs.id())
@@ -141,7 +133,7 @@ pub struct FeedEvent {
 /// The details of a [`FeedEvent`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventKind {
-    /// A message was accepted. The archive also gets this when a merge or a restore gives it another position.
+    /// A message was accepted. The archive also gets this when a restore gives it another position.
     Message(MessageRecord),
     /// A message was edited, deleted, completed or cancelled.
     Changed(MessageRecord),

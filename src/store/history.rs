@@ -49,68 +49,74 @@ impl fmt::Debug for Process {
     }
 }
 
-/// Orders the configurations of a partition. The owner is part of the ballot, so two nodes never use the same one. The
-/// ballot under which an owner opens a partition also names the epoch. Its text has 1 to 35 characters of `0-9 a-f -`.
+/// Names an epoch: the time in which one process owns a partition. The partition map gives each owner a higher one. Its text has
+/// 1 to 34 characters of `0-9 a-f -`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Ballot {
-    /// Increases with every change.
-    pub round: u32,
-    /// The process that owns the partition under this ballot, or wants to.
-    pub owner: Process,
+pub struct EpochId {
+    /// The generation of the map. It is at least 1.
+    pub generation: u32,
+    /// Counts the epochs of the partition, from 1.
+    pub number: u32,
+    /// When the owner was chosen, in microseconds since the Unix epoch. So no position of one cluster is valid in another.
+    pub began_us: u64,
 }
 
-impl Ballot {
-    /// The ballot before all others. A client asks for everything with the epoch `"0"` and the offset 0.
+impl EpochId {
+    /// The epoch before all others. A client asks for everything with the epoch `"0"` and the offset 0.
     pub const ZERO: Self = Self {
-        round: 0,
-        owner: Process {
-            started_ms: 0,
-            id: 0,
-        },
+        generation: 0,
+        number: 0,
+        began_us: 0,
     };
 
-    /// Stands for the epoch in a position that has only an offset; see [`Position::in_any_epoch`]. No owner has round 0.
+    /// Stands for the epoch in a position that has only an offset; see [`Position::in_any_epoch`].
     pub(super) const ANY: Self = Self {
-        round: 0,
-        owner: Process {
-            started_ms: 0,
-            id: 1,
-        },
+        began_us: 1,
+        ..Self::ZERO
     };
 
-    /// Returns the ballot of `owner` in the round after `round`.
-    pub fn after(round: u32, owner: Process) -> Self {
-        // A faulty peer may send the last round. No healthy cluster gets there.
-        let round = round.saturating_add(1);
-        Self { round, owner }
+    /// Returns the epoch with this number in a cluster's first generation, without a time. It is for examples and tests.
+    pub const fn numbered(number: u32) -> Self {
+        Self {
+            generation: 1,
+            number,
+            began_us: 0,
+        }
     }
 
     /// Reads the name of an epoch. A client that sends any other text gets `recovered:false`.
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '-');
         let mut next = || u64::from_str_radix(parts.next().unwrap_or_default(), 16).unwrap_or(0);
-        let (round, started_ms, id) = (next(), next(), next());
-        let [round, id] = [round, id].map(|part| u32::try_from(part).unwrap_or(0));
-        let owner = Process { started_ms, id };
-        let ballot = Self { round, owner };
-        // Each epoch has one text. Any other text, also one with an invalid part, differs from that of this ballot.
-        (ballot.to_string() == text).then_some(ballot)
+        let (number, began_us, generation) = (next(), next(), next());
+        let [number, generation] =
+            [number, generation].map(|part| u32::try_from(part).unwrap_or(0));
+        let epoch = Self {
+            generation,
+            number,
+            began_us,
+        };
+        // Each epoch has one text. Any other text, also one with an invalid part, differs from that of this epoch.
+        (epoch.to_string() == text).then_some(epoch)
     }
 }
 
-impl fmt::Display for Ballot {
+impl fmt::Display for EpochId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Self::ZERO {
             return f.write_str("0");
         }
-        let Process { started_ms, id } = self.owner;
-        write!(f, "{:x}-{started_ms:x}-{id:x}", self.round)
+        write!(
+            f,
+            "{:x}-{:x}-{:x}",
+            self.number, self.began_us, self.generation
+        )
     }
 }
 
-impl fmt::Debug for Ballot {
+impl fmt::Debug for EpochId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:?}", self.round, self.owner)
+        write!(f, "{}.{}", self.generation, self.number)
     }
 }
 
@@ -118,7 +124,7 @@ impl fmt::Debug for Ballot {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Position {
     /// Epoch of the operation, or a later epoch of the same history.
-    pub epoch: Ballot,
+    pub epoch: EpochId,
     /// Offset of the operation in its partition. The offsets of one stream have gaps.
     pub offset: Offset,
 }
@@ -126,16 +132,16 @@ pub struct Position {
 impl Position {
     /// The position before the first operation of every partition.
     pub const START: Self = Self {
-        epoch: Ballot::ZERO,
+        epoch: EpochId::ZERO,
         offset: 0,
     };
 
     /// Returns the position of a client that has kept only the offset. The owner completes it.
     pub fn in_any_epoch(offset: Offset) -> Self {
         let epoch = if offset == 0 {
-            Ballot::ZERO
+            EpochId::ZERO
         } else {
-            Ballot::ANY
+            EpochId::ANY
         };
         Self { epoch, offset }
     }
@@ -150,8 +156,7 @@ impl fmt::Debug for Position {
 /// The operations of one owner, from `first` to `last`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Epoch {
-    /// The ballot under which the owner opened the partition.
-    pub id: Ballot,
+    pub id: EpochId,
     /// The first operation.
     pub first: Offset,
     /// The last operation; `first` - 1 if there is none yet.
@@ -178,7 +183,9 @@ impl fmt::Debug for Epoch {
 }
 
 /// The epochs that led to a copy, oldest first. Offsets increase along a history.
-/// *Invariant:* an epoch is opened once, on one history. So two histories with a common epoch are the same before it.
+///
+/// *Invariant:* an epoch has one owner, which only appends. So two histories with a common epoch are the same up to its end in
+/// the shorter one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct History(pub Vec<Epoch>);
 
@@ -189,12 +196,12 @@ impl History {
     }
 
     /// Returns the epoch in which the partition began empty.
-    pub fn root(&self) -> Option<Ballot> {
+    pub fn root(&self) -> Option<EpochId> {
         self.0.first().map(|epoch| epoch.id)
     }
 
     /// Adds an epoch without operations.
-    pub fn open(&mut self, id: Ballot, lossy: bool) {
+    pub fn open(&mut self, id: EpochId, lossy: bool) {
         let last = self.end();
         self.0.push(Epoch {
             id,
@@ -213,6 +220,13 @@ impl History {
         }
     }
 
+    /// Lets the last epoch, which has no operation yet, begin one offset later. No operation has the offset in between.
+    pub(super) fn skip_offset(&mut self) {
+        if let Some(epoch) = self.0.last_mut() {
+            (epoch.first, epoch.last) = (epoch.first + 1, epoch.last + 1);
+        }
+    }
+
     /// Removes some epochs, but not the last one. A loss in them stays known.
     fn remove(&mut self, range: Range<usize>) {
         let next = range.start;
@@ -221,7 +235,7 @@ impl History {
     }
 
     /// Returns the epochs that are between the root and the present one, the oldest first. The root always stays, because
-    /// it decides between two owners.
+    /// it says when the partition began.
     pub fn past(&self) -> &[Epoch] {
         let end = self.0.len().saturating_sub(1);
         self.0.get(1..end).unwrap_or_default()
@@ -235,14 +249,8 @@ impl History {
         }
     }
 
-    fn epoch(&self, id: Ballot) -> Option<&Epoch> {
+    fn epoch(&self, id: EpochId) -> Option<&Epoch> {
         self.0.iter().rev().find(|epoch| epoch.id == id)
-    }
-
-    /// Returns true if this history has the operation at exactly this epoch and offset.
-    pub fn has(&self, at: Position) -> bool {
-        self.epoch(at.epoch)
-            .is_some_and(|epoch| epoch.has(at.offset))
     }
 
     /// Returns true if the position is a point in this history. An epoch also stands for everything before it.
@@ -279,38 +287,20 @@ impl History {
         epoch.map_or(Position::START, |epoch| Position { epoch, offset })
     }
 
-    /// Returns true if these branches together have all operations of this history from `first` to `last`.
-    pub fn is_in(&self, known: &[Branch], first: Offset, last: Offset) -> bool {
-        let first = first.max(self.covered_by(known) + 1);
-        self.0.iter().all(|epoch| {
-            let (first, last) = (epoch.first.max(first), epoch.last.min(last));
-            covers(known, epoch.id, first, last)
-        })
+    /// Returns this history as it was just before the operation after `offset`: with that operation's epoch, if there is one.
+    #[must_use]
+    pub fn through(&self, offset: Offset) -> Self {
+        let begun = self.0.iter().take_while(|epoch| epoch.first <= offset + 1);
+        let cut = begun.map(|epoch| Epoch {
+            last: epoch.last.min(offset),
+            ..*epoch
+        });
+        Self(cut.collect())
     }
 
-    /// Returns the offset up to which one of these branches has this history. An operation stands for all before it, so
-    /// that also holds for epochs which the branch has forgotten.
-    pub fn covered_by(&self, known: &[Branch]) -> Offset {
-        let covered = |branch: &Branch| self.common(&branch.history).min(branch.whole);
-        known.iter().map(covered).max().unwrap_or(0)
-    }
-
-    /// Returns this history with the epochs that [`Branch::without_shared`] has left out, as far as `known` has them.
-    pub(super) fn with_shared(&self, known: &[Branch]) -> Self {
-        let mut epochs = self.0.clone();
-        // Each branch can give one part.
-        for _ in known {
-            let before = |branch: &'_ Branch| {
-                let (all, first) = (&branch.history.0, epochs.first()?.id);
-                let place = all.iter().position(|epoch| epoch.id == first)?;
-                (place > 0).then(|| all[..place].to_vec())
-            };
-            let Some(before) = known.iter().find_map(before) else {
-                break;
-            };
-            epochs.splice(..0, before);
-        }
-        Self(epochs)
+    /// Returns true if `other` begins with all operations of this history. Epochs without operations do not matter.
+    pub fn is_prefix_of(&self, other: &Self) -> bool {
+        self.common(other) == self.end()
     }
 
     /// Returns the last offset up to which both histories have the same operations.
@@ -347,41 +337,13 @@ impl Branch {
         self.tail > 0
     }
 
-    /// Returns the last operation of this epoch that the copy has without a gap from `from` on.
-    fn reach(&self, epoch: Ballot, from: Offset) -> Option<Offset> {
-        let epoch = self.history.epoch(epoch).filter(|epoch| epoch.has(from))?;
-        if from >= self.tail {
-            return Some(epoch.last);
-        }
-        (from <= self.whole).then(|| epoch.last.min(self.whole))
-    }
-
-    /// Returns true if the branches in `known` together have everything that this copy has.
-    pub fn is_covered_by(&self, known: &[Self]) -> bool {
-        self.history.is_in(known, self.tail, Offset::MAX)
-            && (!self.has_gap() || self.history.is_in(known, 0, self.whole))
-    }
-
-    /// Returns true if one of the branches in `known` has everything that this copy has, or this copy has nothing.
-    pub fn is_covered_by_one(&self, known: &[Self]) -> bool {
-        known.chunks(1).any(|one| self.is_covered_by(one)) || self.is_covered_by(&[])
-    }
-
-    /// Returns true if `history` begins with all operations of this branch.
-    pub fn is_continued_by(&self, history: &History) -> bool {
-        self.history.common(history) == self.history.end()
-    }
-
-    /// Returns this branch from the epoch on in which it leaves the branches `known`. Else each merge would store, and each
-    /// announcement would carry, the whole history once more.
-    #[must_use]
-    pub(super) fn without_shared(&self, known: &[Self]) -> Self {
-        let covered = self.history.covered_by(known).min(self.whole);
-        let is_known = |id| known.iter().any(|it| it.history.epoch(id).is_some());
-        let is_shared = |it: &Epoch| !it.is_empty() && it.first <= covered && is_known(it.id);
-        let first = self.history.0.iter().rposition(is_shared).unwrap_or(0);
-        let history = History(self.history.0[first..].to_vec());
-        Self { history, ..*self }
+    /// Returns a value that is greater for the copy with which a partition should begin again after a loss: the one that is
+    /// whole up to the later position, and then the one that ends later.
+    pub fn rank(&self) -> (Position, Position) {
+        let whole = self.history.through(self.whole);
+        let whole = (self.whole > 0).then(|| whole.position(self.whole));
+        let end = self.history.position(self.history.end());
+        (whole.unwrap_or_default(), end)
     }
 
     /// Closes the gap, because the copy has all operations now.
@@ -389,57 +351,25 @@ impl Branch {
         self.whole = self.history.end();
         self.tail = 0;
     }
-
-    /// Removes everything after the gap.
-    pub fn cut(&mut self) {
-        let whole = self.whole;
-        self.history.0.retain(|epoch| epoch.first <= whole);
-        if let Some(epoch) = self.history.0.last_mut() {
-            epoch.last = epoch.last.min(whole);
-        }
-        self.tail = 0;
-    }
-}
-
-/// Another branch, of which a copy has the messages.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fork {
-    /// Its history may begin with the last epoch that it shares with other branches of the copy.
-    pub branch: Branch,
-    /// The copy's operation by which it was merged.
-    pub merged: Offset,
-}
-
-/// Returns true if these branches together have every operation of this epoch from `first` to `last`.
-pub fn covers(known: &[Branch], epoch: Ballot, first: Offset, last: Offset) -> bool {
-    let mut next = first;
-    while next <= last {
-        let reached = known.iter().filter_map(|branch| branch.reach(epoch, next));
-        match reached.max() {
-            Some(reached) => next = reached + 1,
-            None => return false,
-        }
-    }
-    true
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ballot(round: u32) -> Ballot {
-        let owner = Process {
-            started_ms: 0x18f_3a2b,
-            id: 0x9c0d,
-        };
-        Ballot { round, owner }
+    fn epoch_id(number: u32) -> EpochId {
+        EpochId {
+            generation: 0x9c0d,
+            number,
+            began_us: 0x18f_3a2b,
+        }
     }
 
     /// Returns a history with these epochs, each with its last operation.
     fn history(epochs: &[(u32, Offset)]) -> History {
         let mut history = History::default();
-        for (round, last) in epochs {
-            history.open(ballot(*round), false);
+        for (number, last) in epochs {
+            history.open(epoch_id(*number), false);
             history.0.last_mut().unwrap().last = *last;
         }
         history
@@ -447,9 +377,9 @@ mod tests {
 
     #[test]
     fn an_epoch_has_only_one_valid_text() {
-        assert_eq!(ballot(1).to_string(), "1-18f3a2b-9c0d");
-        for ballot in [Ballot::ZERO, ballot(1), ballot(u32::MAX)] {
-            assert_eq!(Ballot::parse(&ballot.to_string()), Some(ballot));
+        assert_eq!(epoch_id(1).to_string(), "1-18f3a2b-9c0d");
+        for epoch in [EpochId::ZERO, epoch_id(1), epoch_id(u32::MAX)] {
+            assert_eq!(EpochId::parse(&epoch.to_string()), Some(epoch));
         }
         for text in [
             "",
@@ -463,14 +393,14 @@ mod tests {
             "1-18f3a2b-9c0d-1",
             "1-18f3a2b-100000000",
         ] {
-            assert_eq!(Ballot::parse(text), None, "{text}");
+            assert_eq!(EpochId::parse(text), None, "{text}");
         }
     }
 
     #[test]
     fn a_position_is_known_only_up_to_the_last_offset_of_its_epoch() {
         let history = history(&[(1, 5), (2, 9)]);
-        for (round, offset, is_known) in [
+        for (number, offset, is_known) in [
             (1, 0, true),
             (1, 5, true),
             (1, 6, false),
@@ -479,7 +409,7 @@ mod tests {
             (2, 10, false),
             (3, 1, false),
         ] {
-            let epoch = ballot(round);
+            let epoch = epoch_id(number);
             let position = Position { epoch, offset };
             assert_eq!(history.knows(position), is_known, "{position:?}");
         }
@@ -492,5 +422,46 @@ mod tests {
         assert_eq!(one.common(&one), 9);
         assert_eq!(one.common(&history(&[(1, 7), (3, 8)])), 5);
         assert_eq!(one.common(&history(&[(4, 3)])), 0);
+    }
+
+    #[test]
+    fn a_history_through_an_offset_ends_in_the_epoch_of_the_next_operation() {
+        let all = history(&[(1, 5), (2, 5), (3, 9)]);
+        assert_eq!(all.through(0), history(&[(1, 0)]));
+        assert_eq!(all.through(4), history(&[(1, 4)]));
+        assert_eq!(all.through(5), history(&[(1, 5), (2, 5), (3, 5)]));
+        assert_eq!(all.through(9), all);
+        assert!((0..=9).all(|offset| all.through(offset).is_prefix_of(&all)));
+    }
+
+    #[test]
+    fn an_epoch_without_operations_contradicts_nothing() {
+        let all = history(&[(1, 7), (3, 9)]);
+        assert!(history(&[(1, 5), (2, 5)]).is_prefix_of(&all));
+        assert!(!history(&[(1, 5), (2, 6)]).is_prefix_of(&all));
+        assert!(!history(&[(1, 8)]).is_prefix_of(&all));
+    }
+
+    #[test]
+    fn copies_rank_by_the_position_up_to_which_they_are_whole_and_then_by_their_end() {
+        let copy = |epochs, whole, tail| Branch {
+            history: history(epochs),
+            whole,
+            tail,
+        };
+        let rising = [
+            Branch::default(),
+            // Stand-ins that have nothing of the past.
+            copy(&[(1, 5), (3, 8)], 0, 7),
+            copy(&[(1, 5), (3, 9)], 0, 7),
+            copy(&[(1, 4)], 4, 0),
+            copy(&[(1, 5), (3, 9)], 4, 7),
+            copy(&[(1, 20)], 20, 0),
+            // A later owner has gone on without the last operations of the first one.
+            copy(&[(1, 5), (2, 6)], 6, 0),
+        ];
+        for pair in rising.windows(2) {
+            assert!(pair[0].rank() < pair[1].rank(), "{pair:?}");
+        }
     }
 }

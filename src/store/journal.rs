@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::history::{Branch, Fork, Process};
+use super::history::{Branch, Offset};
+use super::kept::KeptOperation;
 use super::keyed::Value;
 use super::limits::Millis;
 use super::message::Message;
@@ -21,21 +22,22 @@ pub type CopyId = u64;
 pub enum Change {
     /// The copy begins. It is empty.
     Begin,
-    /// The copy has another owner, branch or merged branches.
-    Head {
-        owner: Process,
-        branch: Branch,
-        forks: Vec<Fork>,
+    /// The copy has another history, or another gap.
+    Head(Branch),
+    /// The copy has applied an operation.
+    Apply {
+        now: Millis,
+        operation: Operation,
+        /// The last operation that the copy knew to be committed.
+        committed: Offset,
     },
-    /// The copy has applied an operation at this time.
-    Apply(Millis, Operation),
+    /// The copy is being written as a whole, and keeps these operations, which it has applied.
+    Kept(Vec<KeptOperation>),
     /// The copy has got a chunk of another one.
     Add {
         /// Time when the chunk arrived.
         now: Millis,
         chunk: Chunk,
-        /// True if the merged branches belong to the chunk.
-        has_all: bool,
     },
     /// The copy is being written as a whole, and has this, too. It claims nothing until the [`Self::Head`] that follows.
     Part {
@@ -77,12 +79,10 @@ impl Change {
     /// Returns the approximate size in memory and on disk, in bytes.
     pub(super) fn size(&self) -> usize {
         let content = match self {
-            Self::Apply(_, operation) => operation.size(),
+            Self::Apply { operation, .. } => operation.size(),
+            Self::Kept(all) => all.iter().map(|kept| kept.operation.size()).sum(),
             Self::Add { chunk, .. } | Self::Part { chunk, .. } => chunk.size(),
-            Self::Head { branch, forks, .. } => {
-                let branches = forks.iter().map(|fork| &fork.branch).chain([branch]);
-                branches.map(|it| size_of_val(&*it.history.0)).sum()
-            }
+            Self::Head(branch) => size_of_val(&*branch.history.0),
             Self::Begin | Self::End => 0,
         };
         size_of::<Queued>() + content
@@ -91,7 +91,7 @@ impl Change {
     /// Returns true if older records may have content that is gone after this change, and so has to leave the disk.
     pub fn may_erase(&self) -> bool {
         match self {
-            Self::Apply(_, operation) => match operation.plain() {
+            Self::Apply { operation, .. } => match operation.plain() {
                 // Reads are frequent, and replace nothing that has to leave the disk.
                 Operation::Put { state, .. } => !matches!(
                     state.value,
@@ -104,10 +104,9 @@ impl Change {
                 | Operation::ForgetMarks(_) => true,
                 Operation::Append { .. }
                 | Operation::Change { .. }
-                | Operation::Earlier { .. }
                 | Operation::Read { .. }
                 | Operation::Recount { .. }
-                | Operation::Merged { .. }
+                | Operation::RememberId(_)
                 | Operation::ForgetIds(_)
                 | Operation::ForgetFloors(_)
                 | Operation::ForgetEpochs(_)
@@ -118,7 +117,7 @@ impl Change {
                 | Operation::Barrier => false,
             },
             Self::Add { .. } | Self::End => true,
-            Self::Begin | Self::Head { .. } | Self::Part { .. } => false,
+            Self::Begin | Self::Head(_) | Self::Kept(_) | Self::Part { .. } => false,
         }
     }
 }
@@ -138,8 +137,7 @@ const TRANSFER_BYTES: usize = MIB;
 const ACKS_WAIT_BYTES: usize = 24 * MIB;
 /// When so many bytes wait, an owner takes no new message.
 const SENDERS_WAIT_BYTES: usize = 32 * MIB;
-/// When so many bytes wait, a replica takes no operation. Only a merge or a new copy can add more, and these share the
-/// text of their messages with a copy that counts in the node's budget.
+/// When so many bytes wait, a replica takes no operation. Only an owner's upkeep and a change of owner can add more.
 const FULL_BYTES: usize = 48 * MIB;
 
 /// Collects the changes of all copies of a node until they are written.

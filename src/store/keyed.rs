@@ -1,6 +1,6 @@
 //! Keyed entries: what a stream stores beside its messages, such as the marks that removals leave.
 //!
-//! An entry has a [`Version`], so two copies of it can be merged without knowing their histories. Removing an entry or
+//! An entry has a [`Version`], so a restore can merge a saved state with the present one. Removing an entry or
 //! messages leaves a *mark* (a tombstone), which is an entry like any other. Marks are forgotten after `--max-absence`.
 
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub enum Key {
     /// In an inbox: an entry of the user's index.
     Room(RoomName),
     /// A mark that says that this message is deleted, if it was accepted up to the mark's version. It outlives the
-    /// message, so that no other copy brings the text back. A later mark that removes the message replaces it.
+    /// message, so that no restore brings the text back. A later mark that removes the message replaces it.
     Message(MessageName),
 }
 
@@ -98,9 +98,9 @@ pub enum Value {
     Data(Arc<[u8]>),
     /// The greater of two numbers wins, whatever their versions are.
     Maximum(u64),
-    /// The value of [`Key::Tally`]. A merge translates it.
+    /// The value of [`Key::Tally`]. A restore has its own rules for it.
     Tally(Arc<Tally>),
-    /// A value of [`Key::Member`]. A merge translates it.
+    /// A value of [`Key::Member`]. A restore has its own rules for it.
     Member(MembershipRecord),
     /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes a mark afterwards.
     Leaving,
@@ -190,13 +190,13 @@ pub(crate) fn size_of_member(name: &str) -> usize {
     MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
 }
 
-/// The last marks that a copy has forgotten. It cannot tell any more whether older data of another copy was removed.
+/// The last marks that a copy has forgotten. It cannot tell any more whether older data was removed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Forgotten {
     /// The copy has no mark that was set up to this offset.
     pub through: Offset,
-    /// A copy that has the operations up to here has received all forgotten marks, or what they did. It is after `through`
-    /// if a merged copy had forgotten them. 0 if none was forgotten.
+    /// A copy that has the operations up to here has received all forgotten marks, or what they did. 0 if
+    /// none was forgotten.
     pub offset: Offset,
     /// The highest of their versions.
     pub version: Version,

@@ -133,7 +133,7 @@ pub enum WhenFull {
     DropOldest,
 }
 
-/// Limits of a stream. Merged copies may exceed them, because accepted messages stay.
+/// Limits of a stream. A restore may exceed them, because accepted messages stay.
 #[derive(Debug, Clone, Copy)]
 pub struct StreamLimits {
     /// Maximum number of unread messages.

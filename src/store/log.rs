@@ -6,8 +6,9 @@ use std::sync::Arc;
 use super::budget::{Budget, Usage};
 use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
-use super::history::{Ballot, Branch, Fork, History, Offset, Position, Process};
+use super::history::{Branch, EpochId, History, Offset};
 use super::journal::{Change, Recorder};
+use super::kept::{Kept, KeptOperation};
 use super::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
@@ -20,9 +21,6 @@ use super::timeline::Timeline;
 use super::version::Version;
 use crate::error::Outcome;
 use crate::id::StreamKey;
-
-/// Maximum number of merged branches. Beyond it the oldest ones go early, and their clients get `recovered:false`.
-const FORKS_MAX: usize = 64;
 
 /// Memory of an id by which a repeat is recognised.
 const ID: Usage = Usage::promised(ID_BYTES);
@@ -66,16 +64,13 @@ pub(super) struct Accepted {
 
 /// One node's copy of a partition: the state that the operations of its branch have led to.
 ///
-/// The operations themselves are not stored, so a copy that is behind catches up from a snapshot. All memory of a copy
+/// Only the last operations themselves are kept, so a copy that is further behind catches up from a snapshot. All memory of a copy
 /// counts in the node's [`Budget`] until the copy is dropped.
 #[derive(Debug)]
 pub struct PartitionLog {
-    /// Process that writes to this copy.
-    pub owner: Process,
     /// The history of this copy, and the part of it that the copy has.
     pub branch: Branch,
-    /// Other branches of which this copy has the messages: merged ones, and what it had before it followed its owner.
-    pub(super) forks: Vec<Fork>,
+    pub(super) kept: Kept,
     /// The streams that have messages.
     pub(super) streams: Streams,
     /// Those of them with open messages, or with changes that are not folded.
@@ -106,11 +101,10 @@ pub struct PartitionLog {
 
 impl PartitionLog {
     /// Creates an empty copy without an epoch. It takes operations once it is opened or follows an owner.
-    pub fn new(owner: Process, budget: &Arc<Budget>) -> Self {
+    pub fn new(budget: &Arc<Budget>) -> Self {
         Self {
-            owner,
             branch: Branch::default(),
-            forks: Vec::new(),
+            kept: Kept::default(),
             streams: Streams::default(),
             changing: BTreeSet::new(),
             floors: HashMap::new(),
@@ -137,9 +131,33 @@ impl PartitionLog {
         &self.branch.history
     }
 
-    /// Returns the branches of which this copy has every message that was not dropped.
-    pub fn known(&self) -> impl Iterator<Item = &Branch> {
-        std::iter::once(&self.branch).chain(self.forks.iter().map(|fork| &fork.branch))
+    /// Returns the operations after an offset, as far as the copy keeps them; see [`Self::kept_from`].
+    pub fn kept_after(&self, offset: Offset) -> impl Iterator<Item = &KeptOperation> {
+        self.kept.after(offset)
+    }
+
+    /// Returns the stream and the offset of each removal of messages after `committed`. It has taken its messages from this copy
+    /// already, and they come back if it is never committed. So no reader may begin behind them meanwhile.
+    pub fn uncommitted_removals(
+        &self,
+        committed: Offset,
+    ) -> impl Iterator<Item = (&StreamKey, Offset)> {
+        self.kept_after(committed)
+            .filter_map(|kept| match kept.operation.plain() {
+                Operation::Put {
+                    stream,
+                    key: Key::Messages | Key::MessagesFrom(_),
+                    ..
+                } => Some((stream, kept.before + 1)),
+                _ => None,
+            })
+    }
+
+    /// Returns the offset after which the copy keeps all operations. It keeps those that it does not know to be committed, and
+    /// while it has a gap also the others, up to 4 MiB.
+    pub fn kept_from(&self) -> Offset {
+        let oldest = self.kept.after(0).next();
+        oldest.map_or(self.end(), |kept| kept.before)
     }
 
     /// Returns true if the copy has everything that its owner has.
@@ -283,28 +301,14 @@ impl PartitionLog {
             && self.feed.is_empty()
     }
 
-    /// Returns true if the copy has epochs or merged branches that it can forget in time.
+    /// Returns true if the copy has epochs that it can forget in time.
     pub fn has_past(&self) -> bool {
-        !self.forks.is_empty() || !self.history().past().is_empty()
+        !self.history().past().is_empty()
     }
 
     /// Returns the offset of an accepted message, as long as its id is remembered.
     pub fn accepted(&self, key: &MessageKey) -> Option<Offset> {
         self.ids.get(key).map(|accepted| accepted.at)
-    }
-
-    /// Returns true for an id that has come by a merge, in a chunk or from the disk, and not by the operation of its message.
-    pub(crate) fn is_adopted(&self, key: &MessageKey) -> bool {
-        (self.ids.get(key)).is_some_and(|accepted| { accepted.author } == Author::UNKNOWN)
-    }
-
-    /// Returns the change that gives a copy this owner and these branches.
-    pub(super) fn head(&self) -> Change {
-        Change::Head {
-            owner: self.owner,
-            branch: self.branch.clone(),
-            forks: self.forks.clone(),
-        }
     }
 
     /// Adds a change to the journal, if the copy is stored on disk.
@@ -314,61 +318,95 @@ impl PartitionLog {
         }
     }
 
-    /// Starts an epoch of this owner. `lossy` marks it as *after a loss*.
-    pub(crate) fn open(&mut self, ballot: Ballot, lossy: bool) {
-        self.owner = ballot.owner;
-        self.branch.history.open(ballot, lossy);
-        self.fill();
+    /// Gives the copy another history, or another gap. The kept operations go if the copy no longer ends with them.
+    pub(super) fn set_branch(&mut self, branch: Branch) {
+        if branch.history.end() != self.end() {
+            self.kept = Kept::default();
+        }
+        self.resume_point.take_if(|_| !branch.has_gap());
+        self.kept.trim(branch.has_gap());
+        self.branch = branch;
+        self.record_change(|| Change::Head(self.branch.clone()));
     }
 
-    /// Begins an empty epoch after a loss. The copy stays as it is.
-    pub(crate) fn mark_loss(&mut self, ballot: Ballot) {
-        self.branch.history.open(ballot, true);
-        self.record_change(|| self.head());
+    /// Begins an epoch as its owner, unless the copy is in it. `lossy` marks it as *after a loss*. What is in a gap stays lost.
+    pub(crate) fn open(&mut self, epoch: EpochId, lossy: bool) {
+        let mut branch = self.branch.clone();
+        if branch.history.position(0).epoch != epoch {
+            branch.history.open(epoch, lossy);
+            if branch.has_gap() {
+                // A whole copy with the same end has other data. Now it is behind the loss, and so it is reset.
+                branch.history.skip_offset();
+            }
+        }
+        branch.fill();
+        self.set_branch(branch);
     }
 
     /// Records that the copy has everything that was in its gap.
     pub(crate) fn fill(&mut self) {
-        self.branch.fill();
-        self.resume_point = None;
-        self.record_change(|| self.head());
+        let mut branch = self.branch.clone();
+        branch.fill();
+        self.set_branch(branch);
     }
 
-    /// Begins to follow an owner. The copy lacks the operations after `whole` up to the end of the owner's history.
-    pub(crate) fn follow(&mut self, owner: Process, history: History, whole: Offset) {
-        let end = history.end();
-        let branch = Branch {
-            history,
-            whole,
-            tail: if whole < end { end + 1 } else { 0 },
-        };
-        let old = std::mem::replace(&mut self.branch, branch);
-        let known: Vec<Branch> = self.known().cloned().collect();
-        if !old.is_covered_by(&known) {
-            self.add_fork(old, end);
-        }
-        self.owner = owner;
-        self.record_change(|| self.head());
+    /// Moves the end of the copy forward to `start` in a history that continues its own. The operations up to there are its gap.
+    pub(crate) fn skip_to(&mut self, history: &History, start: Offset) {
+        debug_assert!(self.end() < start && self.history().is_prefix_of(history));
+        self.set_branch(Branch {
+            history: history.through(start),
+            whole: self.branch.whole,
+            tail: start + 1,
+        });
     }
 
-    fn add_fork(&mut self, branch: Branch, merged: Offset) {
-        if self.forks.len() >= FORKS_MAX {
-            self.forks.remove(0);
+    /// Applies those of another copy's operations that follow the end of this one, whose history must be a prefix of `history`.
+    /// The copy is then in the epoch of the next operation.
+    pub(crate) fn continue_with(&mut self, now: Millis, history: &History, all: &[KeptOperation]) {
+        debug_assert!(self.history().is_prefix_of(history));
+        self.enter(history);
+        for kept in all {
+            if kept.before == self.end() && kept.before < history.end() {
+                self.apply(now, &kept.operation);
+                self.enter(history);
+            }
         }
-        self.forks.push(Fork { branch, merged });
+    }
+
+    /// Takes the epochs of a history up to the end of this copy, if the next operation is in another one.
+    fn enter(&mut self, history: &History) {
+        let end = self.end();
+        let next = history.0.iter().rfind(|epoch| epoch.first <= end + 1);
+        if next.is_some_and(|next| next.id != self.history().position(end).epoch) {
+            self.set_branch(Branch {
+                history: history.through(end),
+                ..self.branch
+            });
+        }
+    }
+
+    /// Records that the operations up to this offset are committed, so that the copy need not keep them.
+    pub(crate) fn commit(&mut self, through: Offset) {
+        self.kept.committed = self.kept.committed.max(through.min(self.end()));
+        self.kept.trim(self.branch.has_gap());
     }
 
     /// Applies the next operation of the last epoch, and returns its offset. The copy must have an epoch.
     #[expect(clippy::too_many_lines, reason = "one arm for each kind of operation")]
     pub(crate) fn apply(&mut self, now: Millis, operation: &Operation) -> Offset {
-        self.record_change(|| Change::Apply(now, operation.clone()));
+        self.record_change(|| Change::Apply {
+            now,
+            operation: operation.clone(),
+            committed: self.kept.committed,
+        });
         let (is_complete, before) = (self.is_complete(), self.end());
+        self.kept.push(KeptOperation {
+            before,
+            operation: operation.clone(),
+        });
         let epoch = self.branch.history.0.last_mut();
         let epoch = epoch.expect("an open copy has an epoch");
-        epoch.last += 1;
-        if let Operation::SkipTo(offset) = operation {
-            epoch.last = epoch.last.max(*offset);
-        }
+        epoch.last = operation.offset_after(before);
         let at = epoch.last;
         if is_complete {
             self.branch.whole = at;
@@ -387,13 +425,13 @@ impl PartitionLog {
                 message,
                 version,
                 age_ms,
-                earlier,
+                is_restored,
                 count,
             } => {
                 let at_ms = now.saturating_sub(*age_ms);
                 self.remember(*key, at, message.author);
                 self.count(stream, at, message, *count);
-                let mut entry = Entry::new(at, at_ms, message.clone(), *version, earlier);
+                let mut entry = Entry::new(at, at_ms, message.clone(), *version, *is_restored);
                 entry.number = count.number;
                 self.append(stream, entry);
             }
@@ -423,11 +461,6 @@ impl PartitionLog {
                 target,
                 through,
             } => self.fold(stream, at, *target, *through),
-            Operation::Earlier {
-                stream,
-                offset,
-                earlier,
-            } => self.add_earlier(stream, at, *offset, earlier),
             Operation::Read { stream, through } => self.mark_read(stream, at, *through),
             Operation::Drop { stream, through } => self.remove(stream, at, *through, |_| true),
             Operation::Put {
@@ -453,19 +486,7 @@ impl PartitionLog {
             Operation::Recount { stream, recount } => {
                 self.change_keyed(|keyed| keyed.change_tally(stream, at, |it| it.recount(recount)));
             }
-            Operation::Merged {
-                branches,
-                missing,
-                ids,
-                forgotten,
-            } => {
-                self.raise_floors(missing, at);
-                // An incomplete copy may lack messages of these branches that the owner already had, and an id without
-                // its message would keep the message from being merged. Chunks bring both.
-                if is_complete {
-                    self.take_merged(at, branches, ids, *forgotten);
-                }
-            }
+            Operation::RememberId(id) => self.remember(*id, at, Author::BACKEND),
             Operation::ForgetIds(through) => {
                 self.forget_ids(*through);
                 let streams = self.streams.iter_mut();
@@ -484,10 +505,7 @@ impl PartitionLog {
                     self.adopt_forgotten(marks);
                 }
             }
-            Operation::ForgetEpochs(through) => {
-                self.branch.history.forget(*through);
-                self.forks.retain(|fork| fork.merged > *through);
-            }
+            Operation::ForgetEpochs(through) => self.branch.history.forget(*through),
             Operation::Age { by_ms, longest_ms } => self.timeline.advance(*by_ms, *longest_ms, at),
             Operation::Settle {
                 consumer,
@@ -543,15 +561,6 @@ impl PartitionLog {
         });
     }
 
-    fn add_earlier(&mut self, key: &StreamKey, at: Offset, offset: Offset, earlier: &[Position]) {
-        self.change(key, at, |stream, _| {
-            let mut entries = stream.entries.iter_mut();
-            if let Some(entry) = entries.find(|entry| entry.offset == offset) {
-                entry.add_earlier(earlier);
-            }
-        });
-    }
-
     fn mark_read(&mut self, key: &StreamKey, at: Offset, through: Offset) {
         self.change(key, at, |stream, budget| {
             for entry in stream.read_by(through) {
@@ -561,29 +570,6 @@ impl PartitionLog {
             stream.mark_read(through);
             stream.is_notified = false;
         });
-    }
-
-    /// Takes over what a merged copy knew; see [`Operation::Merged`].
-    fn take_merged(
-        &mut self,
-        at: Offset,
-        branches: &[Branch],
-        ids: &[MessageKey],
-        forgotten: Option<Version>,
-    ) {
-        for branch in branches {
-            self.add_fork(branch.clone(), at);
-        }
-        for id in ids {
-            self.remember(*id, at, Author::UNKNOWN);
-        }
-        if let Some(version) = forgotten {
-            self.adopt_forgotten(Forgotten {
-                through: 0,
-                offset: at,
-                version,
-            });
-        }
     }
 
     /// Removes the messages that a new mark covers; see [`Operation::Put`].
@@ -612,7 +598,7 @@ impl PartitionLog {
     pub(super) fn set_keyed(&mut self, entry: KeyedEntry) {
         // Messages that a mark has spared have the version after it.
         self.clock = self.clock.max(entry.state.version.next());
-        // A merge may bring such a mark after the removal. It is left out, so that copies do not depend on that order.
+        // A restore may bring such a mark after the removal. It is left out, so that copies do not depend on that order.
         if let Key::Message(name) = &entry.key
             && (self.keyed).removes_from(&entry.stream, name.sender(), entry.state.version)
         {
@@ -786,23 +772,6 @@ impl PartitionLog {
         shrink(&mut self.ids);
     }
 
-    fn raise_floors(&mut self, hashes: &[StreamHash], at: Offset) {
-        if hashes.is_empty() {
-            return;
-        }
-        let mut hashes: HashSet<StreamHash> = hashes.iter().copied().collect();
-        for (key, stream) in self.streams.iter_mut() {
-            if hashes.remove(&stream_hash(key)) {
-                stream.floor = at;
-                stream.last = at;
-                stream.has_dropped = true;
-            }
-        }
-        for hash in hashes {
-            self.set_floor(hash, at);
-        }
-    }
-
     /// Returns the streams that an operation after `offset` has changed, sorted.
     pub(crate) fn changed_after(&self, offset: Offset) -> Vec<StreamKey> {
         let changed = self.streams().filter(|(_, stream)| stream.last > offset);
@@ -866,7 +835,6 @@ impl PartitionLog {
             streams: self.streams().map(|(key, _)| stream_hash(key)).collect(),
             floors: floors.collect(),
             horizon: self.horizon,
-            forks: self.forks.clone(),
             clock: self.clock,
             forgotten: self.forgotten,
             timeline: self.timeline.clone(),
@@ -879,12 +847,10 @@ impl PartitionLog {
 
     /// Adds a chunk of another node's copy. `meta` removes streams that the other node does not have. It comes with the
     /// first chunk, so that both copies treat new streams alike from then on, and again with the last one.
-    /// Forks are taken over only if `has_all`, because messages may be missing before.
-    pub(crate) fn add(&mut self, now: Millis, chunk: Chunk, has_all: bool) {
+    pub(crate) fn add(&mut self, now: Millis, chunk: Chunk) {
         self.record_change(|| Change::Add {
             now,
             chunk: chunk.clone(),
-            has_all,
         });
         if let Some(last) = chunk.streams.last().filter(|_| !self.is_complete())
             // A transfer that has resumed first repeats the streams which have changed since.
@@ -918,9 +884,6 @@ impl PartitionLog {
         if meta.forgotten != self.forgotten {
             self.forget_marks(meta.forgotten.through);
             self.forgotten = meta.forgotten;
-        }
-        if has_all {
-            self.forks = meta.forks;
         }
     }
 
@@ -972,57 +935,6 @@ impl PartitionLog {
             (stream.floor, stream.has_dropped) = (state.floor, state.has_dropped);
             stream.is_notified = state.is_notified;
         });
-    }
-
-    /// Returns this copy without everything after its gap, so that it can become the owner's. The whole copy has to be
-    /// merged into the result: chunks and later operations have replaced streams and keyed entries, so the result is not
-    /// the state that other copies had at its last offset.
-    pub(crate) fn before_gap(&self) -> Self {
-        let mut copy = Self::new(self.owner, &self.budget);
-        copy.branch = self.branch.clone();
-        copy.branch.cut();
-        let end = copy.end();
-        copy.horizon = self.horizon.min(end);
-        for (hash, floor) in &self.floors {
-            copy.set_floor(*hash, (*floor).min(end));
-        }
-        for (key, stream) in self.streams() {
-            // The read position and the floor may come from operations after the gap.
-            let mut before = Stream::new(None, stream.floor.min(end));
-            before.read = stream.read.min(end);
-            // A replica that has all operations up to `end` must still fetch a stream that has changed since.
-            before.last = stream.last.min(end + 1);
-            (before.has_dropped, before.is_notified) = (stream.has_dropped, stream.is_notified);
-            let entries = stream.entries.iter().filter(|entry| entry.offset <= end);
-            entries.for_each(|entry| before.push(entry.before(end)));
-            if before.entries.is_empty() {
-                copy.set_floor(stream_hash(key), before.floor);
-            } else {
-                copy.insert(key.clone(), before);
-            }
-        }
-        let keyed = self.keyed_entries(None).filter(|entry| entry.offset <= end);
-        keyed.for_each(|entry| copy.set_keyed(entry));
-        let events = self
-            .feed_entries(0, None)
-            .filter(|entry| entry.offset <= end);
-        events.for_each(|entry| copy.feed.insert(entry));
-        copy.clock = self.clock;
-        if end > 0 {
-            copy.forgotten = Forgotten {
-                through: self.forgotten.through.min(end),
-                // Copies that end here have not received marks that came in a chunk.
-                offset: self.forgotten.offset.min(end + 1),
-                version: self.forgotten.version,
-            };
-        }
-        let forks = self.forks.iter().filter(|fork| fork.merged <= end);
-        copy.forks = forks.cloned().collect();
-        let points = self.timeline.0.iter().filter(|point| point.offset <= end);
-        copy.timeline = Timeline(points.copied().collect());
-        let ids = self.ids.iter().filter(|(_, accepted)| accepted.at <= end);
-        ids.for_each(|(key, &Accepted { at, author })| copy.remember(*key, at, author));
-        copy
     }
 
     /// Marks the messages of a room up to `through` as delivered. Returns true if that is new. This is no operation, so

@@ -26,7 +26,7 @@ pub(super) struct Lookup {
     /// A hash of the sender and the id of each message, in their order. Those of 10,000 messages take 20 KB, and are
     /// compared in about a microsecond. A hash table would take ten times the memory.
     names: Vec<u16>,
-    /// Versions rise with offsets, except at these. Only merges and restores add any.
+    /// Versions rise with offsets, except at these. Only restores add any.
     descents: Vec<Offset>,
     /// The version of the message that was added last.
     last: Version,

@@ -1,6 +1,6 @@
 //! The members of rooms, their read positions, and the index of a user's rooms. All of them are keyed entries.
 //!
-//! The rules are in `docs/replication.md`, section "Members".
+//! The rules are in `docs/stored-data.md`, section "Members".
 
 use std::sync::Arc;
 
@@ -16,18 +16,18 @@ use super::tally::{self, Count, Milestone, Number, Recount, Run, Tally};
 use super::version::Version;
 use crate::id::{RoomName, StreamKey, UserId};
 
-/// Two owners' clocks cannot order changes that are closer than this, in microseconds.
+/// The clocks of a backup's owner and of the present one cannot order changes that are closer than this, in microseconds.
 const UNCLEAR_US: u64 = 250_000;
 
 impl Milestone {
     /// Returns what a stored message shows of those before it. `newest` is at least the version of all of them.
     pub(super) fn before(entry: &Entry, newest: Version) -> Self {
-        // A merge appends old messages after newer ones, and gives the numbers of unstored ones together with the next message.
-        let is_merged = !entry.earlier().is_empty();
+        // A restore appends old messages after newer ones, and gives the numbers of unstored ones together with the next message.
+        let is_restored = entry.is_restored();
         Self {
             number: entry.number.saturating_sub(1),
-            offset: entry.offset - Offset::from(!is_merged),
-            newest: if is_merged { newest } else { entry.version },
+            offset: entry.offset - Offset::from(!is_restored),
+            newest: if is_restored { newest } else { entry.version },
         }
     }
 }
@@ -66,7 +66,7 @@ pub(crate) fn record(
     }
 }
 
-/// Merges two states of a membership, by rule 6 of "Members". A membership keeps the read position of `own` if that is
+/// Merges a saved state of a membership into the own one, by rule 6 of "Members". A membership keeps the read position of `own` if that is
 /// one, and else has read nothing: the numbers of `other` mean nothing here. A result that is new is pending.
 pub(super) fn merged(own: Option<&Versioned>, other: &Versioned) -> Versioned {
     let version = own.map_or(other.version, |own| own.version.max(other.version));
@@ -411,7 +411,7 @@ impl PartitionLog {
         let key = Key::Member(user.clone());
         let (before, version) = self.member_record(room, &key)?;
         let read = through.min(self.last_offset(room));
-        // A merge may have counted messages after the last one, which nobody can ever read.
+        // A restore may have counted messages after the last one, which nobody can ever read.
         let last = self.numbered(room).next_back();
         let count = if last.is_some_and(|last| last.offset <= read) {
             self.last_number(room)

@@ -204,6 +204,11 @@ impl MessageKey {
     pub fn new(stream: &StreamKey, from: &str, id: &str) -> Self {
         Self(digest(stream, &[from, id]))
     }
+
+    /// Computes the id of the `part` of a removal that concerns `stream`. It has three texts, so no message has the same one.
+    pub fn of_removal(stream: &StreamKey, part: &str, idempotency_key: &str) -> Self {
+        Self(digest(stream, &["removal", part, idempotency_key]))
+    }
 }
 
 /// Identifies a stream on all nodes, for places that do not need its name.

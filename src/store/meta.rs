@@ -73,7 +73,7 @@ pub enum ChangeKind {
     /// Closes an open message as it is.
     Cancel,
     /// Has the whole message as it is now, except that the id is in [`MessageChange::target`]. Only an owner makes one:
-    /// in a merge, and for readers, who get no other kind but this and [`Self::Append`].
+    /// in a restore, and for readers, who get no other kind but this and [`Self::Append`].
     Replace,
 }
 

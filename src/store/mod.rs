@@ -15,7 +15,7 @@
 //! | `archive_page`, `amendments` | history that goes on in the archive; changes of messages that only the archive has |
 //! | `history` | epochs, positions, and the part of a history that a copy has |
 //! | `resume`, `read` | where a client goes on, and what it gets |
-//! | `snapshot`, `merge` | what one copy takes from another |
+//! | `kept`, `snapshot` | what one copy takes from another: its last operations, or its state |
 //! | `limits`, `budget` | what a stream and a node may hold |
 //! | `retention`, `timeline`, `eviction` | what goes because it is old, or because memory is short |
 //! | `journal`, `checkpoint`, `replay` | the changes and the whole copies for the disk, and the copies that they restore |
@@ -33,6 +33,7 @@ mod feed_event;
 mod feed_trim;
 mod history;
 mod journal;
+mod kept;
 mod keyed;
 mod keyed_entries;
 mod limits;
@@ -40,7 +41,6 @@ mod log;
 mod lookup;
 mod member;
 mod members;
-mod merge;
 mod message;
 mod meta;
 mod operation;
@@ -73,8 +73,9 @@ pub use self::feed_event::{
 };
 pub use self::feed_trim::FeedTrim;
 pub(crate) use self::feed_trim::{FeedSurvey, Loss};
-pub use self::history::{Ballot, Branch, Epoch, Fork, History, Offset, Position, Process};
+pub use self::history::{Branch, Epoch, EpochId, History, Offset, Position, Process};
 pub use self::journal::{Change, Changes, CopyId, Journal, Place, Taken};
+pub use self::kept::KeptOperation;
 pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned};
 pub(crate) use self::keyed::{size_of_entry, size_of_member};
 pub use self::limits::{LimitRules, Millis, StreamLimits, WhenFull, share};
@@ -83,7 +84,6 @@ pub use self::member::{
     Grant, IndexChange, Membership, MembershipRecord, Rights, SendCondition, Summary,
 };
 pub(crate) use self::members::{membership, record};
-pub(crate) use self::merge::Merge;
 pub use self::message::{Message, MessageKey, StreamHash};
 pub(crate) use self::meta::Parts;
 pub use self::meta::{ChangeKind, MessageChange, MessageState, Meta};
@@ -92,7 +92,7 @@ pub(crate) use self::read::next_messages;
 pub use self::read::{Served, StreamHistory};
 pub use self::replay::Replay;
 pub use self::resume::{OFFSET_END, Resume, Resumed, is_epoch};
-pub use self::retention::{MayForget, Retention, RetentionPolicy, Sweep};
+pub use self::retention::{Retention, RetentionPolicy, Sweep};
 pub use self::revision::{Folded, Revision, Step};
 pub use self::sent::{SearchStep, SentMark, SentMarks};
 pub use self::snapshot::{Chunk, ResumePoint, SnapshotMeta, StreamState};

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 
 use super::feed_event::{Consumer, FeedEvent};
-use super::history::{Branch, Offset, Position};
+use super::history::Offset;
 use super::keyed::{Key, Versioned, size_of_entry};
 use super::limits::Millis;
-use super::message::{Message, MessageKey, StreamHash};
+use super::message::{Message, MessageKey};
 use super::tally::{Count, Recount};
 use super::version::Version;
 use crate::id::StreamKey;
@@ -25,8 +25,8 @@ pub enum Operation {
         version: Version,
         /// The age that the message has already. 0 unless it comes from a backup.
         age_ms: Millis,
-        /// Positions that the message had in merged histories.
-        earlier: Vec<Position>,
+        /// See [`super::Entry::is_restored`].
+        is_restored: bool,
         count: Count,
     },
     /// Adds a change to a message, as a step. A delete also sets the mark [`Key::Message`].
@@ -46,12 +46,6 @@ pub enum Operation {
         stream: StreamKey,
         target: Offset,
         through: Offset,
-    },
-    /// Adds positions to a message that both sides of a split have. Readers of the other side saw the message there.
-    Earlier {
-        stream: StreamKey,
-        offset: Offset,
-        earlier: Vec<Position>,
     },
     /// Marks everything up to `through` as read by the user.
     Read { stream: StreamKey, through: Offset },
@@ -74,25 +68,15 @@ pub enum Operation {
     },
     /// Changes the tally of a room, because messages have gone or were deleted.
     Recount { stream: StreamKey, recount: Recount },
-    /// Ends the merge of another copy, after its messages. So a replica that has only some of these messages does not
-    /// claim the other copy's branches.
-    Merged {
-        /// Branches of the other copy. Positions in their histories are known from now on.
-        branches: Vec<Branch>,
-        /// Hashes of streams in which the other copy had dropped messages that this copy never had. Their floors rise.
-        missing: Vec<StreamHash>,
-        /// Ids that the other copy has accepted.
-        ids: Vec<MessageKey>,
-        /// Highest version of the marks that the other copy had forgotten, if this copy never received them.
-        forgotten: Option<Version>,
-    },
+    /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It follows the marks.
+    RememberId(MessageKey),
     /// Forgets the ids of messages up to this offset. Their repeats are not recognised any more.
     ForgetIds(Offset),
     /// Replaces the floors of empty streams up to this offset by one common floor.
     ForgetFloors(Offset),
     /// Forgets the marks of removal that were set up to this offset.
     ForgetMarks(Offset),
-    /// Forgets the epochs that ended, and the branches that were merged, up to this offset.
+    /// Forgets the epochs that ended up to this offset.
     ForgetEpochs(Offset),
     /// Records that time has passed; see [`super::Timeline`].
     Age {
@@ -100,7 +84,7 @@ pub enum Operation {
         /// Ages above this one need not be told apart.
         longest_ms: Millis,
     },
-    /// Changes nothing. Its acknowledgement proves that a replica lives.
+    /// Changes nothing. It carries an event that has no other cause.
     Barrier,
     /// Another operation together with its event for the feed. They share one offset, so no copy has one without the other.
     Reported(Arc<Reported>),
@@ -159,13 +143,20 @@ impl Operation {
         }
     }
 
+    /// Returns the offset that the operation gets if it follows the one at `before`.
+    pub fn offset_after(&self, before: Offset) -> Offset {
+        match self {
+            Self::SkipTo(offset) => (before + 1).max(*offset),
+            _ => before + 1,
+        }
+    }
+
     /// Returns the stream that changes, if the operation changes a single one.
     pub fn stream(&self) -> Option<&StreamKey> {
         match self {
             Self::Append { stream, .. }
             | Self::Change { stream, .. }
             | Self::Fold { stream, .. }
-            | Self::Earlier { stream, .. }
             | Self::Read { stream, .. }
             | Self::Drop { stream, .. }
             | Self::Put { stream, .. }
@@ -197,7 +188,6 @@ impl Operation {
                 stream, key, state, ..
             } => size_of_entry(stream, key, &state.value),
             Self::Recount { stream, recount } => stream.as_str().len() + recount.size(),
-            Self::Merged { missing, ids, .. } => 8 * missing.len() + size_of_val(ids.as_slice()),
             _ => 0,
         };
         FIXED + content

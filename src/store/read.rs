@@ -4,7 +4,6 @@ use super::feed::Lane;
 use super::history::{Offset, Position};
 use super::log::PartitionLog;
 use super::message::Message;
-use super::resume::Resumed;
 use super::stream::{Entry, Stream};
 use super::version::Version;
 
@@ -90,7 +89,6 @@ impl StreamHistory {
 /// `exact_after`, and since then no page may have been cut.
 pub(crate) fn next_messages(
     served: &Served<'_>,
-    resumed: &Resumed,
     cursor: Offset,
     exact_after: Offset,
     bytes_max: usize,
@@ -114,13 +112,6 @@ pub(crate) fn next_messages(
             break;
         };
         if entry.version < served.visible_from {
-            continue;
-        }
-        if offset == entry.offset && resumed.has_seen(entry) {
-            if let Some((last, _)) = messages.last_mut() {
-                // The position of the message before covers this one.
-                *last = offset;
-            }
             continue;
         }
         if bytes >= bytes_max {

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::budget::Budget;
-use super::history::Process;
 use super::journal::{Change, Changes, CopyId, Journal, Place, Recorder};
 use super::limits::Millis;
 use super::log::PartitionLog;
@@ -124,7 +123,7 @@ impl Replay {
         (self.partitions.values()).any(|it| (1..it.applied).contains(&it.seen))
     }
 
-    /// Returns all copies that have not ended. Their next changes are recorded.
+    /// Returns all copies that have not ended, the oldest first. Their next changes are recorded.
     pub fn end(self) -> BTreeMap<PartitionId, Vec<PartitionLog>> {
         let skipped = u64::from(self.needs_checkpoints()) * SKIPPED_NUMBERS;
         let numbers = self.partitions.iter();
@@ -156,30 +155,25 @@ fn apply(
     (id, change): (CopyId, Change),
 ) {
     if change == Change::Begin {
-        copies.insert(id, PartitionLog::new(Process::default(), budget));
+        copies.insert(id, PartitionLog::new(budget));
     }
     let Some(copy) = copies.get_mut(&id) else {
         return;
     };
     match change {
-        Change::Head {
-            owner,
-            branch,
-            forks,
-        } => {
-            copy.resume_point.take_if(|_| !branch.has_gap());
-            (copy.owner, copy.branch, copy.forks) = (owner, branch, forks);
-        }
-        Change::Apply(at, operation) if !copy.history().0.is_empty() => {
+        Change::Head(branch) => copy.set_branch(branch),
+        Change::Apply {
+            now: at,
+            operation,
+            committed,
+        } if !copy.history().0.is_empty() => {
+            copy.commit(committed);
             copy.apply(now(at), &operation);
         }
         // A copy without a history cannot have operations.
-        Change::Begin | Change::Apply(..) => {}
-        Change::Add {
-            now: at,
-            chunk,
-            has_all,
-        } => copy.add(now(at), chunk, has_all),
+        Change::Begin | Change::Apply { .. } => {}
+        Change::Kept(all) => all.into_iter().for_each(|kept| copy.kept.push(kept)),
+        Change::Add { now: at, chunk } => copy.add(now(at), chunk),
         Change::Part { now: at, chunk } => copy.add_part(now(at), chunk),
         Change::End => _ = copies.remove(&id),
     }

@@ -48,11 +48,6 @@ impl PartitionLog {
                 version: *version,
                 revision: Version::default(),
             })),
-            // The archive may have this message with the position and the version of the other side.
-            Operation::Earlier { offset, .. } => {
-                let entry = self.stream(stream)?.entry(*offset)?;
-                Some(EventKind::Message(self.record_of(entry, next)))
-            }
             Operation::Change {
                 target,
                 change,
@@ -104,46 +99,6 @@ impl PartitionLog {
             }
             _ => Some(changed(Some(after.rights))),
         }
-    }
-
-    /// Returns the events for the memberships in which a merged copy has lost. Its owner has reported its state, and what has
-    /// won may be a repeated call, which had no event.
-    pub(crate) fn reporting_overruled(
-        &self,
-        other: &Self,
-        filter: FeedFilter,
-        clock: Version,
-    ) -> Vec<Operation> {
-        let report = |theirs: KeyedEntry| {
-            let Key::Member(user) = &theirs.key else {
-                return None;
-            };
-            let rights = |copy: &Self| copy.member(&theirs.stream, user).map(|it| it.rights);
-            let version = self.keyed(&theirs.stream, &theirs.key)?.version;
-            let version = version.max(self.erased(&theirs.stream).unwrap_or_default());
-            (rights(self) != rights(other)).then(|| {
-                let event = FeedEvent {
-                    stream: theirs.stream.clone(),
-                    at: self.next_version(clock),
-                    kind: EventKind::Member {
-                        user: user.clone(),
-                        rights: rights(self),
-                        version,
-                    },
-                };
-                Reported::new(Operation::Barrier, event, vec![Consumer::Webhook]).into()
-            })
-        };
-        let shared = self.history().common(other.history());
-        let entries = filter
-            .posts(WebhookEvent::Member)
-            .then(|| other.keyed_entries(None));
-        (entries
-            .into_iter()
-            .flatten()
-            .filter(|it| it.offset > shared))
-        .filter_map(report)
-        .collect()
     }
 
     /// Returns the operations that have to precede this one, because it drops messages that still grow. Appends have no
@@ -284,7 +239,9 @@ impl PartitionLog {
             let lane = self.feed.lane(consumer, &mark.stream).into_iter();
             let spare = |(&offset, event): (&Offset, &Arc<FeedEvent>)| {
                 let record = event.record()?;
-                let is_new = |at: Position| at.offset > through && self.history().has(at);
+                let is_new = |at: Position| {
+                    at.offset > through && self.history().operation(at.offset) == Some(at)
+                };
                 let is_covered = mark.key.is_about(&record.message) && record.version <= version;
                 (is_covered && is_new(record.position)).then(|| FeedEntry {
                     consumer,

@@ -30,7 +30,7 @@ pub struct RetentionPolicy {
     pub floors_ms: Millis,
     /// Time for which a mark of removal is kept.
     pub marks_ms: Millis,
-    /// Time after which the messages of every stream have expired. Epochs and merged branches are kept for so long.
+    /// Time after which the messages of every stream have expired. Epochs are kept for so long.
     pub longest_ms: Millis,
     /// Shortest time after which anything expires. It sets the interval between two sweeps.
     pub shortest_ms: Millis,
@@ -38,15 +38,6 @@ pub struct RetentionPolicy {
     pub node_bytes_max: usize,
     /// Number of partitions that share this memory.
     pub partitions: usize,
-}
-
-/// What the state of replication allows an owner to forget at the moment.
-#[derive(Debug, Clone, Copy)]
-pub struct MayForget {
-    /// No replica still has to fetch marks.
-    pub marks: bool,
-    /// No node can have a copy that the owner has not seen, and which refers to old epochs.
-    pub epochs: bool,
 }
 
 /// The result of one search for what is too old.
@@ -74,14 +65,14 @@ impl Retention {
         now >= self.due
     }
 
-    /// Finds what is too old in the owner's copy.
+    /// Finds what is too old in the owner's copy. `may_forget_marks` is false while a replica still has to fetch marks.
     pub fn sweep(
         &mut self,
         now: Millis,
         copy: &PartitionLog,
         committed: Offset,
         policy: &RetentionPolicy,
-        may_forget: MayForget,
+        may_forget_marks: bool,
         limits: impl Fn(&StreamKey) -> StreamLimits,
     ) -> Sweep {
         self.due = now + (policy.shortest_ms / 16).clamp(SWEEP_MIN_MS, SWEEP_MAX_MS);
@@ -99,11 +90,10 @@ impl Retention {
         let ids = ids.filter(|_| !copy.ids.is_empty() || copy.streams().len() > 0);
         operations.extend(ids.map(Operation::ForgetIds));
         operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
-        let marks = old_marks(copy, policy).filter(|_| may_forget.marks);
+        let marks = old_marks(copy, policy).filter(|_| may_forget_marks);
         operations.extend(marks.map(Operation::ForgetMarks));
         operations.extend(copy.forgetting_tallies(copy.timeline.older_than(policy.marks_ms)));
-        let epochs = old_epochs(copy, policy).filter(|_| may_forget.epochs);
-        operations.extend(epochs.map(Operation::ForgetEpochs));
+        operations.extend(old_epochs(copy, policy).map(Operation::ForgetEpochs));
         operations.extend(self.age(now, policy));
         Sweep {
             operations,
@@ -143,12 +133,10 @@ fn old_marks(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
     last.filter(|_| !copy.keyed.has_covered())
 }
 
-/// Returns the offset up to which epochs and merged branches can be forgotten, if there are any. All their messages have
+/// Returns the offset up to which epochs can be forgotten, if there are any. All their messages have
 /// expired, in any copy, and no stream has a message for which a client could resume from a position in them.
 fn old_epochs(copy: &PartitionLog, policy: &RetentionPolicy) -> Option<Offset> {
-    let ends = copy.history().past().first().map(|epoch| epoch.last);
-    let merges = copy.forks.iter().map(|fork| fork.merged);
-    let oldest = merges.chain(ends).min()?;
+    let oldest = copy.history().past().first()?.last;
     let through = copy.timeline.older_than(policy.longest_ms);
     let through = through.filter(|through| *through >= oldest)?;
     let before = copy.streams().filter_map(|(key, stream)| {

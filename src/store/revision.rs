@@ -60,7 +60,7 @@ impl Step {
 pub struct Folded {
     /// Readers with an earlier position get the message again. 0 if none needs that.
     pub offset: Offset,
-    /// Decides between two states of the message in a merge.
+    /// The version of that change. Every later change has a higher one.
     pub version: Version,
     /// The sender's id for the change, if it was an edit or a delete. Else empty.
     pub id: Box<str>,

@@ -1,7 +1,7 @@
 //! The content of a copy as plain data, for another node or for the disk.
 
 use super::feed::{FeedEntry, FeedOffsets};
-use super::history::{Fork, Offset};
+use super::history::Offset;
 use super::keyed::{Forgotten, KeyedEntry};
 use super::limits::Millis;
 use super::message::{MessageKey, StreamHash};
@@ -73,8 +73,6 @@ pub struct SnapshotMeta {
     pub floors: Vec<(StreamHash, Offset)>,
     /// Floor of all other streams.
     pub horizon: Offset,
-    /// Branches that were merged into the copy.
-    pub forks: Vec<Fork>,
     /// The highest version that the copy has seen.
     pub clock: Version,
     pub forgotten: Forgotten,

@@ -8,7 +8,7 @@ use std::ops::Range;
 use hashbrown::HashTable;
 
 use super::budget::Usage;
-use super::history::{Offset, Position};
+use super::history::Offset;
 use super::limits::{
     Amount, Author, ByAuthor, ENTRY_BYTES, Millis, Recent, STREAM_BYTES, StreamLimits,
     USER_MESSAGES_MIN, WhenFull,
@@ -40,30 +40,32 @@ pub struct Entry {
 /// What few entries have. The others need only one pointer for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Rare {
-    /// Positions that the message had in histories that were merged into this one.
-    earlier: Vec<Position>,
+    is_restored: bool,
     revision: Option<Box<Revision>>,
 }
 
 impl Entry {
-    /// Creates an entry without a number. `earlier` are the positions that the message had in merged histories.
+    /// Creates an entry without a number. See [`Self::is_restored`].
     pub fn new(
         offset: Offset,
         at_ms: Millis,
         message: Message,
         version: Version,
-        earlier: &[Position],
+        is_restored: bool,
     ) -> Self {
-        let mut entry = Self {
+        Self {
             offset,
             at_ms,
             message,
             version,
             number: 0,
-            rare: None,
-        };
-        entry.add_earlier(earlier);
-        entry
+            rare: is_restored.then(|| {
+                Box::new(Rare {
+                    is_restored,
+                    revision: None,
+                })
+            }),
+        }
     }
 
     /// Returns the author, and what the message adds to the author's account. See [`Stream::history_end`].
@@ -75,11 +77,6 @@ impl Entry {
         } else {
             (author, Usage::promised(bytes))
         }
-    }
-
-    /// Returns the positions that the message had in merged histories.
-    pub fn earlier(&self) -> &[Position] {
-        self.rare.as_ref().map_or(&[], |rare| &rare.earlier)
     }
 
     /// Returns the changes of the message, if it has had any.
@@ -97,23 +94,10 @@ impl Entry {
         self.message.size() + self.revision_bytes()
     }
 
-    /// Returns true for the first message of each part of a stream that came from a backup. Its earlier position, in the
-    /// old cluster, is unknown. [`Position::START`] stands for it, which is in no epoch and so means nothing to a merge.
-    pub(super) fn is_restored(&self) -> bool {
-        self.earlier().contains(&Position::START)
-    }
-
-    /// Adds those of the positions that the entry does not have yet.
-    pub(super) fn add_earlier(&mut self, positions: &[Position]) {
-        if !positions.is_empty() {
-            let earlier = &mut self.rare.get_or_insert_default().earlier;
-            earlier.reserve_exact(positions.len());
-            for at in positions {
-                if !earlier.contains(at) {
-                    earlier.push(*at);
-                }
-            }
-        }
+    /// Returns true for the first message of each part of a stream that came from a backup. It may be older than the messages
+    /// before it, and the old cluster may have had others between them.
+    pub fn is_restored(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.is_restored)
     }
 }
 
@@ -201,7 +185,7 @@ impl Stream {
         entries.filter(move |it| it.message.id() == id && it.message.from() == from)
     }
 
-    /// Returns the offset up to which all messages have a version before `visible_from`. A merge may have put more such
+    /// Returns the offset up to which all messages have a version before `visible_from`. A restore may have put more such
     /// messages after it.
     pub(super) fn hidden_through(&self, visible_from: Version) -> Offset {
         if (self.entries.front()).is_none_or(|first| first.version >= visible_from) {

@@ -1,7 +1,7 @@
 //! The count of a conversation's messages, which outlives them.
 //!
 //! Each message of a room has a [`Number`], one more than the message before it. Numbers mean something only in their own
-//! copy and its replicas; `merge::counts` translates them.
+//! copy and its replicas. A restore keeps them unless the room has given them away meanwhile.
 
 use super::history::Offset;
 use super::version::Version;

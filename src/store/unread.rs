@@ -118,7 +118,7 @@ impl PartitionLog {
         let notice = |member: MembershipRecord| {
             let is_read =
                 |entry: &&Entry| entry.offset <= member.read || entry.number <= member.count;
-            // Only a merge puts messages after the read position that are older than the membership.
+            // Only a restore puts messages after the read position that are older than the membership.
             let place = (candidates.partition_point(is_read)..candidates.len())
                 .find(|place| candidates[*place].version >= member.since)?;
             let first = candidates[place];

@@ -5,6 +5,7 @@
 //! lock. `S` is the shell's handle of a session.
 //!
 //! *Invariant:* each reader is a subscriber at the stream's owner, is registering, or in [`Directory::unregistered`].
+//! A subscriber whose stream is not served has no position. Its reader *waits*: see [`Directory::wait`].
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use crate::error::Outcome;
 use crate::id::{Generation, NodeId, SessionId, StreamKey, UserId};
 use crate::link::{Delivery, MemberEvent, MemberNews, Registration, UpdateKind};
 use crate::partition::Conversation;
+use crate::ring::PartitionId;
 use crate::store::{self, OFFSET_END, Offset, Position, Resume, Resumed, Served, next_messages};
 use crate::util::map::{Map, Set};
 
@@ -27,6 +29,8 @@ const SMALL_ROOM_MEMBERS: usize = 100;
 /// First delay before a delivery is repeated that a reader's node had no space for. Each further delay is twice as long.
 const BUSY_MIN: Duration = Duration::from_millis(50);
 const BUSY_MAX: Duration = Duration::from_secs(1);
+/// Time after which a waiting reader may register again without any news.
+const WAITING_RETRY: Duration = Duration::from_secs(1);
 
 /// The readers on this node, and the subscribers of the streams that this node owns, for one shard.
 #[derive(Debug)]
@@ -35,6 +39,10 @@ pub struct Directory<S> {
     by_key: Map<StreamKey, Entry<S>>,
     /// Readers that have to be registered, or registered again.
     pub unregistered: Set<(StreamKey, SessionId)>,
+    /// Readers whose partitions are not served. That can last for hours, so they cost nothing but a look at each partition.
+    waiting: Map<PartitionId, Set<(StreamKey, SessionId)>>,
+    /// The time of the next such look.
+    waiting_due: Duration,
     /// Users who may have come or gone since the last tick.
     pub turned: Set<StreamKey>,
     /// Number of sessions on other nodes whose users this node owns.
@@ -56,14 +64,19 @@ struct Entry<S> {
 ///
 /// `since_ms` and `new` are as in [`Registration`].
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Reader<S> {
     pub id: SessionId,
     /// The session, or `None` for all listeners of a room.
     pub session: Option<S>,
     /// The owner at which the reader was registered last, which may be this node.
     pub owner: Option<NodeId>,
-    /// True if the owner has confirmed the registration.
+    /// True if the owner has confirmed the registration, with a position if the reader wants one.
     pub registered: bool,
+    /// True once any owner has taken the reader, with a position or without.
+    pub is_admitted: bool,
+    /// True if the last answer was that the stream is not served.
+    pub is_waiting: bool,
     pub since_ms: u64,
     pub new: bool,
     /// Place after which the reader continues. `None` if it only wants transient messages.
@@ -93,6 +106,8 @@ impl<S> Directory<S> {
             me,
             by_key: Map::default(),
             unregistered: Set::default(),
+            waiting: Map::default(),
+            waiting_due: Duration::ZERO,
             turned: Set::default(),
             guests: 0,
             // The remainder leaves space below the greatest number that a link carries.
@@ -119,6 +134,8 @@ impl<S> Directory<S> {
             session,
             owner: None,
             registered: false,
+            is_admitted: false,
+            is_waiting: false,
             since_ms,
             new: true,
             resume,
@@ -134,7 +151,36 @@ impl<S> Directory<S> {
         let index = entry.readers.iter().position(|reader| reader.id == id)?;
         let reader = entry.readers.swap_remove(index);
         self.forget_if_empty(key);
+        for readers in self.waiting.values_mut() {
+            readers.swap_remove(&(key.clone(), id));
+        }
         reader.owner
+    }
+
+    /// Keeps a reader whose stream is not served for [`Self::end_waiting`].
+    pub fn wait(&mut self, partition: PartitionId, key: &StreamKey, id: SessionId) {
+        let readers = self.waiting.entry(partition).or_default();
+        readers.insert((key.clone(), id));
+    }
+
+    /// Moves the waiting readers of the partitions that `may_be_served` to [`Self::unregistered`]: at once if the caller
+    /// `has_news` of the cluster, and else about once a second.
+    pub fn end_waiting(
+        &mut self,
+        now: Duration,
+        has_news: bool,
+        may_be_served: impl Fn(PartitionId) -> bool,
+    ) {
+        if !has_news && now < self.waiting_due {
+            return;
+        }
+        self.waiting_due = now + WAITING_RETRY;
+        self.waiting.retain(|partition, readers| {
+            if may_be_served(*partition) {
+                self.unregistered.extend(std::mem::take(readers));
+            }
+            !readers.is_empty()
+        });
     }
 
     /// Returns a reader on this node, unless it has ended.
@@ -574,14 +620,7 @@ impl Subscriber {
                     ahead.extend(is_ahead.then_some(entry.offset..=last));
                 }
             };
-            next_messages(
-                served,
-                &progress.resumed,
-                cursor,
-                progress.exact_after,
-                DELIVERY_BYTES,
-                taken,
-            )
+            next_messages(served, cursor, progress.exact_after, DELIVERY_BYTES, taken)
         };
         if upto < served.committed {
             progress.exact_after = served.committed;

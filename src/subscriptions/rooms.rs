@@ -23,7 +23,6 @@ pub mod members;
 
 use std::collections::VecDeque;
 use std::hash::RandomState;
-use std::time::Instant;
 
 use smallvec::SmallVec;
 
@@ -87,8 +86,6 @@ pub struct Room<H, J, R = ()> {
     members: Map<UserId, SmallVec<[SessionId; 1]>>,
     /// The nodes that know the users in the room, the owner first. Empty until the room has had a subscriber.
     pub holders: Vec<NodeId>,
-    /// When the node has last heard that the branch which it read is merged.
-    pub merged_at: Option<Instant>,
     fetches: u64,
     /// Messages that some listeners still need.
     queue: VecDeque<Posted<R>>,
@@ -141,8 +138,6 @@ struct Member {
     /// The membership brings the session no messages, although it gives rights and events.
     is_muted: bool,
     found: Found,
-    /// Since the last merge, the session has got a page or a list from another epoch than the node read.
-    has_other_epoch: bool,
     /// The session wants no message up to this version. It stands for the start of the session.
     not_before: Version,
     /// Where the member goes on after a `join` without a position, or when a replay ends early.
@@ -277,7 +272,6 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             holders: Vec::new(),
             fetches: 0,
             queue: VecDeque::new(),
-            merged_at: None,
             fan_out: FanOut::default(),
         })
     }

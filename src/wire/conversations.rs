@@ -12,7 +12,7 @@ use crate::protocol::StoredMessage;
 use crate::protocol::conversation::{
     ENTRIES_MAX, Member, MemberOptions, MemberPage, MemberUpdate, MembersQuery, Recency,
 };
-use crate::store::{Rights, Version};
+use crate::store::{MessageKey, Rights, Version};
 
 impl Wire for Steps {
     type Proto = proto::Steps;
@@ -55,6 +55,10 @@ impl Wire for Step {
             user: user.into_proto(),
             room: room.into_proto(),
         };
+        let erase = |name, id: Option<MessageKey>| step::Erase {
+            name,
+            id: id.map(Wire::into_proto),
+        };
         let kind = match self {
             Self::Update {
                 room,
@@ -77,7 +81,7 @@ impl Wire for Step {
                 user: user.into_proto(),
                 through: through.into_proto(),
             }),
-            Self::EraseRoom(room) => step::Kind::EraseRoom(room.into_proto()),
+            Self::EraseRoom { room, id } => step::Kind::EraseRoom(erase(room.into_proto(), id)),
             Self::Read {
                 room,
                 user,
@@ -106,7 +110,7 @@ impl Wire for Step {
             Self::Release { user, room } => step::Kind::Release(place(user, room)),
             Self::Index(write) => step::Kind::Index(write.into_proto()),
             Self::Rooms(user) => step::Kind::Rooms(user.into_proto()),
-            Self::EraseUser(user) => step::Kind::EraseUser(user.into_proto()),
+            Self::EraseUser { user, id } => step::Kind::EraseUser(erase(user.into_proto(), id)),
         };
         proto::Step { kind: Some(kind) }
     }
@@ -131,7 +135,10 @@ impl Wire for Step {
                 user: Wire::from_proto(it.user)?,
                 through: Wire::from_proto(it.through)?,
             },
-            step::Kind::EraseRoom(room) => Self::EraseRoom(Wire::from_proto(room)?),
+            step::Kind::EraseRoom(erase) => Self::EraseRoom {
+                room: Wire::from_proto(erase.name)?,
+                id: optional(erase.id)?,
+            },
             step::Kind::Read(it) => Self::Read {
                 room: Wire::from_proto(it.room)?,
                 user: Wire::from_proto(it.user)?,
@@ -163,7 +170,10 @@ impl Wire for Step {
             },
             step::Kind::Index(write) => Self::Index(Wire::from_proto(write)?),
             step::Kind::Rooms(user) => Self::Rooms(Wire::from_proto(user)?),
-            step::Kind::EraseUser(user) => Self::EraseUser(Wire::from_proto(user)?),
+            step::Kind::EraseUser(erase) => Self::EraseUser {
+                user: Wire::from_proto(erase.name)?,
+                id: optional(erase.id)?,
+            },
         })
     }
 }

@@ -1,6 +1,7 @@
 //! Examples of every kind of request, reply and change, for the tests.
 
 mod feed;
+pub(crate) mod map;
 
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
@@ -13,9 +14,11 @@ use crate::link::{
 };
 use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, Question, Registration,
-    Remove, Reply, Request, Standing, Traced,
+    Remove, Reply, Request, Routing, Standing, Traced,
 };
-use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
+use crate::partition::{
+    Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+};
 use crate::protocol::StoredMessage;
 use crate::protocol::api::sessions::{
     CustomClose, ListedRoom, NamePattern, NodeReport, RoomList, Selection, SessionAction,
@@ -31,12 +34,12 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Ballot, Bookmark, Branch, Change, ChangeKind, Changes, Chunk, Count, Cursor, Entry, Epoch,
-    Eviction, FeedOffsets, Folded, Forgotten, Fork, History, Key, KeyedEntry, MembershipRecord,
-    Message, MessageChange, MessageKey, MessageName, MessageState, Meta, Milestone, Offset,
-    Operation, Part, Place, Point, Position, Process, Recount, Resume, Rights, Run, SavedMessage,
-    SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta, StreamHash, StreamHistory,
-    StreamState, Tally, Timeline, Value, Version, Versioned,
+    Bookmark, Branch, Change, ChangeKind, Changes, Chunk, Count, Cursor, Entry, Epoch, EpochId,
+    Eviction, FeedOffsets, Folded, Forgotten, History, KeptOperation, Key, KeyedEntry,
+    MembershipRecord, Message, MessageChange, MessageKey, MessageName, MessageState, Meta,
+    Milestone, Offset, Operation, Part, Place, Point, Position, Recount, Resume, Rights, Run,
+    SavedMessage, SavedStream, SendCondition, SentMark, Skipped, SnapshotMeta, StreamHash,
+    StreamHistory, StreamState, Tally, Timeline, Value, Version, Versioned,
 };
 use crate::util::trace::TraceContext;
 
@@ -54,16 +57,16 @@ pub fn room(name: &str) -> StreamKey {
     StreamKey::Room(RoomName::new(name).unwrap())
 }
 
-pub fn ballot(round: u32) -> Ballot {
-    let owner = Process {
-        started_ms: 1_732_350_000_123,
-        id: 0xfedc_ba98,
-    };
-    Ballot { round, owner }
+fn epoch_id(number: u32) -> EpochId {
+    EpochId {
+        generation: 2,
+        number,
+        began_us: 1_732_350_000_123_456,
+    }
 }
 
 pub fn position(offset: Offset) -> Position {
-    let epoch = ballot(3);
+    let epoch = epoch_id(3);
     Position { epoch, offset }
 }
 
@@ -249,7 +252,10 @@ fn steps() -> [(&'static str, Request); 3] {
             user: user("bob"),
             through: VERSION,
         },
-        Step::EraseRoom(room()),
+        Step::EraseRoom {
+            room: room(),
+            id: Some(MessageKey([3; 16])),
+        },
         Step::Read {
             room: room(),
             user: user("bob"),
@@ -280,7 +286,10 @@ fn steps() -> [(&'static str, Request); 3] {
             version: VERSION,
         }),
         Step::Rooms(user("bob")),
-        Step::EraseUser(user("bob")),
+        Step::EraseUser {
+            user: user("bob"),
+            id: None,
+        },
     ];
     let not_after_ms = 1_732_350_002_123;
     [
@@ -290,7 +299,7 @@ fn steps() -> [(&'static str, Request); 3] {
     ]
 }
 
-fn inspections() -> [Inspection; 6] {
+fn inspections() -> [Inspection; 7] {
     [
         Inspection::Subject(inbox("bob")),
         Inspection::Rooms {
@@ -306,6 +315,7 @@ fn inspections() -> [Inspection; 6] {
         Inspection::Stats(300),
         Inspection::Settings,
         Inspection::SetLogFilter("debug".to_owned()),
+        Inspection::Leave,
     ]
 }
 
@@ -355,12 +365,28 @@ fn removals() -> Vec<(&'static str, Request)> {
         left_ms: 2_592_000_000,
     };
     let (stream, key) = (inbox("bob"), Key::Messages);
+    let request = |remove| Request::Remove {
+        remove,
+        not_after_ms: 1_732_350_002_123,
+    };
     vec![
-        ("remove all", Request::Remove(Remove::Mark { stream, key })),
+        (
+            "remove all",
+            request(Remove::Mark {
+                stream,
+                key,
+                above: VERSION,
+                id: Some(MessageKey([3; 16])),
+            }),
+        ),
         ("sent marks", Request::SentMarks(vec![mark.clone()])),
         (
             "remove sent",
-            Request::Remove(Remove::Search { mark, from: 300 }),
+            request(Remove::Search {
+                mark,
+                from: 300,
+                spares_newer: true,
+            }),
         ),
     ]
 }
@@ -601,7 +627,7 @@ fn requests_of_listeners() -> Vec<(&'static str, Request)> {
     ]
 }
 
-fn answers_for_listeners() -> [(&'static str, Answer); 6] {
+fn answers_for_listeners() -> [(&'static str, Answer); 5] {
     let check = |check| Answer::Membership(Box::new(check));
     let member = MemberCheck::Member {
         grant: GRANT,
@@ -614,17 +640,9 @@ fn answers_for_listeners() -> [(&'static str, Answer); 6] {
         position: position(17),
         recovered: None,
         checks_members: true,
-        was_merged: false,
-    };
-    let merged = Answer::Registered {
-        position: position(17),
-        recovered: None,
-        checks_members: true,
-        was_merged: true,
     };
     [
         ("registered with members", registered),
-        ("registered after a merge", merged),
         ("unknown member", check(MemberCheck::Unknown)),
         ("removed member", check(MemberCheck::Removed)),
         ("confirmed member", check(member)),
@@ -774,6 +792,14 @@ fn requests_of_users() -> Vec<(&'static str, Request)> {
             Request::UnderReplicated(300, Digest(u64::MAX)),
         ),
         (
+            "registered",
+            Request::Registered(Routing {
+                map: u64::MAX,
+                last_election: 300,
+                ring: Digest(u64::MAX),
+            }),
+        ),
+        (
             "presence",
             Request::Ask(Question::Online(vec![user("alice"), bob()])),
         ),
@@ -805,7 +831,6 @@ pub fn replies() -> Vec<(&'static str, Reply)> {
             position: position(17),
             recovered,
             checks_members: false,
-            was_merged: false,
         })
     };
     let known = |sessions, inbox| done(Answer::Sessions(UserReport { sessions, inbox }));
@@ -904,13 +929,6 @@ const OUTCOMES: [(&str, Outcome); 17] = [
 
 pub const VERSION: Version = Version(1_732_350_000_123_004);
 
-fn fork() -> Fork {
-    Fork {
-        branch: branch(),
-        merged: 19,
-    }
-}
-
 /// Returns every kind of key and of value.
 fn keyed() -> Vec<KeyedEntry> {
     let name = || Key::Named("name".into());
@@ -946,11 +964,11 @@ fn chunk() -> Chunk {
 }
 
 pub fn branch() -> Branch {
-    let epoch = |round, first, last| Epoch {
-        id: ballot(round),
+    let epoch = |number, first, last| Epoch {
+        id: epoch_id(number),
         first,
         last,
-        lossy: round == 4,
+        lossy: number == 4,
     };
     Branch {
         // The second epoch has no operations, and the third starts after a gap.
@@ -960,21 +978,32 @@ pub fn branch() -> Branch {
     }
 }
 
-pub fn config() -> Configuration {
-    let replica = |round, is_complete| Replica {
-        node: ballot(round).owner,
-        is_complete,
-    };
-    Configuration {
-        ballot: ballot(7),
-        root: ballot(1),
-        replicas: vec![replica(1, true), replica(2, false)],
+pub fn order() -> Order {
+    Order {
+        map: u64::MAX,
+        epoch: epoch_id(7),
+        attempt: 2,
+    }
+}
+
+fn kept() -> Vec<KeptOperation> {
+    let (before, operation) = (8, Operation::ForgetIds(4));
+    vec![KeptOperation { before, operation }]
+}
+
+pub fn follow() -> Follow {
+    Follow {
+        order: order(),
+        history: branch().history,
+        start: 8,
+        earlier: kept(),
+        forgotten: 5,
+        if_behind: IfBehind::Refuse,
     }
 }
 
 pub fn stream() -> StreamState {
-    let entry =
-        |offset, earlier: &[Position]| Entry::new(offset, 1500, message(), VERSION, earlier);
+    let entry = |offset, is_restored| Entry::new(offset, 1500, message(), VERSION, is_restored);
     StreamState {
         key: room("lobby"),
         now_ms: 2000,
@@ -983,7 +1012,7 @@ pub fn stream() -> StreamState {
         last: 21,
         has_dropped: true,
         is_notified: false,
-        entries: vec![entry(18, &[position(4)]), entry(20, &[])],
+        entries: vec![entry(18, true), entry(20, false)],
         after: 17,
         through: 22,
     }
@@ -995,7 +1024,6 @@ pub fn meta() -> SnapshotMeta {
         floors: vec![(StreamHash(7), 16)],
         horizon: 15,
         feed: FeedOffsets::default(),
-        forks: vec![fork()],
         clock: VERSION,
         forgotten: Forgotten {
             through: 3,
@@ -1017,17 +1045,16 @@ pub fn meta() -> SnapshotMeta {
 
 /// Returns an entry of the journal with every kind of change.
 pub fn changes() -> Changes {
-    let head = Change::Head {
-        owner: ballot(7).owner,
-        branch: branch(),
-        forks: vec![fork()],
-    };
+    let (head, kept) = (Change::Head(branch()), Change::Kept(kept()));
     let add = Change::Add {
         now: 2000,
         chunk: chunk(),
-        has_all: true,
     };
-    let apply = Change::Apply(2001, Operation::Barrier);
+    let apply = Change::Apply {
+        now: 2001,
+        operation: Operation::Barrier,
+        committed: 300,
+    };
     let part = Change::Part {
         now: 2002,
         chunk: Chunk {
@@ -1036,7 +1063,7 @@ pub fn changes() -> Changes {
             ..chunk()
         },
     };
-    let all = [Change::Begin, part, head, add, apply, Change::End];
+    let all = [Change::Begin, part, head, kept, add, apply, Change::End];
     Changes {
         clock: 1_732_350_000_123,
         partition: PartitionId(300),
@@ -1053,32 +1080,28 @@ pub fn changes() -> Changes {
 pub fn replicas() -> Vec<Request> {
     let append = |operation| ReplicaMessage::Append {
         attempt: 2,
-        offset: 300,
+        before: 300,
+        committed: 298,
         operations: vec![operation],
     };
     let acked = ReplicaMessage::Acked {
         attempt: 2,
         offset: 300,
-        is_complete: false,
+        tail: 290,
     };
     let (stream, key) = (inbox("bob"), message().key(&inbox("bob")));
-    let new = |earlier| Operation::Append {
+    let new = |is_restored| Operation::Append {
         stream: stream.clone(),
         key,
         message: message(),
         version: VERSION,
         age_ms: 0,
         count: Count::default(),
-        earlier,
+        is_restored,
     };
-    let mut messages = vec![append(new(Vec::new())), acked];
+    let mut messages = vec![append(new(false)), acked];
     let operations = [
-        new(vec![position(4)]),
-        Operation::Earlier {
-            stream: stream.clone(),
-            offset: 20,
-            earlier: vec![position(4)],
-        },
+        new(true),
         Operation::Read {
             stream: stream.clone(),
             through: 20,
@@ -1097,12 +1120,7 @@ pub fn replicas() -> Vec<Request> {
             state: Versioned::removed(VERSION),
             through: 20,
         },
-        Operation::Merged {
-            branches: vec![branch()],
-            missing: vec![StreamHash(1), StreamHash(u64::MAX)],
-            ids: vec![key, key],
-            forgotten: Some(VERSION),
-        },
+        Operation::RememberId(key),
         Operation::ForgetIds(20),
         Operation::ForgetFloors(20),
         Operation::Barrier,
@@ -1174,7 +1192,7 @@ fn of_members() -> Vec<Operation> {
         message: message(),
         version: VERSION,
         age_ms: 0,
-        earlier: Vec::new(),
+        is_restored: false,
         count: Count {
             number: 7,
             is_read: true,
@@ -1246,63 +1264,62 @@ fn snapshot_with_changes() -> ReplicaMessage {
     state.entries[0].set_changes(folded, [step]);
     chunk.content.streams.push(state);
     chunk.end = 301;
-    ReplicaMessage::Snapshot(chunk.into())
+    ReplicaMessage::Snapshot(Some(chunk.into()))
 }
 
 fn control() -> Vec<ReplicaMessage> {
-    let fetch = |known, resume| ReplicaMessage::Fetch {
-        id: 3,
-        known,
-        resume,
+    let (attempt, offset, question) = (2, 300, 301);
+    let follow = |if_behind| {
+        ReplicaMessage::Follow(Box::new(Follow {
+            if_behind,
+            ..follow()
+        }))
     };
+    let fetch = |begin| ReplicaMessage::Fetch {
+        attempt,
+        id: 3,
+        begin,
+    };
+    let begin = |whole, resume| Some(Box::new(TransferStart { whole, resume }));
     let resume = crate::store::ResumePoint {
         stream: room("lobby"),
         through: 18,
         end: 300,
     };
+    let report = Report {
+        attempt,
+        copy: Some(branch()),
+        kept_from: 8,
+        operations: kept(),
+        former: Some(Branch::default()),
+    };
+    let chunk = SnapshotChunk {
+        id: 3,
+        end: 301,
+        content: chunk(),
+        is_last: true,
+    };
     vec![
-        ReplicaMessage::Owner {
-            config: config(),
-            known: vec![branch(), Branch::default()],
+        follow(IfBehind::Refuse),
+        follow(IfBehind::Fill),
+        follow(IfBehind::KeepFormer),
+        ReplicaMessage::Confirm { attempt, question },
+        ReplicaMessage::Confirmed { attempt, question },
+        ReplicaMessage::Flush { attempt, offset },
+        ReplicaMessage::Flushed { attempt, offset },
+        ReplicaMessage::Refused { attempt },
+        fetch(None),
+        fetch(begin(0, None)),
+        fetch(begin(8, Some(resume))),
+        ReplicaMessage::Snapshot(Some(Box::new(chunk))),
+        ReplicaMessage::Snapshot(None),
+        ReplicaMessage::Query {
+            order: order(),
+            after: 8,
         },
-        ReplicaMessage::Prepare {
-            ballot: ballot(8),
-            newest: Some(config()),
-            known: vec![branch()],
-        },
-        ReplicaMessage::Report(Report {
-            promised: ballot(0),
-            newest: Some(config()),
-            branch: Some(branch()),
-            has_more: true,
-            is_refusal: true,
-        }),
-        fetch(Vec::new(), None),
-        fetch(vec![Branch::default(), branch()], Some(resume)),
-        ReplicaMessage::Snapshot(Box::new(SnapshotChunk {
-            id: 3,
-            branch: Some(branch()),
-            end: 301,
-            content: chunk(),
-            is_last: true,
-        })),
-        ReplicaMessage::Follow {
-            ballot: ballot(7),
-            known: vec![branch()],
-            whole: 8,
-            forgotten: 5,
-        },
-        ReplicaMessage::Flush {
-            attempt: 2,
-            offset: 300,
-        },
-        ReplicaMessage::Flushed {
-            attempt: 2,
-            offset: 300,
-        },
-        ReplicaMessage::Remove {
-            ballot: ballot(7),
-            known: vec![branch()],
-        },
+        ReplicaMessage::Report(Box::new(report)),
+        ReplicaMessage::Report(Box::default()),
+        ReplicaMessage::Leftover,
+        ReplicaMessage::Drop(order()),
     ]
 }

@@ -11,17 +11,17 @@ use crate::store::OFFSET_END;
 const LIST_MAX: usize = 1 << 24;
 
 /// Reads a message field that must be present.
-pub(super) fn required<T: Wire>(field: Option<T::Proto>) -> Result<T, WireError> {
+pub(crate) fn required<T: Wire>(field: Option<T::Proto>) -> Result<T, WireError> {
     T::from_proto(field.ok_or(WireError::Missing(type_name::<T::Proto>()))?)
 }
 
 /// Reads a field that may be absent.
-pub(super) fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError> {
+pub(crate) fn optional<T: Wire>(field: Option<T::Proto>) -> Result<Option<T>, WireError> {
     field.map(T::from_proto).transpose()
 }
 
 /// Reads a `uint64` or `uint32`. All are below 2^53, so that sums do not overflow, and JSON readers keep them exactly.
-pub(super) fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
+pub(crate) fn number<T: TryFrom<u64>>(field: impl Into<u64>) -> Result<T, WireError> {
     match field.into() {
         value @ 0..OFFSET_END => T::try_from(value).map_err(|_| WireError::OutOfBounds),
         _ => Err(WireError::OutOfBounds),
@@ -34,7 +34,7 @@ pub(super) fn text(field: &[u8]) -> Result<&str, WireError> {
 }
 
 /// Refuses the value named `what` unless it is valid.
-pub(super) fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
+pub(crate) fn ensure(is_valid: bool, what: &'static str) -> Result<(), WireError> {
     is_valid.then_some(()).ok_or(WireError::Invalid(what))
 }
 
@@ -47,6 +47,14 @@ pub(super) fn list<P, T>(
         return Err(WireError::TooLong);
     }
     field.into_iter().map(read).collect()
+}
+
+/// Reads a repeated field with a bound of its own.
+pub(crate) fn at_most<T: Wire>(items: usize, field: Vec<T::Proto>) -> Result<Vec<T>, WireError> {
+    if field.len() > items {
+        return Err(WireError::TooLong);
+    }
+    Vec::from_proto(field)
 }
 
 impl<T: Wire> Wire for Vec<T> {

@@ -11,7 +11,6 @@ use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{Wire, WireError, proto};
 use crate::config::Config;
 use crate::id::{Generation, NodeId, ZoneName};
-use crate::membership::known::{KnownMember, RECORDS_MAX};
 use crate::membership::{Exchange, Identity, Record};
 use crate::ring::view::{Disk, DiskState, Member, MemberState};
 
@@ -77,7 +76,6 @@ impl From<Exchange> for proto::MemberList {
             from: Some(exchange.from.into_proto()),
             digest: exchange.digest,
             members: exchange.members.into_proto(),
-            known: exchange.known.into_proto(),
             ..Self::default()
         }
     }
@@ -89,9 +87,7 @@ impl TryFrom<proto::MemberList> for Exchange {
 
     fn try_from(list: proto::MemberList) -> Result<Self, WireError> {
         let members = list.members.into_iter().map(Record::from_proto);
-        let known = list.known.into_iter().take(RECORDS_MAX);
         Ok(Self {
-            known: known.flat_map(KnownMember::from_proto).collect(),
             from: required(list.from)?,
             digest: list.digest,
             members: members.filter_map(Result::ok).collect(),
@@ -153,7 +149,7 @@ impl Wire for Disk {
             DiskState::Failed => proto::DiskState::Failed,
             DiskState::Refusing => proto::DiskState::Refusing,
         });
-        proto::Disk { id: self.id, state }
+        proto::Disk { state }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
@@ -163,8 +159,7 @@ impl Wire for Disk {
             proto::DiskState::Failed => DiskState::Failed,
             proto::DiskState::Unspecified => return Err(WireError::UnknownKind("state of a disk")),
         };
-        let id = proto.id;
-        Ok(Self { id, state })
+        Ok(Self { state })
     }
 }
 

@@ -28,6 +28,7 @@ impl Wire for Inspection {
             Self::Stats(since_ms) => Kind::StatsSinceMs(since_ms),
             Self::Settings => Kind::Settings(proto::Empty {}),
             Self::SetLogFilter(filter) => Kind::SetLogFilter(filter),
+            Self::Leave => Kind::Leave(proto::Empty {}),
         };
         proto::Inspection { kind: Some(kind) }
     }
@@ -49,6 +50,7 @@ impl Wire for Inspection {
             Kind::StatsSinceMs(since_ms) => Self::Stats(number(since_ms)?),
             Kind::Settings(_) => Self::Settings,
             Kind::SetLogFilter(filter) => Self::SetLogFilter(filter),
+            Kind::Leave(_) => Self::Leave,
         })
     }
 }

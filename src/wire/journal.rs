@@ -59,27 +59,22 @@ impl Wire for Change {
     fn into_proto(self) -> Self::Proto {
         match self {
             Self::Begin => Kind::Begin(proto::Empty {}),
-            Self::Head {
-                owner,
-                branch,
-                forks,
-            } => Kind::Head(change::Head {
-                owner: Some(owner.into_proto()),
-                branch: Some(branch.into_proto()),
-                forks: forks.into_proto(),
-            }),
-            Self::Apply(now_ms, operation) => Kind::Apply(change::Apply {
-                now_ms,
-                operation: Some(operation.into_proto()),
-            }),
-            Self::Add {
+            Self::Head(branch) => Kind::Head(branch.into_proto()),
+            Self::Apply {
                 now,
-                chunk,
-                has_all,
-            } => Kind::Add(change::Add {
+                operation,
+                committed,
+            } => Kind::Apply(change::Apply {
+                now_ms: now,
+                operation: Some(operation.into_proto()),
+                committed,
+            }),
+            Self::Kept(all) => Kind::Kept(change::Kept {
+                operations: all.into_proto(),
+            }),
+            Self::Add { now, chunk } => Kind::Add(change::Add {
                 now_ms: now,
                 chunk: Some(chunk.into_proto()),
-                has_all,
             }),
             Self::Part { now, chunk } => Kind::Part(change::Part {
                 now_ms: now,
@@ -92,16 +87,16 @@ impl Wire for Change {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
             Kind::Begin(_) => Self::Begin,
-            Kind::Head(it) => Self::Head {
-                owner: required(it.owner)?,
-                branch: required(it.branch)?,
-                forks: Vec::from_proto(it.forks)?,
+            Kind::Head(branch) => Self::Head(Wire::from_proto(branch)?),
+            Kind::Apply(apply) => Self::Apply {
+                now: number(apply.now_ms)?,
+                operation: required(apply.operation)?,
+                committed: number(apply.committed)?,
             },
-            Kind::Apply(it) => Self::Apply(number(it.now_ms)?, required(it.operation)?),
+            Kind::Kept(kept) => Self::Kept(Vec::from_proto(kept.operations)?),
             Kind::Add(it) => Self::Add {
                 now: number(it.now_ms)?,
                 chunk: required(it.chunk)?,
-                has_all: it.has_all,
             },
             Kind::Part(it) => Self::Part {
                 now: number(it.now_ms)?,

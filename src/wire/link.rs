@@ -13,7 +13,7 @@ use crate::id::{NodeId, RoomName, SessionId, UserId};
 use crate::link::Contents;
 use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Extent, MemberReport, Question, Registration,
-    Remove, Reply, Request, Standing, Traced,
+    Remove, Reply, Request, Routing, Standing, Traced,
 };
 use crate::protocol::api::user::{InboxReport, UserReport, UserSession};
 use crate::protocol::is_request_id;
@@ -167,7 +167,13 @@ impl Wire for Request {
                 command: command.into(),
             }),
             Self::Announce(it) => Kind::Announce(it.into_proto()),
-            Self::Remove(remove) => Kind::Remove(remove.into_proto()),
+            Self::Remove {
+                remove,
+                not_after_ms,
+            } => Kind::Remove(request::Remove {
+                kind: Some(remove.into_proto()),
+                not_after_ms,
+            }),
             Self::SentMarks(marks) => Kind::SentMarks(request::SentMarks {
                 marks: marks.into_proto(),
             }),
@@ -185,6 +191,11 @@ impl Wire for Request {
             Self::Clock => Kind::Clock(proto::Empty {}),
             Self::TrimFeed(trim) => Kind::TrimFeed(trim.into_proto()),
             Self::Evict(eviction) => Kind::Evict(eviction.into_proto()),
+            Self::Registered(routing) => Kind::Registered(request::Routing {
+                map: routing.map,
+                last_election: routing.last_election,
+                ring: routing.ring.0,
+            }),
             Self::UnderReplicated(streams, ring) => {
                 Kind::UnderReplicated(request::UnderReplicated {
                     streams,
@@ -242,7 +253,10 @@ impl Wire for Request {
                 Self::Command(session, it.command[..].into())
             }
             Kind::Announce(it) => Self::Announce(Box::new(Wire::from_proto(it)?)),
-            Kind::Remove(remove) => Self::Remove(Wire::from_proto(remove)?),
+            Kind::Remove(request) => Self::Remove {
+                remove: Wire::from_proto(request.kind.ok_or(WireError::UnknownKind("removal"))?)?,
+                not_after_ms: number(request.not_after_ms)?,
+            },
             Kind::SentMarks(it) => Self::SentMarks(Vec::from_proto(it.marks)?),
             Kind::Save(cursor) => Self::Save(Wire::from_proto(cursor)?),
             Kind::Restore(it) => Self::Restore(
@@ -255,6 +269,11 @@ impl Wire for Request {
             Kind::Clock(_) => Self::Clock,
             Kind::TrimFeed(trim) => Self::TrimFeed(Wire::from_proto(trim)?),
             Kind::Evict(eviction) => Self::Evict(Wire::from_proto(eviction)?),
+            Kind::Registered(routing) => Self::Registered(Routing {
+                map: routing.map,
+                last_election: number(routing.last_election)?,
+                ring: Digest(routing.ring),
+            }),
             Kind::UnderReplicated(it) => {
                 Self::UnderReplicated(number(it.streams)?, Digest(it.ring))
             }
@@ -731,30 +750,44 @@ impl Wire for Question {
 }
 
 impl Wire for Remove {
-    type Proto = request::Remove;
+    type Proto = remove::Kind;
 
     fn into_proto(self) -> Self::Proto {
-        let kind = match self {
-            Self::Mark { stream, key } => remove::Kind::Mark(remove::Mark {
+        match self {
+            Self::Mark {
+                stream,
+                key,
+                above,
+                id,
+            } => remove::Kind::Mark(remove::Mark {
                 stream: Some(stream.into_proto()),
                 key: Some(key.into_proto()),
+                above: above.into_proto(),
+                id: id.map(Wire::into_proto),
             }),
-            Self::Search { mark, from } => remove::Kind::Search(remove::Search {
+            Self::Search {
+                mark,
+                from,
+                spares_newer,
+            } => remove::Kind::Search(remove::Search {
                 mark: Some(mark.into_proto()),
                 from,
+                spares_newer,
             }),
-        };
-        request::Remove { kind: Some(kind) }
+        }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(match proto.kind.ok_or(WireError::UnknownKind("removal"))? {
+        Ok(match proto {
             remove::Kind::Mark(it) => Self::Mark {
                 stream: required(it.stream)?,
                 key: required(it.key)?,
+                above: Wire::from_proto(it.above)?,
+                id: optional(it.id)?,
             },
             remove::Kind::Search(it) => Self::Search {
                 mark: required(it.mark)?,
+                spares_newer: it.spares_newer,
                 from: it.from,
             },
         })
@@ -896,12 +929,10 @@ impl Wire for Answer {
                 position,
                 recovered,
                 checks_members,
-                was_merged,
             } => reply::Answer::Registered(reply::Registered {
                 position: Some(position.into_proto()),
                 recovered,
                 checks_members,
-                was_merged,
             }),
             Self::Membership(check) => reply::Answer::Membership(check.into_proto()),
             Self::IndexNames(page) => reply::Answer::IndexNames(page.into_proto()),
@@ -945,7 +976,6 @@ impl Wire for Answer {
                 position: required(it.position)?,
                 recovered: it.recovered,
                 checks_members: it.checks_members,
-                was_merged: it.was_merged,
             },
             reply::Answer::Membership(it) => Self::Membership(Box::new(Wire::from_proto(it)?)),
             reply::Answer::IndexNames(page) => Self::IndexNames(Wire::from_proto(page)?),

@@ -1,6 +1,6 @@
 //! Converts between the types that a node works with and the protobuf messages that it sends and writes to disk.
 //!
-//! The messages are declared in `proto/ringpost/{peer,store,disk,backup}/v1`, and prost generates [`proto`] from them. Each file
+//! The messages are declared in `proto/ringpost/{peer,store,disk,backup,map}/v1`, and prost generates [`proto`] from them. Each file
 //! there has its conversions in one file here. Protobuf only knows the types of fields, so [`Wire::from_proto`] checks all
 //! else that the rest of the node relies on: required fields, names, bounds and orders.
 
@@ -9,16 +9,17 @@ mod changes;
 mod codec;
 mod conversations;
 #[cfg(test)]
-mod examples;
+pub(crate) mod examples;
 mod feed;
-mod field;
+pub(crate) mod field;
+mod founding;
 mod gossip;
 mod inspection;
 mod journal;
 mod keyed;
 mod link;
 mod listeners;
-mod members;
+mod map;
 mod presence;
 mod replication;
 mod sessions;
@@ -33,13 +34,22 @@ pub(crate) use self::codec::BoundedCodec;
 pub use self::gossip::GossipCodec;
 pub use self::link::{Batch, Replies, Requests};
 
-/// The generated messages and services of all four packages.
+/// The generated messages and services of all packages.
 #[allow(clippy::all, clippy::pedantic, reason = "generated")]
 pub mod proto {
     pub use self::backup::v1::*;
     pub use self::disk::v1::*;
     pub use self::peer::v1::*;
     pub use self::store::v1::*;
+
+    /// The partition map. Its names are apart, because Raft and replication have the same words for different things.
+    pub mod map {
+        pub use self::v1::*;
+
+        mod v1 {
+            tonic::include_proto!("ringpost.map.v1");
+        }
+    }
 
     // Generated code finds the messages of another package by these paths.
     mod backup {
@@ -65,7 +75,7 @@ pub mod proto {
 }
 
 /// The version of the protocol between nodes. Each change of its messages raises it, and a node refuses peers with another one.
-pub const PROTOCOL_VERSION: u32 = 30;
+pub const PROTOCOL_VERSION: u32 = 31;
 
 /// A value from a peer or from the disk is refused. Nothing of it was used, and the same bytes would be refused again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -2,122 +2,182 @@
 
 use super::field::{ensure, number, optional, required};
 use super::proto::replication::{self, Kind};
-use super::{Wire, WireError, proto};
-use crate::partition::{Configuration, Replica, ReplicaMessage, Report, SnapshotChunk};
+use super::{Wire, WireError};
+use crate::partition::{
+    Follow, IfBehind, Order, ReplicaMessage, Report, SnapshotChunk, TransferStart,
+};
+use crate::store::{History, KeptOperation};
 
 impl Wire for ReplicaMessage {
     type Proto = Kind;
 
     fn into_proto(self) -> Self::Proto {
         match self {
-            Self::Owner { config, known } => Kind::Owner(replication::Owner {
-                config: Some(config.into_proto()),
-                known: known.into_proto(),
-            }),
-            Self::Prepare {
-                ballot,
-                newest,
-                known,
-            } => Kind::Prepare(replication::Prepare {
-                ballot: Some(ballot.into_proto()),
-                newest: newest.map(Wire::into_proto),
-                known: known.into_proto(),
-            }),
-            Self::Report(report) => Kind::Report(report.into_proto()),
-            Self::Fetch { id, known, resume } => Kind::Fetch(replication::Fetch {
-                id,
-                resume: resume.map(Wire::into_proto),
-                known: known.into_proto(),
-            }),
-            Self::Snapshot(chunk) => Kind::SnapshotChunk(chunk.into_proto()),
-            Self::Follow {
-                ballot,
-                known,
-                whole,
-                forgotten,
-            } => Kind::Follow(replication::Follow {
-                ballot: Some(ballot.into_proto()),
-                known: known.into_proto(),
-                whole,
-                forgotten,
-            }),
+            Self::Follow(follow) => Kind::Follow(follow.into_proto()),
             Self::Append {
                 attempt,
-                offset,
+                before,
+                committed,
                 operations,
             } => Kind::Append(replication::Append {
                 attempt,
-                offset,
+                before,
+                // Mostly 0, which takes no space.
+                uncommitted: before.saturating_sub(committed),
                 operations: operations.into_proto(),
             }),
             Self::Acked {
                 attempt,
                 offset,
-                is_complete,
+                tail,
             } => Kind::Acked(replication::Acked {
                 attempt,
                 offset,
-                is_complete,
+                tail,
             }),
+            Self::Confirm { attempt, question } => {
+                Kind::Confirm(replication::Confirm { attempt, question })
+            }
+            Self::Confirmed { attempt, question } => {
+                Kind::Confirmed(replication::Confirm { attempt, question })
+            }
             Self::Flush { attempt, offset } => Kind::Flush(replication::Flush { attempt, offset }),
             Self::Flushed { attempt, offset } => {
                 Kind::Flushed(replication::Flush { attempt, offset })
             }
-            Self::Remove { ballot, known } => Kind::Remove(replication::Remove {
-                ballot: Some(ballot.into_proto()),
-                known: known.into_proto(),
+            Self::Refused { attempt } => Kind::Refused(attempt),
+            Self::Fetch { attempt, id, begin } => Kind::Fetch(replication::Fetch {
+                attempt,
+                id,
+                begin: begin.map(|begin| begin.into_proto()),
             }),
+            Self::Snapshot(Some(chunk)) => Kind::SnapshotChunk(chunk.into_proto()),
+            Self::Snapshot(None) => Kind::NoSnapshot(super::proto::Empty {}),
+            Self::Query { order, after } => Kind::Query(replication::Query {
+                order: Some(order.into_proto()),
+                after,
+            }),
+            Self::Report(report) => Kind::Report(report.into_proto()),
+            Self::Leftover => Kind::Leftover(super::proto::Empty {}),
+            Self::Drop(order) => Kind::Drop(order.into_proto()),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
-            Kind::Owner(it) => Self::Owner {
-                config: required(it.config)?,
-                known: Vec::from_proto(it.known)?,
+            Kind::Follow(follow) => Self::Follow(Box::new(Wire::from_proto(follow)?)),
+            Kind::Append(append) => Self::Append {
+                attempt: append.attempt,
+                before: number(append.before)?,
+                committed: append.before.saturating_sub(append.uncommitted),
+                operations: Vec::from_proto(append.operations)?,
             },
-            Kind::Prepare(it) => Self::Prepare {
-                ballot: required(it.ballot)?,
-                newest: optional(it.newest)?,
-                known: Vec::from_proto(it.known)?,
+            Kind::Acked(acked) => Self::Acked {
+                attempt: acked.attempt,
+                offset: number(acked.offset)?,
+                tail: number(acked.tail)?,
             },
-            Kind::Report(report) => Self::Report(Wire::from_proto(report)?),
-            Kind::Fetch(it) => Self::Fetch {
-                id: it.id,
-                resume: optional(it.resume)?,
-                known: Vec::from_proto(it.known)?,
+            Kind::Confirm(confirm) => Self::Confirm {
+                attempt: confirm.attempt,
+                question: number(confirm.question)?,
             },
-            Kind::SnapshotChunk(chunk) => Self::Snapshot(Box::new(Wire::from_proto(chunk)?)),
-            Kind::Follow(it) => Self::Follow {
-                ballot: required(it.ballot)?,
-                known: Vec::from_proto(it.known)?,
-                whole: number(it.whole)?,
-                forgotten: number(it.forgotten)?,
+            Kind::Confirmed(confirm) => Self::Confirmed {
+                attempt: confirm.attempt,
+                question: number(confirm.question)?,
             },
-            Kind::Append(it) => Self::Append {
-                attempt: it.attempt,
-                offset: number(it.offset)?,
-                operations: Vec::from_proto(it.operations)?,
+            Kind::Flush(flush) => Self::Flush {
+                attempt: flush.attempt,
+                offset: number(flush.offset)?,
             },
-            Kind::Acked(it) => Self::Acked {
-                attempt: it.attempt,
-                offset: number(it.offset)?,
-                is_complete: it.is_complete,
+            Kind::Flushed(flush) => Self::Flushed {
+                attempt: flush.attempt,
+                offset: number(flush.offset)?,
             },
-            Kind::Flush(it) => Self::Flush {
-                attempt: it.attempt,
-                offset: number(it.offset)?,
+            Kind::Refused(attempt) => Self::Refused { attempt },
+            Kind::Fetch(fetch) => Self::Fetch {
+                attempt: fetch.attempt,
+                id: fetch.id,
+                begin: optional(fetch.begin)?.map(Box::new),
             },
-            Kind::Flushed(it) => Self::Flushed {
-                attempt: it.attempt,
-                offset: number(it.offset)?,
+            Kind::SnapshotChunk(chunk) => Self::Snapshot(Some(Box::new(Wire::from_proto(chunk)?))),
+            Kind::NoSnapshot(_) => Self::Snapshot(None),
+            Kind::Query(query) => Self::Query {
+                order: required(query.order)?,
+                after: number(query.after)?,
             },
-            Kind::Remove(it) => Self::Remove {
-                ballot: required(it.ballot)?,
-                known: Vec::from_proto(it.known)?,
-            },
+            Kind::Report(report) => Self::Report(Box::new(Wire::from_proto(report)?)),
+            Kind::Leftover(_) => Self::Leftover,
+            Kind::Drop(order) => Self::Drop(Wire::from_proto(order)?),
         })
     }
+}
+
+impl Wire for Order {
+    type Proto = replication::Order;
+
+    fn into_proto(self) -> Self::Proto {
+        replication::Order {
+            map: self.map,
+            epoch: Some(self.epoch.into_proto()),
+            attempt: self.attempt,
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            map: proto.map,
+            epoch: required(proto.epoch)?,
+            attempt: proto.attempt,
+        })
+    }
+}
+
+impl Wire for Follow {
+    type Proto = replication::Follow;
+
+    fn into_proto(self) -> Self::Proto {
+        let if_behind = match self.if_behind {
+            IfBehind::Refuse => replication::IfBehind::Refuse,
+            IfBehind::Fill => replication::IfBehind::Fill,
+            IfBehind::KeepFormer => replication::IfBehind::KeepFormer,
+        };
+        replication::Follow {
+            order: Some(self.order.into_proto()),
+            history: self.history.into_proto(),
+            start: self.start,
+            earlier: self.earlier.into_proto(),
+            forgotten: self.forgotten,
+            if_behind: if_behind.into(),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let follow = Self {
+            if_behind: match proto.if_behind() {
+                replication::IfBehind::Refuse => IfBehind::Refuse,
+                replication::IfBehind::Fill => IfBehind::Fill,
+                replication::IfBehind::KeepFormer => IfBehind::KeepFormer,
+                replication::IfBehind::Unspecified => return Err(WireError::UnknownKind("order")),
+            },
+            order: required(proto.order)?,
+            history: History::from_proto(proto.history)?,
+            start: number(proto.start)?,
+            earlier: Vec::from_proto(proto.earlier)?,
+            forgotten: number(proto.forgotten)?,
+        };
+        let history = &follow.history;
+        let is_of_owner = history.position(0).epoch == follow.order.epoch;
+        ensure(
+            is_of_owner && begins_at_one(history) && follow.start <= history.end(),
+            "history",
+        )?;
+        Ok(follow)
+    }
+}
+
+/// Returns true if a history has an epoch for every end of a copy, so that the copy can take operations.
+fn begins_at_one(history: &History) -> bool {
+    history.0.first().is_some_and(|root| root.first == 1)
 }
 
 impl Wire for Report {
@@ -125,21 +185,39 @@ impl Wire for Report {
 
     fn into_proto(self) -> Self::Proto {
         replication::Report {
-            promised: Some(self.promised.into_proto()),
-            newest: self.newest.map(Wire::into_proto),
-            branch: self.branch.map(Wire::into_proto),
-            has_more: self.has_more,
-            is_refusal: self.is_refusal,
+            attempt: self.attempt,
+            copy: self.copy.map(Wire::into_proto),
+            kept_from: self.kept_from,
+            operations: self.operations.into_proto(),
+            former: self.former.map(Wire::into_proto),
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            promised: required(proto.promised)?,
-            newest: optional(proto.newest)?,
-            branch: optional(proto.branch)?,
-            has_more: proto.has_more,
-            is_refusal: proto.is_refusal,
+            attempt: proto.attempt,
+            copy: optional(proto.copy)?,
+            kept_from: number(proto.kept_from)?,
+            operations: Vec::<KeptOperation>::from_proto(proto.operations)?,
+            former: optional(proto.former)?,
+        })
+    }
+}
+
+impl Wire for TransferStart {
+    type Proto = replication::TransferStart;
+
+    fn into_proto(self) -> Self::Proto {
+        replication::TransferStart {
+            whole: self.whole,
+            resume: self.resume.map(Wire::into_proto),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            whole: number(proto.whole)?,
+            resume: optional(proto.resume)?,
         })
     }
 }
@@ -150,7 +228,6 @@ impl Wire for SnapshotChunk {
     fn into_proto(self) -> Self::Proto {
         replication::SnapshotChunk {
             id: self.id,
-            branch: self.branch.map(Wire::into_proto),
             end: self.end,
             content: Some(self.content.into_proto()),
             is_last: self.is_last,
@@ -160,7 +237,6 @@ impl Wire for SnapshotChunk {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let chunk = Self {
             id: proto.id,
-            branch: optional(proto.branch)?,
             end: number(proto.end)?,
             content: required(proto.content)?,
             is_last: proto.is_last,
@@ -172,48 +248,5 @@ impl Wire for SnapshotChunk {
             "range of entries",
         )?;
         Ok(chunk)
-    }
-}
-
-impl Wire for Configuration {
-    type Proto = proto::Configuration;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::Configuration {
-            ballot: Some(self.ballot.into_proto()),
-            root: Some(self.root.into_proto()),
-            replicas: self.replicas.into_proto(),
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let config = Self {
-            ballot: required(proto.ballot)?,
-            root: required(proto.root)?,
-            replicas: Vec::from_proto(proto.replicas)?,
-        };
-        ensure(
-            config.ballot.round > 0 && config.root.round > 0,
-            "configuration",
-        )?;
-        Ok(config)
-    }
-}
-
-impl Wire for Replica {
-    type Proto = proto::Replica;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::Replica {
-            node: Some(self.node.into_proto()),
-            is_complete: self.is_complete,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            node: required(proto.node)?,
-            is_complete: proto.is_complete,
-        })
     }
 }

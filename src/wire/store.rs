@@ -14,9 +14,9 @@ use super::{Wire, WireError, proto};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    Ballot, Branch, Chunk, Count, Entry, Epoch, Forgotten, Fork, History, Message, MessageKey,
-    Meta, Offset, Operation, Point, Position, Process, Recount, ResumePoint, SnapshotMeta,
-    StreamHash, StreamState, Timeline,
+    Branch, Chunk, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation, Message,
+    MessageKey, Meta, Offset, Operation, Point, Position, Process, Recount, ResumePoint,
+    SnapshotMeta, StreamHash, StreamState, Timeline,
 };
 
 /// Returns true if these offsets rise, and are between 1 and `end`.
@@ -171,20 +171,22 @@ impl Wire for Process {
     }
 }
 
-impl Wire for Ballot {
-    type Proto = proto::Ballot;
+impl Wire for EpochId {
+    type Proto = proto::EpochId;
 
     fn into_proto(self) -> Self::Proto {
-        proto::Ballot {
-            round: self.round,
-            owner: Some(self.owner.into_proto()),
+        proto::EpochId {
+            generation: self.generation,
+            number: self.number,
+            began_us: self.began_us,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(Self {
-            round: proto.round,
-            owner: required(proto.owner)?,
+            generation: proto.generation,
+            number: proto.number,
+            began_us: proto.began_us,
         })
     }
 }
@@ -226,8 +228,7 @@ impl Wire for Epoch {
             last: number(proto.last)?,
             lossy: proto.lossy,
         };
-        // The lowest root wins, so a round that is missing must not count as one.
-        ensure(epoch.id.round > 0, "epoch")?;
+        ensure(epoch.id.number > 0, "epoch")?;
         ensure(
             (1..=epoch.last + 1).contains(&epoch.first),
             "range of an epoch",
@@ -236,25 +237,55 @@ impl Wire for Epoch {
     }
 }
 
+impl Wire for History {
+    type Proto = Vec<proto::Epoch>;
+
+    fn into_proto(self) -> Self::Proto {
+        self.0.into_proto()
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let epochs = Vec::<Epoch>::from_proto(proto)?;
+        let is_in_order = epochs.is_sorted_by(|one, next| one.last < next.first);
+        ensure(is_in_order, "order of epochs")?;
+        Ok(Self(epochs))
+    }
+}
+
 impl Wire for Branch {
     type Proto = proto::Branch;
 
     fn into_proto(self) -> Self::Proto {
         proto::Branch {
-            epochs: self.history.0.into_proto(),
+            epochs: self.history.into_proto(),
             whole: self.whole,
             tail: self.tail,
         }
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        let epochs = Vec::<Epoch>::from_proto(proto.epochs)?;
-        let is_in_order = epochs.is_sorted_by(|one, next| one.last < next.first);
-        ensure(is_in_order, "order of epochs")?;
         Ok(Self {
-            history: History(epochs),
+            history: History::from_proto(proto.epochs)?,
             whole: number(proto.whole)?,
             tail: number(proto.tail)?,
+        })
+    }
+}
+
+impl Wire for KeptOperation {
+    type Proto = proto::KeptOperation;
+
+    fn into_proto(self) -> Self::Proto {
+        proto::KeptOperation {
+            before: self.before,
+            operation: Some(self.operation.into_proto()),
+        }
+    }
+
+    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        Ok(Self {
+            before: number(proto.before)?,
+            operation: required(proto.operation)?,
         })
     }
 }
@@ -276,7 +307,7 @@ impl Wire for Operation {
                 message,
                 version,
                 age_ms,
-                earlier,
+                is_restored,
                 count,
             } => operation::Kind::Append(operation::Append {
                 stream: Some(stream.into_proto()),
@@ -284,7 +315,7 @@ impl Wire for Operation {
                 message: Some(message.into_proto()),
                 version: version.into_proto(),
                 age_ms,
-                earlier: earlier.into_proto(),
+                is_restored,
                 number: count.number,
                 is_read: count.is_read,
             }),
@@ -318,15 +349,6 @@ impl Wire for Operation {
                 target,
                 through,
             }),
-            Self::Earlier {
-                stream,
-                offset,
-                earlier,
-            } => operation::Kind::Earlier(operation::Earlier {
-                stream: Some(stream.into_proto()),
-                offset,
-                earlier: earlier.into_proto(),
-            }),
             Self::Read { stream, through } => operation::Kind::Read(operation::Read {
                 stream: Some(stream.into_proto()),
                 through,
@@ -339,18 +361,8 @@ impl Wire for Operation {
                 stream: Some(stream.into_proto()),
                 offsets,
             }),
-            Self::Merged {
-                branches,
-                missing,
-                ids,
-                forgotten,
-            } => operation::Kind::Merged(operation::Merged {
-                branches: branches.into_proto(),
-                missing: missing.into_proto(),
-                ids: ids.into_proto(),
-                forgotten: forgotten.map(Wire::into_proto),
-            }),
             Self::SkipTo(offset) => operation::Kind::SkipTo(offset),
+            Self::RememberId(id) => operation::Kind::RememberId(id.into_proto()),
             Self::ForgetIds(through) => operation::Kind::ForgetIds(through),
             Self::ForgetFloors(through) => operation::Kind::ForgetFloors(through),
             Self::Put {
@@ -400,7 +412,7 @@ impl Wire for Operation {
                 message: required(it.message)?,
                 version: Wire::from_proto(it.version)?,
                 age_ms: number(it.age_ms)?,
-                earlier: Vec::from_proto(it.earlier)?,
+                is_restored: it.is_restored,
                 count: Count {
                     number: number(it.number)?,
                     is_read: it.is_read,
@@ -436,11 +448,6 @@ impl Wire for Operation {
                 target: number(it.target)?,
                 through: number(it.through)?,
             },
-            operation::Kind::Earlier(it) => Self::Earlier {
-                stream: required(it.stream)?,
-                offset: number(it.offset)?,
-                earlier: Vec::from_proto(it.earlier)?,
-            },
             operation::Kind::Read(it) => Self::Read {
                 stream: required(it.stream)?,
                 through: number(it.through)?,
@@ -453,13 +460,8 @@ impl Wire for Operation {
                 stream: required(it.stream)?,
                 offsets: list(it.offsets, number)?,
             },
-            operation::Kind::Merged(it) => Self::Merged {
-                branches: Vec::from_proto(it.branches)?,
-                missing: Vec::from_proto(it.missing)?,
-                ids: Vec::from_proto(it.ids)?,
-                forgotten: optional(it.forgotten)?,
-            },
             operation::Kind::SkipTo(offset) => Self::SkipTo(number(offset)?),
+            operation::Kind::RememberId(id) => Self::RememberId(Wire::from_proto(id)?),
             operation::Kind::ForgetIds(through) => Self::ForgetIds(number(through)?),
             operation::Kind::ForgetFloors(through) => Self::ForgetFloors(number(through)?),
             operation::Kind::Put(it) => Self::Put {
@@ -557,7 +559,7 @@ impl Wire for Entry {
             at_ms: self.at_ms,
             number: self.number,
             version: self.version.into_proto(),
-            earlier: self.earlier().to_vec().into_proto(),
+            is_restored: self.is_restored(),
             revision: self.revision().map(write_revision).map(Box::new),
             message: Some(self.message.into_proto()),
         }
@@ -565,9 +567,8 @@ impl Wire for Entry {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let (offset, at_ms) = (number(proto.offset)?, number(proto.at_ms)?);
-        let earlier = Vec::from_proto(proto.earlier)?;
         let (message, version) = (required(proto.message)?, Wire::from_proto(proto.version)?);
-        let mut entry = Self::new(offset, at_ms, message, version, &earlier);
+        let mut entry = Self::new(offset, at_ms, message, version, proto.is_restored);
         entry.number = number(proto.number)?;
         if let Some(revision) = proto.revision {
             read_revision(*revision, &mut entry)?;
@@ -589,7 +590,6 @@ impl Wire for SnapshotMeta {
             streams: self.streams.into_proto(),
             floors: self.floors.into_iter().map(floor).collect(),
             horizon: self.horizon,
-            forks: self.forks.into_proto(),
             clock: self.clock.into_proto(),
             forgotten: Some(self.forgotten.into_proto()),
             timeline: self.timeline.into_proto(),
@@ -610,28 +610,9 @@ impl Wire for SnapshotMeta {
                 Ok((StreamHash(it.stream), number(it.offset)?))
             })?,
             horizon: number(proto.horizon)?,
-            forks: Vec::from_proto(proto.forks)?,
             clock: Wire::from_proto(proto.clock)?,
             forgotten: required(proto.forgotten)?,
             timeline: Wire::from_proto(proto.timeline)?,
-        })
-    }
-}
-
-impl Wire for Fork {
-    type Proto = proto::Fork;
-
-    fn into_proto(self) -> Self::Proto {
-        proto::Fork {
-            branch: Some(self.branch.into_proto()),
-            merged: self.merged,
-        }
-    }
-
-    fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
-        Ok(Self {
-            branch: required(proto.branch)?,
-            merged: number(proto.merged)?,
         })
     }
 }

@@ -5,8 +5,9 @@ use foca::Codec as _;
 use proptest::prelude::*;
 use prost::Message as _;
 
+use super::examples::map::{map_records, partition_map};
 use super::examples::{
-    ballot, branch, changes, config, delivery, envelope, inbox, message, meta, position, replicas,
+    branch, changes, delivery, envelope, follow, inbox, message, meta, order, position, replicas,
     replies, requests, saved_stream, stream, user,
 };
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
@@ -16,15 +17,14 @@ use crate::link::Contents;
 use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Registration, Reply, Request, Standing,
 };
-use crate::membership::known::KnownMember;
 use crate::membership::{Identity, Record};
-use crate::partition::{Configuration, ReplicaMessage};
+use crate::partition::{Follow, ReplicaMessage};
 use crate::protocol::api::backup::Block;
 use crate::protocol::presence::{ClientChanges, Profile};
 use crate::ring::view::{Disk, DiskState, Member, MemberState};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
-    Ballot, Branch, Change, Changes, Count, Entry, Message, MessageKey, Meta, Operation, Process,
+    Branch, Change, Changes, Count, Entry, EpochId, Message, MessageKey, Meta, Operation,
     SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
 };
 
@@ -75,6 +75,28 @@ fn the_changes_of_a_journal_survive_encoding() {
 }
 
 #[test]
+fn the_partition_map_and_its_records_survive_encoding() {
+    assert_eq!(decode(&encoded(&partition_map())), Ok(partition_map()));
+    for record in map_records() {
+        assert_eq!(decode(&encoded(&record)), Ok(record));
+    }
+}
+
+#[test]
+fn a_partition_map_with_an_invalid_member_is_refused() {
+    let forgeries: [fn(&mut proto::map::PartitionMap); 5] = [
+        |map| map.members.push(map.members[0].clone()),
+        |map| map.members[0].node = "n 1".to_owned(),
+        |map| map.members[0].place = None,
+        |map| map.members[0].version = u64::MAX,
+        |map| map.stamp = None,
+    ];
+    for forgery in forgeries {
+        assert!(forged(partition_map(), forgery).is_err());
+    }
+}
+
+#[test]
 fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
     let meta = Meta {
         session: Some(SessionId(7)),
@@ -95,11 +117,11 @@ fn the_meta_of_a_message_survives_the_journal_and_a_backup() {
         version: Version(301),
         age_ms: 0,
         count: Count::default(),
-        earlier: Vec::new(),
+        is_restored: false,
     };
     for (_, change) in &mut journal.all {
         match change {
-            Change::Apply(_, operation) => *operation = append.clone(),
+            Change::Apply { operation, .. } => *operation = append.clone(),
             Change::Part { chunk, .. } => chunk.streams = vec![state.clone()],
             _ => {}
         }
@@ -145,13 +167,16 @@ fn the_encoding_of_all_messages_is_unchanged() {
     let others = [
         ("record", encoded(&record())),
         ("disk", encoded(&disk())),
-        ("known member", encoded(&known_member())),
         ("journal", encoded(&changes())),
+        ("partition map", encoded(&partition_map())),
     ];
+    let records = map_records().into_iter();
+    let records = records.map(|record| ("map record", encoded(&record)));
     let lines = requests
         .chain(replies)
         .chain(headers)
         .chain(others)
+        .chain(records)
         .map(|(name, bytes)| {
             let mut line = format!("{name}: ");
             for byte in bytes {
@@ -223,7 +248,7 @@ fn bodies(request: &Request) -> Vec<&[u8]> {
                 });
                 messages.collect()
             }
-            ReplicaMessage::Snapshot(chunk) => {
+            ReplicaMessage::Snapshot(Some(chunk)) => {
                 let entries = chunk
                     .content
                     .streams
@@ -276,11 +301,12 @@ fn a_replicated_message_is_little_larger_than_the_message_itself() {
         version: super::examples::VERSION,
         age_ms: 0,
         count: Count::default(),
-        earlier: Vec::new(),
+        is_restored: false,
     };
     let message = ReplicaMessage::Append {
         attempt: 1000,
-        offset: 1_000_000,
+        before: 1_000_000,
+        committed: 1_000_000,
         operations: vec![operation],
     };
     let bytes = encoded(&(0, Request::Replica(PartitionId(1000), Box::new(message)))).len();
@@ -332,8 +358,7 @@ fn invalid_requests_are_refused() {
     assert!(with(|it| it.leaving_ms = u64::MAX).is_err());
 
     let remove = |partition| {
-        let (ballot, known) = (ballot(7), Vec::new());
-        let message = ReplicaMessage::Remove { ballot, known };
+        let message = ReplicaMessage::Drop(order());
         let request = Request::Replica(PartitionId(partition), Box::new(message));
         changed(request, |_| {})
     };
@@ -401,7 +426,7 @@ fn invalid_copies_are_refused() {
     );
     assert!(with(|it| it.entries.reverse()).is_err());
     assert!(
-        with(|it| it.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, &[]))
+        with(|it| it.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, false))
             .is_err()
     );
 
@@ -410,10 +435,13 @@ fn invalid_copies_are_refused() {
     assert!(with(|it| it.horizon = 1 << 53).is_err());
     assert!(with(|it| it.floors[0].0 = StreamHash(u64::MAX)).is_ok());
 
-    let with = |change: fn(&mut Configuration)| changed(config(), change);
+    let with = |change: fn(&mut Follow)| changed(follow(), change);
     assert!(with(|_| {}).is_ok());
-    assert!(with(|it| it.ballot = Ballot::ZERO).is_err());
-    assert!(with(|it| it.root = Ballot::ZERO).is_err());
+    assert!(with(|follow| follow.order.epoch.number += 1).is_err());
+    assert!(with(|follow| follow.history.0.clear()).is_err());
+    assert!(with(|follow| follow.history.0[0].first = 2).is_err());
+    assert!(with(|follow| follow.start = follow.history.end() + 1).is_err());
+    assert!(forged(follow(), |follow| follow.if_behind = 0).is_err());
 
     let with = |change: fn(&mut Branch)| changed(branch(), change);
     assert!(with(|_| {}).is_ok());
@@ -421,17 +449,17 @@ fn invalid_copies_are_refused() {
     assert!(with(|it| it.history.0[1].first = 9).is_err());
     assert!(with(|it| it.history.0[1].last = 7).is_err());
     assert!(with(|it| it.history.0.reverse()).is_err());
-    assert!(with(|it| it.history.0[0].id = Ballot::ZERO).is_err());
+    assert!(with(|it| it.history.0[0].id = EpochId::ZERO).is_err());
 }
 
 #[test]
 fn an_epoch_given_by_a_client_may_have_any_value() {
-    let owner = Process {
-        started_ms: u64::MAX,
-        id: u32::MAX,
+    let epoch = EpochId {
+        generation: u32::MAX,
+        number: 0,
+        began_us: u64::MAX,
     };
-    let ballot = Ballot { round: 0, owner };
-    assert_eq!(decode(&encoded(&ballot)), Ok(ballot));
+    assert_eq!(decode(&encoded(&epoch)), Ok(epoch));
 }
 
 fn node(id: &str) -> Member {
@@ -453,28 +481,12 @@ fn node(id: &str) -> Member {
 
 fn disk() -> Disk {
     let state = DiskState::Refusing;
-    Disk { id: 300, state }
-}
-
-fn known_member() -> KnownMember {
-    KnownMember {
-        id: NodeId::new("n1").unwrap(),
-        generation: Generation(7),
-        disk: Some(300),
-        seen_ms: 8,
-        absent_ms: 9,
-        min_copies: 2,
-        has_left: true,
-        lost_min_copies: Some(1),
-    }
+    Disk { state }
 }
 
 #[test]
-fn disks_and_known_members_survive_encoding_unless_they_are_invalid() {
+fn a_disk_survives_encoding() {
     assert_eq!(decode(&encoded(&disk())), Ok(disk()));
-    assert_eq!(decode(&encoded(&known_member())), Ok(known_member()));
-    assert!(changed(known_member(), |it| it.min_copies = 0).is_err());
-    assert!(changed(known_member(), |it| it.absent_ms = u64::MAX).is_err());
 }
 
 fn record() -> Record {

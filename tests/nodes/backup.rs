@@ -379,37 +379,33 @@ fn a_backup_replaces_only_an_earlier_one_or_an_empty_file_and_follows_links() {
 
 #[test]
 fn a_backup_is_complete_although_an_owner_dies_and_fails_at_a_node_that_is_left_alone() {
-    for flags in [&[][..], &["--min-copies", "1"]] {
-        let (shelf, mut old) = (Shelf::new(), Cluster::of(3, flags));
-        fill(&old.nodes[0]);
-        let before = content(&old.nodes[0]);
-        let mut saving = command("backup", &old.nodes[0], &shelf.file());
-        // With one copy, the others cannot know that the absent node does not go on accepting messages.
-        saving.args((!flags.is_empty()).then_some("--allow-incomplete"));
-        let (mut process, lines) = stopped_after("saved", saving);
-        old.nodes[1].signal(Signal::Kill);
-        signal(&process, "-CONT");
-        let lines: Vec<_> = lines.collect();
-        assert!(process.0.wait().expect("it has run").success(), "{lines:?}");
+    let (shelf, mut old) = (Shelf::new(), Cluster::of(3, &[]));
+    fill(&old.nodes[0]);
+    let before = content(&old.nodes[0]);
+    let saving = command("backup", &old.nodes[0], &shelf.file());
+    let (mut process, lines) = stopped_after("saved", saving);
+    old.nodes[1].signal(Signal::Kill);
+    signal(&process, "-CONT");
+    let lines: Vec<_> = lines.collect();
+    assert!(process.0.wait().expect("it has run").success(), "{lines:?}");
 
-        old.nodes[1].start();
-        old.wait_settled(promised(3 * PATIENCE));
-        let good = fs::read(shelf.file()).expect("the file is there");
-        old.nodes[1].signal(Signal::Kill);
-        old.nodes[2].signal(Signal::Kill);
-        let mut alone = command("backup", &old.nodes[0], &shelf.file());
-        run(alone.args(["--timeout", "8s"])).failed_with("no backup was written");
-        assert!(fs::read(shelf.file()).expect("the file is there") == good);
-        assert_eq!(fs::read_dir(&shelf.0).expect("a directory").count(), 1);
-        let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
-        let saved = run(rest.arg("--allow-incomplete")).succeeded();
-        assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
-        drop(old);
+    old.nodes[1].start();
+    old.wait_settled(promised(3 * PATIENCE));
+    let good = fs::read(shelf.file()).expect("the file is there");
+    old.nodes[1].signal(Signal::Kill);
+    old.nodes[2].signal(Signal::Kill);
+    let mut alone = command("backup", &old.nodes[0], &shelf.file());
+    run(alone.args(["--timeout", "8s"])).failed_with("no backup was written");
+    assert!(fs::read(shelf.file()).expect("the file is there") == good);
+    assert_eq!(fs::read_dir(&shelf.0).expect("a directory").count(), 1);
+    let mut rest = command("backup", &old.nodes[0], &old.directory.join("rest"));
+    let saved = run(rest.arg("--allow-incomplete")).succeeded();
+    assert!(saved.errors.contains("may be incomplete"), "{saved:?}");
+    drop(old);
 
-        let new = Cluster::of(1, &[]);
-        restore(&new.nodes[0], &shelf.file()).succeeded();
-        assert!(content(&new.nodes[0]) == before);
-    }
+    let new = Cluster::of(1, &[]);
+    restore(&new.nodes[0], &shelf.file()).succeeded();
+    assert!(content(&new.nodes[0]) == before);
 }
 
 /// Starts a node that will not become ready.
@@ -468,7 +464,7 @@ fn the_last_survivor_is_saved_only_with_allow_incomplete_also_after_its_restart(
     old.nodes[1].signal(Signal::Kill);
     old.nodes[2].signal(Signal::Kill);
     let save = |node: &Node, file: &Path| {
-        wait_not_ready(node, "--min-copies");
+        wait_not_ready(node, "no majority");
         save_incomplete(node, file);
     };
     let files = ["running", "restarted"].map(|name| shelf.0.join(name));
@@ -546,7 +542,7 @@ fn a_restore_goes_on_after_a_full_node_a_crash_and_an_interruption() {
 }
 
 #[test]
-fn a_block_is_refused_if_a_body_is_not_json_or_earlier_blocks_may_be_lost() {
+fn a_block_is_refused_if_a_body_is_not_json_or_the_node_has_no_majority() {
     let mut cluster = Cluster::of(2, &[]);
     let bob = UserId::new("bob").expect("a valid name");
     let block = |body| {
@@ -580,10 +576,9 @@ fn a_block_is_refused_if_a_body_is_not_json_or_earlier_blocks_may_be_lost() {
     };
     expect(RestoreStep::Begin, 200, "");
     expect(block(r#"1,"from":"admin""#), 400, "not JSON");
-    // One of two nodes accepts messages alone, so it may have the only copy of a block.
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_down("n2", promised(PATIENCE));
-    expect(block("1"), 503, "are absent");
+    cluster.nodes[0].wait_cut_off();
+    expect(block("1"), 503, "no majority");
 }
 
 #[test]

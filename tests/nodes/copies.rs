@@ -14,7 +14,7 @@ const USERS: usize = 40;
 /// Sends outlast a failover, also on a busy machine.
 const PATIENT: [&str; 2] = ["--request-timeout", "9s"];
 
-/// Deadline for a cluster to settle. Nodes that restart wait 10 s for those that are absent.
+/// Deadline for a cluster to settle. After a map in doubt, partitions wait 15 s for old leases.
 fn settling() -> Duration {
     promised(3 * PATIENCE)
 }
@@ -56,9 +56,8 @@ fn read_all(node: &Node, id: &str) -> Vec<Position> {
 fn resume_all(node: &Node, positions: &[Position], missed: &[&str]) -> usize {
     let is_recovered = |(user, position): &(String, &Position)| {
         let (mut client, welcome) = Client::welcomed(&(node.url(user) + &position.query()));
-        let is_recovered = welcome["recovered"]
-            .as_bool()
-            .expect("a position was given");
+        // The field is missing while the inbox waits for absent nodes.
+        let is_recovered = welcome["recovered"] == true;
         if is_recovered {
             client.expect_messages(missed);
         }
@@ -90,14 +89,6 @@ fn restart(cluster: &mut Cluster, indexes: &[usize]) {
     cluster.wait_settled(settling());
 }
 
-#[track_caller]
-fn wait_not_ready(node: &Node, reason: &str) {
-    wait_until(settling(), reason, || {
-        let ready = node.get_admin("/readyz");
-        ready.status == 503 && ready.text().contains(reason)
-    });
-}
-
 #[test]
 fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_back() {
     let mut cluster = Cluster::of(3, &PATIENT);
@@ -111,10 +102,12 @@ fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_
     for node in &mut cluster.nodes[1..] {
         node.signal(Signal::Stop);
     }
-    wait_not_ready(&cluster.nodes[0], "--min-copies");
+    cluster.nodes[0].wait_cut_off();
     assert_eq!(cluster.nodes[0].metric("ringpost_members_absent"), 2);
+    assert_eq!(bob.read_to_close(PATIENCE).1, Some(1013));
+    let (mut bob, welcome) = Client::welcomed(&url);
+    assert!(welcome["recovered"].is_null(), "{welcome}");
     assert_eq!(outcome(&bob.store(&user, "alone", "2")), "unreachable");
-    assert_eq!(Client::welcomed(&url).1["recovered"], false);
     bob.assert_quiet_and_alive();
 
     for node in &mut cluster.nodes[1..] {
@@ -122,20 +115,21 @@ fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_
     }
     cluster.wait_settled(settling());
     send_to_all(&cluster.nodes[0], "after", 2);
-    assert_eq!(Client::welcomed(&url).1["recovered"], true);
+    let (mut bob, welcome) = Client::welcomed(&url);
+    assert_eq!(welcome["recovered"], true, "{welcome}");
+    bob.assert_quiet_and_alive();
 }
 
 #[test]
-fn sends_outlast_a_failover_and_the_last_node_goes_on_after_the_longest_absence() {
-    let flags = [&PATIENT[..], &["--max-absence", "15s"]].concat();
+fn sends_outlast_a_failover_and_a_dead_node_no_longer_counts_after_the_longest_absence() {
+    let flags = [&PATIENT[..], &["--max-absence", "2s"]].concat();
     let mut cluster = Cluster::of(3, &flags);
     kill(&mut cluster, &[2]);
     send_to_all(&cluster.nodes[0], "during", 2);
-    kill(&mut cluster, &[1]);
-    // While n2 is only suspected, the cluster may look settled.
     wait_until(settling(), "one copy is enough", || {
         cluster.nodes[0].metric("ringpost_min_copies") == 1
     });
+    drain(&mut cluster, 1);
     cluster.wait_settled(settling());
     send_to_all(&cluster.nodes[0], "alone", 1);
 }
@@ -156,17 +150,18 @@ fn nodes_that_leave_by_a_drain_do_not_count_until_they_come_back() {
 }
 
 #[test]
-fn nodes_that_stop_in_turn_leave_each_message_on_two_disks() {
+fn nodes_that_have_stopped_in_turn_wait_for_the_last_one_and_lose_nothing() {
     let mut cluster = with_disks(3, "100ms");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
     for index in [2, 1, 0] {
         drain(&mut cluster, index);
     }
-    restart(&mut cluster, &[2, 1]);
-    read_all(&cluster.nodes[1], "first");
     // n1 was alone in the end, and may have accepted more.
-    assert_eq!(resume_all(&cluster.nodes[1], &positions, &[]), 0);
+    cluster.start_in_order(&[2, 1]);
+    cluster.nodes[1].wait_cut_off();
+    restart(&mut cluster, &[0]);
+    assert_eq!(resume_all(&cluster.nodes[1], &positions, &[]), USERS);
 }
 
 #[test]
@@ -189,10 +184,8 @@ fn after_a_stop_of_all_nodes_two_of_three_have_everything_and_one_alone_waits() 
 
     kill(&mut cluster, &[0, 1, 2]);
     cluster.nodes[0].start();
-    wait_not_ready(&cluster.nodes[0], "--min-copies");
-    cluster.nodes[1].start();
-    wait_not_ready(&cluster.nodes[1], "not back yet");
-    cluster.wait_settled(settling());
+    cluster.nodes[0].wait_cut_off();
+    restart(&mut cluster, &[1]);
     assert_eq!(
         resume_all(&cluster.nodes[0], &positions, &["second"]),
         USERS
@@ -201,15 +194,23 @@ fn after_a_stop_of_all_nodes_two_of_three_have_everything_and_one_alone_waits() 
 
 #[test]
 fn old_copies_are_not_taken_for_the_newest_while_absent_nodes_may_have_more() {
-    let mut cluster = with_disks(4, "always");
+    let mut cluster = with_disks(5, "always");
     send_to_all(&cluster.nodes[0], "first", 2);
     let positions = read_all(&cluster.nodes[0], "first");
     kill(&mut cluster, &[0]);
     cluster.wait_settled(settling());
     send_to_all(&cluster.nodes[1], "second", 2);
-    kill(&mut cluster, &[1, 2, 3]);
-    restart(&mut cluster, &[0, 1]);
-    assert_eq!(resume_all(&cluster.nodes[0], &positions, &["second"]), 0);
+    kill(&mut cluster, &[1, 2, 3, 4]);
+    cluster.start_in_order(&[0, 1, 2]);
+    cluster.running().for_each(Node::wait_ready);
+    // The partitions of n4 and n5 wait, although n1 has old copies of some.
+    let served = resume_all(&cluster.nodes[0], &positions, &["second"]);
+    assert!((1..USERS).contains(&served), "{served}");
+    restart(&mut cluster, &[3]);
+    assert_eq!(
+        resume_all(&cluster.nodes[0], &positions, &["second"]),
+        USERS
+    );
 }
 
 #[test]
@@ -221,22 +222,27 @@ fn a_node_that_has_lost_its_disk_does_not_vouch_for_old_copies() {
     send_to_all(&cluster.nodes[1], "second", 2);
     kill(&mut cluster, &[1, 2]);
     std::fs::remove_dir_all(cluster.directory.join("n2")).expect("our own directory");
-    restart(&mut cluster, &[0, 1]);
+    // These two found a map in doubt, which does not know where the second messages went.
+    cluster.start_in_order(&[0, 1]);
+    wait_until(settling(), "the two nodes have a map again", || {
+        (cluster.running()).all(|node| node.metric("ringpost_has_majority") == 1)
+    });
+    restart(&mut cluster, &[2]);
     assert_eq!(resume_all(&cluster.nodes[0], &positions, &["second"]), 0);
 }
 
 #[test]
-fn a_damaged_list_of_members_is_reported_and_learned_from_the_others() {
+fn a_damaged_map_is_reported_and_learned_from_the_others() {
     let mut cluster = with_disks(3, "always");
-    kill(&mut cluster, &[2]);
-    cluster.wait_settled(settling());
+    send_to_all(&cluster.nodes[0], "first", 2);
+    let positions = read_all(&cluster.nodes[0], "first");
     kill(&mut cluster, &[0]);
-    std::fs::write(cluster.directory.join("n1/members"), "damaged").expect("our own file");
+    std::fs::write(cluster.directory.join("n1/map"), "damaged").expect("our own file");
     restart(&mut cluster, &[0]);
     let node = &cluster.nodes[0];
-    node.log_with("the list of members in the data directory is lost");
+    node.log_with("the partition map in the data directory is damaged");
     assert_eq!(node.metric("ringpost_disk_errors_total"), 1);
-    assert_eq!(node.metric("ringpost_members_absent"), 1);
+    assert_eq!(resume_all(node, &positions, &[]), USERS);
 }
 
 #[cfg(target_os = "linux")]
@@ -274,9 +280,13 @@ fn a_node_whose_disk_fails_hands_over_and_serves_sessions_until_the_disk_works_a
         node.metric("ringpost_streams_owned") > 0
     });
     cluster.wait_settled(settling());
-    // The disk has everything that it should have.
     kill(&mut cluster, &[0, 1, 2]);
-    restart(&mut cluster, &[0, 1]);
+    cluster.nodes[0].start();
+    wait_until(PATIENCE, "the disk has the copies of the node", || {
+        cluster.nodes[0].metric("ringpost_streams_held") > 0
+    });
+    // The vote of n1 was only in its memory since the failure, so the map needs both other nodes.
+    restart(&mut cluster, &[1, 2]);
     assert_eq!(
         resume_all(&cluster.nodes[0], &positions, &["second"]),
         USERS

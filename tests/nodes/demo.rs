@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::support::http::{exchange, get};
 use crate::support::process::lines;
 use crate::support::{Killed, PATIENCE, Response, Turn, promised, turn, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Maximum time until all nodes notice a killed or stopped node.
 const NOTICED: Duration = Duration::from_secs(20);
@@ -206,6 +206,44 @@ fn the_cluster_notices_nodes_that_are_stopped_killed_and_started() {
         assert_eq!(answer.status, 200, "{answer:?}");
     }
     demo.wait_for_all(3);
+}
+
+#[test]
+fn the_demo_serves_all_partitions_soon_after_most_nodes_run_again() {
+    let demo = Demo::start(3);
+    // Less than the 15 s for which a cluster without an operator waits for leases.
+    let wait_until_served = |absent: &[&str]| {
+        wait_until(
+            promised(Duration::from_secs(10)),
+            "all partitions are served",
+            || {
+                let state = get(demo.page, "/api/state").unwrap().json();
+                let (cluster, partitions) = (&state["cluster"], &state["cluster"]["partitions"]);
+                let is_whole = partitions["unavailable"] == 0 && partitions["copying"] == json!({});
+                is_whole && cluster["majority"] == true && cluster["absent"] == json!(absent)
+            },
+        );
+    };
+    let order = |order: &str, ids: &[&str]| {
+        for id in ids {
+            assert_eq!(demo.order(id, order).status, 200, "{order} {id}");
+        }
+    };
+    demo.wait_for_all(3);
+    wait_until(PATIENCE, "all nodes vote", || {
+        let state = get(demo.page, "/api/state").unwrap().json();
+        state["cluster"]["voters"] == json!(["n1", "n2", "n3"])
+    });
+    wait_until_served(&[]);
+    // An ordinary failover: the node stays a member.
+    order("kill", &["n1"]);
+    wait_until_served(&["n1"]);
+    order("kill", &["n2"]);
+    order("start", &["n1"]);
+    wait_until_served(&[]);
+    order("kill", &["n1", "n3"]);
+    order("start", &["n2", "n3"]);
+    wait_until_served(&[]);
 }
 
 #[test]

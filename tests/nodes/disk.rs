@@ -18,6 +18,7 @@ fn node_with_disk(sync: &str) -> (Cluster, PathBuf) {
 fn started_with_disk(sync: &str) -> (Cluster, PathBuf) {
     let (mut cluster, directory) = node_with_disk(sync);
     cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
     (cluster, directory)
 }
 
@@ -38,6 +39,7 @@ fn stop(node: &mut Node) {
 fn assert_a_crash_leaves(node: &mut Node, ids: &[&str]) {
     node.signal(Signal::Kill);
     node.start();
+    node.wait_ready();
     connect(node, "bob").expect_messages(ids);
 }
 
@@ -129,6 +131,7 @@ fn entries_before_a_damaged_one_are_restored() {
     }
     fs::write(&journal, bytes).expect("a writable file");
     node.start();
+    node.wait_ready();
     node.log_with("the data directory is damaged");
     node.log_with(&journal.display().to_string());
     assert_eq!(node.metric("ringpost_disk_errors_total"), 1);
@@ -164,6 +167,7 @@ fn with_a_small_disk(sync: &str) -> Cluster {
     let (mut cluster, _) = node_with_disk(sync);
     limit_files(&mut cluster.nodes[0], "-f 3000");
     cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
     cluster
 }
 
@@ -355,6 +359,7 @@ fn a_client_that_was_ahead_of_a_restored_directory_does_not_hear_recovered() {
     }
     for _ in 0..2 {
         node.start();
+        node.wait_ready();
         let (_, welcome) = Client::welcomed(&(node.url("bob") + &Position::of(&seen).query()));
         assert_eq!(welcome["recovered"], false, "{welcome}");
         node.signal(Signal::Kill);
@@ -372,6 +377,7 @@ fn a_node_starts_on_a_full_disk_and_writes_its_messages_once_there_is_space() {
     stop(node);
     limit_files(node, "-S -f 0");
     node.start();
+    node.wait_ready();
     assert!(node.metric("ringpost_disk_errors_total") > 0);
     let mut alice = connect(node, "alice");
     alice.store_accepted("bob", "during", "2");

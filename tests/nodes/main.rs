@@ -8,6 +8,7 @@ mod compression;
 mod dashboard;
 mod handshake;
 mod inspecting;
+mod map;
 mod messages;
 #[path = "../support/mod.rs"]
 mod support;

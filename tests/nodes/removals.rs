@@ -1,4 +1,4 @@
-//! Removals that some nodes miss: on the other side of a split, on an old disk, or in a power failure.
+//! Removals that some nodes miss: while they are absent, or in a power failure.
 
 use serde_json::{Value, json};
 
@@ -40,46 +40,36 @@ fn start(cluster: &mut Cluster, nodes: &[usize]) {
 }
 
 #[test]
-fn removals_cover_messages_that_only_an_absent_node_has() {
-    // Either side may be the one whose history goes on.
-    for order in [[0, 1], [1, 0]] {
-        let mut cluster = Cluster::reserve(2).with_disks("always");
-        let [sender, remover] = order;
-        if remover == 0 {
-            start(&mut cluster, &[remover]);
-            cluster.nodes[remover].signal(Signal::Kill);
-        }
-        start(&mut cluster, &[sender]);
-        let node = &mut cluster.nodes[sender];
-        send(node, "shop", &json!({"user": "bob"}), "in the inbox");
-        send(node, "shop", &json!({"room": "desk"}), "in the room");
-        let users: Vec<String> = (0..10).map(|number| format!("user{number}")).collect();
-        for user in &users {
-            send(node, "spammer", &json!({"user": user}), "spam");
-            send(node, "shop", &json!({"user": user}), "stays");
-        }
+fn a_node_that_has_missed_removals_brings_nothing_back_from_its_disk() {
+    let mut cluster = Cluster::reserve(3).with_disks("always").started();
+    // A room has the owner of the user with its name.
+    let [bob, desk] = ["bob", "desk"].map(|prefix| cluster.user_of(2, prefix));
+    let users = cluster.users_of(2, "user", 10);
+    let node = &cluster.nodes[0];
+    send(node, "shop", &json!({"user": bob}), "in the inbox");
+    send(node, "shop", &json!({"room": desk}), "in the room");
+    for user in &users {
+        send(node, "spammer", &json!({"user": user}), "spam");
+        send(node, "shop", &json!({"user": user}), "stays");
+    }
+    cluster.nodes[2].signal(Signal::Kill);
+    cluster.wait_settled(4 * PATIENCE);
+
+    let node = &cluster.nodes[0];
+    remove(node, &format!("/v1/users/{bob}/messages"));
+    remove(node, &format!("/v1/rooms/{desk}/messages"));
+    remove(node, "/v1/users/spammer/sent");
+    send(node, "spammer", &json!({"user": bob}), "later");
+    for node in &mut cluster.nodes[..2] {
         node.signal(Signal::Kill);
+    }
 
-        start(&mut cluster, &[remover]);
-        let node = &cluster.nodes[remover];
-        for target in [
-            "users/bob/messages",
-            "rooms/desk/messages",
-            "users/spammer/sent",
-        ] {
-            remove(node, &format!("/v1/{target}"));
-        }
-        send(node, "spammer", &json!({"user": "bob"}), "later");
-        // Only the disk has the marks now.
-        cluster.nodes[remover].signal(Signal::Kill);
-
-        start(&mut cluster, &[remover, sender]);
-        let node = &cluster.nodes[sender];
-        assert_eq!(stored(node, "users/bob"), ["later"]);
-        assert_eq!(stored(node, "rooms/desk"), [""; 0]);
-        for user in &users {
-            assert_eq!(stored(node, &format!("users/{user}")), ["stays"]);
-        }
+    start(&mut cluster, &[2, 0, 1]);
+    let node = &cluster.nodes[2];
+    assert_eq!(stored(node, &format!("users/{bob}")), ["later"]);
+    assert_eq!(stored(node, &format!("rooms/{desk}")), [""; 0]);
+    for user in &users {
+        assert_eq!(stored(node, &format!("users/{user}")), ["stays"]);
     }
 }
 
@@ -110,10 +100,11 @@ fn a_removal_is_on_disk_when_it_is_answered() {
 }
 
 #[test]
-fn a_removal_without_enough_copies_gets_503() {
-    let mut cluster = Cluster::of(2, &["--min-copies", "2", "--request-timeout", "2s"]);
+fn a_removal_without_a_majority_gets_503() {
+    let mut cluster = Cluster::of(2, &["--request-timeout", "2s"]);
     send(&cluster.nodes[0], "shop", &json!({"user": "bob"}), "1");
     cluster.nodes[1].signal(Signal::Kill);
+    cluster.nodes[0].wait_cut_off();
     for target in ["/v1/users/bob/messages", "/v1/users/shop/sent"] {
         let answer = call(&cluster.nodes[0], "DELETE", target, "");
         assert_eq!(answer.status, 503, "{answer:?}");
@@ -121,8 +112,8 @@ fn a_removal_without_enough_copies_gets_503() {
 }
 
 #[test]
-fn a_disk_that_has_missed_a_forgotten_removal_is_set_aside() {
-    let cluster = Cluster::reserve(2).with_disks("always");
+fn a_disk_that_has_missed_a_forgotten_removal_does_not_undo_it() {
+    let cluster = Cluster::reserve(3).with_disks("always");
     let flags = [
         "--max-absence",
         "2s",
@@ -132,24 +123,19 @@ fn a_disk_that_has_missed_a_forgotten_removal_is_set_aside() {
         "4s",
     ];
     let mut cluster = cluster.with(&flags).started();
-    send(
-        &cluster.nodes[0],
-        "shop",
-        &json!({"user": "bob"}),
-        "removed",
-    );
+    let bob = cluster.user_of(1, "bob");
+    send(&cluster.nodes[0], "shop", &json!({"user": bob}), "removed");
     cluster.nodes[1].signal(Signal::Kill);
     cluster.wait_settled(3 * PATIENCE);
     let node = &cluster.nodes[0];
-    remove(node, "/v1/users/bob/messages");
+    remove(node, &format!("/v1/users/{bob}/messages"));
     wait_until(3 * PATIENCE, "the mark is forgotten", || {
-        node.metric("ringpost_removal_marks") == 0
+        (cluster.running()).all(|node| node.metric("ringpost_removal_marks") == 0)
     });
-    send(node, "shop", &json!({"user": "bob"}), "later");
+    send(node, "shop", &json!({"user": bob}), "later");
     start(&mut cluster, &[1]);
-    assert_eq!(stored(&cluster.nodes[1], "users/bob"), ["later"]);
-    let set_aside = |node: &Node| node.metric("ringpost_outdated_set_aside_total") > 0;
-    let node = cluster.nodes.iter().find(|node| set_aside(node));
-    node.expect("a node has counted it")
-        .log_with("an outdated copy is set aside");
+    assert_eq!(
+        stored(&cluster.nodes[1], &format!("users/{bob}")),
+        ["later"]
+    );
 }

@@ -20,8 +20,9 @@ fn status(node: &Node) -> String {
 
 #[test]
 fn nothing_is_lost_when_a_whole_zone_dies_at_once() {
-    let mut cluster = cluster_in(&["a", "a", "b", "b"]);
-    // Without zones, both copies of a sixth of these inboxes would be in zone a.
+    // It takes a third zone for a majority to survive.
+    let mut cluster = cluster_in(&["a", "a", "b", "b", "c"]);
+    // Without zones, both copies of a tenth of these inboxes would be in zone a.
     let users: Vec<String> = (0..100).map(|number| format!("user{number}")).collect();
     let url = cluster.nodes[2].url("sender") + "&redirect=never";
     let (mut sender, _) = Client::welcomed(&url);

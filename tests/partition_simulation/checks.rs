@@ -1,303 +1,196 @@
-//! Checks during the simulation and at its end.
+//! The invariants of the copies and the map, and the state in which a history has to end.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 
-use ringpost::partition::Partition;
-use ringpost::store::{KeyedEntry, PartitionLog, Process as Id};
+use ringpost::map::{Entry, PartitionMap};
+use ringpost::ring::PartitionId;
+use ringpost::store::{History, PartitionLog, Process};
 
-use super::clients::{MessageId, Sent, messages_in};
 use super::difference::difference;
-use super::world::{PARTITIONS, Process, World};
+use super::ledger::Data;
+use super::node::{PARTITIONS, Phase, machine_of};
+use super::world::World;
 
-/// Returns the messages and keyed entries of a copy.
-fn data_of(copy: &PartitionLog) -> (BTreeSet<MessageId>, Vec<KeyedEntry>) {
-    let messages = MessageId::all_in([copy].into_iter());
-    (messages.collect(), copy.keyed_entries(None).collect())
-}
+/// Most committed operations that a copy at rest may keep.
+const KEPT_MAX: usize = 8;
 
 impl World {
-    pub fn bury(&mut self, process: Process) {
-        self.buried.push(process);
-        let most = if self.sync.is_some() { 20 } else { 3 };
-        if self.buried.len() > most {
-            self.buried.remove(0);
+    /// Checks the copies that the agreed map names. One on a machine without a process is checked when the next one starts.
+    pub fn check_named(&mut self, partition: PartitionId) {
+        let (map, ledger) = (self.agreed.map(), &self.ledgers[partition.get()]);
+        if ledger.is_unknown {
+            return;
+        }
+        let (end, nothing) = (ledger.history.end(), History::default());
+        let mut histories: Vec<&History> = Vec::new();
+        let mut compared = Vec::new();
+        for named in &map.entries.of(partition).named {
+            let machine = machine_of(&named.node);
+            let is_there = map.members.get(&named.node).is_some_and(|member| {
+                member.holder == named.holder && self.disks[machine].tokens.contains(&member.token)
+            });
+            let Some(node) = self.cluster.nodes[machine].as_ref().filter(|_| is_there) else {
+                continue;
+            };
+            let copy = node.of(partition).copy();
+            let (history, branch) = (
+                copy.map_or(&nothing, PartitionLog::history),
+                copy.map(|copy| &copy.branch),
+            );
+            assert!(
+                ledger.history.is_prefix_of(history),
+                "a named copy lacks committed operations: {partition:?} {named:?} {branch:?} of {:?}",
+                ledger.history
+            );
+            assert!(
+                branch.is_none_or(|branch| branch.tail <= named.first),
+                "a named copy has a gap: {partition:?} {named:?} {branch:?}"
+            );
+            for other in &histories {
+                assert!(
+                    history.common(other) == history.end().min(other.end()),
+                    "named copies contradict each other: {partition:?} {history:?} {other:?}"
+                );
+            }
+            histories.push(history);
+            let is_new = node.slots[partition.get()].compared != Some(end);
+            if let Some(copy) =
+                copy.filter(|copy| is_new && copy.is_complete() && copy.end() == end)
+            {
+                assert_eq!(
+                    Data::of(copy),
+                    ledger.data,
+                    "other data: {partition:?} {named:?}"
+                );
+                compared.push(machine);
+            }
+        }
+        for machine in compared {
+            self.cluster.node_mut(machine).slots[partition.get()].compared = Some(end);
         }
     }
 
-    /// Returns whether a process has a message, or has dropped it and still knows its id.
-    pub fn has(&self, process: &Process, partition: usize, id: MessageId) -> bool {
-        let stream = &self.clients[id.client].stream;
-        let key = id.key(stream);
-        let mut copies = process.partitions[partition].all_copies();
-        copies.any(|copy| {
-            copy.accepted(&key).is_some() || messages_in(copy, stream).any(|it| it == id)
+    /// Checks what a record has done to an entry.
+    pub fn check_entry(&mut self, partition: PartitionId, old: &Entry, map: &PartitionMap) {
+        let new = map.entries.of(partition);
+        self.log(|| format!("{partition:?} ENTRY {new:?}"));
+        let is_gone = |holder| map.members.values().all(|member| member.holder != holder);
+        let was_rebuilding = old.owner.is_some_and(|owner| !old.is_in_sync(owner.holder));
+        if new.loss != old.loss {
+            assert!(
+                old.in_sync().all(|copy| is_gone(copy.holder)),
+                "a loss although an in-sync copy may return: {partition:?} {old:?}"
+            );
+            self.ledgers[partition.get()].lose(map.stamp);
+            self.count("losses");
+        } else if new.epoch != old.epoch {
+            assert_eq!(
+                new.named, old.named,
+                "an election has changed the named copies"
+            );
+            self.count("elections");
+        } else if new.named == old.named {
+            self.count("refused changes");
+        } else if was_rebuilding && old.has_past {
+            self.count("rebuilt without a loss");
+        } else if new.stand_ins().next().is_some() {
+            self.count("entries with a stand-in");
+        }
+    }
+
+    /// Returns what is not at rest yet, if there is something.
+    pub fn unsettled(&self) -> Option<String> {
+        let (now, map) = (self.cluster.now, self.agreed.map());
+        let nodes = || self.cluster.nodes.iter().flatten();
+        for node in nodes() {
+            let sees_all = nodes().all(|other| node.sees(other.process))
+                && node.rumours.iter().filter(|rumour| !rumour.is_down).count() == nodes().count();
+            let is_informed = sees_all && node.standing.map.stamp == map.stamp;
+            if !is_informed || !node.has_majority(now) || node.phase != Phase::Running {
+                return Some(format!("{} is no informed member", node.id));
+            }
+            if node.open_requests > 0 || !node.inbox.is_empty() {
+                return Some(format!("{} owes answers", node.id));
+            }
+        }
+        if self.senders.iter().any(|sender| sender.left > 0) {
+            return Some("a sender has no receipt".to_owned());
+        }
+        PARTITIONS.all().find_map(|partition| {
+            let members = nodes().next()?.members(now, partition);
+            let wanted = &members.preference[..members.replicas.min(members.preference.len())];
+            let what = self.unsettled_in(partition, wanted)?;
+            Some(format!(
+                "{partition:?} {what}: {:?}",
+                map.entries.of(partition)
+            ))
         })
     }
 
-    /// Returns whether there is a newer owner, which may have removed a copy after its node answered this one.
-    pub fn is_superseded(&self, node: Id, partition: usize) -> bool {
-        let ballot = |process: &Process| {
-            process.partitions[partition]
-                .config()
-                .map(|config| config.ballot)
-        };
-        self.processes.values().map(ballot).max().flatten() > ballot(&self.processes[&node.id])
+    fn unsettled_in(&self, partition: PartitionId, wanted: &[Process]) -> Option<String> {
+        for node in self.cluster.nodes.iter().flatten() {
+            let (slot, id) = (&node.slots[partition.get()], &node.id);
+            let is_wanted = wanted.contains(&node.process);
+            let is_in_sync =
+                (node.placement.me).is_some_and(|me| slot.state.entry().is_in_sync(me));
+            if slot.state.all_copies().count() != usize::from(is_wanted) || is_in_sync != is_wanted
+            {
+                return Some(format!("is not where the ring wants it, for {id}"));
+            }
+            if slot.state.served().is_some() != (wanted[0] == node.process) {
+                return Some(format!("has the wrong owner, for {id}"));
+            }
+            let end = self.ledgers[partition.get()].history.end();
+            let is_busy =
+                |copy: &PartitionLog| copy.end() != end || copy.kept_after(0).count() > KEPT_MAX;
+            if slot.is_active || slot.state.copy().is_some_and(is_busy) {
+                return Some(format!("has work on {id}"));
+            }
+        }
+        None
     }
 
-    pub fn check_receipt(&mut self, node: Id, partition: usize, id: MessageId, copies: usize) {
-        // A node may have died since it acknowledged the message.
-        let holders = self.processes.values().chain(&self.buried);
-        let holders = holders.filter(|process| self.has(process, partition, id));
-        let holders: Vec<Id> = holders.map(|process| process.id).collect();
-        self.log(|| format!("p{partition} {node:?} accepts {id:?} with {copies} copies"));
-        if copies < self.min_copies {
-            self.fail(format!("too few copies: {id:?} {copies}"));
-        }
-        // If a message was dropped before its receipt, new replicas may lack even its id.
-        let is_gone = self.dropped.contains(&id);
-        if !is_gone && holders.len() < copies && !self.is_superseded(node, partition) {
-            self.fail(format!(
-                "receipt names too many copies: {id:?} {copies}, held by {holders:?}"
-            ));
-        }
-        let at = self.now;
-        let sent = Sent {
-            is_gone,
-            is_stranded: false,
-            copies,
-            at,
-            accepted_at: at,
-        };
-        if !self.accepted.contains_key(&id) {
-            self.readers[self.clients[id.client].reader].expect(id);
-        }
-        let sent = self.accepted.entry(id).or_insert(sent);
-        sent.copies = sent.copies.max(copies);
-        self.count(if copies > 1 {
-            "accepted with copies"
-        } else {
-            "accepted alone"
-        });
-    }
-
-    /// Returns the messages that are in any copy, in memory or on the disk of a node that does not run.
-    pub fn held(&self) -> HashSet<MessageId> {
-        let processes = self.processes.values();
-        let partitions = processes.flat_map(|process| &process.partitions);
-        let on_disks = (0..PARTITIONS).flat_map(|partition| self.shelved(partition));
-        MessageId::all_in(partitions.flat_map(Partition::all_copies).chain(on_disks)).collect()
-    }
-
-    /// Checks that every accepted message is in some copy.
-    pub fn check_stored(&mut self) {
-        self.check_writes_stored(false);
-        let held = self.held();
-        let lost = self
-            .accepted
+    /// Returns true if all messages, ids and marks have expired.
+    pub fn has_forgotten_all(&self) -> bool {
+        let slots = self
+            .cluster
+            .nodes
             .iter()
-            .filter(|(id, sent)| !sent.is_gone && !held.contains(id));
-        let lost: Vec<_> = lost
-            .map(|(id, sent)| (*id, self.why_lost(*id, sent)))
-            .collect();
-        for (id, excuse) in lost {
-            let Some(excuse) = excuse else {
-                return self.fail(format!("lost: {id:?}"));
-            };
-            self.excuse(excuse, true);
-            self.accepted
-                .entry(id)
-                .and_modify(|sent| sent.is_gone = true);
-        }
+            .flatten()
+            .flat_map(|node| &node.slots);
+        slots.flat_map(|slot| slot.state.all_copies()).all(|copy| {
+            copy.streams().len() == 0 && copy.marks() == 0 && copy.first_ids(1, |_| true).is_empty()
+        })
     }
 
-    pub fn check(&mut self) {
-        if self.now % 2_000_000 < 100_000 {
-            self.check_stored();
-        }
-        if self.now % 500_000 < 100_000 {
-            self.check_replicas_agree();
-        }
-        let living = self.live_ids();
-        let is_noticed = |process: &Process| {
-            let live: BTreeSet<Id> = process.view.live.iter().copied().collect();
-            live == living
-        };
-        let mut is_restored = living.len() > 1 && self.processes.values().all(is_noticed);
-        for partition in 0..PARTITIONS {
-            self.look_for_division(partition);
-            let owners = self
-                .processes
-                .values()
-                .filter(|process| process.partitions[partition].is_owner());
-            let owners: Vec<&Process> = owners.collect();
-            is_restored &= owners.len() == 1 && self.has_all_copies(owners[0], partition);
-            let mut rivals = Vec::new();
-            for (index, a) in owners.iter().enumerate() {
-                for b in owners[index + 1..]
-                    .iter()
-                    .filter(|b| self.reach_each_other(a, b))
-                {
-                    rivals.push((partition, a.id, b.id));
-                }
-            }
-            if owners.is_empty() {
-                self.unserved[partition] += 100;
-                let longest = self
-                    .counts
-                    .entry("longest time without an owner, ms")
-                    .or_default();
-                *longest = self.unserved[partition].max(*longest);
-            } else {
-                self.unserved[partition] = 0;
-            }
-            self.rivals
-                .retain(|rival, _| rival.0 != partition || rivals.contains(rival));
-            for rival in rivals {
-                let since = *self.rivals.entry(rival).or_insert(self.now);
-                if self.now > since + 1_000_000 {
-                    self.fail(format!("two owners: {rival:?} since {since}"));
-                }
-            }
-        }
-        self.is_restored |= is_restored;
-        if is_restored {
-            self.spoilt
-                .retain(|node| !self.processes.contains_key(node));
-        }
-    }
-
-    /// Checks that a complete replica which has all operations of its owner also has the same data. At the end alone that
-    /// would show little, because later operations hide a difference.
-    fn check_replicas_agree(&mut self) {
-        let mut wrong = None;
-        for partition in 0..PARTITIONS {
-            let machines = || {
-                self.processes
-                    .values()
-                    .map(|it| (it.id, &it.partitions[partition]))
-            };
-            let owners = machines().filter(|(_, machine)| machine.is_owner());
-            for (owner, own) in owners.filter_map(|(id, it)| Some((id, it.copy()?))) {
-                let others = machines().filter(|(node, _)| *node != owner);
-                let others = others.filter_map(|(node, it)| Some((node, it.copy()?)));
-                for (node, copy) in others.filter(|(_, it)| it.branch == own.branch) {
-                    if data_of(copy) != data_of(own) {
-                        wrong = Some(format!(
-                            "a replica differs from its owner: p{partition} {node:?} {:?} {:?}",
-                            data_of(copy),
-                            data_of(own)
-                        ));
-                    }
-                }
-            }
-        }
-        if let Some(wrong) = wrong {
-            self.fail(wrong);
-        }
-    }
-
-    /// Returns whether two processes see each other and can exchange messages.
-    pub fn reach_each_other(&self, a: &Process, b: &Process) -> bool {
-        let is_blocked = |from: Id, to: Id| {
-            self.links
-                .get(&(from.id, to.id))
-                .is_some_and(|link| link.is_blocked || self.now < link.opens_at)
-        };
-        !is_blocked(a.id, b.id)
-            && !is_blocked(b.id, a.id)
-            && a.view.live.contains(&b.id)
-            && b.view.live.contains(&a.id)
-            && a.is_responsive(self.now)
-            && b.is_responsive(self.now)
-    }
-
-    /// Returns whether one more death would lose nothing of this partition.
-    fn has_all_copies(&self, owner: &Process, partition: usize) -> bool {
-        let machine = &owner.partitions[partition];
-        let (Some(config), Some((copy, _))) = (machine.config(), machine.served()) else {
-            return false;
-        };
-        let live = self.live_ids();
-        let complete = config
-            .replicas
-            .iter()
-            .filter(|r| r.is_complete && live.contains(&r.node));
-        let known: Vec<_> = copy.known().cloned().collect();
-        let mut others = self
-            .processes
-            .values()
-            .flat_map(|process| process.partitions[partition].all_copies());
-        complete.count() + 1 >= self.replicas.min(live.len())
-            && others.all(|other| other.known().all(|branch| branch.is_covered_by(&known)))
-    }
-
+    /// Checks that the copies of a settled cluster are equal, and that their end gives back all memory.
     pub fn check_end(&mut self) {
-        for partition in 0..PARTITIONS {
-            let processes = self.processes.values();
-            let holders = processes
-                .filter_map(|process| Some((process.id, process.partitions[partition].copy()?)));
-            let holders: Vec<(Id, &PartitionLog)> = holders.collect();
-            let owners = self
-                .processes
-                .values()
-                .filter(|process| process.partitions[partition].is_owner());
-            let owners: Vec<Id> = owners.map(|process| process.id).collect();
-            let view = &self.processes.values().next().expect("a node runs").view;
-            let preference = &view.preference[partition];
-            let wanted: BTreeSet<Id> = preference.iter().take(view.replicas).copied().collect();
-            let nodes: BTreeSet<Id> = holders.iter().map(|(node, _)| *node).collect();
-            if owners != preference[..1] {
-                let text = format!(
-                    "wrong owner at the end: p{partition} {owners:?}, wanted {preference:?}"
+        for partition in PARTITIONS.all() {
+            let nodes = self.cluster.nodes.iter().flatten();
+            let copies: Vec<&PartitionLog> =
+                nodes.filter_map(|node| node.of(partition).copy()).collect();
+            for copy in &copies {
+                assert_eq!(
+                    difference(copies[0], copy),
+                    None,
+                    "copies differ: {partition:?}"
                 );
-                return self.fail(text);
             }
-            if nodes != wanted {
-                let text =
-                    format!("wrong copies at the end: p{partition} {nodes:?}, wanted {wanted:?}");
-                return self.fail(text);
-            }
-            for (node, copy) in &holders {
-                if let Some(what) = difference(holders[0].1, copy) {
-                    let text = format!(
-                        "copies differ at the end: p{partition} {:?} {node:?} {what}",
-                        holders[0].0
-                    );
-                    return self.fail(text);
-                }
-            }
+            let entry = self.agreed.map().entries.of(partition);
+            let named: BTreeSet<_> = entry.named.iter().map(|copy| copy.holder).collect();
+            assert!(
+                named.len() == copies.len() && entry.former.is_empty(),
+                "leftovers in {entry:?}"
+            );
         }
-        self.check_stored();
-        for partition in 0..PARTITIONS {
-            let owner = self
-                .processes
-                .values()
-                .next()
-                .expect("a node runs")
-                .view
-                .preference[partition][0];
-            self.look_for_division(partition);
-            if self.divisions[partition].is_open {
-                return self.fail(format!("divided at the end: p{partition}"));
-            }
-            let copies = self
-                .processes
-                .values()
-                .flat_map(|it| it.partitions[partition].all_copies());
-            let ids: Vec<MessageId> = MessageId::all_in(copies).collect();
-            self.check_not_removed(owner, partition, &ids);
-            self.check_keyed(owner, partition);
-        }
-        if self.plan.is_long {
-            self.check_nothing_is_left();
-        }
-        for index in 0..self.readers.len() {
-            self.read(index);
-            let reader = &self.readers[index];
-            if let Some(id) = reader.expected.keys().find(|id| !self.accepted[id].is_gone) {
-                let text = format!("never received: p{} {id:?}", reader.partition);
-                return self.fail(text);
-            }
+        for machine in self.cluster.running() {
+            let node = self.cluster.nodes[machine].take().expect("it runs");
+            drop(node.slots);
+            assert_eq!(
+                node.budget.usage().total(),
+                0,
+                "memory is counted without a copy"
+            );
         }
     }
 }

@@ -1,466 +1,447 @@
-//! Clients that send messages, and readers that resume from their positions.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! The requests of senders, readers and backends, how a node handles them, and what their outcomes must be.
 
 use ringpost::error::Outcome;
-use ringpost::id::{StreamKey, UserId};
+use ringpost::id::UserId;
+use ringpost::partition::Partition;
+use ringpost::ring::PartitionId;
 use ringpost::store::{
-    Count, Entry, Message, MessageKey, Operation, PartitionLog, Position, Process as Id, Resume,
+    Count, Key, Message, MessageKey, Millis, Offset, Operation, Position, Resume, Retention,
+    RetentionPolicy, StreamLimits, Value, WhenFull,
 };
 
-use super::excuses::Excuse;
-use super::world::{Event, Item, Micros, PARTITIONS, STREAMS, World};
+use super::ledger::{Effect, STREAMS, id_of, register, stream};
+use super::node::{Input, PARTITIONS};
+use super::world::{Event, World};
 
-/// A message, identified by its client and its number there.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct MessageId {
-    pub client: usize,
-    pub number: u64,
+/// Time after which a sender repeats a message that has no outcome.
+const REPEAT_MS: Millis = 1500;
+/// The ages of messages and marks, in a history in which they expire.
+const MESSAGE_MS: Millis = 15_000;
+const MARK_MS: Millis = 4000;
+
+/// Names a request.
+pub type Ticket = u64;
+
+#[derive(Debug, Clone)]
+pub enum Request {
+    Send {
+        stream: usize,
+        id: u64,
+    },
+    /// A page or a list, which has to be up to date.
+    Confirm,
+    /// A change whose target the owner does not find.
+    Refuse,
+    /// Sets or removes the register, and waits for the disks.
+    Set(Value),
+    /// Removes the messages of a stream by a mark, and waits for the disks.
+    Remove(usize),
+    /// Drops the old messages of a stream.
+    Trim(usize),
 }
 
-/// Who waits for an outcome.
-#[derive(Clone, Copy, Debug)]
-pub enum Asker {
-    Client(MessageId),
-    /// The number of a [`super::keyed::Write`].
-    Backend(usize),
+/// What a positive outcome claims.
+#[derive(Debug, Clone, Copy)]
+enum Claim {
+    Nothing,
+    Stored(MessageKey),
+    /// The owner's state was up to date, and is committed up to `through`.
+    Current {
+        was_stale: bool,
+        through: Offset,
+    },
+    OnDisks(Offset),
 }
 
-/// When owners have given a message a version.
-pub struct Stored {
-    pub times: u32,
-    pub last: Micros,
+/// A request that waits in a partition.
+#[derive(Debug, Clone, Copy)]
+pub struct Asker {
+    ticket: Ticket,
+    claim: Claim,
 }
 
-/// Returns the name under which a client sends.
-pub fn user_id(client: usize) -> UserId {
-    UserId::new(&format!("c{client}")).expect("a valid name")
-}
-
-impl MessageId {
-    fn message(self) -> Message {
-        Message::new(
-            &user_id(self.client),
-            &self.number.to_string(),
-            "1",
-            0,
-            false,
-        )
-    }
-
-    pub fn key(self, stream: &StreamKey) -> MessageKey {
-        self.message().key(stream)
-    }
-
-    /// Returns the messages in these copies.
-    pub fn all_in<'a>(
-        copies: impl Iterator<Item = &'a PartitionLog>,
-    ) -> impl Iterator<Item = Self> {
-        let streams = copies.flat_map(PartitionLog::streams);
-        streams
-            .flat_map(|(_, stream)| stream.after(0))
-            .map(Self::of)
-    }
-
-    pub fn of(entry: &Entry) -> Self {
-        Self {
-            client: entry.message.from()[1..].parse().expect("a number"),
-            number: entry.message.id().parse().expect("a number"),
-        }
-    }
-}
-
-pub fn stream(number: u64) -> StreamKey {
-    StreamKey::Inbox(UserId::new(&format!("s{number}")).expect("a valid name"))
-}
-
-pub fn messages_in<'a>(
-    copy: &'a PartitionLog,
-    stream: &StreamKey,
-) -> impl Iterator<Item = MessageId> + use<'a> {
-    let stream = copy.stream(stream).into_iter();
-    stream.flat_map(|stream| stream.after(0)).map(MessageId::of)
-}
-
-pub struct Client {
-    pub partition: usize,
-    pub stream: StreamKey,
-    /// The reader of the stream.
-    pub reader: usize,
-    /// Time when each message was first sent, from the first message on.
-    pub made_at: Vec<Micros>,
-    next: u64,
-    sent_at: Option<Micros>,
-    edge: u32,
-}
-
-pub struct Reader {
-    pub partition: usize,
-    pub stream: StreamKey,
-    position: Option<Position>,
-    received: BTreeSet<MessageId>,
-    /// Accepted messages that the reader has not got. True if it was told `recovered:false` since.
-    pub expected: BTreeMap<MessageId, bool>,
-    /// Messages that the reader must not get again. `recovered:false` allows repeats, and clears this set.
-    unrepeated: BTreeSet<MessageId>,
-    /// Messages that were stored but had no receipt when the reader began, or was told of a gap.
-    warned: BTreeSet<MessageId>,
-    newest: BTreeMap<usize, MessageId>,
-}
-
-impl Reader {
-    /// Notes that a message for this reader was accepted.
-    pub fn expect(&mut self, id: MessageId) {
-        if !self.received.contains(&id) {
-            self.expected.insert(id, self.warned.contains(&id));
-        }
-    }
-}
-
-pub struct Sent {
-    /// The message has expired, or was lost with the only node that held it, as its receipt said.
-    pub is_gone: bool,
-    /// A holder has died while an owner on the other side of a split lacked the message.
-    pub is_stranded: bool,
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Answer {
+    pub outcome: Outcome,
     pub copies: usize,
-    /// Time of the first receipt.
-    pub accepted_at: Micros,
-    /// The same, or the last time when a spoilt disk has lost the message.
-    pub at: Micros,
+}
+
+/// A client that sends one message after the other, and repeats each until it has a receipt.
+pub struct Sender {
+    partition: PartitionId,
+    stream: usize,
+    /// The message that has no receipt yet.
+    id: u64,
+    /// Its last request, with the time.
+    asked: Option<(Ticket, Millis)>,
+    /// Number of messages that it still wants to send.
+    pub left: u64,
+}
+
+/// A client that resumes one stream from its position, again and again.
+#[derive(Clone, Copy, Default)]
+pub struct Reader {
+    position: Position,
+    /// The number of losses before it got that position.
+    era: u32,
+}
+
+pub fn message(id: u64) -> Message {
+    let sender = UserId::new("sender").expect("a valid name");
+    Message::new(&sender, &id.to_string(), "1", 0, false)
 }
 
 impl World {
-    pub fn add_clients(&mut self, nodes: u32) {
-        for partition in 0..PARTITIONS {
-            for number in 0..STREAMS {
-                self.readers.push(Reader {
+    // ---- the clients -----------------------------------------------------------------------------
+
+    /// Starts a sender for each stream.
+    pub fn add_senders(&mut self) {
+        for partition in PARTITIONS.all() {
+            for stream in 0..STREAMS {
+                self.after(0, Event::Sender(self.senders.len()));
+                self.senders.push(Sender {
                     partition,
-                    stream: stream(number),
-                    position: None,
-                    received: BTreeSet::new(),
-                    unrepeated: BTreeSet::new(),
-                    expected: BTreeMap::new(),
-                    warned: BTreeSet::new(),
-                    newest: BTreeMap::new(),
-                });
-                for _ in 0..2 {
-                    let edge = 1 + u32::try_from(self.rng.below(nodes.into())).expect("small");
-                    self.clients.push(Client {
-                        partition,
-                        stream: stream(number),
-                        reader: self.readers.len() - 1,
-                        made_at: Vec::new(),
-                        next: 1,
-                        sent_at: None,
-                        edge,
-                    });
-                }
-            }
-        }
-        (0..self.clients.len()).for_each(|index| self.after(1_000_000, Event::Client(index)));
-        (0..self.readers.len()).for_each(|index| self.after(1_000_000, Event::Reader(index)));
-    }
-
-    /// Lets a client send its next message, or repeat one without an outcome.
-    pub fn send(&mut self, index: usize) {
-        let longest = if self.rng.one_in(4) {
-            1_500_000
-        } else {
-            200_000
-        };
-        let delay = (20_000 + self.rng.below(longest)) * if self.plan.is_long { 4 } else { 1 };
-        self.after(delay, Event::Client(index));
-        let client = &self.clients[index];
-        let has_time = client.sent_at.is_some_and(|at| self.now < at + 2_000_000);
-        if has_time || (self.now > self.plan.quiet && client.sent_at.is_none()) {
-            return;
-        }
-        let (partition, number) = (client.partition, client.next);
-        let edge = self.processes.get(&client.edge).map(|process| process.id);
-        let stays = client.sent_at.is_none() || !self.rng.one_in(3);
-        let Some(edge) = edge.filter(|_| stays) else {
-            let ids = self.ids();
-            self.clients[index].edge = self.rng.pick(&ids).unwrap_or(1);
-            return;
-        };
-        let client = &mut self.clients[index];
-        client.sent_at = Some(self.now);
-        if (client.made_at.len() as u64) < number {
-            client.made_at.push(self.now);
-        }
-        if let Some(owner) = self.processes[&edge.id].partitions[partition].owner() {
-            let id = MessageId {
-                client: index,
-                number,
-            };
-            self.transmit(edge.id, owner, Item::Send(id));
-        }
-    }
-
-    /// Handles a message at the owner, as the router of a node does.
-    pub fn take_message(&mut self, node: Id, id: MessageId) {
-        let client = &self.clients[id.client];
-        let (partition, stream) = (client.partition, client.stream.clone());
-        if self.drops.is_some_and(|one_in| self.rng.one_in(one_in))
-            && let Some(process) = self.processes.get(&node.id)
-            && let Some((_, through)) = process.partitions[partition].served()
-        {
-            let stream = stream.clone();
-            let operation = Operation::Drop { stream, through };
-            self.after(0, Event::Enqueue(node, Item::Apply(partition, operation)));
-        }
-        let machine = self
-            .process(node)
-            .map(|process| &process.partitions[partition]);
-        let accepting = machine.and_then(|machine| machine.accepting());
-        let copies = accepting.filter(|(copy, _)| copy.accepted(&id.key(&stream)).is_none());
-        if copies.map(|(_, copies)| copies) >= Some(self.min_copies) {
-            self.note_stored(id);
-            self.note_concurrent_removals(node, id);
-        }
-        self.change(node, partition, |machine, step| {
-            let accepting = machine.accepting();
-            let Some((copy, _)) = accepting.filter(|(_, copies)| *copies >= step.min_copies) else {
-                return machine.wait(step, Asker::Client(id), vec![(0, Outcome::Unknown)]);
-            };
-            let key = id.key(&stream);
-            let (known, version) = (copy.accepted(&key), copy.next_version(step.clock));
-            let offset = known.or_else(|| {
-                let operation = Operation::Append {
                     stream,
-                    key,
-                    message: id.message(),
-                    age_ms: 0,
-                    count: Count::default(),
-                    version,
-                    earlier: Vec::new(),
-                };
-                machine.append(step, &operation)
-            });
-            let offset = offset.expect("the owner appends");
-            machine.wait(step, Asker::Client(id), vec![(offset, Outcome::Done)]);
-        });
-    }
-
-    /// Notes that an owner has given a message a version.
-    pub fn note_stored(&mut self, id: MessageId) {
-        let last = self.now;
-        let times = self.stored.get(&id).map_or(0, |stored| stored.times) + 1;
-        self.stored.insert(id, Stored { times, last });
-    }
-
-    /// Notes that a message was dropped or removed, at least on one side of a split.
-    pub fn may_go(&mut self, id: MessageId) {
-        self.dropped.insert(id);
-        if let Some(sent) = self.accepted.get_mut(&id) {
-            sent.is_gone = true;
-        }
-    }
-
-    /// Applies an operation at the owner, such as an ack or a drop of old messages, as the router of a node does.
-    pub fn apply(&mut self, node: Id, partition: usize, operation: &Operation) {
-        self.log(|| format!("p{partition} {node:?} {operation:?}"));
-        let machine = self
-            .process(node)
-            .map(|process| &process.partitions[partition]);
-        let copy = machine
-            .filter(|machine| machine.is_owner())
-            .and_then(|machine| machine.copy());
-        if let (Some(stream), Some(copy)) = (operation.stream(), copy) {
-            let entries = copy
-                .stream(stream)
-                .into_iter()
-                .flat_map(|stream| stream.after(0));
-            let dropped = entries
-                .filter(|entry| match operation {
-                    Operation::Drop { through, .. } => entry.offset <= *through,
-                    Operation::Evict { offsets, .. } => offsets.contains(&entry.offset),
-                    _ => false,
-                })
-                .map(MessageId::of);
-            for id in dropped.collect::<Vec<_>>() {
-                self.may_go(id);
+                    id: 10_000 * (self.senders.len() as u64 + 1),
+                    asked: None,
+                    left: u64::MAX,
+                });
             }
         }
-        self.change(node, partition, |machine, step| {
-            let _ = machine.append(step, operation);
-        });
     }
 
-    pub fn answer(&mut self, node: Id, id: MessageId, copies: Option<usize>) {
-        let edge = self.clients[id.client].edge;
-        if self
-            .links
-            .get(&(node.id, edge))
-            .is_none_or(|link| !link.is_blocked)
+    /// Sends a request to a node, whatever the links between nodes do.
+    pub fn ask(&mut self, machine: usize, partition: PartitionId, request: Request) -> Ticket {
+        self.tickets += 1;
+        let input = Input::Request(self.tickets, partition, request);
+        let delay = self.rng.below(self.setup.latency_ms);
+        let process = self.cluster.node(machine).process;
+        self.after(delay, Event::Input(process, input));
+        self.tickets
+    }
+
+    /// Returns one of the nodes that take themselves for the owner.
+    fn some_owner(&mut self, partition: PartitionId) -> Option<usize> {
+        let mut owners = self.cluster.running();
+        owners.retain(|machine| self.cluster.node(*machine).of(partition).is_owner());
+        self.rng.pick(&owners)
+    }
+
+    /// Lets a sender send its next message, or repeat the last one.
+    pub fn send_next(&mut self, index: usize) {
+        let (now, sender) = (self.cluster.now, &mut self.senders[index]);
+        if let Some((ticket, at)) = sender.asked {
+            let outcome = self.answers.get(&ticket).map(|answer| answer.outcome);
+            if outcome == Some(Outcome::Done) {
+                (sender.id, sender.left) = (sender.id + 1, sender.left - 1);
+            }
+            (sender.asked).take_if(|_| outcome.is_some() || now >= at + REPEAT_MS);
+        }
+        if sender.left == 0 {
+            return;
+        }
+        let (partition, stream, id) = (sender.partition, sender.stream, sender.id);
+        if sender.asked.is_none()
+            && let Some(owner) = self.some_owner(partition)
         {
-            let delay = 200 + self.rng.below(2000);
-            self.after(delay, Event::Outcome { id, copies });
+            let ticket = self.ask(owner, partition, Request::Send { stream, id });
+            self.senders[index].asked = Some((ticket, now));
         }
+        let delay = 1 + self.rng.below(self.setup.pace_ms);
+        self.after(delay, Event::Sender(index));
     }
 
-    pub fn outcome(&mut self, id: MessageId, copies: Option<usize>) {
-        let client = &mut self.clients[id.client];
-        if client.next != id.number {
+    /// Lets a reader or a backend do something.
+    pub fn use_somehow(&mut self) {
+        let partition = PartitionId(u16::from(self.rng.one_in(2)));
+        let Some(owner) = self.some_owner(partition) else {
             return;
-        }
-        if copies.is_some() {
-            client.next += 1;
-            client.sent_at = None;
-        } else {
-            client.sent_at = Some(self.now.saturating_sub(1_900_000));
-        }
+        };
+        let stream = self.rng.index(STREAMS);
+        let request = match self.rng.below(24) {
+            0..4 => Request::Confirm,
+            4..7 => Request::Refuse,
+            7 | 8 => Request::Set(Value::Data(self.tickets.to_le_bytes().into())),
+            9 => Request::Set(Value::Removed),
+            10 => Request::Remove(stream),
+            11 | 12 => Request::Trim(stream),
+            _ => {
+                self.read(owner, partition, stream);
+                return;
+            }
+        };
+        self.ask(owner, partition, request);
     }
 
-    /// Lets a reader resume from its position, at any node that claims to be the owner.
-    pub fn read(&mut self, index: usize) {
-        let (partition, stream) = (
-            self.readers[index].partition,
-            self.readers[index].stream.clone(),
+    /// Lets the reader of a stream resume at a node. Returns what it is told as `recovered`, if the node serves it.
+    pub fn read(&mut self, machine: usize, partition: PartitionId, number: usize) -> Option<bool> {
+        let (now, node, key) = (self.cluster.now, self.cluster.node(machine), stream(number));
+        let (ledger, state) = (&self.ledgers[partition.get()], node.of(partition));
+        let is_informed = node.standing.map.stamp >= ledger.decided;
+        if !self.cluster.works(machine) || !node.has_majority(now) || !is_informed {
+            return None;
+        }
+        let reader = &mut self.readers[partition.get()][number];
+        let Reader { position, era } = *reader;
+        let Some(resumed) = state.subscribe(now, &key, Resume::After(position), false) else {
+            self.change(machine, partition, Partition::refresh);
+            return None;
+        };
+        let (copy, committed) = state.served().expect("it has answered");
+        let entries = copy.messages(&key);
+        let got = entries.filter(|entry| (resumed.cursor + 1..=committed).contains(&entry.offset));
+        let got: Vec<(Offset, u64)> = got.map(|entry| (entry.offset, id_of(entry))).collect();
+        let log = &ledger.log[number];
+        assert!(
+            got.iter().all(|(offset, id)| log.get(offset) == Some(id)),
+            "a reader gets another order: {partition:?} {got:?}"
         );
-        let now = self.now;
-        let owners = self
-            .processes
-            .values()
-            .filter(|process| process.busy_until <= now + 100_000);
-        let owners = owners.filter(|process| process.partitions[partition].is_owner());
-        let owners: Vec<Id> = owners.map(|process| process.id).collect();
-        let Some(owner) = self.rng.pick(&owners) else {
+        let is_recovered = resumed.recovered == Some(true);
+        if is_recovered && position != Position::START {
+            assert!(
+                era == ledger.era,
+                "a loss is not announced: {partition:?} {position:?}"
+            );
+            let due = log
+                .range(position.offset + 1..)
+                .map(|(offset, id)| (*offset, *id));
+            let due: Vec<_> = due.take_while(|(offset, _)| *offset <= committed).collect();
+            assert_eq!(
+                got, due,
+                "recovered with other messages: {partition:?} {position:?}"
+            );
+        }
+        (reader.position, reader.era) = (copy.history().position(committed), ledger.era);
+        let is_known = copy.history().knows(position);
+        self.count(match is_recovered {
+            true => "reads: recovered",
+            false if era != ledger.era => "reads: not recovered, after a loss",
+            false if is_known => "reads: not recovered, after a drop",
+            false => "reads: not recovered, the position is unknown",
+        });
+        Some(is_recovered)
+    }
+
+    // ---- the node --------------------------------------------------------------------------------
+
+    /// Handles a request as the router does.
+    pub fn serve(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        ticket: Ticket,
+        request: Request,
+    ) {
+        self.cluster.node_mut(machine).open_requests += 1;
+        let (now, node) = (self.cluster.now, self.cluster.node(machine));
+        let (state, ledger) = (node.of(partition), &mut self.ledgers[partition.get()]);
+        let asker = |claim| Asker { ticket, claim };
+        let is_taken = match request {
+            Request::Confirm => node.has_majority(now),
+            _ => state.accepting().map(|(_, copies)| copies) >= Some(node.placement.min_copies),
+        };
+        let Some((copy, committed)) = state.served().filter(|_| is_taken) else {
+            return self.wait(machine, partition, asker(Claim::Nothing), 0, Outcome::Busy);
+        };
+        let was_stale = node.standing.map.stamp < ledger.decided
+            || state.entry().epoch < ledger.epoch
+            || committed < ledger.history.end();
+        let current = |through| asker(Claim::Current { was_stale, through });
+        let (number, key, value) = match request {
+            Request::Send { stream, id } => {
+                return self.store(machine, partition, ticket, stream, id);
+            }
+            Request::Confirm => {
+                return self.change(machine, partition, |state, step| {
+                    state.confirm(step, current(0));
+                });
+            }
+            Request::Refuse => {
+                let asker = current(copy.end());
+                return self.wait(machine, partition, asker, 0, Outcome::NotFound);
+            }
+            Request::Trim(number) => {
+                let (stream, through) = (stream(number), committed.saturating_sub(12));
+                self.append(machine, partition, &Operation::Drop { stream, through });
+                return self.wait(machine, partition, asker(Claim::Nothing), 0, Outcome::Done);
+            }
+            Request::Set(value) => {
+                ledger.note(copy, Effect::Set(value.clone()));
+                (0, register(), value)
+            }
+            Request::Remove(stream) => {
+                let through = committed;
+                ledger.note(copy, Effect::Drop { stream, through });
+                (stream, Key::Messages, Value::Removed)
+            }
+        };
+        self.change(machine, partition, |state, step| {
+            let (offset, _) = state
+                .put(step, &stream(number), key, value)
+                .expect("it serves");
+            state.wait_for_disks(step, asker(Claim::OnDisks(offset)), offset);
+        });
+    }
+
+    fn store(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        ticket: Ticket,
+        number: usize,
+        id: u64,
+    ) {
+        let (node, stream, message) = (self.cluster.node(machine), stream(number), message(id));
+        let (key, copy) = (
+            message.key(&stream),
+            node.of(partition).copy().expect("it serves"),
+        );
+        let version = copy.next_version(node.members(self.cluster.now, partition).clock);
+        let operation = Operation::Append {
+            stream,
+            key,
+            message,
+            version,
+            age_ms: 0,
+            is_restored: false,
+            count: Count::default(),
+        };
+        let known = copy.accepted(&key);
+        let offset = known.unwrap_or_else(|| self.append(machine, partition, &operation));
+        let claim = Claim::Stored(key);
+        self.wait(
+            machine,
+            partition,
+            Asker { ticket, claim },
+            offset,
+            Outcome::Done,
+        );
+    }
+
+    fn append(&mut self, machine: usize, partition: PartitionId, operation: &Operation) -> Offset {
+        let copy = self.cluster.node(machine).of(partition).copy();
+        self.ledgers[partition.get()].note(copy.expect("it serves"), Effect::of(operation));
+        let offset = self.change(machine, partition, |state, step| {
+            state.append(step, operation)
+        });
+        offset.expect("it serves")
+    }
+
+    fn wait(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        asker: Asker,
+        offset: Offset,
+        outcome: Outcome,
+    ) {
+        self.change(machine, partition, |state, step| {
+            state.wait(step, asker, vec![(offset, outcome)]);
+        });
+    }
+
+    /// Drops what is too old from a partition that a node serves.
+    pub fn sweep(&mut self, machine: usize, partition: PartitionId) {
+        // A repeat would be stored twice if its id were forgotten.
+        let is_quiet = self.senders.iter().all(|sender| sender.left == 0);
+        let policy = RetentionPolicy {
+            ids_ms: if is_quiet { 5000 } else { 1 << 40 },
+            floors_ms: MESSAGE_MS,
+            marks_ms: MARK_MS,
+            longest_ms: MESSAGE_MS,
+            shortest_ms: MARK_MS,
+            node_bytes_max: usize::MAX,
+            partitions: PARTITIONS.count().into(),
+        };
+        let limits = StreamLimits {
+            waiting_max: usize::MAX,
+            waiting_bytes_max: usize::MAX,
+            read_max: usize::MAX,
+            read_bytes_max: usize::MAX,
+            age_max_ms: MESSAGE_MS,
+            ids_max: usize::MAX,
+            when_full: WhenFull::Refuse,
+        };
+        let now = self.cluster.now;
+        let slot = &mut self.cluster.node_mut(machine).slots[partition.get()];
+        let Some((copy, committed)) = slot.state.served() else {
+            slot.retention = Retention::default();
             return;
         };
-        self.look_for_division(partition);
-        let machine = &self.processes[&owner.id].partitions[partition];
-        let position = self.readers[index].position;
-        let from = Resume::After(position.unwrap_or(Position::START));
-        let resumed = match machine.subscribe(&stream, from, false) {
-            Ok(resumed) => resumed,
-            Err(Outcome::NotOwner) => return,
-            Err(_) => return self.count("delayed reads"),
+        let may_forget = slot.state.may_forget_marks();
+        let sweep = (slot.retention).sweep(now, copy, committed, &policy, may_forget, |_| limits);
+        for operation in sweep.operations {
+            self.append(machine, partition, &operation);
+        }
+    }
+
+    // ---- the outcomes ----------------------------------------------------------------------------
+
+    /// Checks the outcome of a request, and gives it to its client.
+    pub fn answer(&mut self, machine: usize, partition: PartitionId, asker: Asker, answer: Answer) {
+        self.cluster.node_mut(machine).open_requests -= 1;
+        self.answers.insert(asker.ticket, answer);
+        self.log(|| format!("{partition:?} n{machine} answers {asker:?} with {answer:?}"));
+        if !matches!(answer.outcome, Outcome::Done | Outcome::NotFound) {
+            return;
+        }
+        let (node, ledger) = (self.cluster.node(machine), &self.ledgers[partition.get()]);
+        // The ledger no longer has what came before a loss. `Ledger::commit` checks that such an owner commits nothing new.
+        let is_before_loss = node.standing.map.stamp < ledger.decided;
+        let is_committed = |offset| is_before_loss || offset <= ledger.history.end();
+        let name = match asker.claim {
+            Claim::Nothing => return,
+            Claim::Stored(key) => {
+                assert!(
+                    is_before_loss || ledger.keys.contains(&key),
+                    "a receipt without a commit"
+                );
+                let allowed = node.placement.min_copies..=self.holders(machine, partition, key);
+                assert!(
+                    allowed.contains(&answer.copies),
+                    "{answer:?} instead of {allowed:?} copies"
+                );
+                "receipts"
+            }
+            Claim::Current { was_stale, through } => {
+                assert!(
+                    !was_stale,
+                    "a stale answer: {partition:?} n{machine} {answer:?}"
+                );
+                assert!(
+                    is_committed(through),
+                    "a refusal depends on what is not committed"
+                );
+                "confirmed reads and refusals"
+            }
+            Claim::OnDisks(offset) => {
+                let flushed = ledger.flushed.get(&(node.process, offset));
+                let disks = flushed.map_or(0, std::collections::BTreeSet::len);
+                assert!(
+                    is_committed(offset),
+                    "a write is confirmed before its commit"
+                );
+                assert!(
+                    disks >= node.placement.min_copies,
+                    "a write is on {disks} disks"
+                );
+                "writes on disks"
+            }
         };
-        let (copy, committed) = machine.served().expect("the owner serves");
-        let entries = copy
-            .stream(&stream)
-            .into_iter()
-            .flat_map(|stream| stream.after(resumed.cursor));
-        let entries = entries.filter(|entry| entry.offset <= committed && !resumed.has_seen(entry));
-        let entries: Vec<MessageId> = entries.map(MessageId::of).collect();
-        let after = copy.history().position(committed);
-        let is_here = |id: &MessageId| messages_in(copy, &stream).any(|here| here == *id);
-        let is_dropped_here =
-            |id: &MessageId| copy.accepted(&id.key(&stream)).is_some() && !is_here(id);
-        self.log(|| {
-            format!("p{partition} {stream:?} reader at {position:?} {owner:?} {:?} now {after:?} gets {entries:?}",
-                resumed.recovered)
+        self.count(name);
+    }
+
+    /// Returns the number of an owner's named copies that may have had a message when they last acknowledged.
+    fn holders(&self, owner: usize, partition: PartitionId, key: MessageKey) -> usize {
+        let node = self.cluster.node(owner);
+        let entry = node.of(partition).entry();
+        let named = (node.placement.holders.iter()).filter(|member| entry.names(member.holder));
+        let running = named.filter_map(|member| self.cluster.find(member.process));
+        let copies = running.filter_map(|machine| self.cluster.node(machine).of(partition).copy());
+        // A later owner may have reset the copy since.
+        let lacking = copies.filter(|copy| {
+            copy.history().position(0).epoch == entry.epoch && copy.accepted(&key).is_none()
         });
-        // Another owner has accepted such a message, and its sender has repeated it here. The reader gets it with the commit.
-        let uncommitted = copy.messages(&stream).filter(|it| it.offset > committed);
-        let uncommitted = uncommitted.map(MessageId::of);
-        let repeated: Vec<MessageId> = uncommitted.filter(|id| self.stored[id].times > 1).collect();
-        let reader = &self.readers[index];
-        let missed = reader.expected.iter();
-        let missed = missed.filter(|(id, _)| !entries.contains(id) && !repeated.contains(id));
-        let missed = missed.map(|(id, is_warned)| (*id, *is_warned, is_dropped_here(id)));
-        let missed: Vec<(MessageId, bool, bool)> = missed.collect();
-        let repeats = entries.iter().filter(|id| reader.unrepeated.contains(id));
-        let repeats: Vec<MessageId> = repeats.copied().collect();
-        self.check_not_removed(owner, partition, &entries);
-        if self.rng.one_in(4) {
-            self.check_keyed(owner, partition);
-        }
-        if resumed.recovered == Some(true) {
-            for id in repeats {
-                if !self.excuse(Excuse::StoredTwice, self.is_stored_twice(id)) {
-                    return self.fail(format!("repeated: p{partition} {stream:?} {id:?}"));
-                }
-            }
-            for (id, is_warned, is_dropped_here) in missed {
-                // A new reader is not told about messages that were dropped before.
-                if is_warned || position.is_none() && self.dropped.contains(&id) {
-                    self.readers[index].expected.insert(id, true);
-                    continue;
-                }
-                let Some(excuse) = self.why_missing(partition, id).filter(|_| !is_dropped_here)
-                else {
-                    return self.fail(format!(
-                        "recovered although a message is missing: p{partition} {stream:?} {id:?}"
-                    ));
-                };
-                self.excuse(excuse, true);
-            }
-        } else {
-            let is_needless = missed.iter().all(|(_, is_warned, _)| *is_warned);
-            self.count(if is_needless {
-                "recovered:false, nothing missed"
-            } else {
-                "recovered:false, something missed"
-            });
-            let reader = &mut self.readers[index];
-            reader.expected.retain(|id, is_warned| {
-                *is_warned = true;
-                !self.accepted[id].is_gone
-            });
-            reader.newest.clear();
-            reader.unrepeated.clear();
-        }
-        if position.is_none() || resumed.recovered == Some(false) {
-            self.warn_of_open_messages(index);
-        }
-        for id in entries {
-            self.receive(index, id);
-        }
-        self.readers[index].position = Some(after);
-        if self.rng.one_in(if self.plan.is_long { 60 } else { 12 }) && self.now < self.plan.quiet {
-            let operation = self.some_operation(after.offset);
-            self.after(0, Event::Enqueue(owner, Item::Apply(partition, operation)));
-        }
-    }
-
-    /// Lets a reader that begins anew miss the messages that are stored and have no receipt yet.
-    fn warn_of_open_messages(&mut self, index: usize) {
-        let senders = self
-            .clients
-            .iter()
-            .enumerate()
-            .filter(|(_, it)| it.reader == index);
-        let open = senders.map(|(client, it)| MessageId {
-            client,
-            number: it.next,
-        });
-        (self.readers[index].warned).extend(open.filter(|id| self.stored.contains_key(id)));
-    }
-
-    /// Gives a message to a reader, and checks the order.
-    fn receive(&mut self, index: usize, id: MessageId) {
-        let reader = &mut self.readers[index];
-        reader.received.insert(id);
-        reader.expected.remove(&id);
-        reader.unrepeated.insert(id);
-        let (partition, newest) = (reader.partition, reader.newest.insert(id.client, id));
-        if newest > Some(id) {
-            let is_divided = self.has_splits && self.was_divided(partition, self.made_at(id));
-            if !self.excuse(Excuse::OrderAfterDivision, is_divided) {
-                self.fail(format!("out of order: p{partition} {id:?}"));
-            }
-        }
-    }
-
-    /// Returns the time when a message was first sent.
-    pub fn made_at(&self, id: MessageId) -> Micros {
-        self.clients[id.client].made_at[usize::try_from(id.number - 1).expect("small")]
-    }
-
-    fn some_operation(&mut self, committed: u64) -> Operation {
-        let through = committed.saturating_sub(self.rng.below(40));
-        let stream = stream(self.rng.below(STREAMS));
-        match self.rng.below(9) {
-            0 => Operation::ForgetFloors(through),
-            1..4 => Operation::Read { stream, through },
-            // As for the share of one user, other messages stay between those that go.
-            4 => Operation::Evict {
-                stream,
-                offsets: (1..=through).step_by(2).collect(),
-            },
-            _ => Operation::Drop { stream, through },
-        }
+        entry.named.len() - lacking.count()
     }
 }

@@ -1,140 +1,182 @@
-//! The disks of nodes that do not run: what is on them, and how they get old or damaged.
+//! The data directories: how a process writes to them, what its end does to them, and what the next one reads.
 
-use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use ringpost::partition::Partition;
+use ringpost::map::Token;
+use ringpost::partition::ReplicaMessage;
 use ringpost::ring::PartitionId;
-use ringpost::store::{Budget, Changes, Journal, PartitionLog, Replay};
+use ringpost::store::{Changes, Journal, Millis, Position, Process, Replay};
 
-use super::clients::MessageId;
-use super::excuses::Excuse;
-use super::world::{PARTITIONS, World};
+use super::node::{Input, Node, PARTITIONS};
+use super::world::{Event, World};
 
-/// The copies that a disk gives back, by partition.
-pub type Copies = BTreeMap<PartitionId, Vec<PartitionLog>>;
-
-/// Returns the id of a partition in the journal.
-pub fn partition_id(partition: usize) -> PartitionId {
-    PartitionId(u16::try_from(partition).expect("small"))
+/// Where the nodes of a history keep their copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Storage {
+    Memory,
+    /// On disk, a little later.
+    Timed,
+    /// `--sync always`.
+    Strict,
 }
 
-/// Returns the messages for which these copies answer. One in the gap of a copy may go with an unfinished transfer.
-fn claimed<'a>(copies: impl Iterator<Item = &'a PartitionLog>) -> HashSet<MessageId> {
-    let mut all = HashSet::new();
-    for copy in copies {
-        let gap = copy.branch.whole + 1..copy.branch.tail;
-        let entries = copy.streams().flat_map(|(_, stream)| stream.after(0));
-        all.extend(
-            entries
-                .filter(|it| !gap.contains(&it.offset))
-                .map(MessageId::of),
-        );
+/// How a process ends, and what becomes of its directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Ending {
+    /// It writes all its changes first.
+    Clean,
+    /// Some of its last changes are lost. The directory stays intact only under `--sync always`.
+    Crash,
+    /// The end of the journal cannot be read.
+    Damage,
+    /// The directory is lost.
+    Wipe,
+    /// The operator puts an old copy of the directory back, and declares that.
+    Restore,
+}
+
+/// A step that waits for the disk.
+#[derive(Debug)]
+pub enum Waiting {
+    Ack(Process, ReplicaMessage),
+    Own(Position),
+    /// The answer to a node, perhaps this one, that wants an operation on disk.
+    Flushed(Process, ReplicaMessage),
+}
+
+/// The data directory of a machine. It stays empty in a history without disks.
+#[derive(Default)]
+pub struct Disk {
+    /// Names the directory as a voter.
+    pub number: u64,
+    records: Vec<Changes>,
+    /// The processes whose copies the machine has completely. Without a disk that is only the running one.
+    pub tokens: Vec<Token>,
+    /// An earlier state of the records.
+    backup: Vec<Changes>,
+}
+
+impl Disk {
+    pub fn back_up(&mut self) {
+        self.backup.clone_from(&self.records);
     }
-    all
+
+    /// Gives a new process the copies of this directory.
+    pub fn load(&mut self, node: &mut Node, now: Millis, is_strict: bool) {
+        let journal = Arc::new(Journal::new(is_strict));
+        let mut replay = Replay::new(&journal, &node.budget, 0);
+        (self.records.drain(..)).for_each(|record| replay.repeat(record));
+        let mut copies = replay.end();
+        for (partition, slot) in PARTITIONS.all().zip(&mut node.slots) {
+            let copies = copies.remove(&partition).unwrap_or_default();
+            slot.state.attach_journal(&journal, copies);
+        }
+        node.journal = Some(journal);
+        self.write_checkpoints(node, now);
+    }
+
+    fn write_checkpoints(&mut self, node: &Node, now: Millis) {
+        const PART_BYTES: usize = 600;
+        let slots = node.slots.iter();
+        let parts = slots.flat_map(|slot| slot.state.checkpoint(now, 0, PART_BYTES));
+        self.records = parts.collect();
+    }
 }
 
 impl World {
-    /// Returns the copies on the disk of a node, for a process with this journal and budget.
-    pub fn replay(&self, node: u32, journal: &Arc<Journal>, budget: &Arc<Budget>) -> Copies {
-        let mut replay = Replay::new(journal, budget, 0);
-        let disk = self.disks.get(&node).into_iter().flatten();
-        disk.for_each(|changes| replay.repeat(changes.clone()));
-        replay.end()
-    }
-
-    /// Notes what is on the disk of a node that has died.
-    pub fn shelve(&mut self, node: u32) {
-        if self.sync.is_some() {
-            let copies = self.replay(node, &Arc::default(), &Arc::default());
-            self.shelves.insert(node, copies);
-        }
-    }
-
-    /// Returns the copies of a partition on the disks of nodes that do not run.
-    pub fn shelved(&self, partition: usize) -> impl Iterator<Item = &PartitionLog> {
-        let disks = self.shelves.values();
-        disks
-            .filter_map(move |copies| copies.get(&partition_id(partition)))
-            .flatten()
-    }
-
-    /// Keeps the present state of a node's disk, to which the node may go back at a later start.
-    pub fn copy_disk(&mut self, node: u32) {
-        if let Some(disk) = self.disks.get(&node) {
-            self.old_disks.entry(node).or_insert_with(|| disk.clone());
-        }
-    }
-
-    /// Returns the copies with which a node starts, and whether it knows that they may lack something. Some disks are old or
-    /// damaged by then.
-    pub fn read_disk(
+    /// Lets a step wait until the changes so far are on disk, if `must_wait`. No step overtakes another one.
+    pub fn await_disk(
         &mut self,
-        node: u32,
-        journal: &Arc<Journal>,
-        budget: &Arc<Budget>,
-    ) -> (Copies, bool) {
-        let Some(whole) = self.shelves.remove(&node) else {
-            return (Copies::new(), false);
+        machine: usize,
+        partition: PartitionId,
+        step: Waiting,
+        must_wait: bool,
+    ) {
+        let node = self.cluster.node_mut(machine);
+        let is_unwritten = (node.journal.iter()).any(|journal| journal.count() > journal.written());
+        if (must_wait && is_unwritten) || !node.unwritten.is_empty() {
+            node.unwritten.push((partition, step));
+        } else {
+            self.go_on(machine, partition, step);
+        }
+    }
+
+    /// Begins a write if there are changes, unless one is in progress.
+    pub fn begin_write(&mut self, machine: usize) {
+        let node = self.cluster.node_mut(machine);
+        let is_unwritten = (node.journal.iter()).any(|journal| journal.count() > journal.written());
+        if !is_unwritten || std::mem::replace(&mut node.is_writing, true) {
+            return;
+        }
+        let process = node.process;
+        let longest = match self.setup.storage {
+            _ if self.has_faults && self.rng.one_in(200) => 4000,
+            Storage::Timed => 300,
+            _ => 20,
         };
-        if !self.has_bad_disks || !self.rng.one_in(3) {
-            return (self.replay(node, journal, budget), !journal.is_strict);
-        }
-        let disk = self.disks.remove(&node).unwrap_or_default();
-        let (disk, missing) = self.spoil(node, disk);
-        self.disks.insert(node, disk);
-        let mut copies = self.replay(node, journal, budget);
-        if let Some(partition) = missing {
-            copies.remove(&partition_id(partition));
-        }
-        self.note_loss(&whole, &copies);
-        self.disk_lost_at = Some(self.now);
-        self.spoilt.insert(node);
-        self.shelves.insert(node, copies);
-        self.check_writes_stored(true);
-        let copies = self.shelves.remove(&node).unwrap_or_default();
-        (copies, true)
+        let delay = self.rng.below(longest);
+        self.after(delay, Event::Input(process, Input::Written));
     }
 
-    /// Returns an earlier state of a disk, or a prefix of its journal, or the disk and a partition that cannot be read.
-    fn spoil(&mut self, node: u32, mut disk: Vec<Changes>) -> (Vec<Changes>, Option<usize>) {
-        if let Some(old) = self.old_disks.remove(&node) {
-            self.count("old disks");
-            self.log(|| format!("n{node} has an OLD disk"));
-            return (old, None);
+    /// Ends a write, and goes on with the steps that have waited for it.
+    pub fn end_write(&mut self, machine: usize) {
+        let now = self.cluster.now;
+        let (node, disk) = (self.cluster.node_mut(machine), &mut self.disks[machine]);
+        let journal = node.journal.as_ref().expect("it has a disk");
+        let taken = journal.take(usize::MAX, 0);
+        journal.set_written(taken.count);
+        disk.records.extend(taken.records);
+        if self.rng.one_in(40) {
+            disk.write_checkpoints(node, now);
         }
-        self.count("damaged disks");
-        if self.rng.one_in(2) {
-            let partition = self.rng.index(PARTITIONS);
-            self.log(|| format!("n{node} has a DAMAGED disk without p{partition}"));
-            return (disk, Some(partition));
+        node.is_writing = false;
+        for (partition, step) in std::mem::take(&mut node.unwritten) {
+            self.go_on(machine, partition, step);
         }
-        disk.truncate(self.rng.index(disk.len() + 1));
-        self.log(|| format!("n{node} has a DAMAGED disk with {} writes", disk.len()));
-        (disk, None)
     }
 
-    /// Excuses the messages of which a spoilt disk had the last copy.
-    fn note_loss(&mut self, whole: &Copies, left: &Copies) {
-        self.is_restored = false;
-        let running = self.processes.values().flat_map(|it| &it.partitions);
-        let on_disks = self
-            .shelves
-            .values()
-            .chain([left])
-            .flat_map(Copies::values)
-            .flatten();
-        let elsewhere = claimed(running.flat_map(Partition::all_copies).chain(on_disks));
-        let left = claimed(left.values().flatten());
-        for id in MessageId::all_in(whole.values().flatten()).filter(|id| !left.contains(id)) {
-            let Some(sent) = self.accepted.get_mut(&id).filter(|sent| !sent.is_gone) else {
-                continue;
-            };
-            // Another holder may have got the message just now, and has the time of the timed sync to write it.
-            sent.at = self.now;
-            let is_lost = !elsewhere.contains(&id);
-            sent.is_gone = is_lost;
-            self.excuse(Excuse::LostWithDisk, is_lost);
+    fn go_on(&mut self, machine: usize, partition: PartitionId, step: Waiting) {
+        let me = self.cluster.node(machine).process;
+        match step {
+            Waiting::Ack(to, ack) => self.transmit(machine, to, partition, ack),
+            Waiting::Own(position) => {
+                self.change(machine, partition, |state, step| {
+                    state.written(step, position);
+                });
+            }
+            Waiting::Flushed(to, answer) => {
+                if let ReplicaMessage::Flushed { offset, .. } = answer {
+                    let flushed = &mut self.ledgers[partition.get()].flushed;
+                    flushed.entry((to, offset)).or_default().insert(me);
+                }
+                if to == me {
+                    self.after(0, Event::Input(me, Input::Message(partition, me, answer)));
+                } else {
+                    self.transmit(machine, to, partition, answer);
+                }
+            }
         }
+    }
+
+    /// Leaves the directory of a process as its end does.
+    pub fn leave_disk(&mut self, machine: usize, node: &Node, ending: Ending) {
+        let disk = &mut self.disks[machine];
+        let Some(journal) = &node.journal else {
+            return disk.tokens.clear();
+        };
+        let bytes = match ending {
+            Ending::Clean => usize::MAX,
+            _ => self.rng.index(2) * self.rng.index(2000),
+        };
+        disk.records.extend(journal.take(bytes, 0).records);
+        match ending {
+            Ending::Clean => return,
+            Ending::Crash if journal.is_strict => return,
+            Ending::Crash => {}
+            Ending::Damage => (disk.records).truncate(self.rng.index(disk.records.len() + 1)),
+            Ending::Wipe => (disk.records, disk.number) = (Vec::new(), self.rng.next()),
+            Ending::Restore => (disk.records, disk.number) = (disk.backup.clone(), self.rng.next()),
+        }
+        disk.tokens.clear();
     }
 }

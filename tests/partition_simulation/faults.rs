@@ -1,215 +1,251 @@
-//! Faults in the simulated cluster.
+//! A random history: its settings, its faults, and their end.
 
-use super::world::{DRAIN, Event, Micros, PARTITIONS, World};
-use ringpost::store::Process as Id;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ringpost::config::MinCopies;
+use ringpost::map::Removal;
+use ringpost::ring::PartitionId;
+use ringpost::store::Millis;
+
+use super::agreed::News;
+use super::disks::{Ending, Storage};
+use super::node::{Phase, machine_of, node_id};
+use super::random::Rng;
+use super::world::{Event, Setup, World};
+
+/// The time in which faults happen.
+const FAULTS_MS: Millis = 45_000;
+
+/// Runs the history of a seed, and returns how often what has happened in it. Panics if a check fails.
+pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
+    let mut rng = Rng::new(seed);
+    let machines = rng.choose(&[2, 3, 3, 3, 4, 4, 5, 5, 6]);
+    let replicas = rng.choose(&[1, 2, 2, 2, 2, 3, 3]);
+    let most = u8::try_from(replicas.min(machines)).expect("small");
+    let (auto, one) = (MinCopies::Auto, MinCopies::Fixed(1));
+    let setup = Setup {
+        machines,
+        replicas,
+        min_copies: rng.choose(&[auto, auto, auto, one, MinCopies::Fixed(most)]),
+        storage: rng.choose(&[
+            Storage::Memory,
+            Storage::Timed,
+            Storage::Strict,
+            Storage::Strict,
+        ]),
+        latency_ms: rng.choose(&[2, 20, 150]),
+        pace_ms: rng.choose(&[400, 1000, 4000]),
+        chunk_bytes: rng.choose(&[100, 600, 65_536]),
+        copying_ms: rng.choose(&[2, 200, 3000]),
+        ages: rng.one_in(5),
+        strike_one_in: rng.choose(&[None, Some(10), Some(40)]),
+    };
+    // The last machine may join later.
+    let nodes = machines - usize::from(machines > usize::from(most).max(2) && rng.one_in(3));
+    let mut world = World::new(setup, nodes, rng, is_traced);
+    world.agreed.max_absence = world.rng.one_in(4).then_some(Duration::from_secs(5));
+    world.settle();
+    world.has_faults = true;
+    world.agreed.is_unreliable = !world.rng.one_in(4);
+    world.add_senders();
+    world.after(0, Event::Use);
+    world.after(2000, Event::Fault);
+    world.run_for(FAULTS_MS);
+    world.heal();
+    world.settle();
+    if setup.ages {
+        assert!(
+            world.run_until(60_000, World::has_forgotten_all),
+            "something never expires"
+        );
+        world.settle();
+    }
+    world.check_end();
+    world.counts
+}
 
 impl World {
+    /// Causes a random fault, and plans the next one.
     pub fn fault(&mut self) {
-        let ids = self.ids();
-        let (Some(a), Some(b)) = (self.rng.pick(&ids), self.rng.pick(&ids)) else {
-            return;
-        };
-        let longest = if self.rng.one_in(3) {
-            self.plan.fault_max
-        } else {
-            2_500_000
-        };
-        let length = 200_000 + self.rng.below(longest);
-        if self.rng.one_in(3) {
-            // A node may die during another fault.
-            let (delay, id) = (self.rng.below(5_000_000), self.rng.pick(&ids).unwrap_or(a));
-            self.after(delay, Event::Kill(id));
-        }
-        if self.has_bad_disks && self.rng.one_in(3) {
-            self.copy_disk(b);
-        }
-        if self.sync.is_some() && self.rng.one_in(6) {
-            self.log(|| "the power fails".to_owned());
-            for id in ids {
-                self.kill(id);
+        let longest = self.rng.choose(&[500, 4000, 9000]);
+        let delay = self.rng.below(longest);
+        self.after(delay, Event::Fault);
+        let (one, other, time) = (self.victim(), self.victim(), self.duration());
+        let all = 0..self.setup.machines;
+        match self.rng.below(26) {
+            0..8 => self.strike(one),
+            8 if self.rng.one_in(2) => {
+                self.log(|| "the POWER fails".to_owned());
+                all.for_each(|machine| self.restart(machine, Ending::Crash));
             }
-            return;
-        }
-        match self.rng.below(10) {
-            0 => self.kill(a),
-            1 => {
-                self.log(|| format!("connections of n{a} break"));
-                ids.iter()
-                    .filter(|id| **id != a)
-                    .for_each(|&b| self.reconnect(a, b));
+            8 | 9 => {
+                self.strike(one);
+                self.strike(other);
             }
-            2 if self.has_splits && self.rng.one_in(2) => self.strike_owner(),
-            2 => self.strike_after_silence(),
-            3 if a != b => {
-                self.log(|| format!("connection n{a} n{b} breaks"));
-                self.reconnect(a, b);
+            10..12 => {
+                self.log(|| format!("the connections of n{one} BREAK"));
+                (all.filter(|machine| *machine != one))
+                    .for_each(|machine| self.reconnect(one, machine));
             }
-            4 => self.drain(a),
-            5 => {
-                self.replicas = 2 + usize::from(self.rng.one_in(2));
-                self.log(|| format!("n{a} has --replicas {}", self.replicas));
-                self.processes
-                    .values_mut()
-                    .for_each(|process| process.me.replicas = self.replicas);
+            12 | 13 if one != other => self.block(one, other, time),
+            14..17 if one != other => self.mute(one, other, time),
+            17 | 18 => self.split(time),
+            19 | 20 => {
+                self.log(|| format!("gossip DOUBTS n{one} for {time} ms"));
+                for machine in all.filter(|machine| *machine != one) {
+                    let until = (self.cluster.now + time) * self.rng.below(2);
+                    self.cluster.links[machine][one].doubted_until = until;
+                }
             }
-            6 => {
-                self.log(|| format!("n{a} is slow for {length} µs"));
-                let until = self.now + length;
-                self.processes.get_mut(&a).expect("running").slow_until = until;
+            21 | 22 => {
+                self.drain(one);
+                self.after(time, Event::Start(one));
             }
-            7 if self.has_splits => self.after(0, Event::Pause(a, length)),
-            8 if self.has_splits => self.split(&ids, length),
-            9 if self.has_splits && a != b => {
-                self.log(|| format!("link n{a} to n{b} is broken for {length} µs"));
-                self.block(a, b, length);
+            23 => self.remove(one),
+            24 if matches!(self.setup.min_copies, MinCopies::Auto | MinCopies::Fixed(1)) => {
+                self.setup.replicas = 1 + self.rng.index(3);
+                self.log(|| format!("--replicas is {}", self.setup.replicas));
             }
-            _ => {}
+            _ => {
+                self.disks[other].back_up();
+                self.start(self.setup.machines - 1);
+            }
         }
     }
 
-    fn split(&mut self, ids: &[u32], length: Micros) {
-        let side: Vec<u32> = ids.iter().copied().filter(|_| self.rng.one_in(2)).collect();
-        self.log(|| format!("split: {side:?} apart for {length} µs"));
-        let is_one_way = self.rng.one_in(4);
-        for &a in &side {
-            for b in (1..=9).filter(|b| !side.contains(b)) {
-                self.block(a, b, length);
-                if !is_one_way {
-                    self.block(b, a, length);
+    /// Returns a machine, and mostly one that an entry names.
+    fn victim(&mut self) -> usize {
+        let partition = PartitionId(u16::from(self.rng.one_in(3)));
+        let named = self.agreed.map().entries.of(partition).named.iter();
+        let named: Vec<usize> = named.map(|copy| machine_of(&copy.node)).collect();
+        let named = self.rng.pick(&named).filter(|_| !self.rng.one_in(4));
+        named.unwrap_or_else(|| self.rng.index(self.setup.machines))
+    }
+
+    /// Returns the length of a fault. Some outlast a lease, and the wait for its end.
+    fn duration(&mut self) -> Millis {
+        let longest = self.rng.choose(&[1000, 3000, 3000, 7000, 7000, 25_000]);
+        1 + self.rng.below(longest)
+    }
+
+    /// Stops, pauses or cuts off the process of a machine.
+    pub fn strike(&mut self, machine: usize) {
+        let time = self.duration();
+        match self.rng.below(16) {
+            0..6 => self.restart(machine, Ending::Crash),
+            6 => self.restart(machine, Ending::Clean),
+            7 => self.restart(machine, Ending::Damage),
+            8 => self.restart(machine, Ending::Wipe),
+            9 => self.restart(machine, Ending::Restore),
+            10..14 => self.pause(machine, time),
+            _ => {
+                for other in (0..self.setup.machines).filter(|other| *other != machine) {
+                    self.block(machine, other, time);
+                    self.block(other, machine, time);
                 }
             }
         }
     }
 
-    fn drain(&mut self, id: u32) {
-        let stay = self
-            .processes
-            .values()
-            .filter(|process| process.me.draining_since.is_none())
-            .count();
-        let process = self.processes.get_mut(&id).expect("running");
-        if stay > 2 && process.me.draining_since.is_none() {
-            process.me.draining_since = Some(self.now);
-            self.log(|| format!("n{id} drains"));
+    /// Sometimes plans a fault of a node that is in the middle of a change.
+    pub fn strike_perhaps(&mut self, machine: usize) {
+        if (self.setup.strike_one_in).is_some_and(|count| self.rng.one_in(count)) {
+            let delay = self.rng.below(2) * self.rng.below(200);
+            self.after(delay, Event::Strike(machine));
         }
     }
 
-    pub fn leave(&mut self, id: Id) {
-        self.log(|| format!("{id:?} leaves"));
-        let process = self.processes.remove(&id.id).expect("running");
-        self.bury(process);
-        self.disks.remove(&id.id);
-        self.old_disks.remove(&id.id);
-        self.departed.insert(id.id);
-        self.disk_lost_at = self.disk_lost_at.max(self.sync.map(|_| self.now));
-        // During a split, one side may now have single copies.
-        self.is_restored = false;
-        self.count("drained");
-        let delay = 1_000_000 + self.rng.below(8_000_000);
-        if self.now < self.plan.calm {
-            self.after(delay, Event::Start(id.id));
+    /// Sometimes plans a fault of the coordinator, or of a node that it has just named.
+    pub fn strike_after(&mut self, news: &News) {
+        let machine = match news {
+            News::Elected(node) | News::Decided(node) => machine_of(node),
+            News::Applied { change: None, .. } => return,
+            News::Applied { .. } | News::Founded { .. } => self.victim(),
+        };
+        self.strike_perhaps(machine);
+    }
+
+    fn restart(&mut self, machine: usize, ending: Ending) {
+        self.stop(machine, ending);
+        let delay = self.duration();
+        self.after(delay, Event::Start(machine));
+    }
+
+    /// Removes a member as an operator does. If it runs, it joins again as a new holder.
+    pub fn remove(&mut self, machine: usize) {
+        let record = self
+            .agreed
+            .map()
+            .removal(&node_id(machine), Removal::Ordered);
+        if let (Some(record), Some(coordinator)) = (record, self.agreed.coordinator()) {
+            self.submit(machine_of(coordinator), record);
         }
     }
 
-    /// Returns the owner of a random partition, and its replicas.
-    fn pick_owner(&mut self) -> Option<(u32, Vec<u32>)> {
-        let partition = usize::try_from(self.rng.below(3)).expect("small");
-        let mut machines = self
-            .processes
-            .values()
-            .map(|process| &process.partitions[partition]);
-        let config = machines.find(|machine| machine.is_owner())?.config()?;
-        let replicas = config.replicas.iter().map(|replica| replica.node.id);
-        Some((config.ballot.owner.id, replicas.collect()))
+    fn split(&mut self, time: Millis) {
+        let (sides, is_one_way) = (self.rng.next(), self.rng.one_in(4));
+        let is_apart = |machine: &usize| (sides >> machine) & 1 == 1;
+        for one in (0..self.setup.machines).filter(is_apart) {
+            for other in (0..self.setup.machines).filter(|other| !is_apart(other)) {
+                self.block(one, other, time);
+                if !is_one_way {
+                    self.block(other, one, time);
+                }
+            }
+        }
     }
 
-    /// Breaks an owner's connections to its replicas and pauses the owner until another node takes over. Then the old
-    /// owner accepts the messages that have waited, and dies. Without sealed copies, the new owner would miss them.
-    fn strike_owner(&mut self) {
-        let Some((owner, replicas)) = self.pick_owner() else {
-            return;
-        };
-        for &replica in &replicas {
-            self.reconnect(owner, replica);
-        }
-        let start = self.latency * 4 + self.rng.below(200_000);
-        let length = 1_900_000 + self.rng.below(1_200_000);
-        self.after(start, Event::Pause(owner, length));
-        let death = start + length + self.rng.below(2 * self.latency + 20_000);
-        self.after(death, Event::Kill(owner));
+    /// Lets nothing pass from one machine to another for some time.
+    fn block(&mut self, from: usize, to: usize, time: Millis) {
+        self.log(|| format!("n{from} to n{to} is BLOCKED for {time} ms"));
+        self.cluster.links[from][to].blocked_until = self.cluster.now + time;
+        self.after(time, Event::Reconnect(from, to));
     }
 
-    /// Silences a replica until another node has replaced it and has new messages. Then breaks the owner's connections to
-    /// the other nodes, and kills the owner. Now the old messages are on one node, and the new ones on another.
-    fn strike_after_silence(&mut self) {
-        let Some((owner, replicas)) = self.pick_owner() else {
-            return;
-        };
-        let Some(replica) = self.rng.pick(&replicas) else {
-            return;
-        };
-        let length = 3_500_000 + self.rng.below(4_000_000);
-        if self.has_splits {
-            self.after(0, Event::Pause(replica, length));
-        } else if self.is_restored && self.links.values().all(|link| link.opens_at <= self.now) {
-            // Gossip still passes, so there is no second owner. With two such faults the next owner might miss a member.
-            self.links.entry((owner, replica)).or_default().opens_at = self.now + length;
-            self.after(length, Event::Reconnect(owner, replica));
-        }
-        let again = 2_500_000 + self.rng.below(1_500_000);
-        for other in self
-            .ids()
-            .into_iter()
-            .filter(|id| *id != owner && *id != replica)
-        {
-            self.after(again, Event::Reconnect(owner, other));
-        }
-        let longest = if self.rng.one_in(2) {
-            50_000
-        } else {
-            3_000_000
-        };
-        let death = again + self.rng.below(longest);
-        self.after(death, Event::Kill(owner));
+    /// Like [`Self::block`], but gossip and the map still pass.
+    pub fn mute(&mut self, from: usize, to: usize, time: Millis) {
+        self.log(|| format!("n{from} to n{to} is MUTED for {time} ms"));
+        self.cluster.links[from][to].muted_until = self.cluster.now + time;
+        self.after(time, Event::Reconnect(from, to));
     }
 
-    fn block(&mut self, a: u32, b: u32, length: Micros) {
-        self.links.entry((a, b)).or_default().is_blocked = true;
-        self.after(length, Event::Unblock(a, b));
-    }
-
-    /// Kills a node, unless this would be a second death that loses messages with two copies. A node with a disk may
-    /// always die.
-    pub fn kill(&mut self, id: u32) {
-        // The operator waits for a node that is about to leave, because its copies go even if no other node can take
-        // them.
-        let is_leaving = |process: &super::world::Process| {
-            let since = process.me.draining_since;
-            since.is_some_and(|since| self.now > since + DRAIN - 2_000_000)
-        };
-        let may = (self.sync.is_some() || (self.is_restored && self.processes.len() >= 3))
-            && self.now <= self.plan.calm
-            && !self.processes.values().any(is_leaving);
-        if !may || !self.processes.contains_key(&id) {
-            return;
+    /// Ends all faults, and starts the nodes that the cluster needs. Each sender has one more message.
+    pub fn heal(&mut self) {
+        self.log(|| "all faults END".to_owned());
+        (self.has_faults, self.agreed.is_unreliable) = (false, false);
+        (self.held.chunks, self.held.proposals) = (false, None);
+        (self.setup.chunk_bytes, self.setup.copying_ms) = (self.setup.chunk_bytes.max(600), 50);
+        self.senders.iter_mut().for_each(|sender| sender.left = 2);
+        let (now, machines) = (self.cluster.now, self.setup.machines);
+        for from in 0..machines {
+            for to in 0..machines {
+                let link = &mut self.cluster.links[from][to];
+                let was_closed = now < link.blocked_until.max(link.muted_until);
+                (link.blocked_until, link.muted_until, link.doubted_until) = (0, 0, 0);
+                if was_closed {
+                    self.reconnect(from, to);
+                }
+            }
+            self.pause(from, 0);
         }
-        (0..PARTITIONS).for_each(|partition| self.look_for_division(partition));
-        self.is_restored = false;
-        self.deaths.push(self.now);
-        self.count("killed");
-        let mut process = self.processes.remove(&id).expect("checked above");
-        self.log(|| format!("{:?} is KILLED", process.id));
-        self.forget(&mut process);
-        self.shelve(id);
-        self.note_stranded(&process);
-        self.bury(process);
-        let longest = if self.plan.is_long && self.rng.one_in(4) {
-            self.plan.fault_max
-        } else {
-            10_000_000
+        let is_draining = |world: &Self| {
+            let mut nodes = world.cluster.nodes.iter().flatten();
+            nodes.any(|node| node.phase != Phase::Running)
         };
-        let delay = self.rng.below(longest);
-        self.after(delay, Event::Start(id));
-        self.check_stored();
+        self.run_until(20_000, |world| !is_draining(world));
+        self.run_for(1);
+        let map = self.agreed.map();
+        let can_shrink =
+            self.agreed.coordinator().is_some() && self.setup.min_copies == MinCopies::Auto;
+        let is_expected = |machine: &usize| {
+            let node = node_id(*machine);
+            !can_shrink
+                || map.members.contains_key(&node)
+                || self.agreed.voters().any(|voter| *voter == node)
+        };
+        for machine in (0..machines).filter(is_expected).collect::<Vec<_>>() {
+            self.start(machine);
+        }
     }
 }

@@ -1,29 +1,36 @@
-//! Checks the replication protocol of partitions under faults, from a seed. The state machines of real nodes run with a
-//! simulated network, processors, disks, clocks, membership and clients.
+//! Checks the replication protocol of partitions under faults, from a seed. The real state machines of partitions, the real map
+//! and the real coordinator run with simulated links, disks, gossip and clients, and with a model of the agreed log.
 //!
-//! - No accepted message is lost, repeated or reordered.
-//! - No receipt names too many copies.
+//! After each step:
+//!
+//! - All owners commit one sequence of operations, and all readers get their messages in that order.
+//! - Each named copy has all committed operations, and no two of them contradict each other.
+//! - A receipt means that the message is committed, and names no copy that lacks it.
+//! - A confirmed read and a final refusal are never stale.
 //! - `recovered:true` means that no message is missing.
-//! - A confirmed removal or keyed entry is on enough disks. What it has removed never returns, and it removes nothing else.
-//! - When everything in a long history has expired, nothing is left of it.
-//! - If two owners of a partition reach each other, one of them stops soon.
-//! - Soon after the last fault, every partition is on the nodes that the ring wants.
 //!
-//! `excuses` has every exception from these rules, and a run prints how often each was used.
+//! The only excuse is a loss that the map has decided. It may do so only when all in-sync copies are gone, and each reader has to
+//! learn of it. After the last fault, each partition must come to rest on the nodes that the ring wants, with equal copies.
+//!
+//! `scenarios` has single histories, under the same checks.
 //!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test partition_simulation` runs more seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its history. The script `planted` checks that the simulation finds known bugs.
 
-mod ageing;
+#[path = "../simulation/agreed.rs"]
+mod agreed;
 mod checks;
 mod clients;
+mod cluster;
 #[path = "../support/difference.rs"]
 mod difference;
 mod disks;
-mod excuses;
 mod faults;
-mod keyed;
+mod ledger;
+mod node;
 mod planted_bugs;
+mod random;
+mod scenarios;
 mod world;
 
 use std::collections::BTreeMap;
@@ -31,7 +38,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Number of seeds in a normal run.
-const RUNS: u64 = if cfg!(debug_assertions) { 40 } else { 400 };
+const RUNS: u64 = if cfg!(debug_assertions) { 80 } else { 400 };
 
 fn number(name: &str) -> Option<u64> {
     let value = std::env::var(name).ok()?;
@@ -44,40 +51,29 @@ fn accepted_messages_survive_faults() {
     let first = only.or(number("RINGPOST_SIM_FIRST")).unwrap_or(1);
     let runs = only.map_or(number("RINGPOST_SIM_RUNS").unwrap_or(RUNS), |_| 1);
     let next = AtomicU64::new(first);
-    let all = Mutex::new((
-        BTreeMap::<&str, u64>::new(),
-        BTreeMap::<String, Vec<u64>>::new(),
-    ));
+    let (totals, failures) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if seed >= first + runs {
                 return;
             }
-            let outcome = world::run(seed, only.is_some());
-            let (counts, failures) = &mut *all.lock().expect("no thread has panicked");
-            for (name, count) in outcome.counts {
-                let total = counts.entry(name).or_default();
-                *total = if !name.starts_with("longest") {
-                    *total + count
-                } else if count > *total {
-                    println!("seed {seed}, {name}: {count}");
-                    count
-                } else {
-                    *total
-                };
-            }
-            if let Err(failure) = outcome.result {
-                println!("seed {seed}: {failure:.300}");
-                let kind = failure.split(':').next().unwrap_or_default().to_owned();
-                failures.entry(kind).or_default().push(seed);
+            // A check that fails panics, as an assertion of the product does.
+            let Ok(counts) = std::panic::catch_unwind(|| faults::run(seed, only.is_some())) else {
+                println!("seed {seed} has failed");
+                failures.lock().expect("not poisoned").push(seed);
+                continue;
+            };
+            let mut totals = totals.lock().expect("not poisoned");
+            for (name, count) in counts {
+                *totals.entry(name).or_insert(0) += count;
             }
         }
     };
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     std::thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
-    let (counts, failures) = all.into_inner().expect("no thread has panicked");
-    println!("{counts:#?}");
+    println!("{:#?}", totals.into_inner().expect("not poisoned"));
+    let failures = failures.into_inner().expect("not poisoned");
     assert!(
         failures.is_empty(),
         "of {runs} seeds from {first}, these failed; RINGPOST_SIM_SEED runs one: {failures:?}"

@@ -1,568 +1,175 @@
-//! The simulated cluster: its processes and links, and what each process knows about the others.
+//! The queue of events, and the part of a node that drives its partitions as the router does.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use ringpost::partition::{
-    ChunkWish, Configuration, Members, Output, Partition, Purpose, ReplicaMessage, Step, Transfers,
-};
-use ringpost::store::{
-    Budget, Changes, Journal, Operation, Position, Process as Id, Retention, Value, Version,
-};
+use ringpost::config::MinCopies;
+use ringpost::id::Generation;
+use ringpost::map::{EntryChange, EntryChanges, Record};
+use ringpost::partition::{Output, Partition, ReplicaMessage, Step};
+use ringpost::ring::PartitionId;
+use ringpost::store::{Millis, Process};
 
-use super::clients::{Asker, Client, MessageId, Reader, Sent, Stored};
-use super::disks::{Copies, partition_id};
-use super::excuses::Division;
-use super::keyed::{Place, Write};
+use super::agreed::{Agreed, News, applicant};
+use super::clients::{Answer, Asker, Reader, Sender, Ticket};
+use super::cluster::Cluster;
+use super::disks::{Disk, Ending, Storage, Waiting};
+use super::ledger::{Ledger, STREAMS};
+use super::node::{Input, Node, PARTITIONS, Phase, Placement, unix_us};
+use super::random::Rng;
 
-/// Microseconds of simulated time.
-pub type Micros = u64;
+const TICK_MS: Millis = 250;
+/// `--drain-timeout`.
+const DRAIN_MS: Millis = 10_000;
+/// A history with more events has nodes that answer each other without end.
+const EVENTS_MAX: u64 = 500_000;
 
-pub const PARTITIONS: usize = 3;
-pub const STREAMS: u64 = 3;
-const TICK: Micros = 250_000;
-/// An age that nothing reaches.
-const NEVER: Micros = 1 << 50;
-/// A history with more events has nodes that answer each other without end. Usual ones have fewer than 200,000.
-const EVENTS_MAX: u64 = 1_000_000;
-/// A node that has drained for this long gets no more copies, even if there are too few other nodes.
-pub const DRAIN: Micros = 10_000_000;
-/// After this time without news, other nodes consider a member dead.
-const DEAD: Micros = 2_000_000;
-
-/// The times of a history.
+/// The settings of a cluster, and of its surroundings.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan {
-    /// Time of the last fault.
-    pub calm: Micros,
-    /// Time when clients stop sending.
-    pub quiet: Micros,
-    pub end: Micros,
-    /// Maximum length of a split or pause.
-    pub fault_max: Micros,
-    /// Owners forget what has reached the ages below, and all is forgotten by the end.
-    pub is_long: bool,
-    /// Maximum age of a message.
-    pub age: Micros,
-    /// Time for which ids are remembered.
-    pub ids: Micros,
-    /// `--max-absence`.
-    pub absence: Micros,
-}
-
-impl Plan {
-    const USUAL: Self = Self {
-        calm: 60_000_000,
-        quiet: 65_000_000,
-        end: 110_000_000,
-        fault_max: 12_000_000,
-        is_long: false,
-        age: NEVER,
-        ids: NEVER,
-        absence: NEVER,
-    };
-
-    /// Returns a history of many ages, in which some nodes are absent for longer than `--max-absence`.
-    fn long(rng: &mut Rng) -> Self {
-        let calm = rng.pick(&[90, 150, 300]).expect("not empty") * 1_000_000;
-        Self {
-            calm,
-            quiet: calm + 30_000_000,
-            end: calm + 140_000_000,
-            fault_max: 30_000_000,
-            is_long: true,
-            age: rng.pick(&[8_000_000, 25_000_000]).expect("not empty"),
-            ids: 12_000_000,
-            absence: rng.pick(&[8_000_000, 15_000_000]).expect("not empty"),
-        }
-    }
-}
-
-pub struct Rng(u64);
-
-impl Rng {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        hash(self.0)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub fn index(&mut self, bound: usize) -> usize {
-        usize::try_from(self.below(bound as u64)).expect("small")
-    }
-
-    pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-
-    pub fn pick<T: Copy>(&mut self, items: &[T]) -> Option<T> {
-        items.get(self.index(items.len().max(1))).copied()
-    }
-}
-
-fn hash(mut x: u64) -> u64 {
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
-}
-
-#[derive(Clone, Copy, Debug)]
-pub struct Gossip {
-    beats: u64,
-    pub draining_since: Option<Micros>,
+pub struct Setup {
+    pub machines: usize,
     pub replicas: usize,
-}
-
-#[derive(Debug)]
-pub enum Item {
-    Tick,
-    Connected(Id),
-    Gossip(BTreeMap<Id, Gossip>),
-    Message(usize, Id, ReplicaMessage),
-    Send(MessageId),
-    Apply(usize, Operation),
-    Put(Place, Value),
-    WantsChunk(usize, Id, ChunkWish),
-    /// Everything up to this position is on disk.
-    Written(usize, Position),
+    pub min_copies: MinCopies,
+    pub storage: Storage,
+    /// The longest usual delay of a message.
+    pub latency_ms: Millis,
+    /// The longest pause of a sender.
+    pub pace_ms: Millis,
+    pub chunk_bytes: usize,
+    /// The longest wait for a chunk, while a node copies other partitions.
+    pub copying_ms: Millis,
+    /// Messages, marks and epochs expire.
+    pub ages: bool,
+    /// If set, one in so many proposals and changes of the map is followed at once by a fault of a node that takes part in it.
+    pub strike_one_in: Option<u64>,
 }
 
 pub enum Event {
+    /// A message reaches the end of a connection.
     Arrive {
-        from: u32,
-        to: Id,
+        from: usize,
+        to: Process,
         connection: u64,
-        item: Item,
+        input: Input,
     },
-    Run(Id),
-    Tick(Id),
-    Outcome {
-        id: MessageId,
-        copies: Option<usize>,
-    },
-    Client(usize),
-    Reader(usize),
-    Backend,
+    Input(Process, Input),
+    Tick(Process),
+    /// The end of a pause.
+    Wake(Process),
+    /// The drain of a process goes from this phase to the next.
+    Drain(Process, Phase),
+    Agree,
+    Sender(usize),
+    Use,
     Fault,
-    Check,
-    Start(u32),
-    Kill(u32),
-    /// Pauses a node for this time.
-    Pause(u32, Micros),
-    Reconnect(u32, u32),
-    Unblock(u32, u32),
-    Enqueue(Id, Item),
-    /// This many changes of the process are on its disk.
-    Written(Id, usize),
+    /// A fault hits this machine.
+    Strike(usize),
+    Start(usize),
+    Reconnect(usize, usize),
 }
 
-/// The live members, and the ring's order for each partition.
-#[derive(Default, Clone, PartialEq, Eq, Debug)]
-pub struct View {
-    pub live: Vec<Id>,
-    pub preference: Vec<Vec<Id>>,
-    pub replicas: usize,
-    /// See [`Members::absent`].
-    absent: usize,
-    /// See [`Members::may_lack`].
-    may_lack: bool,
+/// What a scenario holds up.
+#[derive(Debug, Default)]
+pub struct Held {
+    pub chunks: bool,
+    /// The proposals that were lost, while all of them are.
+    pub proposals: Option<Vec<EntryChange>>,
 }
 
-pub struct Process {
-    pub id: Id,
-    pub journal: Arc<Journal>,
-    pub budget: Arc<Budget>,
-    pub retention: Vec<Retention>,
-    /// The wall clock is ahead by this time.
-    clock_ahead: Micros,
-    age_max: Micros,
-    disk: Disk,
-    pub partitions: Vec<Partition<Asker>>,
-    transfers: Transfers,
-    inbox: VecDeque<Item>,
-    is_scheduled: bool,
-    pub busy_until: Micros,
-    /// Until this time, each step takes 20 times as long.
-    pub slow_until: Micros,
-    members: BTreeMap<Id, (Gossip, Micros)>,
-    pub me: Gossip,
-    has_joined: bool,
-    ticked: Micros,
-    pub view: View,
-    min_copies: usize,
-    chunk_bytes: usize,
-    /// See [`Plan::calm`].
-    calm: Micros,
-}
-
-impl Disk {
-    fn is_done(&self) -> bool {
-        self.unwritten.is_empty() && self.waiting.is_empty()
-    }
-
-    fn wait(&mut self, partition: usize, what: Unwritten) {
-        self.waiting.push_back((self.count, partition, what));
-    }
-}
-
-impl Process {
-    pub fn is_responsive(&self, now: Micros) -> bool {
-        self.busy_until <= now + 100_000 && self.inbox.len() < 5
-    }
-
-    pub fn members(&self, now: Micros, partition: usize) -> Members<'_> {
-        Members {
-            delays: &[],
-            zones: &[],
-            now: now / 1000,
-            clock: Version::at_ms((now + self.clock_ahead) / 1000),
-            age_max_ms: self.age_max / 1000,
-            conversation_age_ms: 0,
-            live: &self.view.live,
-            preference: self
-                .view
-                .preference
-                .get(partition)
-                .map_or(&[], Vec::as_slice),
-            replicas: self.view.replicas.max(1),
-            min_copies: self.min_copies,
-            absent: self.view.absent,
-            may_lack: self.view.may_lack,
-            disk: ringpost::partition::LocalDisk::Usual,
-            // With one message in each round trip, the last copies would not be complete by the end.
-            chunk_bytes: if now < self.calm {
-                self.chunk_bytes
-            } else {
-                self.chunk_bytes.max(4096)
-            },
-        }
-    }
-}
-
-/// Changes that a process has not written to its disk yet.
-#[derive(Default)]
-struct Disk {
-    unwritten: VecDeque<Changes>,
-    /// Number of all changes so far.
-    count: usize,
-    /// Acks and positions that must wait for the disk, each with the number of changes before it and its partition.
-    waiting: VecDeque<(usize, usize, Unwritten)>,
-    is_writing: bool,
-}
-
-enum Unwritten {
-    Acked(Id, ReplicaMessage),
-    Own(Position),
-    /// The answer to a node, perhaps this one, that wants an operation on disk.
-    Flushed(Id, ReplicaMessage),
-}
-
-/// How nodes write to disk.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Sync {
-    Always,
-    /// Everything is on disk after this time.
-    Within(Micros),
-}
-
-#[derive(Default)]
-pub struct Link {
-    last_arrival: Micros,
-    connection: u64,
-    pub is_blocked: bool,
-    /// Only gossip passes before this time, because one of the two processes has just started.
-    pub opens_at: Micros,
-}
-
-pub struct Outcome {
-    pub result: Result<(), String>,
-    pub counts: BTreeMap<&'static str, u64>,
-}
-
-#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct World {
+    pub setup: Setup,
     pub rng: Rng,
-    pub now: Micros,
-    pub plan: Plan,
-    queue: BTreeMap<(Micros, u64), Event>,
+    queue: BTreeMap<(Millis, u64), Event>,
     events: u64,
-    pub processes: BTreeMap<u32, Process>,
-    /// The last killed processes. Their copies still count for receipts.
-    pub buried: Vec<Process>,
-    /// How nodes write to disk, if they have disks.
-    pub sync: Option<Sync>,
-    /// Changes on the disk of each node. A process that dies loses its other changes.
-    pub disks: BTreeMap<u32, Vec<Changes>>,
-    /// The copies on the disks of nodes that have died and not started again.
-    pub shelves: BTreeMap<u32, Copies>,
-    /// Earlier states of disks.
-    pub old_disks: BTreeMap<u32, Vec<Changes>>,
-    /// Nodes may start from old or damaged disks.
-    pub has_bad_disks: bool,
-    /// Nodes that have started from such a disk since the copies were last complete.
-    pub spoilt: BTreeSet<u32>,
-    /// The last time when a disk has lost copies: it was spoilt, or its node has left for good.
-    pub disk_lost_at: Option<Micros>,
-    /// Nodes that have left by a drain.
-    pub departed: BTreeSet<u32>,
-    /// The last time when data of each partition was set aside as outdated.
-    pub set_aside_at: [Option<Micros>; PARTITIONS],
-    /// Maximum difference between two wall clocks.
-    pub skew: Micros,
-    pub writes: Vec<Write>,
-    pub stored: BTreeMap<MessageId, Stored>,
-    nodes: u32,
-    pub divisions: [Division; PARTITIONS],
-    /// Times when processes were killed.
-    pub deaths: Vec<Micros>,
-    pub links: BTreeMap<(u32, u32), Link>,
-    pub clients: Vec<Client>,
-    pub readers: Vec<Reader>,
-    pub accepted: BTreeMap<MessageId, Sent>,
-    /// Messages that an owner has dropped, some before their receipt.
-    pub dropped: HashSet<MessageId>,
-    /// All copies have been made again since the last death.
-    pub is_restored: bool,
-    /// There are faults that divide partitions: splits, long pauses, and nodes that are away with their disks.
-    pub has_splits: bool,
-    pub rivals: BTreeMap<(usize, Id, Id), Micros>,
-    pub unserved: Vec<Micros>,
-    failure: Option<String>,
+    pub cluster: Cluster,
+    pub agreed: Agreed,
+    pub disks: Vec<Disk>,
+    pub ledgers: Vec<Ledger>,
+    pub senders: Vec<Sender>,
+    pub readers: Vec<[Reader; STREAMS]>,
+    pub tickets: Ticket,
+    pub answers: BTreeMap<Ticket, Answer>,
+    /// Random faults happen.
+    pub has_faults: bool,
+    pub held: Held,
     pub counts: BTreeMap<&'static str, u64>,
     is_traced: bool,
-    pub replicas: usize,
-    pub min_copies: usize,
-    /// Maximum usual delay of a message.
-    pub latency: Micros,
-    /// Maximum wait for a part of a copy while other partitions are copied.
-    copying: Micros,
-    chunk_bytes: usize,
-    /// One in this many messages drops all earlier ones of its stream, so that streams become empty and fill again.
-    pub drops: Option<u64>,
-}
-
-pub fn run(seed: u64, is_traced: bool) -> Outcome {
-    let mut rng = Rng(hash(seed));
-    let nodes = 3 + u32::try_from(rng.below(3)).expect("small");
-    let latency = rng.pick(&[1500, 1500, 20_000, 200_000]).expect("not empty");
-    let copying = rng.pick(&[2000, 100_000, 3_000_000]).expect("not empty");
-    let min_copies = rng.pick(&[1, 1, 2]).expect("not empty");
-    let chunk_bytes = rng.pick(&[50, 500, 65_536]).expect("not empty");
-    let mut world = World {
-        latency,
-        copying,
-        chunk_bytes,
-        drops: rng.pick(&[None, None, None, Some(1), Some(5)]).flatten(),
-        has_splits: rng.one_in(2),
-        rng,
-        now: 0,
-        queue: BTreeMap::new(),
-        events: 0,
-        processes: BTreeMap::new(),
-        buried: Vec::new(),
-        sync: None,
-        disks: BTreeMap::new(),
-        plan: Plan::USUAL,
-        shelves: BTreeMap::new(),
-        old_disks: BTreeMap::new(),
-        has_bad_disks: false,
-        spoilt: BTreeSet::new(),
-        disk_lost_at: None,
-        departed: BTreeSet::new(),
-        set_aside_at: Default::default(),
-        skew: 0,
-        writes: Vec::new(),
-        stored: BTreeMap::new(),
-        nodes,
-        divisions: Default::default(),
-        deaths: Vec::new(),
-        links: BTreeMap::new(),
-        clients: Vec::new(),
-        readers: Vec::new(),
-        accepted: BTreeMap::new(),
-        dropped: HashSet::new(),
-        is_restored: false,
-        rivals: BTreeMap::new(),
-        unserved: vec![0; PARTITIONS],
-        failure: None,
-        counts: BTreeMap::new(),
-        is_traced,
-        replicas: 2,
-        min_copies,
-    };
-    if world.rng.one_in(3) {
-        world.has_bad_disks = world.rng.one_in(2);
-        let times = [Sync::Always, Sync::Always, Sync::Within(100_000)];
-        (world.sync, world.has_splits) = (world.rng.pick(&times), true);
-    }
-    if world.rng.one_in(6) {
-        world.plan = Plan::long(&mut world.rng);
-    }
-    world.skew = world.rng.pick(&[0, 50_000, 1_000_000]).expect("not empty");
-    // A removal excuses the loss of all that came before it, so some histories have none.
-    if !world.rng.one_in(3) {
-        world.after(2_000_000, Event::Backend);
-    }
-    (1..=nodes).for_each(|id| world.start(id));
-    world.add_clients(nodes);
-    world.after(10_000_000, Event::Fault);
-    world.after(100_000, Event::Check);
-    while let Some(((at, _), event)) = world.queue.pop_first() {
-        if at > world.plan.end || world.failure.is_some() {
-            break;
-        }
-        world.now = at;
-        world.handle(event);
-        if world.events > EVENTS_MAX {
-            world.fail("endless exchange of messages".to_owned());
-        }
-    }
-    (world.counts).insert("longest history, events", world.events);
-    if world.failure.is_none() {
-        world.check_end();
-        world.check_budgets();
-    }
-    if let Some(failure) = &world.failure {
-        world.log(|| format!("FAILED seed {seed}: {failure}"));
-    }
-    Outcome {
-        result: world.failure.map_or(Ok(()), Err),
-        counts: world.counts,
-    }
 }
 
 impl World {
-    pub fn after(&mut self, delay: Micros, event: Event) {
-        self.events += 1;
-        self.queue.insert((self.now + delay, self.events), event);
+    /// Returns a world in which the first `nodes` machines have just started.
+    pub fn new(setup: Setup, nodes: usize, mut rng: Rng, is_traced: bool) -> Self {
+        let mut world = Self {
+            setup,
+            agreed: Agreed::new(rng.next()),
+            rng,
+            queue: BTreeMap::new(),
+            events: 0,
+            cluster: Cluster::new(setup.machines),
+            disks: (0..setup.machines).map(|_| Disk::default()).collect(),
+            ledgers: PARTITIONS.all().map(|_| Ledger::default()).collect(),
+            senders: Vec::new(),
+            readers: PARTITIONS.all().map(|_| Default::default()).collect(),
+            tickets: 0,
+            answers: BTreeMap::new(),
+            has_faults: false,
+            held: Held::default(),
+            counts: BTreeMap::new(),
+            is_traced,
+        };
+        world.log(|| format!("{setup:?}"));
+        (0..nodes).for_each(|machine| world.start(machine));
+        world.after(0, Event::Agree);
+        world
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "only printed")]
+    pub fn after(&mut self, delay: Millis, event: Event) {
+        self.events += 1;
+        assert!(self.events < EVENTS_MAX, "an endless exchange of messages");
+        (self.queue).insert((self.cluster.now + delay, self.events), event);
+    }
+
     pub fn log(&self, text: impl FnOnce() -> String) {
         if self.is_traced {
-            println!("{:>10.3} {}", self.now as f64 / 1e6, text());
+            println!("{:>7} {}", self.cluster.now, text());
         }
-    }
-
-    pub fn fail(&mut self, text: String) {
-        self.failure.get_or_insert(text);
     }
 
     pub fn count(&mut self, name: &'static str) {
         *self.counts.entry(name).or_default() += 1;
     }
 
-    pub fn ids(&self) -> Vec<u32> {
-        self.processes.keys().copied().collect()
-    }
+    // ---- time ------------------------------------------------------------------------------------
 
-    fn start(&mut self, id: u32) {
-        let id = Id {
-            started_ms: self.now / 1000,
-            id,
-        };
-        self.log(|| format!("{id:?} starts"));
-        self.departed.remove(&id.id);
-        let me = Gossip {
-            beats: 0,
-            draining_since: None,
-            replicas: self.replicas,
-        };
-        let is_strict = self.sync == Some(Sync::Always);
-        let journal = Arc::new(Journal::new(is_strict));
-        let budget = Arc::<Budget>::default();
-        let mut partitions: Vec<Partition<Asker>> = (0..PARTITIONS)
-            .map(|_| Partition::new(id, Arc::clone(&budget)))
-            .collect();
-        if self.sync.is_some() {
-            let (mut copies, has_loss) = self.read_disk(id.id, &journal, &budget);
-            for (number, partition) in partitions.iter_mut().enumerate() {
-                let copies = copies.remove(&partition_id(number)).unwrap_or_default();
-                partition.attach_journal(&journal, partition_id(number), copies, has_loss);
-            }
+    /// Handles events until a condition holds, for at most this time. Returns whether it holds.
+    pub fn run_until(&mut self, time: Millis, is_done: impl Fn(&Self) -> bool) -> bool {
+        let deadline = self.cluster.now + time;
+        while !is_done(self) {
+            let next = self.queue.first_entry();
+            let Some(next) = next.filter(|next| next.key().0 <= deadline) else {
+                self.cluster.now = deadline;
+                return false;
+            };
+            self.cluster.now = next.key().0;
+            let event = next.remove();
+            self.handle(event);
         }
-        let process = Process {
-            id,
-            partitions,
-            transfers: Transfers::default(),
-            journal,
-            budget,
-            retention: (0..PARTITIONS).map(|_| Retention::default()).collect(),
-            clock_ahead: self.rng.below(self.skew + 1),
-            age_max: self.plan.age,
-            disk: Disk::default(),
-            inbox: VecDeque::new(),
-            is_scheduled: false,
-            busy_until: 0,
-            slow_until: 0,
-            members: BTreeMap::new(),
-            me,
-            has_joined: false,
-            ticked: self.now,
-            view: View::default(),
-            min_copies: self.min_copies,
-            chunk_bytes: self.chunk_bytes,
-            calm: self.plan.calm,
-        };
-        self.processes.insert(id.id, process);
-        for other in self.ids() {
-            // Late connections at time 0 would create several clusters.
-            let is_late = self.now > 0 && self.rng.one_in(3);
-            let longest = if is_late { 3_000_000 } else { 50_000 };
-            let delay = self.rng.below(longest);
-            for link in [(id.id, other), (other, id.id)] {
-                self.links.entry(link).or_default().opens_at = self.now + delay;
-            }
-            self.after(delay, Event::Reconnect(id.id, other));
-        }
-        let delay = self.rng.below(TICK);
-        self.after(delay, Event::Tick(id));
+        true
     }
 
-    pub fn process(&mut self, id: Id) -> Option<&mut Process> {
-        self.processes
-            .get_mut(&id.id)
-            .filter(|process| process.id == id)
+    pub fn run_for(&mut self, time: Millis) {
+        self.run_until(time, |_| false);
     }
 
-    pub fn transmit(&mut self, from: u32, to: Id, item: Item) {
-        let longest = if self.rng.one_in(50) {
-            40_000
-        } else {
-            self.latency
-        };
-        let delay = 100 + self.rng.below(longest);
-        let link = self.links.entry((from, to.id)).or_default();
-        let is_closed = self.now < link.opens_at && !matches!(item, Item::Gossip(_));
-        if link.is_blocked || is_closed {
-            return;
-        }
-        link.last_arrival = link.last_arrival.max(self.now + delay) + 1;
-        let (delay, connection) = (link.last_arrival - self.now, link.connection);
-        self.after(
-            delay,
-            Event::Arrive {
-                from,
-                to,
-                connection,
-                item,
-            },
-        );
-    }
-
-    fn enqueue(&mut self, to: Id, item: Item) {
-        let now = self.now;
-        let Some(process) = self.process(to) else {
-            return;
-        };
-        process.inbox.push_back(item);
-        if !process.is_scheduled {
-            process.is_scheduled = true;
-            let delay = process.busy_until.saturating_sub(now);
-            self.after(delay, Event::Run(to));
+    /// Runs until everything is at rest.
+    #[track_caller]
+    pub fn settle(&mut self) {
+        let deadline = self.cluster.now + 90_000;
+        self.run_for(TICK_MS);
+        while let Some(what) = self.unsettled() {
+            assert!(self.cluster.now < deadline, "not settled: {what}");
+            self.run_for(TICK_MS);
         }
     }
 
@@ -572,517 +179,474 @@ impl World {
                 from,
                 to,
                 connection,
-                item,
+                input,
             } => {
-                let link = self.links.get(&(from, to.id));
-                if link.is_none_or(|link| link.connection == connection) {
-                    self.enqueue(to, item);
-                }
-            }
-            Event::Run(id) => self.run_next(id),
-            Event::Tick(id) => {
-                if self.process(id).is_some() {
-                    self.enqueue(id, Item::Tick);
-                    self.after(TICK, Event::Tick(id));
-                }
-            }
-            Event::Enqueue(id, item) => self.enqueue(id, item),
-            Event::Written(id, count) => self.written(id, count),
-            Event::Outcome { id, copies } => self.outcome(id, copies),
-            Event::Client(client) => self.send(client),
-            Event::Reader(reader) => {
-                self.read(reader);
-                let delay = 50_000 + self.rng.below(3_000_000);
-                self.after(delay, Event::Reader(reader));
-            }
-            Event::Backend => self.backend(),
-            Event::Fault => {
-                if self.now < self.plan.calm {
-                    self.fault();
-                    let delay = self.rng.below(6_000_000);
-                    self.after(delay, Event::Fault);
-                }
-            }
-            Event::Check => {
-                self.check();
-                self.after(100_000, Event::Check);
-            }
-            Event::Start(id) => {
-                if !self.processes.contains_key(&id) {
-                    self.start(id);
-                }
-            }
-            Event::Kill(id) => self.kill(id),
-            Event::Reconnect(a, b) => self.reconnect(a, b),
-            Event::Pause(id, length) => {
-                self.log(|| format!("n{id} stands still for {length} µs"));
-                let until = self.now + length;
-                if let Some(process) = self.processes.get_mut(&id) {
-                    process.busy_until = until;
-                }
-            }
-            Event::Unblock(a, b) => {
-                self.log(|| format!("link n{a} to n{b} works again"));
-                self.links.entry((a, b)).or_default().is_blocked = false;
-                self.reconnect(a, b);
-            }
-        }
-    }
-
-    /// Breaks the connections between two nodes, or only the one from `a` to `b`. Messages on their way are lost. Both
-    /// nodes are told about the new connection.
-    pub fn reconnect(&mut self, a: u32, b: u32) {
-        self.links.entry((a, b)).or_default().connection += 1;
-        if self.rng.one_in(2) {
-            self.links.entry((b, a)).or_default().connection += 1;
-        }
-        for (from, to) in [(a, b), (b, a)] {
-            let ids = (self.processes.get(&from), self.processes.get(&to));
-            if let (Some(from), Some(to)) = ids {
-                let (from, to) = (from.id, to.id);
-                self.enqueue(to, Item::Connected(from));
-            }
-        }
-    }
-
-    fn run_next(&mut self, id: Id) {
-        let now = self.now;
-        let Some(process) = self.process(id) else {
-            return;
-        };
-        if process.busy_until > now {
-            let delay = process.busy_until - now;
-            return self.after(delay, Event::Run(id));
-        }
-        let Some(item) = process.inbox.pop_front() else {
-            process.is_scheduled = false;
-            return;
-        };
-        let mut cost = match &item {
-            Item::Message(_, _, ReplicaMessage::Snapshot(_)) => 2000,
-            Item::Tick => 200,
-            _ => 20,
-        };
-        if process.slow_until > now {
-            cost *= 20;
-        }
-        process.busy_until = now + cost;
-        self.step(id, item);
-        self.after(cost, Event::Run(id));
-    }
-
-    fn step(&mut self, id: Id, item: Item) {
-        let now = self.now;
-        match item {
-            Item::Tick => self.tick(id),
-            Item::Gossip(members) => {
-                let Some(process) = self.process(id) else {
+                let Some(machine) = self.cluster.find(to) else {
                     return;
                 };
-                for (member, gossip) in members {
-                    let known = process.members.get(&member);
-                    if member != id && known.is_none_or(|(known, _)| known.beats < gossip.beats) {
-                        process.members.insert(member, (gossip, now));
-                    }
+                let link = &self.cluster.links[from][machine];
+                if link.connection == connection {
+                    self.deliver(to, Some(input));
+                } else if let Some(delay) = link.straggle_ms {
+                    self.after(delay, Event::Input(to, input));
                 }
             }
-            Item::Connected(peer) => {
-                if let Some(process) = self.process(id) {
-                    process.transfers.connected(peer);
-                }
-                for partition in 0..PARTITIONS {
-                    self.change(id, partition, |p, step| {
-                        p.connected(step, peer);
-                    });
+            Event::Input(to, input) => self.deliver(to, Some(input)),
+            Event::Wake(process) => self.deliver(process, None),
+            Event::Tick(process) => {
+                if let Some(machine) = self.cluster.find(process) {
+                    self.after(TICK_MS, Event::Tick(process));
+                    self.tick(machine);
                 }
             }
-            Item::Message(partition, from, message) => {
-                let mut messages = vec![message];
-                if let Some(process) = self.process(id) {
-                    // Nodes handle what they get together about a partition in one step.
-                    while let Some(Item::Message(of, by, _)) = process.inbox.front()
-                        && (*of, *by) == (partition, from)
-                        && let Some(Item::Message(.., next)) = process.inbox.pop_front()
-                    {
-                        messages.push(next);
-                    }
-                    for answer in messages.iter().filter(|message| message.answers_fetch()) {
-                        let partition = partition_id(partition);
-                        (process.transfers).answered(now / 1000, from, partition, answer);
-                    }
-                }
-                self.log(|| format!("p{partition} {from:?} -> {id:?} {messages:?}"));
-                self.change(id, partition, |p, step| {
-                    for message in messages {
-                        p.receive(step, from, message);
-                    }
-                });
-            }
-            Item::WantsChunk(partition, from, wish) => {
-                if let Some(process) = self.process(id) {
-                    process.transfers.want(from, partition_id(partition), wish);
+            Event::Drain(process, phase) => {
+                if let Some(machine) = self.cluster.find(process) {
+                    self.end_phase(machine, phase);
                 }
             }
-            Item::Written(partition, through) => {
-                self.change(id, partition, |p, step| {
-                    p.written(step, through);
-                });
+            Event::Agree => self.agree(),
+            Event::Sender(index) => self.send_next(index),
+            Event::Use if self.has_faults => {
+                self.use_somehow();
+                let delay = self.rng.below(self.setup.pace_ms / 2);
+                self.after(delay, Event::Use);
             }
-            Item::Put(place, value) => self.put(id, place, value),
-            Item::Send(message) => self.take_message(id, message),
-            Item::Apply(partition, operation) => self.apply(id, partition, &operation),
-        }
-        self.request_chunks(id);
-    }
-
-    /// Gives up the transfers that have stalled, and goes on with the others, as the router does.
-    fn request_chunks(&mut self, id: Id) {
-        let now = self.now / 1000;
-        let stalled = (self.process(id)).map(|process| process.transfers.take_stalled(now));
-        for (from, partition) in stalled.into_iter().flatten() {
-            self.change(id, partition.0.into(), |p, _| p.give_up_transfer(from));
-        }
-        while let Some(process) = self.process(id)
-            && let Some(request) = process.transfers.next_request(now, Purpose::Replica)
-        {
-            let mut is_sent = false;
-            self.change(id, request.partition.0.into(), |p, step| {
-                is_sent = p.next_chunk(step, request.from);
-            });
-            if !is_sent && let Some(process) = self.process(id) {
-                process.transfers.withdraw(request);
-            }
+            Event::Fault if self.has_faults => self.fault(),
+            Event::Strike(machine) if self.has_faults => self.strike(machine),
+            Event::Use | Event::Fault | Event::Strike(_) => {}
+            Event::Start(machine) => self.start(machine),
+            Event::Reconnect(one, other) => self.reconnect(one, other),
         }
     }
 
-    fn tick(&mut self, id: Id) {
-        let now = self.now;
-        let Some(process) = self.process(id) else {
-            return;
-        };
-        process.me.beats += 1;
-        let paused = now - process.ticked;
-        process.ticked = now;
-        if paused > 1_000_000 && id.id.is_multiple_of(2) {
-            // Some nodes notice their own pause. The others consider all other nodes dead.
-            process
-                .members
-                .values_mut()
-                .for_each(|(_, heard)| *heard += paused);
-        }
-        let known = process
-            .members
-            .iter()
-            .map(|(&id, &(gossip, _))| (id, gossip));
-        let mut gossip: BTreeMap<Id, Gossip> = known.collect();
-        gossip.insert(id, process.me);
-        let newest = |node: u32| gossip.keys().filter(|id| id.id == node).max().copied();
-        let is_live = |member: &Id| {
-            let heard = process.members.get(member).map(|(_, heard)| *heard);
-            let is_heard = heard.is_some_and(|at| at + DEAD > now);
-            *member == id || (is_heard && newest(member.id) == Some(*member))
-        };
-        let live: Vec<Id> = gossip.keys().copied().filter(is_live).collect();
-        process.has_joined |= live.len() > 1 || now / 1000 > id.started_ms + 5000;
-        let has_joined = process.has_joined;
-        let replicas = live.iter().map(|id| gossip[id].replicas).max().unwrap_or(1);
-        for to in 1..=9 {
-            let to = self.processes.get(&to).map(|process| process.id);
-            if let Some(to) = to.filter(|to| *to != id) {
-                self.transmit(id.id, to, Item::Gossip(gossip.clone()));
-            }
-        }
-        if !has_joined {
+    // ---- processes -------------------------------------------------------------------------------
+
+    /// Starts a process on a machine, unless it has one.
+    pub fn start(&mut self, machine: usize) {
+        let (now, disk) = (self.cluster.now, &mut self.disks[machine]);
+        if self.cluster.nodes[machine].is_some() {
             return;
         }
-        let preference = (0..PARTITIONS as u64).map(|partition| {
-            let since = |id: &Id| gossip[id].draining_since;
-            let stay = |id: &Id| since(id).is_none_or(|since| now < since + DRAIN);
-            let mut order: Vec<Id> = live.iter().copied().filter(stay).collect();
-            order.sort_by_key(|id| {
-                let place = hash(u64::from(id.id) * 1000 + partition);
-                (since(id).is_some(), place)
-            });
-            order
+        let mut node = Node::new(machine, now);
+        node.clock_ahead = self.rng.below(1000);
+        let has_disk = self.setup.storage != Storage::Memory;
+        if has_disk {
+            disk.load(&mut node, now, self.setup.storage == Storage::Strict);
+        }
+        let directory = has_disk.then_some(disk.number.wrapping_add(machine as u64));
+        let mut applicant = applicant(&node.id, Generation(now), directory);
+        applicant.inherited = std::mem::take(&mut disk.tokens);
+        applicant.had_copies = node.slots.iter().any(|slot| slot.state.copy().is_some());
+        if self.has_faults && self.rng.one_in(6) {
+            // At another address it cannot prove that the last process has stopped.
+            applicant.place.peer = now.to_string().into();
+        }
+        disk.tokens = applicant.tokens();
+        self.agreed.start(applicant, Duration::ZERO);
+        self.log(|| format!("n{machine} STARTS as {:?}", node.process));
+        let delay = self.rng.below(TICK_MS);
+        self.after(delay, Event::Tick(node.process));
+        self.cluster.nodes[machine] = Some(node);
+        PARTITIONS
+            .all()
+            .for_each(|partition| self.check_named(partition));
+    }
+
+    /// Ends the process of a machine, if it has one that has not just started.
+    pub fn stop(&mut self, machine: usize, ending: Ending) {
+        let now = self.cluster.now;
+        // Two processes of one node differ in the time of their start.
+        let node = self.cluster.nodes[machine].take_if(|node| node.process.started_ms < now);
+        if let Some(node) = node {
+            self.log(|| format!("n{machine} STOPS: {ending:?}"));
+            self.agreed.stop(&node.id);
+            self.leave_disk(machine, &node, ending);
+        }
+    }
+
+    pub fn pause(&mut self, machine: usize, time: Millis) {
+        self.log(|| format!("n{machine} PAUSES for {time} ms"));
+        let now = self.cluster.now;
+        if let Some(node) = &mut self.cluster.nodes[machine] {
+            node.paused_until = now + time;
+            let process = node.process;
+            self.after(time, Event::Wake(process));
+        }
+    }
+
+    /// Sends a process SIGTERM.
+    pub fn drain(&mut self, machine: usize) {
+        let node = self.cluster.nodes[machine].as_mut();
+        if let Some(node) = node.filter(|node| node.phase == Phase::Running) {
+            node.phase = Phase::Draining;
+            let process = node.process;
+            self.log(|| format!("n{machine} DRAINS"));
+            self.after(1000, Event::Drain(process, Phase::Draining));
+            self.after(DRAIN_MS, Event::Drain(process, Phase::Leaving));
+        }
+    }
+
+    fn end_phase(&mut self, machine: usize, phase: Phase) {
+        let node = self.cluster.node_mut(machine);
+        if phase == Phase::Draining {
+            node.phase = Phase::Leaving;
+            self.agreed
+                .applicant_mut(&node.id)
+                .expect("it runs")
+                .is_leaving = true;
+            return;
+        }
+        let is_member = self.agreed.map().members.contains_key(&node.id);
+        self.stop(machine, Ending::Clean);
+        self.count(if is_member {
+            "drains of nodes that stay members"
+        } else {
+            "drains"
         });
-        let (absent, may_lack) = self.census(id, &live);
-        let view = View {
-            absent,
-            may_lack,
-            preference: preference.collect(),
-            live,
-            replicas,
-        };
-        let process = self.process(id).expect("checked above");
-        let has_changed = process.view != view;
-        let newcomers = view
-            .live
-            .iter()
-            .filter(|it| **it != id && !process.view.live.contains(it));
-        let newcomers: Vec<Id> = newcomers.copied().collect();
-        process.view = view;
-        // A node connects to each member of which it learns.
-        for member in newcomers {
-            self.enqueue(id, Item::Connected(member));
-        }
-        if has_changed {
-            self.log(|| format!("{id:?} sees {:?}", self.processes[&id.id].view));
-        }
-        for partition in 0..PARTITIONS {
-            self.change(id, partition, |p, step| {
-                p.tick(step);
-            });
-        }
-        // The last operations must have reached all copies when they are compared.
-        if self.plan.is_long && now + 3_000_000 < self.plan.end {
-            self.sweep(id);
-        }
-        if self.sync.is_some() && self.rng.one_in(20) {
-            self.write_again(id);
-        }
-        let process = &self.processes[&id.id];
-        let is_empty = process.partitions.iter().all(|p| p.copy().is_none());
-        if process.me.draining_since.is_some() && is_empty {
-            self.leave(id);
-        }
     }
 
-    /// Returns the number of absent nodes, as a node knows it, and whether they may have messages that no live disk has.
-    fn census(&self, id: Id, live: &[Id]) -> (usize, bool) {
-        let members = &self.processes[&id.id].members;
-        let heard = |node: &u32| {
-            let processes = members.iter().filter(|(member, _)| member.id == *node);
-            processes.map(|(_, (_, at))| *at).max()
-        };
-        let is_away =
-            |node: &u32| !live.iter().any(|it| it.id == *node) && !self.departed.contains(node);
-        let counts =
-            |node: &u32| self.now < heard(node).unwrap_or(id.started_ms * 1000) + self.plan.absence;
-        let away = (1..=self.nodes).filter(is_away);
-        // A node that this process has never met may have more, however long it stays away.
-        let missing = away
-            .clone()
-            .filter(|node| counts(node) || heard(node).is_none());
-        // A node that has come back without its data does not replace the process that this one is waiting for.
-        let is_first_met = |it: &Id| !members.keys().any(|old| old.id == it.id && old < it);
-        let spoilt = live.iter().filter(|it| self.spoilt.contains(&it.id));
-        let spoilt = spoilt.filter(|it| **it == id || is_first_met(it));
-        (
-            away.filter(counts).count(),
-            self.sync.is_some() && missing.count() + spoilt.count() >= self.min_copies,
-        )
-    }
+    // ---- links -----------------------------------------------------------------------------------
 
-    /// Changes a partition of a node and handles the outputs.
-    pub fn change(
+    pub fn transmit(
         &mut self,
-        id: Id,
-        partition: usize,
-        change: impl FnOnce(&mut Partition<Asker>, &mut Step<'_, Asker>),
+        from: usize,
+        to: Process,
+        partition: PartitionId,
+        message: ReplicaMessage,
     ) {
-        let now = self.now;
-        let Some(process) = self.process(id) else {
+        let (now, node) = (self.cluster.now, self.cluster.node(from));
+        let Some(machine) = self.cluster.find(to).filter(|_| node.sees(to)) else {
             return;
         };
-        let mut machine = std::mem::replace(
-            &mut process.partitions[partition],
-            Partition::new(id, Arc::default()),
+        let input = Input::Message(partition, node.process, message);
+        let link = &mut self.cluster.links[from][machine];
+        if now < link.blocked_until.max(link.muted_until) {
+            return;
+        }
+        let is_slow = self.has_faults && self.rng.one_in(50);
+        let delay = self
+            .rng
+            .below(if is_slow { 400 } else { self.setup.latency_ms });
+        link.last_arrival = link.last_arrival.max(now + 1 + delay);
+        let (delay, connection) = (link.last_arrival - now, link.connection);
+        self.after(
+            delay,
+            Event::Arrive {
+                from,
+                to,
+                connection,
+                input,
+            },
         );
-        let owned =
-            |machine: &Partition<Asker>| machine.config().filter(|_| machine.is_owner()).cloned();
-        let before = owned(&machine);
-        let mut step = Step::new(process.members(now, partition));
-        change(&mut machine, &mut step);
-        let outputs = step.out;
-        let after = owned(&machine);
-        let awaited = machine.next_awaited();
-        process.partitions[partition] = machine;
-        let records = process.journal.take(usize::MAX, 0).records;
-        process.disk.count += records.len();
-        process.disk.unwritten.extend(records);
-        if let Some(through) = awaited {
-            process.disk.wait(partition, Unwritten::Own(through));
+    }
+
+    /// Replaces the connection from one machine to another, and perhaps the one back. Both nodes are told.
+    pub fn reconnect(&mut self, one: usize, other: usize) {
+        let ways = [(one, other), (other, one)];
+        for (from, to) in ways.into_iter().take(1 + self.rng.index(2)) {
+            let link = &mut self.cluster.links[from][to];
+            let straggles = self.has_faults && self.rng.one_in(2);
+            link.straggle_ms = straggles.then(|| 1 + self.rng.below(4000));
+            (link.connection, link.last_arrival) = (link.connection + 1, 0);
         }
-        self.write(id);
-        self.log_owner((id, partition), before.as_ref(), after.as_ref());
-        if before.is_some() != after.is_some() {
-            self.look_for_division(partition);
+        for (from, to) in ways {
+            if let (Some(from), Some(to)) = (&self.cluster.nodes[from], &self.cluster.nodes[to]) {
+                self.after(0, Event::Input(to.process, Input::Connected(from.process)));
+            }
         }
-        for output in outputs {
-            match output {
-                Output::Send { to, message } => {
-                    let is_ack = matches!(message, ReplicaMessage::Acked { .. });
-                    let waits = is_ack && self.sync == Some(Sync::Always);
-                    let process = self.process(id).filter(|process| !process.disk.is_done());
-                    match process.filter(|_| waits) {
-                        Some(process) => {
-                            process.disk.wait(partition, Unwritten::Acked(to, message));
-                        }
-                        None => self.transmit(id.id, to, Item::Message(partition, id, message)),
-                    }
-                }
-                Output::WantsChunk(from, wish) => {
-                    // Partitions without an owner are copied first, and a copy that has begun is completed before others go
-                    // on. They wait only for chunks that are already on their way.
-                    let has_owner = self.processes[&id.id].partitions[partition]
-                        .owner()
-                        .is_some();
-                    let longest = if has_owner && !wish.has_begun {
-                        self.copying()
-                    } else {
-                        50_000
-                    };
-                    let delay = self.rng.below(longest);
-                    self.after(
-                        delay,
-                        Event::Enqueue(id, Item::WantsChunk(partition, from, wish)),
-                    );
-                }
-                Output::Settled {
-                    to,
-                    copies,
-                    outcomes,
+    }
+
+    // ---- the map ---------------------------------------------------------------------------------
+
+    fn agree(&mut self) {
+        let (now, delay) = (self.cluster.now, 10 + self.rng.below(100));
+        self.after(delay, Event::Agree);
+        let time = Duration::from_millis(now);
+        for news in self.agreed.step(time, unix_us(now), &self.cluster) {
+            match &news {
+                News::Elected(node) => self.log(|| format!("{node} is the COORDINATOR")),
+                News::Decided(_) => {}
+                News::Applied {
+                    change,
+                    before,
+                    after,
                     ..
                 } => {
-                    let is_accepted = outcomes == [ringpost::error::Outcome::Done];
-                    match to {
-                        Asker::Client(message) => {
-                            if is_accepted {
-                                self.check_receipt(id, partition, message, copies);
-                            }
-                            self.answer(id, message, is_accepted.then_some(copies));
+                    if let Some(change) = &change {
+                        self.log(|| format!("MAP: {change}"));
+                    }
+                    for partition in PARTITIONS.all() {
+                        let old = before.entries.of(partition);
+                        if old.version != after.entries.of(partition).version {
+                            self.check_entry(partition, old, after);
+                            self.check_named(partition);
                         }
-                        Asker::Backend(write) if is_accepted => {
-                            self.check_written(id, write, copies);
-                        }
-                        Asker::Backend(_) => self.count("writes with an unknown outcome"),
                     }
                 }
-                Output::Flush {
-                    to,
-                    attempt,
-                    offset,
-                } => {
-                    let answer =
-                        Unwritten::Flushed(to, ReplicaMessage::Flushed { attempt, offset });
-                    self.process(id)
-                        .expect("running")
-                        .disk
-                        .wait(partition, answer);
-                    self.write(id);
+                News::Founded { map, is_exact } => {
+                    self.log(|| format!("FOUNDED {:?}, exact: {is_exact}", map.stamp));
+                    if map.stamp.map.generation == 1 {
+                        // No node remembers an earlier cluster, so nothing is left to decide on.
+                        self.ledgers
+                            .iter_mut()
+                            .for_each(|ledger| ledger.lose(map.stamp));
+                    } else {
+                        self.count(if *is_exact {
+                            "exact maps"
+                        } else {
+                            "maps in doubt"
+                        });
+                    }
                 }
-                Output::SetAside(count) => {
-                    self.log(|| format!("p{partition} {id:?} SETS ASIDE {count}"));
-                    self.count("copies set aside");
-                    self.set_aside_at[partition] = Some(now);
-                }
-                Output::Committed(_) | Output::Serving | Output::Silent(_) => {}
+            }
+            self.strike_after(&news);
+        }
+        for machine in self.cluster.running() {
+            let node = self.cluster.node_mut(machine);
+            let standing = self.agreed.standing(&node.id).expect("it runs");
+            let is_same = Arc::ptr_eq(&standing.map, &node.standing.map)
+                && standing.voters == node.standing.voters;
+            node.standing.lease_until = standing.lease_until;
+            if !is_same {
+                node.standing = standing.clone();
+                self.update(machine, true);
             }
         }
     }
 
-    /// Returns the maximum wait for a chunk. The longest ones end with the messages, so that all copies are made in time.
-    fn copying(&self) -> Micros {
-        if self.now > self.plan.quiet {
-            self.copying.min(500_000)
-        } else {
-            self.copying
+    /// Tells the partitions of a node what is new in its map, in its view, and about its majority.
+    fn update(&mut self, machine: usize, has_news: bool) {
+        let now = self.cluster.now;
+        let node = self.cluster.node_mut(machine);
+        let mut has_other_members = false;
+        if has_news || node.placement.replicas != self.setup.replicas {
+            let placement = Placement::new(node, self.setup.replicas, self.setup.min_copies);
+            has_other_members = placement != node.placement;
+            node.placement = placement;
         }
-    }
-
-    /// Starts to write the waiting changes, unless a write is in progress.
-    fn write(&mut self, id: Id) {
-        let longest = match self.sync {
-            // A change may have to wait for the previous write, too.
-            Some(Sync::Within(time)) => time / 2,
-            // Some disks stall, but not so late that the cluster cannot settle.
-            _ if self.rng.one_in(2000) && self.now < self.plan.quiet => 8_000_000,
-            _ => 5000,
-        };
-        let delay = self.rng.below(longest);
-        let Some(process) = self.process(id) else {
-            return;
-        };
-        if !process.disk.is_writing && !process.disk.is_done() {
-            process.disk.is_writing = true;
-            let count = process.disk.count;
-            self.after(delay, Event::Written(id, count));
-        }
-    }
-
-    /// Handles the end of a write. The first `count` changes of the process are on disk, so other nodes may rely on
-    /// them.
-    fn written(&mut self, id: Id, count: usize) {
-        let Some(process) = self.processes.get_mut(&id.id).filter(|it| it.id == id) else {
-            return;
-        };
-        let disk = &mut process.disk;
-        disk.is_writing = false;
-        let done = count.saturating_sub(disk.count - disk.unwritten.len());
-        let changes = disk.unwritten.drain(..done);
-        self.disks.entry(id.id).or_default().extend(changes);
-        let ready = disk
-            .waiting
-            .iter()
-            .take_while(|(after, ..)| *after <= count);
-        let ready = ready.count();
-        for (_, partition, what) in disk.waiting.drain(..ready).collect::<Vec<_>>() {
-            match what {
-                Unwritten::Flushed(to, message) if to == id => {
-                    self.enqueue(id, Item::Message(partition, id, message));
-                }
-                Unwritten::Acked(to, message) | Unwritten::Flushed(to, message) => {
-                    self.transmit(id.id, to, Item::Message(partition, id, message));
-                }
-                Unwritten::Own(through) => self.enqueue(id, Item::Written(partition, through)),
+        has_other_members |= node.had_majority != node.has_majority(now);
+        node.had_majority = node.has_majority(now);
+        let map = Arc::clone(&node.standing.map);
+        for partition in PARTITIONS.all() {
+            let (old, entry) = (
+                self.cluster.node(machine).of(partition).entry(),
+                map.entries.of(partition),
+            );
+            if has_other_members || !Arc::ptr_eq(old, entry) {
+                self.change(machine, partition, |state, step| state.update(step, entry));
             }
         }
-        self.write(id);
     }
 
-    /// Writes a random number of the waiting changes of a process that dies. The others are lost.
-    pub fn forget(&mut self, process: &mut Process) {
-        let unwritten = &mut process.disk.unwritten;
-        let done = self.rng.below(unwritten.len() as u64 + 1);
-        let changes = unwritten.drain(..usize::try_from(done).expect("small"));
-        if self.sync.is_some() {
-            self.disks.entry(process.id.id).or_default().extend(changes);
+    pub fn submit(&mut self, machine: usize, record: Record) {
+        let (now, node) = (
+            Duration::from_millis(self.cluster.now),
+            self.cluster.node(machine),
+        );
+        self.agreed.submit(now, &node.id, record, &self.cluster);
+    }
+
+    // ---- the work of a node ----------------------------------------------------------------------
+
+    fn tick(&mut self, machine: usize) {
+        if !self.cluster.works(machine) {
+            return;
+        }
+        let old = Arc::clone(&self.cluster.node(machine).view);
+        for other in self.cluster.gossip(machine) {
+            self.reconnect(machine, other);
+        }
+        let node = self.cluster.node(machine);
+        let has_news = !Arc::ptr_eq(&old, &node.view);
+        if has_news {
+            let live = node.rumours.iter().filter(|rumour| !rumour.is_down);
+            let live = live.map(|rumour| rumour.machine);
+            self.log(|| format!("n{machine} sees {:?}", live.collect::<Vec<_>>()));
+        }
+        self.update(machine, has_news);
+        for partition in PARTITIONS.all() {
+            if self.cluster.node(machine).slots[partition.get()].is_active {
+                self.change(machine, partition, Partition::tick);
+            }
+            if self.setup.ages {
+                self.sweep(machine, partition);
+            }
+        }
+        let now = self.cluster.now;
+        for (from, partition) in self.cluster.node_mut(machine).transfers.take_stalled(now) {
+            self.change(machine, partition, |state, _| state.give_up_transfer(from));
+        }
+        self.request_chunks(machine);
+        let node = self.cluster.node(machine);
+        let is_needed = |partition| node.of(partition).is_needed(&node.members(now, partition));
+        if node.phase == Phase::Leaving && !PARTITIONS.all().any(is_needed) {
+            self.agreed
+                .applicant_mut(&node.id)
+                .expect("it runs")
+                .has_drained = true;
+            if self.agreed.has_left(&node.id) {
+                self.end_phase(machine, Phase::Leaving);
+            }
         }
     }
 
-    /// Writes checkpoints of a node in small parts, and deletes the old contents of its disk, or stops in the middle. The
-    /// changes that wait are written afterwards, although the checkpoints have them.
-    fn write_again(&mut self, id: Id) {
-        const PART_BYTES: usize = 300;
-        let now = self.now / 1000;
-        let partitions = self.process(id).expect("running").partitions.iter();
-        let checkpoints = partitions.flat_map(|it| it.checkpoint(now, 0, PART_BYTES));
-        let mut parts: Vec<Changes> = checkpoints.collect();
-        let done = usize::try_from(self.rng.below(2 * parts.len() as u64 + 1)).expect("small");
-        let disk = self.disks.entry(id.id).or_default();
-        if done < parts.len() {
-            parts.truncate(done);
-        } else {
-            disk.clear();
-        }
-        disk.extend(parts);
-    }
-
-    fn log_owner(
-        &self,
-        (id, partition): (Id, usize),
-        before: Option<&Configuration>,
-        after: Option<&Configuration>,
-    ) {
-        if before != after {
-            self.log(|| match after {
-                Some(config) => format!("p{partition} {id:?} OWNS {config:?}"),
-                None => format!("p{partition} {id:?} STOPS owning"),
-            });
+    /// Adds an input to the inbox of a process, which handles all of them unless it stands still.
+    fn deliver(&mut self, to: Process, input: Option<Input>) {
+        let Some(machine) = self.cluster.find(to) else {
+            return;
+        };
+        self.cluster.node_mut(machine).inbox.extend(input);
+        while self.cluster.works(machine)
+            && let Some(input) = self.cluster.node_mut(machine).inbox.pop_front()
+        {
+            self.take_input(machine, input);
+            self.request_chunks(machine);
         }
     }
 
-    pub fn live_ids(&self) -> BTreeSet<Id> {
-        self.processes.values().map(|process| process.id).collect()
+    fn take_input(&mut self, machine: usize, input: Input) {
+        if !matches!(input, Input::Written) {
+            self.log(|| format!("n{machine} gets {input:?}"));
+        }
+        let now = self.cluster.now;
+        let node = self.cluster.node_mut(machine);
+        match input {
+            Input::Connected(peer) => {
+                node.transfers.connected(peer);
+                for partition in PARTITIONS.all() {
+                    let slot = &self.cluster.node(machine).slots[partition.get()];
+                    if slot.is_active || slot.state.is_owner() {
+                        self.change(machine, partition, |state, step| {
+                            state.connected(step, peer);
+                        });
+                    }
+                }
+            }
+            Input::Message(partition, from, message) => {
+                if message.answers_fetch() {
+                    node.transfers.answered(now, from, partition, &message);
+                }
+                self.change(machine, partition, |state, step| {
+                    state.receive(step, from, message);
+                });
+            }
+            Input::Request(ticket, partition, request) => {
+                self.serve(machine, partition, ticket, request);
+            }
+            Input::WantsChunk(partition, from, wish) => node.transfers.want(from, partition, wish),
+            Input::Written => self.end_write(machine),
+        }
+    }
+
+    fn request_chunks(&mut self, machine: usize) {
+        let now = self.cluster.now;
+        while !self.held.chunks
+            && let Some(request) = self.cluster.node_mut(machine).transfers.next_request(now)
+        {
+            if !self.change(machine, request.partition, |state, step| {
+                state.next_chunk(step, request.from)
+            }) {
+                self.cluster.node_mut(machine).transfers.withdraw(request);
+            }
+        }
+    }
+
+    /// Makes one step of a partition on a node, checks the invariants, and carries out the outputs.
+    pub fn change<R>(
+        &mut self,
+        machine: usize,
+        partition: PartitionId,
+        change: impl FnOnce(&mut Partition<Asker>, &mut Step<'_, Asker>) -> R,
+    ) -> R {
+        let now = self.cluster.now;
+        let node = self.cluster.node_mut(machine);
+        let moment = node.moment(now, self.setup.chunk_bytes);
+        let mut step = Step::new(node.placement.members(partition, moment));
+        let slot = &mut node.slots[partition.get()];
+        let served = |state: &Partition<Asker>| {
+            (state.served()).map(|(copy, committed)| copy.history().position(committed))
+        };
+        let before = served(&slot.state);
+        let result = change(&mut slot.state, &mut step);
+        slot.is_active = !slot.state.is_settled(&step);
+        let outputs = step.out;
+        if !slot
+            .state
+            .copy()
+            .is_some_and(|copy| copy.is_complete() && Some(copy.end()) == slot.compared)
+        {
+            slot.compared = None;
+        }
+        if let Some((copy, committed)) = slot
+            .state
+            .served()
+            .filter(|_| served(&slot.state) != before)
+        {
+            self.ledgers[partition.get()].commit(node.standing.map.stamp, copy, committed);
+        }
+        self.check_named(partition);
+        for output in outputs {
+            self.carry_out(machine, partition, output);
+        }
+        self.begin_write(machine);
+        result
+    }
+
+    fn carry_out(&mut self, machine: usize, partition: PartitionId, output: Output<Asker>) {
+        let me = self.cluster.node(machine).process;
+        match output {
+            Output::Send { to, message } => self.transmit(machine, to, partition, message),
+            Output::Acknowledge {
+                to,
+                message,
+                is_just_filled,
+            } => {
+                let must_wait = is_just_filled || self.setup.storage == Storage::Strict;
+                self.await_disk(machine, partition, Waiting::Ack(to, message), must_wait);
+            }
+            Output::AwaitDisk(position) => {
+                self.await_disk(machine, partition, Waiting::Own(position), true);
+            }
+            Output::Flush {
+                to,
+                attempt,
+                offset,
+            } => {
+                let answer = ReplicaMessage::Flushed { attempt, offset };
+                self.await_disk(
+                    machine,
+                    partition,
+                    Waiting::Flushed(to.unwrap_or(me), answer),
+                    true,
+                );
+            }
+            Output::Propose(change) => {
+                self.log(|| format!("{partition:?} n{machine} PROPOSES {change:?}"));
+                if let Some(lost) = &mut self.held.proposals {
+                    return lost.push(change);
+                }
+                let (unix_us, all) = (unix_us(self.cluster.now), vec![change]);
+                self.submit(machine, Record::Entries(EntryChanges { unix_us, all }));
+                self.strike_perhaps(machine);
+            }
+            Output::WantsChunk(from, wish) => {
+                let delay = self.rng.below(self.setup.copying_ms);
+                self.after(
+                    delay,
+                    Event::Input(me, Input::WantsChunk(partition, from, wish)),
+                );
+            }
+            Output::Settled {
+                to,
+                copies,
+                outcomes,
+                ..
+            } => {
+                let outcome = outcomes[0];
+                self.answer(machine, partition, to, Answer { outcome, copies });
+            }
+            Output::Serving => self.log(|| format!("{partition:?} n{machine} OPENS")),
+            Output::Committed(_) | Output::Silent(_) => {}
+        }
     }
 }

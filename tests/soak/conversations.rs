@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hyper::Request;
-use ringpost::client::{Change, ChangeOptions, Changed, Client, Error, Event, Failure, Members};
+use ringpost::client::{Change, ChangeOptions, Changed, Client, Event, Failure, Members};
 use ringpost::client::{Message, Recipient, SendError, SendOptions, Target, http};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::ledger::{Connection, SharedLedger, User, index_of};
+use crate::ledger::{Connection, SharedLedger, User};
 use crate::room::{Action, Author, CANCEL_TIME, Checks, Delivery, Listed, Room, Shown, Step};
 use crate::support::{Cluster, promised};
 use crate::{NODES, login};
@@ -50,14 +50,13 @@ const ASSISTANT: &str = "assistant";
 #[derive(Debug)]
 struct Refusal {
     why: String,
-    /// It has certainly changed nothing.
-    is_definite: bool,
 }
 
 impl From<SendError> for Refusal {
     fn from(error: SendError) -> Self {
-        let (why, is_definite) = (error.to_string(), error.is_definite());
-        Self { why, is_definite }
+        Self {
+            why: error.to_string(),
+        }
     }
 }
 
@@ -119,8 +118,6 @@ impl Conversations {
                 number,
                 users: std::array::from_fn(|place| (number + place) % count),
                 erased: 0,
-                splits: 0,
-                may_merge: false,
                 audited: not_before,
             };
             desks.spawn_on(desk.run(), runtime.handle());
@@ -203,10 +200,7 @@ impl Office {
 
     /// Checks all that reaches a user, for ever.
     async fn listen(self: Arc<Self>, user: User, not_before: Instant) {
-        let mut on = Connection {
-            node: user % NODES,
-            not_before,
-        };
+        let on = Connection { not_before };
         while let Some(event) = self.clients[user].next().await {
             match event {
                 Event::Message(message) => {
@@ -223,8 +217,7 @@ impl Office {
                     let id = step_of(&it.target);
                     self.deliver(user, on, &it.stream, id, Delivery::Appended(&it.text));
                 }
-                Event::Connected { node, .. } => {
-                    on.node = index_of(&node);
+                Event::Connected { .. } => {
                     (0..self.rooms.len()).for_each(|desk| self.room(desk).reconnected(user));
                 }
                 Event::RoomGap { room } => self.note_gap(user, &room),
@@ -257,7 +250,7 @@ impl Office {
         let mut ledger = self.ledger.lock();
         room.deliver(user, id, what, &mut ledger.findings.conversations);
         if let Some(deleted) = room.deleted_at(id).filter(|_| text.is_some())
-            && !ledger.may_still_arrive(deleted, on, now)
+            && !on.may_still_bring(deleted, now)
         {
             let ago = now - deleted;
             let example =
@@ -280,7 +273,6 @@ impl Office {
         let answer = http::send(node, request, None, body.into(), usize::MAX).await;
         let answer = answer.map_err(|error| Refusal {
             why: format!("{method} {path}: {error}"),
-            is_definite: matches!(error, Error::Connect { .. }),
         })?;
         Ok(serde_json::from_slice(&answer).expect("the answer has the documented form"))
     }
@@ -299,7 +291,6 @@ impl Office {
             .map_or(Ok(()), |Failure { code, message, .. }| {
                 Err(Refusal {
                     why: format!("{code}: {message}"),
-                    is_definite: code != "unknown",
                 })
             })
     }
@@ -340,10 +331,6 @@ struct Desk {
     users: [User; USERS_PER_DESK],
     /// Number of rooms that it has erased.
     erased: usize,
-    /// Number of splits that it knows of.
-    splits: usize,
-    /// The present fault is a split, or has left the outcome of a request unknown.
-    may_merge: bool,
     /// The time of the room's last audit, or of its start.
     audited: Instant,
 }
@@ -392,22 +379,8 @@ impl Desk {
         ledger.had_fault_since(asked)
     }
 
-    /// Lets the room doubt its counts until the end of a fault in which its copies may diverge.
-    fn note_merges(&mut self) {
-        let (splits, is_in_fault) = {
-            let ledger = self.office.ledger.lock();
-            (ledger.splits, ledger.had_fault_since(Instant::now()))
-        };
-        self.may_merge |= std::mem::replace(&mut self.splits, splits) != splits;
-        if self.may_merge {
-            self.room().doubt_counts();
-            self.may_merge = is_in_fault;
-        }
-    }
-
     /// Carries out the next action. Returns false if it was given up, so that the state of the room is unknown.
-    async fn act(&mut self) -> bool {
-        self.note_merges();
+    async fn act(&self) -> bool {
         let began = Instant::now();
         let action = self.room().choose(&self.users, began);
         let step = self.room().begin(action);
@@ -418,7 +391,6 @@ impl Desk {
                 self.office.ledger.lock().findings.conversations.actions += 1;
                 return true;
             };
-            self.may_merge |= !refusal.is_definite;
             let is_excused = self.refused(asked, (step, action), &refusal);
             sleep(RETRY).await;
             if !is_excused || self.room().is_too_late(action, Instant::now()) {
@@ -529,7 +501,7 @@ impl Desk {
         self.audit_erased(self.erased - 1).await;
     }
 
-    /// Returns the result of queries that no fault has touched. In a fault a node may not know the latest state.
+    /// Returns the result of queries that no fault has touched. In a fault, screens and lists may be behind.
     async fn outside_faults<T>(
         &self,
         queries: impl Future<Output = Result<T, Refusal>>,
@@ -548,7 +520,6 @@ impl Desk {
     /// Compares the members, the history, and the lists and screens of all users of the desk with the ledger.
     async fn audit(&mut self) {
         let asked = Instant::now();
-        self.note_merges();
         let Some(found) = self.outside_faults(self.query_room(), asked).await else {
             return;
         };
@@ -588,8 +559,8 @@ impl Desk {
         for user in self.users {
             let page = self.office.clients[user].rooms(None, 1000).await?;
             if !page.unavailable.is_empty() {
-                let (why, is_definite) = (format!("{:?} are unavailable", page.unavailable), true);
-                return Err(Refusal { why, is_definite });
+                let why = format!("{:?} are unavailable", page.unavailable);
+                return Err(Refusal { why });
             }
             if page.unread != page.rooms.iter().map(|it| it.unread).sum::<u64>() {
                 let example = format!("user {user} has a wrong sum: {page:?}");

@@ -67,15 +67,15 @@ impl Message {
 /// The connection on which a message arrives.
 #[derive(Debug, Clone, Copy)]
 pub struct Connection {
-    pub node: usize,
     /// A time before the connection was made.
     pub not_before: Instant,
 }
 
-/// Returns the index of the node with this id.
-pub fn index_of(node: &str) -> usize {
-    let number = node[1..].parse::<usize>();
-    number.expect("the nodes are n1, n2 and n3") - 1
+impl Connection {
+    /// Returns true if what was removed at this time may have been on its way, and arrive now.
+    pub fn may_still_bring(self, removed: Instant, now: Instant) -> bool {
+        self.not_before < removed && now < removed + IN_FLIGHT
+    }
 }
 
 /// A message that lacks its receipt or a delivery.
@@ -100,8 +100,6 @@ struct Mark {
 /// The latest fault.
 #[derive(Debug, Clone, Copy)]
 struct Window {
-    victim: usize,
-    began: Instant,
     ended: Option<Instant>,
 }
 
@@ -148,8 +146,6 @@ pub struct Ledger {
     pub findings: Findings,
     /// True once a node has evicted history.
     pub is_full: bool,
-    /// Number of splits that have begun.
-    pub splits: usize,
     open: BTreeMap<usize, Open>,
     /// Open messages without a receipt.
     unanswered: BTreeSet<usize>,
@@ -176,14 +172,9 @@ impl SharedLedger {
 }
 
 impl Ledger {
-    /// Records the start of a fault of this node.
-    pub fn begin_fault(&mut self, victim: usize, began: Instant) {
-        let ended = None;
-        self.fault = Some(Window {
-            victim,
-            began,
-            ended,
-        });
+    /// Records the start of a fault.
+    pub fn begin_fault(&mut self) {
+        self.fault = Some(Window { ended: None });
     }
 
     /// Records that the cluster has settled after the fault.
@@ -191,15 +182,9 @@ impl Ledger {
         self.fault.as_mut().expect("a fault has begun").ended = Some(now);
     }
 
-    /// Returns the latest fault, if it was not over at this time.
-    fn fault_since(&self, time: Instant) -> Option<Window> {
-        self.fault
-            .filter(|it| it.ended.is_none_or(|ended| time <= ended))
-    }
-
     /// Returns true if the cluster had a fault at some moment since this time.
     pub fn had_fault_since(&self, time: Instant) -> bool {
-        self.fault_since(time).is_some()
+        (self.fault).is_some_and(|fault| fault.ended.is_none_or(|ended| time <= ended))
     }
 
     /// Records a new message, and returns it.
@@ -266,21 +251,11 @@ impl Ledger {
         let Some(removed) = self.removed_at(message) else {
             return;
         };
-        if !self.may_still_arrive(removed, on, now) {
+        if !on.may_still_bring(removed, now) {
             let ago = now - removed;
             let example = format!("{message:?} reaches user {reader} {ago:?} after its removal");
             self.findings.returned.add(example);
         }
-    }
-
-    /// Returns true if what was removed at this time may arrive on a connection now.
-    pub fn may_still_arrive(&self, removed: Instant, on: Connection, now: Instant) -> bool {
-        let was_in_flight = on.not_before < removed && now < removed + IN_FLIGHT;
-        // A node that has missed a removal may serve the old data until it meets the others.
-        let fault = self.fault_since(now.checked_sub(IN_FLIGHT).unwrap_or(now));
-        let has_missed =
-            fault.is_some_and(|it| it.victim == on.node && it.began < removed + IN_FLIGHT);
-        was_in_flight || has_missed
     }
 
     /// Records that a message is in a page of history, which was asked for at this time.
@@ -406,16 +381,16 @@ mod tests {
         message
     }
 
-    fn at(node: usize, not_before: Instant) -> Connection {
-        Connection { node, not_before }
+    fn since(not_before: Instant) -> Connection {
+        Connection { not_before }
     }
 
     #[test]
     fn an_accepted_message_that_never_arrives_is_lost_also_in_a_fault() {
         let (mut ledger, now) = (Ledger::default(), Instant::now());
-        ledger.begin_fault(0, now);
+        ledger.begin_fault();
         let arrives = accepted(&mut ledger, INBOX, now);
-        ledger.deliver(arrives, 1, at(0, now), now);
+        ledger.deliver(arrives, 1, since(now), now);
         assert!(ledger.is_balanced());
         accepted(&mut ledger, INBOX, now);
         ledger.close_overdue(now + SECOND);
@@ -436,7 +411,7 @@ mod tests {
             ledger.is_full = is_full;
             let message = accepted(&mut ledger, Stream::Room(0), now);
             if has_arrived {
-                ledger.deliver(message, 0, at(0, now), now);
+                ledger.deliver(message, 0, since(now), now);
             }
             for user in (0..NODES).filter(|_| is_told) {
                 ledger.tell_gap(user, now + SECOND);
@@ -457,11 +432,11 @@ mod tests {
             ledger.accept(undecided.number);
             ledger.end_removal(below, now + SECOND);
             let later = now + 2 * SECOND;
-            ledger.deliver(removed, 1, at(0, now), later);
+            ledger.deliver(removed, 1, since(now), later);
             ledger.find_stored(undecided, later);
             assert_eq!(ledger.findings.returned.count, 0);
-            ledger.deliver(removed, 1, at(0, later), later);
-            ledger.deliver(removed, 1, at(0, now), later + IN_FLIGHT);
+            ledger.deliver(removed, 1, since(later), later);
+            ledger.deliver(removed, 1, since(now), later + IN_FLIGHT);
             ledger.find_stored(removed, later);
             assert_eq!(ledger.findings.returned.count, 3);
             accepted(&mut ledger, INBOX, later);
@@ -474,26 +449,10 @@ mod tests {
     }
 
     #[test]
-    fn only_the_node_that_has_missed_a_removal_may_serve_the_message() {
-        let (mut ledger, now) = (Ledger::default(), Instant::now());
-        let message = accepted(&mut ledger, INBOX, now);
-        ledger.begin_fault(2, now);
-        let below = ledger.begin_removal(Scope::AllIn(INBOX));
-        ledger.end_removal(below, now);
-        let later = now + SECOND;
-        ledger.deliver(message, 1, at(2, later), later);
-        assert_eq!(ledger.findings.returned.count, 0);
-        ledger.deliver(message, 1, at(0, later), later);
-        ledger.end_fault(later);
-        ledger.deliver(message, 1, at(2, later), later + 2 * IN_FLIGHT);
-        assert_eq!(ledger.findings.returned.count, 2);
-    }
-
-    #[test]
     fn a_refusal_is_excused_only_if_the_request_met_a_fault() {
         let (mut ledger, now) = (Ledger::default(), Instant::now());
         let before = ledger.send(0, INBOX, now);
-        ledger.begin_fault(0, now + SECOND);
+        ledger.begin_fault();
         ledger.end_fault(now + 2 * SECOND);
         let after = ledger.send(0, INBOX, now + 3 * SECOND);
         ledger.fail(before.number, "unreachable");

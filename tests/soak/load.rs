@@ -11,7 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::ledger::{Connection, Message, SharedLedger, Stream, User, index_of};
+use crate::ledger::{Connection, Message, SharedLedger, Stream, User};
 use crate::support::{Cluster, PATIENCE, promised, wait_until};
 use crate::{NODES, login};
 
@@ -282,10 +282,7 @@ impl Users {
 
     /// Takes the events of a client for ever. The client acknowledges what is taken.
     async fn read(&self, user: User, client: &Client, not_before: Instant) {
-        let mut on = Connection {
-            node: user % NODES,
-            not_before,
-        };
+        let on = Connection { not_before };
         while let Some(event) = client.next().await {
             let (mut ledger, now) = (self.ledger.lock(), Instant::now());
             match event {
@@ -296,7 +293,6 @@ impl Users {
                         .map_or(Stream::Inbox(user), |_| Stream::room_of(user));
                     ledger.deliver(message(&it.from, &it.id, to), user, on, now);
                 }
-                Event::Connected { node, .. } => on.node = index_of(&node),
                 Event::RoomGap { .. } => ledger.tell_gap(user, now),
                 Event::Ended(error) => ledger.refuse(now, &format!("user {user}: {error}")),
                 _ => {}

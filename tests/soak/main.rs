@@ -160,8 +160,7 @@ fn a_cluster_under_load_and_faults_loses_nothing_and_does_not_grow() {
                 let kind = Kind::ALL[number % Kind::ALL.len()];
                 let victim = (number + number / Kind::ALL.len()) % NODES;
                 let usual_mib = faults::usual_traffic(&network);
-                ledger.lock().begin_fault(victim, Instant::now());
-                ledger.lock().splits += usize::from(kind == Kind::Split);
+                ledger.lock().begin_fault();
                 let fault = faults::cause(&mut cluster, &network, (kind, victim), usual_mib, began);
                 ledger.lock().end_fault(Instant::now());
                 println!("{fault}");

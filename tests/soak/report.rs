@@ -125,10 +125,6 @@ impl Report {
             }
         }
         for (name, count) in [
-            (
-                "unread counts that a fault allows to be too high",
-                checks.excused_counts,
-            ),
             ("gaps that clients have reported in faults", checks.gaps),
             ("rooms given up in an unknown state", checks.given_up),
         ] {

@@ -88,8 +88,6 @@ struct Member {
     /// Earlier messages are hidden.
     sees_from: Step,
     unread: BTreeSet<Step>,
-    /// False if a merge may have made messages unread again, and the member has not read them all since.
-    is_exact: bool,
     /// The step that has added it.
     added: Step,
     /// The texts of later messages, as a page would put them together from the events of the member's client.
@@ -123,7 +121,6 @@ pub struct Checks {
     pub member_lists: usize,
     pub user_lists: usize,
     pub exact_counts: usize,
-    pub excused_counts: usize,
     pub messages: usize,
     pub edited: usize,
     pub deleted: usize,
@@ -232,7 +229,6 @@ impl Room {
                 let member = Member {
                     sees_from: self.first_visible(),
                     unread: BTreeSet::new(),
-                    is_exact: true,
                     added: step,
                     screen: BTreeMap::new(),
                     owed_from: Some(step),
@@ -307,14 +303,6 @@ impl Room {
     pub fn read(&mut self, user: User, later: &[Step]) {
         let member = self.members.get_mut(&user).expect("only members read");
         member.unread.retain(|id| later.contains(id));
-        member.is_exact |= later.is_empty();
-    }
-
-    /// Records that copies of the room may be merged, which may make messages unread again.
-    pub fn doubt_counts(&mut self) {
-        for member in self.members.values_mut() {
-            member.is_exact = false;
-        }
     }
 
     /// Returns true if an action continues an answer that its owner may have cancelled by now.
@@ -422,9 +410,7 @@ impl Room {
         checks: &mut Checks,
     ) {
         let name = &self.name;
-        // A merge may change the order.
-        let mut ids: Vec<_> = found.iter().map(|it| it.id).collect();
-        ids.sort_unstable();
+        let ids: Vec<_> = found.iter().map(|shown| shown.id).collect();
         if !self.messages.keys().eq(&ids) {
             let sent = self.messages.keys();
             let example = format!("{name} has the messages {ids:?}, not {sent:?}");
@@ -480,27 +466,18 @@ impl Room {
             }
         };
         let (unread, expected) = (found.unread, member.unread.len());
-        checks.exact_counts += usize::from(member.is_exact);
-        checks.excused_counts += usize::from(!member.is_exact);
-        let most = if member.is_exact {
-            expected
-        } else {
-            self.messages.len()
-        };
-        if !(expected..=most).contains(&unread) {
+        checks.exact_counts += 1;
+        if unread != expected {
             let (step, ids) = (self.step, &member.unread);
             let example = format!(
-                "{name}: in step {step} user {user} has {unread} unread, not {expected} to {most}: {ids:?}"
+                "{name}: in step {step} user {user} has {unread} unread, not {expected}: {ids:?}"
             );
             checks.wrong_unread.add(example);
         }
         // The state may change by itself between two requests.
         let content = |it: &Shown| (it.id, it.text.clone());
         let is_right = match last {
-            // After a merge, a visible message may precede it.
-            Some(last) if last.id < member.sees_from => {
-                (found.last.as_ref()).is_none_or(|it| it.id >= member.sees_from)
-            }
+            Some(last) if last.id < member.sees_from => found.last.is_none(),
             _ => found.last.as_ref().map(content) == last.map(content),
         };
         if !is_right {
@@ -525,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_excuses_too_many_unread_until_all_are_read_and_never_too_few() {
+    fn only_the_exact_number_of_unread_messages_is_right() {
         let actions = [
             Action::Add(0),
             Action::Send(0),
@@ -541,8 +518,6 @@ mod tests {
             })
         };
         assert_eq!(wrong(&room), [1, 0, 1, 1]);
-        room.doubt_counts();
-        assert_eq!(wrong(&room), [1, 0, 0, 1]);
         room.read(1, &[]);
         assert_eq!(wrong(&room), [0, 1, 1, 1]);
     }

@@ -8,8 +8,10 @@ use bytes::Bytes;
 use rand::RngExt as _;
 use ringpost::id::StreamKey;
 use ringpost::router::Session;
+use ringpost::store::Position;
 
 use super::conversations::Ask;
+use super::gossip::machine_of;
 use super::ledger::{Sent, Target};
 use super::rooms::{Membership, Place};
 use super::scenario::{MS, SECOND};
@@ -37,7 +39,7 @@ pub struct Client {
     pub reads_every: u64,
     /// Typical time between two actions.
     pub rhythm: u64,
-    pub position: Option<(String, u64)>,
+    pub position: Option<Position>,
     /// Received inbox messages, by their numbers in the ledger.
     pub seen: BTreeSet<usize>,
     /// Last received message from each client to this user and to each room.
@@ -53,8 +55,8 @@ pub struct Client {
     pub connection: Option<usize>,
     /// Time when the client reconnects.
     pub back_at: u64,
-    /// The node sent `position` after this time.
-    pub position_at: u64,
+    /// How far an owner had committed the acks of the inbox when this client last acted.
+    pub acked: Option<Position>,
     /// The last time when the client began anew in a stream: it was told of a gap, or came without a position.
     pub began_anew: BTreeMap<Target, u64>,
     /// Number of messages when the client was last told of a gap in its inbox.
@@ -75,7 +77,7 @@ impl Client {
 }
 
 /// A room to join, and the position from which to resume.
-pub type Wanted = (usize, Option<(String, u64)>);
+pub type Wanted = (usize, Option<Position>);
 
 /// A connection of a client to a node.
 pub struct Connection {
@@ -86,21 +88,17 @@ pub struct Connection {
     pub session: Option<Arc<Session>>,
     says: VecDeque<Say>,
     said_at: u64,
-    /// Frames on their way to the client. Each batch was written after the time beside it.
-    pub hears: VecDeque<(u64, Vec<Bytes>)>,
-    /// Last time when the node had nothing more to write.
-    pub silent_at: u64,
-    /// The client's current frames were written after this time.
-    pub since: u64,
+    /// Frames on their way to the client.
+    pub hears: VecDeque<Vec<Bytes>>,
     pub heard_at: u64,
     pub next_read: u64,
     /// The client has left.
     pub left: bool,
     pub welcomed: bool,
     /// Position that the client sent when it connected.
-    pub came_with: Option<(String, u64)>,
+    pub came_with: Option<Position>,
     /// Position of the last message on this connection.
-    pub last: Option<(String, u64)>,
+    pub last: Option<Position>,
     /// Number of sends without a receipt for each message id.
     pub waiting: BTreeMap<String, u32>,
     /// Number of requests about rooms.
@@ -116,7 +114,7 @@ pub struct Connection {
 pub enum Say {
     Hello,
     Send(usize),
-    Ack(String, u64),
+    Ack(Position),
     Join(String, Vec<Wanted>),
     Leave(String, usize),
     Chat(String, Ask),
@@ -149,7 +147,7 @@ impl World {
                     pending: VecDeque::new(),
                     connection: None,
                     back_at: 0,
-                    position_at: 0,
+                    acked: None,
                     began_anew: BTreeMap::new(),
                     gap_before: 0,
                     fresh: (0, 0),
@@ -180,6 +178,7 @@ impl World {
             }
             return;
         }
+        self.note_acks(client);
         if !self.calm && self.rng.random_bool(0.02) {
             self.cut(client);
             return;
@@ -189,6 +188,16 @@ impl World {
         } else {
             self.write_something(client, id);
         }
+    }
+
+    /// Notes how far the inbox of a client is read, if the owner has committed all acks.
+    fn note_acks(&mut self, client: usize) {
+        let inbox = Target::User(self.clients[client].user).key();
+        let acked = self.served(&inbox, |_, copy, committed| {
+            let stream = copy.stream(&inbox).filter(|_| committed == copy.end())?;
+            Some(copy.history().position(stream.read))
+        });
+        self.clients[client].acked = acked.flatten().or(self.clients[client].acked);
     }
 
     fn write_something(&mut self, client: usize, id: usize) {
@@ -218,7 +227,7 @@ impl World {
         if !self.quiet
             && self.clients[client].acks
             && self.rng.random_bool(0.3)
-            && let Some((epoch, offset)) = self.clients[client].position.clone()
+            && let Some(position) = self.clients[client].position
         {
             // The ack covers all inbox messages that the client has received.
             for number in self.clients[client].seen.clone() {
@@ -227,7 +236,7 @@ impl World {
                     message.acked_at.get_or_insert(self.now);
                 }
             }
-            self.say(id, Say::Ack(epoch, offset));
+            self.say(id, Say::Ack(position));
         }
     }
 
@@ -243,7 +252,7 @@ impl World {
     }
 
     pub fn send_again(&mut self, id: usize, number: usize) {
-        self.ledger.is_sent(number);
+        self.ledger.messages[number].attempts += 1;
         let name = self.ledger.messages[number].id.clone();
         *self.connections[id].waiting.entry(name).or_default() += 1;
         self.say(id, Say::Send(number));
@@ -262,7 +271,7 @@ impl World {
         } else {
             owner.unwrap_or(any)
         };
-        let came_with = self.clients[client].position.clone();
+        let came_with = self.clients[client].position;
         let came_with = came_with.filter(|_| self.clients[client].resumes);
         let id = self.connections.len();
         self.connections.push(Connection {
@@ -273,8 +282,6 @@ impl World {
             says: VecDeque::new(),
             said_at: 0,
             hears: VecDeque::new(),
-            silent_at: self.now,
-            since: self.now,
             heard_at: 0,
             next_read: 0,
             left: false,
@@ -297,9 +304,11 @@ impl World {
     /// Returns the owner of a stream, as the node `pid` sees it.
     pub fn owner_by(&self, pid: Pid, stream: &StreamKey) -> Option<Pid> {
         let topology = self.process(pid)?.router.topology();
-        let owner = topology.view.owner(stream.as_str())?;
-        let machine: usize = owner.id.as_str()[1..].parse().ok()?;
-        self.machines[machine].process.as_ref().map(|p| p.pid)
+        let Some(owner) = topology.owner_elsewhere(stream.as_str()) else {
+            return Some(pid);
+        };
+        let process = self.machines[machine_of(&owner.id)].process.as_ref();
+        process.map(|process| process.pid)
     }
 
     /// Sends a message from a client to its node. Messages arrive in order.
@@ -327,15 +336,6 @@ impl World {
                 Some(number)
             }
             _ => None,
-        }
-    }
-
-    /// Lets a client leave a node that others report as down.
-    pub fn leave_connection(&mut self, id: usize) {
-        let client = self.connections[id].client;
-        if self.clients[client].connection == Some(id) {
-            self.cut(client);
-            self.connect(client);
         }
     }
 

@@ -1,42 +1,40 @@
 //! The data directories of nodes, with `--sync always`, and power cuts of the whole cluster.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rand::RngExt as _;
+use ringpost::map::Token;
 use ringpost::router::{JournalHandle, Router};
 use ringpost::store::{Changes, Journal};
 
-use super::scenario::{MS, SECOND};
+use super::scenario::{DiskFate, MS, SECOND};
 use super::world::{Event, Pid, World};
 
 /// All machines start again within this time after a power cut.
 const DARK: u64 = 2 * SECOND;
-/// Time after a power cut in which no node ends, because it may not have handed its copies to others yet.
-const RECOVERY: u64 = DARK + 12 * SECOND;
 
 /// What a machine keeps without power.
 #[derive(Default)]
 pub struct Disk {
     records: Vec<Changes>,
-    /// The machines that belonged to the cluster when the last node ended.
-    pub members: BTreeSet<usize>,
+    /// The tokens of the last process. Empty unless the directory is intact.
+    pub tokens: Vec<Token>,
+    /// Counts how often the directory was lost or put back.
+    pub number: u64,
 }
 
 impl Disk {
-    pub fn is_used(&self) -> bool {
-        !self.records.is_empty()
-    }
-
-    /// Gives a new node its copies, and a journal for their changes.
-    pub fn open(&self, router: Router) -> (Router, Arc<Journal>) {
+    /// Gives a new node its copies, and a journal for their changes. Also returns whether there are any copies.
+    pub fn open(&self, router: Router) -> (Router, Arc<Journal>, bool) {
         let journal = Arc::new(Journal::new(true));
         let mut replay = router.replay(&journal);
         for record in &self.records {
             replay.repeat(record.clone());
         }
         let handle = JournalHandle::new(Arc::clone(&journal));
-        (router.with_journal(handle, replay.end(), false), journal)
+        let copies = replay.end();
+        let has_copies = !copies.is_empty();
+        (router.with_journal(handle, copies), journal, has_copies)
     }
 }
 
@@ -69,15 +67,25 @@ impl World {
         }
     }
 
+    /// Changes the disk of a machine whose node has crashed. The operator declares a directory that is put back.
+    pub fn change_disk(&mut self, machine: usize, fate: DiskFate) {
+        let disk = &mut self.machines[machine].disk;
+        let left = match fate {
+            DiskFate::Intact => return,
+            DiskFate::Lost => 0,
+            DiskFate::Old => self.rng.random_range(0..=disk.records.len()),
+        };
+        disk.records.truncate(left);
+        disk.tokens.clear();
+        disk.number += 1;
+    }
+
     /// Ends all nodes at once, whatever they are doing. That must lose nothing.
     pub fn cut_power(&mut self) {
         self.trace
             .say(format_args!("== all machines lose their power"));
-        self.look_for_harm();
-        (self.budget, self.recovers_until) = (0, self.now + RECOVERY);
         for pid in self.pids() {
             let restart = self.rng.random_range(0..DARK);
-            self.machines[pid.machine].is_dark = true;
             self.kill(pid, true, Some(restart));
         }
     }

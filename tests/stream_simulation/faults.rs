@@ -2,34 +2,44 @@
 
 use rand::RngExt as _;
 
-use super::excuses::End;
-use super::scenario::{Fault, MS, SECOND};
+use super::gossip::machine_of;
+use super::node::Process;
+use super::scenario::{DiskFate, Fault, MS, SECOND};
 use super::world::{Event, Pid, World};
 
 /// Minimum number of nodes that must stay on the ring.
 const LEFT_MIN: usize = 2;
+
+/// Returns true if a node has joined gossip and the map, and does not drain.
+fn stays(process: &Process) -> bool {
+    process.joined && process.standing.holder.is_some() && !process.me().draining
+}
 
 impl World {
     pub fn strike(&mut self, fault: Fault) {
         if self.calm {
             return;
         }
-        if self.wounded && self.is_whole() {
-            self.wounded = false;
-        }
-        let ends_node = matches!(
-            fault,
-            Fault::Crash { .. } | Fault::ZoneFails { .. } | Fault::Drain { .. } | Fault::PowerCut
-        );
-        if ends_node && self.now < self.recovers_until {
-            return;
-        }
         match fault.clone() {
             Fault::Crash {
                 machine,
                 silent,
+                disk,
                 restart,
-            } => self.crash(fault, machine, silent, restart),
+            } => {
+                let hit = Vec::from_iter(self.pid_of(machine));
+                self.crash(fault, &hit, (silent, disk), restart);
+            }
+            Fault::CoordinatorCrash {
+                is_deciding,
+                restart,
+            } => {
+                if is_deciding {
+                    self.agreement.crash_at_decision = Some(restart);
+                } else {
+                    self.crash_coordinator(restart);
+                }
+            }
             Fault::Pause { machine, time } => {
                 if let Some(pid) = self.pid_of(machine) {
                     self.trace.say(format_args!("== {fault}"));
@@ -57,14 +67,19 @@ impl World {
                 self.trace.say(format_args!("== {fault}"));
                 self.block(ways, time);
             }
-            Fault::ZoneFails { zone, restart } => self.fail_zone(fault, zone, restart),
+            Fault::ZoneFails { zone, restart } => {
+                let mut hit = self.pids();
+                hit.retain(|pid| pid.machine % self.scenario.zones == zone);
+                self.crash(fault, &hit, (true, DiskFate::Intact), Some(restart));
+            }
             Fault::PowerCut => self.cut_power(),
             Fault::Removal => self.begin_removal(),
             Fault::FalseDown { machine } => self.slander(machine),
             Fault::Start { machine } => self.start(machine),
             Fault::Drain { machine, restart } => {
-                if self.may_lose(machine)
-                    && let Some(pid) = self.pid_of(machine)
+                if let Some(pid) = self.pid_of(machine)
+                    && self.process(pid).is_some_and(stays)
+                    && self.may_lose(&[pid])
                 {
                     self.trace.say(format_args!("== {fault}"));
                     self.drain(pid, restart);
@@ -82,83 +97,55 @@ impl World {
         self.machines[machine].process.as_ref().map(|p| p.pid)
     }
 
-    /// Returns whether enough nodes stay if this machine loses its node.
-    fn may_lose(&self, machine: usize) -> bool {
-        let stays = |pid: &Pid| {
-            let process = self.process(*pid);
-            pid.machine != machine && process.is_some_and(|p| p.drain_until.is_none() && p.joined)
-        };
-        self.pids().iter().filter(|pid| stays(pid)).count() >= LEFT_MIN
+    /// Returns whether enough nodes stay without these.
+    fn may_lose(&self, hit: &[Pid]) -> bool {
+        let others = self
+            .processes()
+            .filter(|process| !hit.contains(&process.pid));
+        others.filter(|process| stays(process)).count() >= LEFT_MIN
     }
 
-    fn crash(&mut self, fault: Fault, machine: usize, silent: bool, restart: Option<u64>) {
-        let Some(pid) = self.pid_of(machine) else {
-            return;
-        };
-        if !self.may_lose(machine) {
+    /// Ends some nodes at once. In a careful scenario that waits until the others can do without them.
+    fn crash(
+        &mut self,
+        fault: Fault,
+        hit: &[Pid],
+        (silent, disk): (bool, DiskFate),
+        restart: Option<u64>,
+    ) {
+        if hit.is_empty() || !self.may_lose(hit) {
             return;
         }
-        if self.scenario.careful {
-            if self.is_whole() {
-                self.budget = self.scenario.replicas - 1;
-            } else if self.scenario.splits || self.scenario.slander {
-                // Messages accepted since then may have fewer copies, as their receipts say.
-                self.budget = 0;
-            }
-            if self.budget == 0 {
-                // The crash waits until all copies are made. With a single copy it never happens.
-                if self.scenario.replicas > 1 {
-                    self.after(250 * MS, Event::Fault(fault));
-                }
-                return;
-            }
-            self.budget -= 1;
-        }
-        self.trace.say(format_args!("== {fault}"));
-        let is_torn = self.scenario.slander && !self.is_whole();
-        self.note_end(pid, if is_torn { End::Torn } else { End::Crash });
-        self.kill(pid, silent, restart);
-    }
-
-    /// Ends all nodes of a zone at once, when all copies are made. That must lose nothing, in any scenario.
-    fn fail_zone(&mut self, fault: Fault, zone: usize, restart: u64) {
-        let pids = self.pids().into_iter();
-        let (hit, others): (Vec<Pid>, Vec<Pid>) =
-            pids.partition(|pid| pid.machine % self.scenario.zones == zone);
-        let stays = |pid: &&Pid| {
-            self.process(**pid)
-                .is_some_and(|it| it.drain_until.is_none() && it.joined)
-        };
-        if others.iter().filter(stays).count() < LEFT_MIN || !self.is_whole() {
+        let are_gone = !self.scenario.has_disks || disk != DiskFate::Intact;
+        if self.scenario.careful && !self.does_without(hit, are_gone) {
             return self.after(250 * MS, Event::Fault(fault));
         }
         self.trace.say(format_args!("== {fault}"));
-        self.budget = 0;
-        for pid in hit {
-            self.kill(pid, true, Some(restart));
+        for &pid in hit {
+            self.kill(pid, silent, restart);
+            self.change_disk(pid.machine, disk);
+        }
+    }
+
+    pub fn crash_coordinator(&mut self, restart: u64) {
+        if let Some(machine) = self.agreement.log.coordinator().map(machine_of) {
+            self.strike(Fault::Crash {
+                machine,
+                silent: false,
+                disk: DiskFate::Intact,
+                restart: Some(restart),
+            });
         }
     }
 
     pub fn kill(&mut self, pid: Pid, silent: bool, restart: Option<u64>) {
         let machine = pid.machine;
-        self.wounded = true;
-        self.ledger.acks_are_lost(pid, self.now);
         self.end_process(pid, silent);
         let noticed = self.rng.random_range(1500 * MS..3500 * MS);
         self.after(noticed, Event::Detect(machine));
         if let Some(after) = restart {
             self.after(after, Event::Start(machine));
         }
-    }
-
-    /// Returns whether all nodes see each other and no stream lacks copies. An operator would check this before a node
-    /// is killed. It does not show recent pauses and blocked ways, and these must not matter.
-    pub fn is_whole(&self) -> bool {
-        let well = |pid: &Pid| {
-            let process = self.process(*pid);
-            process.is_some_and(|p| p.router.under_replicated() == 0)
-        };
-        self.all_see_all() && self.pids().iter().all(well)
     }
 
     fn streams_between(&self, mut wanted: impl FnMut(usize, usize) -> bool) -> Vec<usize> {
@@ -190,7 +177,7 @@ impl World {
         self.blocked.extend(ways.iter().copied());
         let touched = ways.clone();
         self.watch_streams(|a, b| touched.contains(&(a, b)) || touched.contains(&(b, a)));
-        if self.scenario.splits {
+        if time >= 2 * SECOND {
             for machine in 0..self.machines.len() {
                 for _ in 0..2 {
                     let after = self.rng.random_range(2 * SECOND..4 * SECOND);
@@ -202,7 +189,7 @@ impl World {
     }
 
     pub fn unblock(&mut self, ways: &[(usize, usize)]) {
-        self.look_for_harm();
+        self.note_who_is_apart();
         self.blocked.retain(|way| !ways.contains(way));
     }
 
@@ -221,46 +208,26 @@ impl World {
             .and_then(|p| p.known.get(&machine).copied());
         if let Some(known) = known.filter(|known| !known.down)
             && !self.is_paused(by)
-            && (self.scenario.splits || self.may_lose(machine) && self.is_nobody_mistaken())
         {
             self.trace
                 .say(format_args!("== {by:?} reports m{machine} as down"));
             self.declare_down(by, machine, known);
-            if self.scenario.slander {
-                self.leave(machine);
-            }
         }
     }
 
-    /// Returns whether one live node may be reported as down. All nodes must know which nodes run, and all copies must
-    /// have been made again since the last crash.
-    fn is_nobody_mistaken(&self) -> bool {
-        let lives = |machine: usize, generation: u64| {
-            let process = self.machines[machine].process.as_ref();
-            process.is_some_and(|process| process.me().generation == generation)
-        };
-        let processes = self.machines.iter().filter_map(|m| m.process.as_ref());
-        let mut records = processes.flat_map(|process| &process.known);
-        !self.wounded && records.all(|(m, record)| record.down != lives(*m, record.generation))
-    }
-
-    /// Lets some clients leave a node that is reported as down, before the node hears of the report.
-    fn leave(&mut self, machine: usize) {
-        let connections = self.clients.iter().filter_map(|client| client.connection);
-        let here: Vec<usize> = connections
-            .filter(|id| self.connections[*id].pid.machine == machine)
-            .collect();
-        for id in here {
-            if self.rng.random_bool(0.5) {
-                let after = self.rng.random_range(0..3 * SECOND);
-                self.after(after, Event::Leave(id));
-            }
+    /// Starts the members of the map that do not run, as an operator would when the cluster waits for them.
+    pub fn start_absent_members(&mut self) {
+        let log = &self.agreement.log;
+        let members = log.map().members.keys().chain(log.voters());
+        for machine in members.map(machine_of).collect::<Vec<_>>() {
+            self.start(machine);
         }
     }
 
     /// Ends all faults: unblocks all ways and resumes paused nodes.
     pub fn calm_down(&mut self) {
         self.calm = true;
+        self.agreement.log.is_unreliable = false;
         self.blocked.clear();
         self.slow.clear();
         self.late.clear();

@@ -14,10 +14,9 @@ use ringpost::store::{
     Consumer, EventKind, FeedEvent, FeedFilter, Key, MessageRecord, PartitionLog, Value, Version,
 };
 
-use super::excuses::{Excuse, Harm};
+use super::excuses::Excuse;
 use super::ledger::Target;
 use super::scenario::{MEMORY_AMPLE, SECOND, Scenario};
-use super::server::owned;
 use super::world::{Pid, World};
 
 pub const CONSUMERS: [Consumer; 2] = [Consumer::Webhook, Consumer::Archive];
@@ -118,28 +117,14 @@ impl Told {
         None
     }
 
-    /// Returns the messages that the consumer knows as deleted, and that the owner has under a later version.
-    fn stored_again(&self, key: &StreamKey, copy: &PartitionLog) -> Vec<MessageRecord> {
-        let told = copy.messages(key).filter_map(|entry| {
-            let told = self.messages.get(entry.message.id())?;
-            (told.message.is_deleted() && told.version < entry.version).then(|| told.clone())
-        });
-        told.collect()
-    }
-
-    /// Compares this with what the owner has in the end, apart from the `excused` messages. Describes the first difference.
-    fn differs(
-        &self,
-        consumer: Consumer,
-        (key, copy): (&StreamKey, &PartitionLog),
-        excused: &[MessageRecord],
-    ) -> Option<String> {
+    /// Compares this with what the owner has in the end. Describes the first difference.
+    fn differs(&self, consumer: Consumer, key: &StreamKey, copy: &PartitionLog) -> Option<String> {
         for entry in copy.messages(key) {
             let (stored, told) = (entry.as_of(u64::MAX), self.messages.get(entry.message.id()));
             let is_same = |it: &MessageRecord| {
                 (it.message.state(), it.message.body()) == (stored.state(), stored.body())
             };
-            if !told.is_some_and(|it| entry.is_open() || is_same(it) || excused.contains(it)) {
+            if !told.is_some_and(|told| entry.is_open() || is_same(told)) {
                 return Some(format!("has {told:?} for {entry:?}"));
             }
         }
@@ -232,11 +217,7 @@ impl World {
         let told = backend.streams.entry(event.stream.clone()).or_default();
         if let Some((later, record)) = told.take(event).zip(event.record()) {
             let (stream, since) = (target(&event.stream), self.time_of(record.version));
-            let harms = [Harm::Divided, Harm::Torn, Harm::Lost];
-            let was_divided = harms
-                .into_iter()
-                .any(|it| self.is_harmed(stream, it, since));
-            if !self.excuse(Excuse::EventOrderAfterDivision, was_divided)
+            if !self.excuse_loss(Excuse::EventLost, stream, since)
                 && !self.is_in_gap(consumer, stream, since)
             {
                 self.ledger.fail(format!(
@@ -294,8 +275,7 @@ impl World {
                 self.chat.checks.events += 1;
                 continue;
             }
-            let is_lost = self.is_harmed(stream, Harm::Lost, since);
-            if !self.excuse(Excuse::EventLost, is_lost)
+            if !self.excuse_loss(Excuse::EventLost, stream, since)
                 && !self.is_in_gap(consumer as usize, stream, since)
             {
                 return Some(format!("lacks {id} of {stream:?}"));
@@ -304,54 +284,22 @@ impl World {
         None
     }
 
-    /// Returns the messages that both sides of a split have accepted, one before a removal and one after it. A consumer
-    /// hears of both, and a deleted message stays deleted for it.
-    fn removed_and_stored_again(
-        &mut self,
-        consumer: Consumer,
-        stream: Target,
-    ) -> Vec<MessageRecord> {
-        let key = stream.key();
-        let Some(told) = self.backends[consumer as usize].streams.get(&key) else {
-            return Vec::new();
-        };
-        let mut processes = self
-            .machines
-            .iter()
-            .filter_map(|machine| machine.process.as_ref());
-        let found = processes
-            .find_map(|process| owned(&process.router, &key, |copy| told.stored_again(&key, copy)));
-        let mut found = found.unwrap_or_default();
-        found.retain(|record| {
-            let was_divided = self.is_harmed(stream, Harm::Divided, self.time_of(record.version));
-            self.excuse(Excuse::RemovedStoredAgain, was_divided)
-        });
-        found
-    }
-
     /// Describes a difference between what an owner has and what a consumer was told.
     fn mistold(&mut self, consumer: Consumer) -> Option<String> {
-        let rooms = (0..self.scenario.rooms.max(self.scenario.conversations)).map(Target::Room);
-        for stream in rooms.chain((0..self.scenario.users).map(Target::User)) {
+        let untold = Told::default();
+        for stream in self.scenario.streams() {
             let key = stream.key();
-            let excused = self.removed_and_stored_again(consumer, stream);
-            let told = &*self.backends[consumer as usize]
-                .streams
-                .entry(key.clone())
-                .or_default();
-            let compare = |copy: &PartitionLog| {
+            let told = self.backends[consumer as usize].streams.get(&key);
+            let told = told.unwrap_or(&untold);
+            let compared = self.served(&key, |_, copy, _| {
                 (
                     told.lacks_removal(&key, copy),
-                    told.differs(consumer, (&key, copy), &excused),
+                    told.differs(consumer, &key, copy),
                 )
-            };
-            let mut processes = self.machines.iter().filter_map(|it| it.process.as_ref());
-            let (removal, other) = processes
-                .find_map(|it| owned(&it.router, &key, compare))
-                .unwrap_or_default();
+            });
+            let (removal, other) = compared.unwrap_or_default();
             let other = other.filter(|_| {
-                let is_lost = self.is_harmed(stream, Harm::Lost, 0);
-                !self.excuse(Excuse::EventLost, is_lost)
+                !self.excuse_loss(Excuse::EventLost, stream, 0)
                     && !self.is_in_gap(consumer as usize, stream, 0)
             });
             if let Some(wrong) = removal.or(other) {

@@ -1,12 +1,11 @@
 //! Simulated membership. Every node learns of every change after a random time. A live node that is reported as down
 //! denies that as soon as it hears of the report.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
 use rand::RngExt as _;
-use ringpost::config::MinCopies;
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
 use ringpost::ring::view::{Disk, DiskState, Member, MemberState, View};
 use ringpost::ring::{PartitionId, Partitions, Seed};
@@ -16,9 +15,8 @@ use super::world::{Event, Pid, World};
 
 const SEED: Seed = Seed(7);
 
-/// No simulated disk fails or loses what it has confirmed.
+/// No simulated disk fails while its node runs.
 const DISK: Disk = Disk {
-    id: 1,
     state: DiskState::Working,
 };
 
@@ -71,12 +69,16 @@ pub struct Rings {
     /// See [`super::scenario::Scenario::zones`].
     pub zones: usize,
     pub has_disks: bool,
-    pub min_copies: MinCopies,
     pub views: BTreeMap<Vec<usize>, Arc<View>>,
 }
 
 pub fn node_id(machine: usize) -> NodeId {
     NodeId::new(&format!("m{machine}")).expect("a valid name")
+}
+
+/// Returns the machine of a node. There are fewer than ten.
+pub fn machine_of(node: &NodeId) -> usize {
+    usize::from(node.as_str().as_bytes()[1] - b'0')
 }
 
 fn zone_name(zone: usize) -> ZoneName {
@@ -90,14 +92,8 @@ impl Rings {
         view.partition(key.as_str())
     }
 
-    /// Returns the view of a node. Its disk has `remembered` some machines as members.
-    pub fn view(
-        &mut self,
-        me: usize,
-        known: &Known,
-        remembered: &BTreeSet<usize>,
-        accepted: bool,
-    ) -> Arc<View> {
+    /// Returns the view of a node.
+    pub fn view(&mut self, me: usize, known: &Known, accepted: bool) -> Arc<View> {
         let replicas = u8::try_from(self.replicas).expect("few replicas");
         let members = known.iter().map(|(machine, record)| Member {
             id: node_id(*machine),
@@ -128,20 +124,6 @@ impl Rings {
         };
         view.me = node_id(me);
         view.accepted = accepted;
-        // A member that has left by a drain no longer belongs to the cluster.
-        let belong = known.values().filter(|it| !(it.down && it.draining));
-        let awaited = remembered
-            .iter()
-            .filter(|it| !known.contains_key(it))
-            .count();
-        view.census.known = belong.clone().count() + awaited;
-        view.census.absent = belong.filter(|it| it.down).count() + awaited;
-        let fewest = if self.min_copies == MinCopies::Auto {
-            2
-        } else {
-            1
-        };
-        view.census.may_lack = self.has_disks && view.census.absent >= fewest;
         let view = Arc::new(view);
         self.views
             .entry(on_ring)
@@ -178,7 +160,6 @@ impl World {
 
     /// Gives a record to a node. The caller checks whether the record can reach the node.
     pub fn hear(&mut self, pid: Pid, machine: usize, record: Record) {
-        let now = self.now;
         let Some(process) = self.process_mut(pid) else {
             return;
         };
@@ -203,14 +184,13 @@ impl World {
             return;
         }
         if process.known.get(&machine).is_none_or(|known| known.down) {
-            // This news may end a division that began after the last look.
-            self.look_for_harm();
+            // This news may end a mistake that began after the last look.
+            self.note_who_is_apart();
         }
         let Some(process) = self.process_mut(pid) else {
             return;
         };
         process.known.insert(machine, record);
-        process.heard_at.insert(machine, now);
         self.publish(pid);
         let running = self.machines[machine].process.as_ref();
         if !record.down && running.is_none_or(|it| it.me().generation != record.generation) {
@@ -268,16 +248,14 @@ impl World {
         {
             return self.after(SECOND, Event::Detect(machine));
         }
-        // Without splits, no pause is long enough to be noticed.
-        let splits = self.scenario.splits;
-        let silent = alive.is_none_or(|pid| splits && self.is_paused(pid));
+        let silent = alive.is_none_or(|pid| self.is_paused(pid));
         for pid in self.pids() {
             if pid.machine == machine || self.is_paused(pid) {
                 continue;
             }
             let unheard =
                 !self.reaches(pid.machine, machine) || !self.reaches(machine, pid.machine);
-            let cut = silent || splits && unheard;
+            let cut = silent || unheard;
             let known = self
                 .process(pid)
                 .and_then(|p| p.known.get(&machine).copied());
@@ -298,6 +276,16 @@ impl World {
         };
         self.hear(by, machine, down);
         self.spread(by.machine, machine, down);
+    }
+
+    /// Returns whether both nodes see each other alive and can exchange messages.
+    pub fn can_talk(&self, one: Pid, other: Pid) -> bool {
+        [(one, other), (other, one)].into_iter().all(|(from, to)| {
+            let awake = self.process(from).filter(|process| !process.paused);
+            let known = awake.and_then(|process| process.known.get(&to.machine));
+            known.is_some_and(|record| !record.down && record.is_of(to))
+                && !self.blocked.contains(&(from.machine, to.machine))
+        })
     }
 
     /// Returns whether every node sees exactly the running nodes, in their current state.

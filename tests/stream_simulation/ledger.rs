@@ -5,12 +5,7 @@ use std::collections::BTreeMap;
 use ringpost::id::StreamKey;
 
 use super::rooms::room_name;
-use super::scenario::SECOND;
 use super::server::user_id;
-use super::world::Pid;
-
-/// After this time, all replicas have an ack, or copies are missing. Acks are replicated with the next tick.
-const ACK_COPIED: u64 = 5 * SECOND;
 
 /// The recipient of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -43,25 +38,26 @@ pub struct Sent {
     pub echo: bool,
     /// Time of the first attempt.
     pub made_at: u64,
-    /// The last copy has died, in a scenario that does not wait for copies.
-    pub lost: bool,
     /// A backend has asked for a removal that may cover the message.
     pub removable: bool,
     pub attempts: u32,
     pub accepted: bool,
-    /// Only one node had the message when it was accepted.
-    pub alone: bool,
-    /// The sender was told that the message was not stored, and has not sent it again.
-    pub refused: bool,
-    /// The message was repeated after an `unknown` outcome. So it may be stored after later messages.
-    pub unordered: bool,
+    /// Number of attempts of which the sender was told that they have not stored the message.
+    pub refusals: u32,
+    /// A node has given up an attempt. So a repeat may be stored after later messages.
+    pub has_failed: bool,
     /// Clients that have received the message, each with the last time.
     pub received: BTreeMap<usize, u64>,
     /// Time of the first ack from a client.
     pub acked_at: Option<u64>,
-    /// The owner whose copy first showed the ack, and the time.
-    pub ack_taken: Option<(Pid, u64)>,
     pub delivered: u32,
+}
+
+impl Sent {
+    /// Returns true if all attempts were refused.
+    pub fn is_refused(&self) -> bool {
+        self.refusals == self.attempts
+    }
 }
 
 #[derive(Default)]
@@ -101,31 +97,20 @@ impl Ledger {
             notify,
             echo: true,
             made_at: now,
-            lost: false,
             removable: false,
             attempts: 0,
             accepted: false,
-            alone: false,
-            refused: false,
-            unordered: false,
+            refusals: 0,
+            has_failed: false,
             received: BTreeMap::new(),
             acked_at: None,
-            ack_taken: None,
             delivered: 0,
         });
         number
     }
 
-    pub fn is_sent(&mut self, number: usize) {
-        let message = &mut self.messages[number];
-        message.attempts += 1;
-        message.refused = false;
-    }
-
     pub fn is_accepted(&mut self, number: usize, copies: u64, replicas: usize) {
-        let message = &mut self.messages[number];
-        message.accepted = true;
-        message.alone |= copies == 1;
+        self.messages[number].accepted = true;
         if !(1..=replicas as u64).contains(&copies) {
             self.fail(format!("{} copies of {}", copies, self.messages[number].id));
         }
@@ -134,13 +119,10 @@ impl Ledger {
     /// Records that the sender was told that the message was not stored.
     pub fn is_refused(&mut self, number: usize, code: &str) {
         let message = &mut self.messages[number];
-        // With several attempts, an earlier one may have stored the message.
-        if message.attempts == 1 {
-            message.refused = true;
-            if !message.received.is_empty() {
-                let text = format!("{} was refused after it was received: {code}", message.id);
-                self.fail(text);
-            }
+        message.refusals += 1;
+        if message.is_refused() && !message.received.is_empty() {
+            let text = format!("{} was refused after it was received: {code}", message.id);
+            self.fail(text);
         }
     }
 
@@ -164,27 +146,12 @@ impl Ledger {
             self.fail(text);
             return None;
         }
-        if message.refused {
+        if message.is_refused() {
             let text = format!("{} arrived although it was refused", message.id);
             self.fail(text);
             return None;
         }
         message.received.insert(client, now)
-    }
-
-    /// Records that the owner's copy shows the ack.
-    pub fn ack_is_taken(&mut self, id: &str, by: Pid, now: u64) {
-        if let Some(number) = self.find(id) {
-            self.messages[number].ack_taken.get_or_insert((by, now));
-        }
-    }
-
-    /// Forgets the recent acks at a node that has crashed. Clients do not wait until an ack is replicated.
-    pub fn acks_are_lost(&mut self, with: Pid, now: u64) {
-        for message in &mut self.messages {
-            message.ack_taken =
-                (message.ack_taken).filter(|(by, at)| *by != with || at + ACK_COPIED < now);
-        }
     }
 
     pub fn is_delivered(&mut self, id: &str, by: &str) {

@@ -1,10 +1,14 @@
-//! Simulates whole clusters in one thread: the real router of every node, with simulated links, clients, clocks and
-//! membership, all from one seed. No accepted message may be lost, repeated or reordered, and in the end all nodes must
-//! agree. A second workload has `conversations`, and odd seeds have a `feed`. `excuses` has every exception, and a run prints how often each was used.
+//! Simulates whole clusters in one thread: the real router of every node and the real partition map, with simulated links, clients,
+//! clocks, gossip and Raft, all from one seed. Each stream must have one order for all readers, no accepted message may be lost or
+//! repeated, and in the end all nodes must agree. A second workload has `conversations`, and odd seeds have a `feed`. `excuses` has
+//! every exception, and a run prints how often each was used.
 //!
 //! `RINGPOST_SIM_RUNS=10000 cargo test --profile checked --test stream_simulation` runs 10,000 seeds. `RINGPOST_SIM_SEED=7`
 //! runs one seed and prints its events.
 
+#[path = "../simulation/agreed.rs"]
+mod agreed;
+mod agreement;
 mod archive;
 mod client;
 mod clock;
@@ -21,13 +25,14 @@ mod ledger;
 mod narrow;
 mod network;
 mod node;
+mod order;
 mod reader;
 mod removals;
 mod rooms;
 mod run;
 mod scenario;
 mod server;
-mod serving;
+mod stories;
 mod trace;
 mod verdict;
 mod world;

@@ -6,7 +6,7 @@ use ringpost::config::MinCopies;
 
 use super::network::Intake;
 use super::run::finish;
-use super::scenario::{Fault, MEMORY_AMPLE, MS, SECOND, Scenario, WIDE, Workload};
+use super::scenario::{DiskFate, Fault, MEMORY_AMPLE, MS, SECOND, Scenario, WIDE, Workload};
 use super::trace::Trace;
 use super::world::World;
 
@@ -17,17 +17,17 @@ const OLD_BYTES: usize = 24_000_000;
 
 /// Returns the size of all copies, in bytes.
 fn stored_bytes(world: &World) -> usize {
-    let processes = world
-        .pids()
-        .into_iter()
-        .filter_map(|pid| world.process(pid));
-    processes
+    world
+        .processes()
         .map(|process| process.router.memory().total())
         .sum()
 }
 
 fn has_all_copies(world: &World) -> bool {
-    world.is_whole() && world.wrong_copies().is_none()
+    let mut processes = world.processes();
+    world.all_see_all()
+        && processes.all(|process| process.router.under_replicated() == 0)
+        && world.wrong_copies().is_none()
 }
 
 /// Returns three nodes with [`OLD_BYTES`] in two copies, on a network that has just become narrow.
@@ -46,8 +46,9 @@ fn filled_cluster() -> World {
         large_bytes: 30_000,
         bandwidth: WIDE,
         careful: true,
-        splits: false,
-        slander: false,
+        has_disks: false,
+        has_unreliable_log: false,
+        max_absence: None,
         end: u64::MAX,
         faults: Vec::new(),
         ..Scenario::random(Workload::Messages, &mut StdRng::seed_from_u64(1))
@@ -93,6 +94,7 @@ fn after_a_crash_new_copies_are_made_without_holding_up_messages() {
     assert_copies_give_way_after(Fault::Crash {
         machine: 2,
         silent: false,
+        disk: DiskFate::Intact,
         restart: None,
     });
 }

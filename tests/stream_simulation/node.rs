@@ -6,31 +6,27 @@ use std::time::Duration;
 
 use rand::RngExt as _;
 use ringpost::config::{Config, Shares};
+use ringpost::id::Generation;
+use ringpost::map::Standing;
 use ringpost::partition::PartitionConfig;
 use ringpost::router::{ArchiveRequest, PeerLink, Router, RouterConfig, TICK};
 use ringpost::store::{Journal, StreamLimits};
 use tokio::sync::mpsc;
 
+use super::agreed::applicant;
 use super::disks::Disk;
-use super::excuses::End;
 use super::feed;
-use super::gossip::{Known, Record, node_id};
+use super::gossip::{Known, Record, machine_of, node_id};
 use super::scenario::{MS, SECOND, Scenario};
 use super::world::{Event, Pid, World};
 
 /// After this time, a node that has found no other node serves clients alone.
 const BOOTSTRAP_GRACE: u64 = 5 * SECOND;
-/// Maximum time for a drain.
-const DRAIN_TIMEOUT: u64 = 30 * SECOND;
 
 #[derive(Default)]
 pub struct Machine {
     pub process: Option<Process>,
     pub starts: u32,
-    /// Time when the last node of this machine ended.
-    pub ended: u64,
-    /// The machine has not started again since a power cut.
-    pub is_dark: bool,
     /// Stays empty in a scenario without disks.
     pub disk: Disk,
 }
@@ -47,8 +43,9 @@ pub struct Process {
     /// A write to the disk is scheduled.
     pub is_syncing: bool,
     pub known: Known,
-    /// Time of the last news about each other machine.
-    pub heard_at: BTreeMap<usize, u64>,
+    /// What the node knows of the map.
+    pub standing: Standing,
+    /// Gossip has brought the node into a cluster.
     pub joined: bool,
     /// The node does nothing. Its events wait in `deferred`.
     pub paused: bool,
@@ -61,7 +58,6 @@ pub struct Process {
     /// Number of streams that each machine has opened to this node.
     pub newest: BTreeMap<usize, u64>,
     pub connections: Vec<usize>,
-    pub drain_until: Option<u64>,
     /// Time from the end of this node to the next start on its machine.
     pub restart: Option<u64>,
 }
@@ -138,29 +134,32 @@ impl World {
         if self.machines[number].process.is_some() {
             return;
         }
-        if self.machines[number].is_dark {
-            self.look_for_harm();
-        }
         let machine = &mut self.machines[number];
         machine.starts += 1;
-        machine.is_dark = false;
         let pid = Pid {
             machine: number,
             start: machine.starts,
         };
         let me = Record::new(pid, self.now);
         let known = Known::from([(number, me)]);
-        let view = self
-            .rings
-            .view(number, &known, &machine.disk.members, false);
+        let view = self.rings.view(number, &known, false);
         let first_session = self.rng.random_range(0..1 << 40);
         let clock = Arc::clone(&self.clock);
         let config = config(&self.scenario);
         let (mut router, mut journal) = (Router::new(view, config, first_session, clock), None);
+        let directory = self
+            .scenario
+            .has_disks
+            .then_some(machine.disk.number << 8 | number as u64);
+        let mut applicant = applicant(&node_id(number), Generation(me.generation), directory);
         if self.scenario.has_disks {
             let opened = machine.disk.open(router);
-            (router, journal) = (opened.0, Some(opened.1));
+            (router, journal, applicant.had_copies) = (opened.0, Some(opened.1), opened.2);
+            applicant.inherited = std::mem::take(&mut machine.disk.tokens);
+            machine.disk.tokens = applicant.tokens();
         }
+        let clock_zero = Duration::from_millis(router.wall_clock_at_zero());
+        self.agreement.log.start(applicant, clock_zero);
         let (router, archive_requests) = router.with_archive();
         let router = Arc::new(router);
         self.machines[number].process = Some(Process {
@@ -171,7 +170,7 @@ impl World {
             archive_requests,
             is_syncing: false,
             known,
-            heard_at: BTreeMap::new(),
+            standing: Standing::default(),
             joined: false,
             paused: false,
             deferred: Vec::new(),
@@ -180,10 +179,10 @@ impl World {
             incoming: Vec::new(),
             newest: BTreeMap::new(),
             connections: Vec::new(),
-            drain_until: None,
             restart: None,
         });
         self.trace.say(format_args!("{pid:?} starts"));
+        self.apart_at.insert(pid, self.now);
         let first_tick = self.rng.random_range(0..50 * MS);
         self.after(first_tick, Event::Tick(pid));
         let first_word = self.rng.random_range(10 * MS..600 * MS);
@@ -203,10 +202,6 @@ impl World {
         let serves = |seed: &Pid| self.process(*seed).is_some_and(|process| process.joined);
         if seeds.iter().any(serves) {
             seeds.retain(serves);
-        }
-        let trusted = |seed: &Pid| self.is_trusted(*seed);
-        if self.scenario.slander && seeds.iter().any(trusted) {
-            seeds.retain(trusted);
         }
         if seeds.is_empty() {
             self.after(300 * MS, Event::Join(pid));
@@ -232,16 +227,6 @@ impl World {
         self.spread(pid.machine, pid.machine, me);
     }
 
-    /// Returns whether no node reports this node as down.
-    fn is_trusted(&self, pid: Pid) -> bool {
-        let Some(me) = self.process(pid).map(Process::me) else {
-            return false;
-        };
-        let processes = self.machines.iter().filter_map(|m| m.process.as_ref());
-        let mut records = processes.filter_map(|process| process.known.get(&pid.machine));
-        records.all(|record| !record.down || record.generation != me.generation)
-    }
-
     /// Lets a node serve clients alone if it has found no other node.
     pub fn serve_alone(&mut self, pid: Pid) {
         if let Some(process) = self.process_mut(pid)
@@ -255,19 +240,10 @@ impl World {
 
     /// Publishes a view after the records of a node have changed.
     pub fn publish(&mut self, pid: Pid) {
-        self.note_census(pid);
-        let Machine {
-            process: Some(process),
-            disk,
-            ..
-        } = &mut self.machines[pid.machine]
-        else {
+        let Some(process) = &mut self.machines[pid.machine].process else {
             return;
         };
-        let view = self
-            .rings
-            .view(pid.machine, &process.known, &disk.members, process.joined);
-        self.looks.published = self.now;
+        let view = self.rings.view(pid.machine, &process.known, process.joined);
         self.trace
             .say(format_args!("{pid:?} sees {:?}", process.known));
         let topology = process.router.apply_view(view);
@@ -280,7 +256,7 @@ impl World {
         let mut dials = Vec::new();
         for link in topology.links() {
             if process.carrier(link).is_none() {
-                let machine = link.node().as_str()[1..].parse().expect("a number");
+                let machine = machine_of(link.node());
                 process.carriers.push(Carrier {
                     link: Arc::clone(link),
                     machine,
@@ -306,7 +282,6 @@ impl World {
         }
         self.send_feed(pid);
         self.answer_lookups(pid);
-        self.look_who_serves();
         let late = self.rng.random_range(0..5 * MS);
         let tick = u64::try_from(TICK.as_micros()).unwrap_or(u64::MAX);
         self.after(tick + late, Event::Tick(pid));
@@ -334,6 +309,7 @@ impl World {
         if process.router.fan_out_next() {
             self.touch(pid);
         }
+        self.submit_proposals(pid);
         self.send_requests(pid);
         self.send_replies(pid);
         self.write_clients(pid);
@@ -350,7 +326,7 @@ impl World {
 
     /// Ends a pause. All deferred events happen now, with the ticks either first or last.
     pub fn resume(&mut self, pid: Pid) {
-        self.look_for_harm();
+        self.note_who_is_apart();
         let Some(process) = self.process_mut(pid) else {
             return;
         };
@@ -365,20 +341,11 @@ impl World {
 
     /// Ends a node and all its connections.
     pub fn end_process(&mut self, pid: Pid, silent: bool) {
+        self.note_floors();
         let Some(process) = self.machines[pid.machine].process.take() else {
             return;
         };
-        self.machines[pid.machine].ended = self.now;
-        if self.scenario.has_disks {
-            let members = &mut self.machines[pid.machine].disk.members;
-            members.extend(process.known.keys());
-            members.retain(|it| {
-                !process
-                    .known
-                    .get(it)
-                    .is_some_and(|it| it.down && it.draining)
-            });
-        }
+        self.agreement.log.stop(&node_id(pid.machine));
         self.trace.say(format_args!("{pid:?} ends"));
         let streams = 0..self.streams.len();
         let touched: Vec<usize> = streams
@@ -402,23 +369,24 @@ impl World {
             } else {
                 self.rng.random_range(0..50 * MS)
             };
-            self.connections[connection].session = None;
+            self.take_session(connection);
             self.after(notice, Event::Dropped(connection));
         }
     }
 
-    /// Asks a node to stop. The node leaves the ring, and runs until no other node needs it.
+    /// Asks a node to stop. The node leaves the ring, and runs until the map no longer needs it.
     pub fn drain(&mut self, pid: Pid, restart: Option<u64>) {
-        let until = self.now + DRAIN_TIMEOUT;
-        let Some(process) = self.process_mut(pid) else {
+        let Some(process) = self
+            .process_mut(pid)
+            .filter(|process| !process.me().draining)
+        else {
             return;
         };
-        if process.drain_until.is_some() {
-            return;
-        }
-        process.drain_until = Some(until);
         process.restart = restart;
         process.router.start_draining();
+        if let Some(applicant) = self.agreement.log.applicant_mut(&node_id(pid.machine)) {
+            applicant.is_leaving = true;
+        }
         self.announce_drain(pid, false);
         self.after(200 * MS, Event::Drained(pid));
     }
@@ -439,26 +407,23 @@ impl World {
     }
 
     pub fn leave_if_drained(&mut self, pid: Pid) {
-        let now = self.now;
-        let Some(process) = self.process_mut(pid) else {
+        let Some(process) = self.process(pid) else {
             return;
         };
-        let late = process.drain_until.is_some_and(|until| until <= now);
-        let (sessions, holds) = (process.router.session_count(), process.router.is_needed());
+        let (node, sessions) = (node_id(pid.machine), process.router.session_count());
+        // A node that was removed for its absence has nothing to give away.
+        let holds = process.standing.map.members.contains_key(&node) && process.router.is_needed();
         let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);
         if sessions > 0 {
             self.send_a_client_away(pid);
         } else if holds && lacking == 0 && !leaving {
             self.announce_drain(pid, true);
         }
-        if (sessions > 0 || holds) && !late {
-            self.after(100 * MS, Event::Drained(pid));
-            return;
+        if let Some(applicant) = self.agreement.log.applicant_mut(&node) {
+            applicant.has_drained = sessions == 0 && !holds;
         }
-        if late {
-            let text =
-                format!("{pid:?} has not drained: {sessions} sessions, holds partitions: {holds}");
-            self.ledger.fail(text);
+        if !self.agreement.log.has_left(&node) {
+            return self.after(100 * MS, Event::Drained(pid));
         }
         let Some(process) = self.process_mut(pid) else {
             return;
@@ -473,7 +438,6 @@ impl World {
         self.write_clients(pid);
         self.spread(pid.machine, pid.machine, me);
         self.sync(pid);
-        self.note_end(pid, End::Drain);
         self.end_process(pid, false);
         if let Some(after) = restart {
             self.after(after, Event::Start(pid.machine));

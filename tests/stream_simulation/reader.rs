@@ -3,20 +3,20 @@
 use bytes::Bytes;
 use rand::RngExt as _;
 use ringpost::config::MinCopies;
+use ringpost::store::{EpochId, Position};
 use serde_json::Value;
 
 use super::conversations::PADDING;
-use super::excuses::{Excuse, Harm};
-use super::ledger::Target;
+use super::excuses::Excuse;
+use super::ledger::{Sent, Target};
 use super::world::World;
 
 impl World {
     /// Handles frames that have reached a client.
     pub fn heard(&mut self, id: usize) {
-        let Some((since, frames)) = self.connections[id].hears.pop_front() else {
+        let Some(frames) = self.connections[id].hears.pop_front() else {
             return;
         };
-        self.connections[id].since = since;
         if self.connections[id].left {
             return;
         }
@@ -85,29 +85,30 @@ impl World {
     fn welcome(&mut self, id: usize, value: &Value) {
         let client = self.connections[id].client;
         self.connections[id].welcomed = true;
-        let position = position_of(value);
-        let recovered = value["recovered"].as_bool();
-        let came_with = self.connections[id].came_with.clone();
-        if position.is_none() || recovered.is_some() != came_with.is_some() {
-            self.wrong(id, "an invalid welcome", value);
-        }
-        let inbox = Target::User(self.clients[client].user);
-        if recovered == Some(false) {
-            if !self.may_have_gap(inbox, self.clients[client].position_at) {
-                self.wrong(id, "a needless recovered:false", value);
-            }
+        let (inbox, came_with) = (
+            Target::User(self.clients[client].user),
+            self.connections[id].came_with,
+        );
+        if came_with.is_none() {
+            self.begin_fresh(client);
+        } else if value["recovered"] == false {
+            self.clients[client].began_anew.insert(inbox, self.now);
             self.clients[client].gap_before = self.ledger.messages.len();
         }
-        if recovered != Some(true) {
-            self.clients[client].began_anew.insert(inbox, self.now);
+        let position = position_of(value);
+        match (came_with, position) {
+            // A node may admit a session while its inbox is not served.
+            (_, None) if !self.quiet => {}
+            (Some(since), Some(start)) if value["recovered"].is_boolean() => {
+                self.check_recovered(id, inbox, (since, start), value);
+            }
+            (None, Some(start)) if value["recovered"].is_null() => {
+                self.check_acked(id, start, value);
+            }
+            _ => self.wrong(id, "an invalid welcome", value),
         }
-        self.clients[client].position_at = self.connections[id].made_at;
-        if came_with.is_none() {
-            // A client without a position does not get messages that other clients of its user have acked.
-            self.clients[client].fresh = (self.now, self.ledger.messages.len());
-        }
-        self.connections[id].last.clone_from(&position);
-        self.clients[client].position = position;
+        self.connections[id].last = position.or(came_with);
+        self.clients[client].position = position.or(came_with);
         if self.scenario.conversations > 0 {
             self.chat_welcomed(client);
         }
@@ -118,6 +119,13 @@ impl World {
         for number in self.clients[client].pending.clone() {
             self.send_again(id, number);
         }
+    }
+
+    /// Notes that a client begins without a position. It does not get the messages that other clients of its user have acked.
+    fn begin_fresh(&mut self, client: usize) {
+        let client = &mut self.clients[client];
+        client.fresh = (self.now, self.ledger.messages.len());
+        (client.began_anew).insert(Target::User(client.user), self.now);
     }
 
     fn receive(&mut self, id: usize, value: &Value) {
@@ -133,98 +141,79 @@ impl World {
         if from != format!("u{}", self.ledger.messages[number].from) {
             return self.wrong(id, "a message with a wrong sender", value);
         }
-        let Some((epoch, offset)) = position_of(value) else {
+        let Some(position) = position_of(value) else {
             return self.wrong(id, "a message without a position", value);
         };
-        if let Target::Room(room) = self.ledger.messages[number].to {
-            return self.receive_in_room(id, (room, number), (epoch, offset), value);
+        let Sent { to, made_at, .. } = self.ledger.messages[number];
+        self.check_place(id, (to, position), (number, made_at), value);
+        if let Target::Room(room) = to {
+            self.receive_in_room(id, (room, number), position, value);
+        } else {
+            match self.connections[id].last.replace(position) {
+                Some(last) => self.check_step(id, to, (last, position), value),
+                // The session has waited for its inbox since its `welcome`.
+                None => self.begin_fresh(client),
+            }
+            self.clients[client].seen.insert(number);
+            self.clients[client].position = Some(position);
         }
-        let before = (self.ledger).is_received(number, client, user, body, self.now);
-        // A repeat may come from before the session's position. `check_repeat` decides whether it may come at all.
-        if let Some((last_epoch, last)) = &self.connections[id].last
-            && *last_epoch == epoch
-            && *last >= offset
-            && (before.is_none() || !self.is_of_division(number))
-        {
-            return self.wrong(id, "an offset that does not grow", value);
-        }
-        self.clients[client].seen.insert(number);
-        match before {
+        match (self.ledger).is_received(number, client, user, body, self.now) {
             None => self.check_order(id, number, value),
             Some(before) => self.check_repeat(id, number, before, value),
         }
-        self.clients[client].position_at = self.connections[id].since;
-        self.check_acked(id, number, value);
-        self.connections[id].last = Some((epoch.clone(), offset));
-        self.clients[client].position = Some((epoch, offset));
-    }
-
-    /// Returns whether the partition of a message has been divided since the message was first sent.
-    fn is_of_division(&mut self, number: usize) -> bool {
-        let message = &self.ledger.messages[number];
-        self.is_harmed(message.to, Harm::Divided, message.made_at)
     }
 
     /// Checks that there is a reason why a client gets a message that it last got at the time `before`.
-    pub fn check_repeat(&mut self, id: usize, number: usize, before: u64, value: &Value) {
-        let client = &self.clients[self.connections[id].client];
-        let began_anew = client.began_anew.get(&self.ledger.messages[number].to) >= Some(&before);
-        if self.excuse(Excuse::RepeatAfterGap, began_anew) {
-            return;
-        }
-        let is_divided = self.is_of_division(number);
-        if !self.excuse(Excuse::RepeatAfterDivision, is_divided) {
+    fn check_repeat(&mut self, id: usize, number: usize, before: u64, value: &Value) {
+        let Sent { to, made_at, .. } = self.ledger.messages[number];
+        let began_anew = self.clients[self.connections[id].client]
+            .began_anew
+            .get(&to)
+            >= Some(&before);
+        if !self.excuse(Excuse::RepeatAfterGap, began_anew)
+            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
+        {
             self.wrong(id, "a repeat", value);
         }
     }
 
-    /// Checks that a session without a position gets no message that was acked before.
-    fn check_acked(&mut self, id: usize, number: usize, value: &Value) {
-        let (connection, message) = (&self.connections[id], &self.ledger.messages[number]);
-        let (to, taken) = (message.to, message.ack_taken);
-        let Some((_, at)) = taken.filter(|(_, at)| *at < connection.made_at) else {
-            return;
-        };
-        if connection.came_with.is_none() {
-            let is_harmed =
-                self.is_harmed(to, Harm::Divided, at) || self.is_harmed(to, Harm::Lost, at);
-            if !self.excuse(Excuse::AckReturns, is_harmed) {
-                self.wrong(id, "acked before the client connected", value);
+    /// Checks that a session without a position starts behind the acks that were committed. An owner of an earlier epoch cannot
+    /// know them.
+    fn check_acked(&mut self, id: usize, start: Position, value: &Value) {
+        let client = &self.clients[self.connections[id].client];
+        let inbox = Target::User(client.user);
+        if let Some(acked) = client.acked
+            && acked.epoch <= start.epoch
+            && start.offset < acked.offset
+        {
+            let is_lost =
+                self.losses_until(inbox, acked.epoch) < self.losses_until(inbox, start.epoch);
+            if !self.excuse(Excuse::StateLost, is_lost) {
+                self.wrong(id, &format!("a start before the ack of {acked:?}"), value);
             }
         }
     }
 
-    /// Returns whether a message may arrive after a later one of its sender.
-    fn may_be_overtaken(&mut self, number: usize) -> bool {
-        let message = &self.ledger.messages[number];
-        let (to, made_at, alone) = (message.to, message.made_at, message.alone);
-        let is_unknown = message.unordered;
-        let may_refuse = self.may_forget(to) || self.harms.lone_at >= Some(made_at);
-        let is_refused = may_refuse && message.attempts > 1;
-        // Without a split, an owner that others take for dead can only accept messages alone.
-        let has_two_sides =
-            self.scenario.splits || alone || self.is_harmed(to, Harm::Torn, made_at);
-        let is_divided = has_two_sides && self.is_of_division(number);
-        self.excuse(Excuse::OrderAfterUnknown, is_unknown)
-            || self.excuse(Excuse::OrderAfterDivision, is_divided)
-            || self.excuse(Excuse::OrderAfterRefusal, is_refused)
-    }
-
     /// Checks that the messages of one client to one user or room arrive in order.
-    pub fn check_order(&mut self, id: usize, number: usize, value: &Value) {
-        let client = self.connections[id].client;
-        let sender = self.ledger.messages[number].client;
-        let pair = (sender, self.ledger.messages[number].to);
-        let last = self.clients[client].last_of.get(&pair).copied();
-        if let Some(last) = last
-            && last > number
-            && !self.may_be_overtaken(number)
+    fn check_order(&mut self, id: usize, number: usize, value: &Value) {
+        let Sent {
+            client: sender,
+            to,
+            made_at,
+            has_failed,
+            ..
+        } = self.ledger.messages[number];
+        let last_of = &mut self.clients[self.connections[id].client].last_of;
+        let last = last_of.entry((sender, to)).or_insert(number);
+        *last = number.max(*last);
+        let last = *last;
+        if last > number
+            && !self.excuse(Excuse::OrderAfterFailure, has_failed)
+            && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
         {
             let before = self.ledger.messages[last].id.clone();
-            return self.wrong(id, &format!("arrived after {before}"), value);
+            self.wrong(id, &format!("arrived after {before}"), value);
         }
-        let last = last.map_or(number, |last| last.max(number));
-        self.clients[client].last_of.insert(pair, last);
     }
 
     fn receipt(&mut self, id: usize, value: &Value) {
@@ -251,9 +240,8 @@ impl World {
                     .is_accepted(number, copies, self.scenario.replicas);
                 self.clients[client].pending.retain(|sent| *sent != number);
                 if copies == 1 && self.scenario.min_copies == MinCopies::Auto {
-                    self.look_for_harm();
                     let is_small =
-                        self.harms.small_at >= Some(self.ledger.messages[number].made_at);
+                        self.agreement.small_at >= Some(self.ledger.messages[number].made_at);
                     if !self.excuse(Excuse::AloneInSmallCluster, is_small) {
                         self.wrong(id, "too few copies", value);
                     }
@@ -278,23 +266,22 @@ impl World {
                     self.clients[client].pending.retain(|sent| *sent != number);
                 }
             }
-            "unknown" if last => {
-                self.ledger.messages[number].unordered = true;
-                self.send_again(id, number);
-            }
+            "unknown" if last => self.send_again(id, number),
             "unknown" => {}
             _ => self.ledger.fail(format!("{name} failed: {code}")),
         }
     }
 }
 
-pub fn position_of(value: &Value) -> Option<(String, u64)> {
-    let epoch = value["epoch"].as_str()?.to_owned();
-    Some((epoch, value["offset"].as_u64()?))
+pub fn position_of(value: &Value) -> Option<Position> {
+    Some(Position {
+        epoch: EpochId::parse(value["epoch"].as_str()?)?,
+        offset: value["offset"].as_u64()?,
+    })
 }
 
 /// Parses a server's text frame. Returns `None` for a Close frame.
-fn parse(frame: &Bytes) -> Option<Value> {
+pub fn parse(frame: &Bytes) -> Option<Value> {
     const TEXT: u8 = 0x81;
     if frame[0] != TEXT {
         return None;

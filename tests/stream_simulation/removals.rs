@@ -10,7 +10,7 @@ use ringpost::link::{Answer, Remove};
 use ringpost::store::{Key, SentMark, Version};
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
-use super::excuses::{Excuse, Harm};
+use super::excuses::Excuse;
 use super::gossip::Known;
 use super::ledger::{Sent, Target};
 use super::scenario::{MS, SECOND};
@@ -21,8 +21,6 @@ use super::world::{Event, Pid, World};
 const STEP: u64 = 50 * MS;
 /// A backend gives up after this time.
 const DEADLINE: u64 = 5 * SECOND;
-/// Time in which a node that was cut off gets the marks about senders that it has missed.
-const MARKS_ARRIVE: u64 = 3 * SECOND;
 
 /// The messages that a backend removes.
 #[derive(Debug, Clone, Copy)]
@@ -73,9 +71,13 @@ impl World {
             1 if rooms > 0 => Scope::AllIn(Target::Room(self.rng.random_range(0..rooms))),
             _ => Scope::AllIn(Target::User(self.rng.random_range(0..users))),
         };
-        let Some(&via) = self.pids().choose(&mut self.rng) else {
-            return;
-        };
+        if let Some(&via) = self.pids().choose(&mut self.rng) {
+            self.remove(via, scope);
+        }
+    }
+
+    /// Lets a backend ask a node for a removal.
+    pub fn remove(&mut self, via: Pid, scope: Scope) {
         self.trace.say(format_args!("== {via:?} removes {scope:?}"));
         let messages = self.ledger.messages.iter().enumerate();
         let doomed = messages.filter(|(_, it)| it.accepted && scope.covers(it));
@@ -164,13 +166,20 @@ impl World {
             if !self.can_talk(via, pid) {
                 return None;
             }
-            answers.push(router.remove_and_wait(match mark.clone() {
-                Some(mark) => Remove::Search { mark, from: 0 },
+            let remove = match mark.clone() {
+                Some(mark) => Remove::Search {
+                    mark,
+                    from: 0,
+                    spares_newer: false,
+                },
                 None => Remove::Mark {
                     stream: stream.key(),
                     key: key.clone(),
+                    above: Version::default(),
+                    id: None,
                 },
-            }));
+            };
+            answers.push(router.remove_and_wait(remove, u64::MAX));
             self.touch(pid);
         }
         Some(answers)
@@ -185,55 +194,27 @@ impl World {
     /// Checks that no owner serves a message that a confirmed removal has covered.
     pub fn check_removed(&mut self) {
         let mut found = Vec::new();
-        let confirmed = self.removals.iter().filter(|removal| removal.is_confirmed);
-        for removal in confirmed {
-            let streams = removal.doomed.iter().map(|it| self.ledger.messages[*it].to);
-            for stream in streams.collect::<BTreeSet<Target>>() {
-                let key = stream.key();
-                for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
-                    process
-                        .router
-                        .look_at(self.rings.partition(&key), |machine| {
-                            let entries = machine
-                                .served()
-                                .into_iter()
-                                .flat_map(|(copy, _)| copy.messages(&key));
-                            for entry in entries {
-                                let number = self.ledger.find(entry.message.id());
-                                if let Some(number) =
-                                    number.filter(|it| removal.doomed.contains(it))
-                                {
-                                    let is_newer = Some(entry.version) > removal.version;
-                                    found.push((
-                                        process.pid,
-                                        number,
-                                        removal.scope,
-                                        removal.began,
-                                        is_newer,
-                                    ));
-                                }
-                            }
-                        });
-                }
+        for removal in self.removals.iter().filter(|removal| removal.is_confirmed) {
+            let doomed = removal.doomed.iter();
+            let streams = doomed.map(|number| self.ledger.messages[*number].to.key());
+            for key in streams.collect::<BTreeSet<_>>() {
+                self.served(&key, |_, copy, _| {
+                    let stored = copy
+                        .messages(&key)
+                        .filter_map(|entry| self.ledger.find(entry.message.id()));
+                    let kept = stored.filter(|number| removal.doomed.contains(number));
+                    found.extend(kept.map(|number| (number, removal.scope, removal.began)));
+                });
             }
         }
-        for (pid, number, scope, began, is_newer) in found {
+        for (number, scope, began) in found {
             let Sent { to, made_at, .. } = self.ledger.messages[number];
-            let is_cut_off = self.is_harmed(to, Harm::Divided, self.now)
-                || matches!(scope, Scope::SentBy(_))
-                    && self.was_estranged(pid, self.now.saturating_sub(MARKS_ARRIVE));
-            let is_stored_again = is_newer
-                && (self.is_harmed(to, Harm::Divided, made_at)
-                    || self.is_harmed(to, Harm::Lost, made_at));
-            let is_lost = self.is_harmed(scope.mark().0, Harm::Lost, began);
-            if !self.excuse(Excuse::RemovedStoredAgain, is_stored_again)
-                && !self.excuse(Excuse::RemovedBehindSplit, is_cut_off)
-                && !self.excuse(Excuse::RemovalLost, is_lost)
+            if !self.excuse_loss(Excuse::StateLost, scope.mark().0, began)
+                && !self.excuse_loss(Excuse::StoredAgainAfterLoss, to, made_at)
             {
                 let id = &self.ledger.messages[number].id;
-                return self.ledger.fail(format!(
-                    "{pid:?} serves {id} after the removal of {scope:?} at {began}"
-                ));
+                let text = format!("{id} is served after the removal of {scope:?} at {began}");
+                return self.ledger.fail(text);
             }
         }
     }

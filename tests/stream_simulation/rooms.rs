@@ -7,11 +7,11 @@ use rand::RngExt as _;
 use ringpost::id::{NodeId, RoomName, SessionId, UserId};
 use ringpost::protocol::{Join, JoinRoom};
 use ringpost::router::Router;
-use ringpost::store::Resume;
+use ringpost::store::{Position, Resume};
 use serde_json::Value;
 
 use super::client::{Client, Say, Wanted};
-use super::excuses::{Excuse, Harm};
+use super::excuses::Excuse;
 use super::gossip::node_id;
 use super::ledger::Target;
 use super::reader::position_of;
@@ -30,9 +30,7 @@ const HASTY: u64 = 4 * SECOND;
 #[derive(Debug)]
 pub struct Membership {
     /// Position from which the client resumes, or `None` for new messages only.
-    pub position: Option<(String, u64)>,
-    /// The node sent `position` after this time.
-    pub position_at: u64,
+    pub position: Option<Position>,
     /// Number of the first message that the client has to get.
     pub from: usize,
 }
@@ -44,8 +42,8 @@ pub enum Place {
     Asked,
     In {
         since: u64,
-        /// Position of the last message here, or the start position.
-        last: (String, u64),
+        /// Position of the last message here, or the start position. `None` after a gap.
+        last: Option<Position>,
     },
     Leaving,
 }
@@ -76,8 +74,7 @@ impl World {
                 let new = !self.clients[client].has_left.contains_key(&room);
                 let all = new && self.clients[client].catches_up && self.rng.random_bool(0.4);
                 let membership = Membership {
-                    position: all.then(|| ("0".to_owned(), 0)),
-                    position_at: 0,
+                    position: all.then_some(Position::START),
                     from: if all { 0 } else { usize::MAX },
                 };
                 self.clients[client].rooms.insert(room, membership);
@@ -98,7 +95,7 @@ impl World {
         let wanted = self.clients[client].rooms.iter();
         let mut missing: Vec<_> = wanted
             .filter(|(room, _)| !places.contains_key(room))
-            .map(|(room, membership)| (*room, membership.position.clone()))
+            .map(|(room, membership)| (*room, membership.position))
             .collect();
         if !self.clients[client].catches_up {
             for (_, since) in &mut missing {
@@ -148,10 +145,8 @@ impl World {
             return;
         }
         let single = rooms.len() == 1;
-        let rooms = rooms.into_iter().map(|(room, since)| {
-            let since = since.map(|(epoch, offset)| Resume::given(&epoch, offset));
-            JoinRoom::new(room_name(room), since)
-        });
+        let rooms = (rooms.into_iter())
+            .map(|(room, since)| JoinRoom::new(room_name(room), since.map(Resume::After)));
         let join = Join {
             id: Cow::Borrowed(name),
             rooms: rooms.collect(),
@@ -177,16 +172,16 @@ impl World {
             return false;
         };
         if let [(room, since)] = &rooms[..] {
-            self.joined(id, *room, since.as_ref(), value);
+            self.joined(id, *room, *since, value);
         } else {
             for (index, (room, since)) in rooms.iter().enumerate() {
-                self.joined(id, *room, since.as_ref(), &value["rooms"][index]);
+                self.joined(id, *room, *since, &value["rooms"][index]);
             }
         }
         true
     }
 
-    fn joined(&mut self, id: usize, room: usize, since: Option<&(String, u64)>, value: &Value) {
+    fn joined(&mut self, id: usize, room: usize, since: Option<Position>, value: &Value) {
         let client = self.connections[id].client;
         if let Some(code) = value["error"]["code"].as_str() {
             if !matches!(code, "unreachable" | "unknown") {
@@ -203,12 +198,15 @@ impl World {
         };
         let place = Place::In {
             since: self.now,
-            last: position.clone(),
+            last: Some(position),
         };
         self.connections[id].places.insert(room, place);
         let next = self.ledger.messages.len();
+        if let Some(since) = since {
+            self.check_recovered(id, Target::Room(room), (since, position), value);
+        }
         if recovered == Some(false) {
-            self.misses(id, room, value);
+            self.misses(id, room);
         }
         if since.is_none() {
             // The client starts where its node is, which may be before messages that the client got from another node.
@@ -220,7 +218,6 @@ impl World {
         }
         if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
             membership.position = Some(position);
-            membership.position_at = membership.position_at.max(self.connections[id].made_at);
             if since.is_none() {
                 membership.from = next;
             }
@@ -228,16 +225,10 @@ impl World {
     }
 
     /// Handles the news that a client may miss messages of a room.
-    fn misses(&mut self, id: usize, room: usize, value: &Value) {
+    fn misses(&mut self, id: usize, room: usize) {
         let client = self.connections[id].client;
-        let membership = self.clients[client].rooms.get(&room);
-        let since = membership.map_or(0, |membership| membership.position_at);
-        if !self.may_have_gap(Target::Room(room), since) {
-            self.wrong(id, "needless news of a gap in a room", value);
-        }
         (self.clients[client].began_anew).insert(Target::Room(room), self.now);
-        // After a division the merge brings all messages, so only those that were dropped may be missed.
-        if self.may_forget(Target::Room(room)) && self.has_floor(Target::Room(room)) {
+        if self.may_forget(Target::Room(room)) && self.floor(Target::Room(room)) > 0 {
             let next = self.ledger.messages.len();
             if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
                 membership.from = membership.from.max(next);
@@ -247,17 +238,20 @@ impl World {
         let last_of = &mut self.clients[client].last_of;
         last_of.retain(|(_, to), _| *to != Target::Room(room));
         if let Some(Place::In { last, .. }) = self.connections[id].places.get_mut(&room) {
-            *last = (String::new(), 0);
+            *last = None;
         }
     }
 
     /// Handles an `error`. The server uses it to tell members of a room that messages are missing.
     pub fn miss_in_room(&mut self, id: usize, value: &Value) {
-        let room = room_of(value);
-        match room {
-            Some(room) if value["code"] == "unknown" => self.misses(id, room, value),
-            _ => self.wrong(id, "an unexpected error", value),
+        let Some(room) = room_of(value).filter(|_| value["code"] == "unknown") else {
+            return self.wrong(id, "an unexpected error", value);
+        };
+        // The gap is behind the position of the node, which may be older than that of the client.
+        if !self.may_have_gap(Target::Room(room), Position::START) {
+            self.wrong(id, "needless news of a gap in a room", value);
         }
+        self.misses(id, room);
     }
 
     /// Handles a message of a room.
@@ -265,7 +259,7 @@ impl World {
         &mut self,
         id: usize,
         (room, number): (usize, usize),
-        position: (String, u64),
+        position: Position,
         value: &Value,
     ) {
         let client = self.connections[id].client;
@@ -274,10 +268,9 @@ impl World {
         }
         match self.connections[id].places.get_mut(&room) {
             Some(Place::In { last, .. }) => {
-                if last.0 == position.0 && last.1 >= position.1 {
-                    return self.wrong(id, "an offset in a room that does not grow", value);
+                if let Some(last) = last.replace(position) {
+                    self.check_step(id, Target::Room(room), (last, position), value);
                 }
-                *last = position.clone();
             }
             Some(Place::Leaving) => {}
             Some(Place::Asked) | None => {
@@ -288,13 +281,6 @@ impl World {
         let own = self.connections[id].waiting.contains_key(&message.id);
         if !message.echo && own && message.attempts == 1 {
             return self.wrong(id, "an unwanted echo", value);
-        }
-        let user = self.clients[client].user;
-        let body = value["body"]["n"].as_u64().unwrap_or(u64::MAX);
-        let body = usize::try_from(body).unwrap_or(usize::MAX);
-        match (self.ledger).is_received(number, client, user, body, self.now) {
-            None => self.check_order(id, number, value),
-            Some(before) => self.check_repeat(id, number, before, value),
         }
         if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
             membership.position = Some(position);
@@ -333,23 +319,12 @@ impl World {
         if nodes.is_empty() {
             return;
         }
-        let is_harmed = nodes.iter().all(|pid| self.was_estranged(*pid, since))
-            || self.is_harmed(Target::Room(room), Harm::Divided, since);
-        if !self.excuse(Excuse::GoneAfterDivision, is_harmed) {
+        self.note_who_is_apart();
+        let was_apart = nodes.iter().all(|pid| self.was_apart(*pid, since))
+            || self.was_apart(self.connections[id].pid, since);
+        if !self.excuse(Excuse::GoneWhileApart, was_apart) {
             self.wrong(id, "a present user reported as gone", value);
         }
-    }
-
-    /// Describes a client that lacks this message of a room.
-    pub fn who_misses(&self, room: usize, number: usize) -> Option<String> {
-        let message = &self.ledger.messages[number];
-        let mut clients = self.clients.iter().enumerate();
-        let missing = clients.find(|(id, client)| {
-            let wants = client.rooms.get(&room).is_some_and(|m| m.from <= number);
-            let own = *id == message.client && !message.echo;
-            wants && !own && !message.received.contains_key(id)
-        });
-        missing.map(|(id, client)| format!("client {id}, whose membership is {:?}", client.rooms))
     }
 
     /// Compares the members of all rooms with the records of all nodes. Describes the first difference.

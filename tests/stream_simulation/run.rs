@@ -11,8 +11,12 @@ use super::scenario::{MODEST, SECOND, Scenario, Workload};
 use super::trace::Trace;
 use super::world::World;
 
-/// Time after the last fault until everything must have settled.
-pub const CALM: u64 = 20 * SECOND;
+/// Time after the last fault until an operator starts the absent members, if the cluster still waits for them.
+const OPERATOR: u64 = 8 * SECOND;
+/// Time after the last fault in which all partitions must be open again. A map in doubt waits 15 s for the end of all leases.
+const RECOVERY: u64 = 45 * SECOND;
+/// Time from then on until everything must have settled.
+pub const CALM: u64 = 19 * SECOND;
 /// Clients stop sending this long before the end of [`CALM`].
 const QUIET: u64 = 8 * SECOND;
 /// Maximum delivery time of a message without faults.
@@ -70,14 +74,35 @@ pub fn run(workload: Workload, seed: u64, shown: bool) -> Result<Run, String> {
 /// A change or check of the world.
 type Step = fn(&mut World);
 
+/// Ends all faults, and runs until all partitions are open.
+fn recover(world: &mut World) {
+    world.calm_down();
+    let start = world.now;
+    while world.ledger.wrong.is_none() {
+        world.run_until(world.now + SECOND);
+        if world.has_recovered() {
+            break;
+        } else if world.now >= start + RECOVERY {
+            let map = world.agreement.log.map();
+            world
+                .ledger
+                .fail(format!("the cluster does not recover: {map:?}"));
+        } else if world.now >= start + OPERATOR {
+            world.start_absent_members();
+        }
+    }
+    world.scenario.end = world.now;
+}
+
 /// Runs a world through the rest of its scenario, and checks it.
 ///
 /// # Errors
 /// Describes the first violation.
 pub fn finish(mut world: World) -> Result<Run, String> {
+    world.run_until(world.scenario.end);
+    recover(&mut world);
     let end = world.scenario.end;
-    let steps: [(u64, Step); 8] = [
-        (end, World::calm_down),
+    let steps: [(u64, Step); 7] = [
         (end + CALM - QUIET, |world| world.quiet = true),
         (end + CALM, World::check_settled),
         (end + CALM, World::last_words),

@@ -8,10 +8,21 @@ use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use ringpost::config::MinCopies;
 use ringpost::ring::Partitions;
 
+use super::ledger::Target;
+
 /// A millisecond. All simulated times are in microseconds.
 pub const MS: u64 = 1_000;
 /// A second.
 pub const SECOND: u64 = 1_000 * MS;
+
+/// What a machine with a data directory has after a crash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskFate {
+    Intact,
+    Lost,
+    /// An earlier state of the directory.
+    Old,
+}
 
 /// A fault or another change of the cluster. Nodes are named by the numbers of their machines.
 #[derive(Debug, Clone)]
@@ -21,8 +32,11 @@ pub enum Fault {
         machine: usize,
         /// The machine loses its power, so other nodes do not see that its connections end.
         silent: bool,
+        disk: DiskFate,
         restart: Option<u64>,
     },
+    /// The coordinator crashes and starts again: at once, or when it has just submitted its next decision.
+    CoordinatorCrash { is_deciding: bool, restart: u64 },
     /// All nodes of a zone lose their power, and others start on their machines after a while.
     ZoneFails { zone: usize, restart: u64 },
     /// All machines lose their power, and start again.
@@ -64,6 +78,7 @@ impl fmt::Display for Fault {
             Self::Crash {
                 machine,
                 silent,
+                disk,
                 restart,
             } => {
                 let how = if *silent {
@@ -71,10 +86,13 @@ impl fmt::Display for Fault {
                 } else {
                     "crashes"
                 };
-                write!(f, "m{machine} {how}")?;
+                write!(f, "m{machine} {how} ({disk:?})")?;
                 restart.map_or(Ok(()), |after| {
                     write!(f, ", and starts again after {} ms", after / MS)
                 })
+            }
+            Self::CoordinatorCrash { is_deciding, .. } => {
+                write!(f, "the coordinator crashes, at a decision: {is_deciding}")
             }
             Self::ZoneFails { zone, restart } => {
                 write!(f, "zone {zone} fails for {} ms", restart / MS)
@@ -121,6 +139,7 @@ impl Fault {
                 Some((*time).max(MS))
             }
             Self::Crash { .. }
+            | Self::CoordinatorCrash { .. }
             | Self::ZoneFails { .. }
             | Self::PowerCut
             | Self::Removal
@@ -176,13 +195,12 @@ pub struct Scenario {
     pub bandwidth: u64,
     /// Time limit for the outcome of a message.
     pub request_timeout: u64,
-    /// A node crashes only when no message is lost with it.
+    /// A node crashes only when the others keep a majority and all data. Then the map must decide on no loss.
     pub careful: bool,
-    /// Live nodes may be reported as down, and the network may split.
-    pub splits: bool,
-    /// A live node may be reported as down, but never two at a time, and only when all copies are complete. The network
-    /// does not split.
-    pub slander: bool,
+    /// Records of the map and their results are sometimes lost, repeated, or seconds late.
+    pub has_unreliable_log: bool,
+    /// `--max-absence`, if it is so short that members are removed during a run.
+    pub max_absence: Option<u64>,
     /// Time limit for all faults.
     pub end: u64,
     pub faults: Vec<(u64, Fault)>,
@@ -208,6 +226,12 @@ impl Scenario {
         Partitions(if self.conversations > 0 { 2 } else { 4 })
     }
 
+    /// Returns all rooms and inboxes.
+    pub fn streams(&self) -> impl Iterator<Item = Target> + use<> {
+        let rooms = (0..self.rooms.max(self.conversations)).map(Target::Room);
+        rooms.chain((0..self.users).map(Target::User))
+    }
+
     /// Returns whether inboxes may be full, and may drop acked messages.
     pub fn may_fill(&self) -> bool {
         self.inbox_max == INBOX_SMALL || self.memory < MEMORY_AMPLE
@@ -228,8 +252,8 @@ impl fmt::Display for Scenario {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms and {} conversations of {}, disks: {}, careful: {}, splits: {}, \
-             slander: {}, {} bytes of memory, one in {} bodies of {} bytes, {} bytes per second",
+            "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms and {} conversations of {}, disks: {}, careful: {}, unreliable log: {}, \
+             max-absence: {:?}, {} bytes of memory, one in {} bodies of {} bytes, {} bytes per second",
             self.nodes,
             self.replicas,
             self.min_copies,
@@ -241,8 +265,8 @@ impl fmt::Display for Scenario {
             self.room_max,
             self.has_disks,
             self.careful,
-            self.splits,
-            self.slander,
+            self.has_unreliable_log,
+            self.max_absence,
             self.memory,
             self.large_one_in,
             self.large_bytes,
@@ -260,8 +284,8 @@ impl Scenario {
     pub fn random(workload: Workload, rng: &mut StdRng) -> Self {
         let nodes = rng.random_range(3..=7);
         let machines = nodes + rng.random_range(0..=2);
-        let splits = rng.random_bool(0.4);
-        let careful = rng.random_bool(0.8);
+        let splits = rng.random_bool(0.6);
+        let careful = rng.random_bool(0.7);
         let end = rng.random_range(12..=40) * SECOND;
         let mut scenario = Self {
             nodes,
@@ -277,7 +301,7 @@ impl Scenario {
             zones: 0,
             rooms: 0,
             conversations: 0,
-            has_disks: false,
+            has_disks: rng.random_bool(0.4),
             has_feed: false,
             room_max: 10_000,
             memory: MEMORY_AMPLE,
@@ -286,13 +310,11 @@ impl Scenario {
             bandwidth: WIDE,
             request_timeout: *[15, 15, 5].choose(rng).unwrap_or(&15) * SECOND,
             careful,
-            splits,
-            slander: false,
+            has_unreliable_log: rng.random_bool(0.3),
+            max_absence: (!careful && rng.random_bool(0.4)).then_some(5 * SECOND),
             end,
             faults: Vec::new(),
         };
-        // An owner without replicas would go on committing while others report it as down.
-        scenario.slander = !splits && scenario.replicas > 1 && rng.random_bool(0.4);
         let mut at = rng.random_range(2 * SECOND..5 * SECOND);
         for machine in nodes..machines {
             let at = rng.random_range(2 * SECOND..end);
@@ -303,13 +325,8 @@ impl Scenario {
         let churn = rng.random_bool(0.25);
         let (within, between) = if churn { (600, 1500) } else { (1500, 6000) };
         while at < end {
-            if scenario.slander && rng.random_bool(0.5) {
-                let group = scenario.slander(rng);
-                let group = group.into_iter().map(|(after, fault)| (at + after, fault));
-                scenario.faults.extend(group);
-            }
             for _ in 0..rng.random_range(1..=3) {
-                let fault = scenario.fault(rng, churn);
+                let fault = scenario.fault(rng, churn, splits);
                 if let Some(time) = fault.hinders_for()
                     && rng.random_bool(0.4)
                 {
@@ -342,7 +359,7 @@ impl Scenario {
         scenario
     }
 
-    /// Adds memory pressure or large bodies, `--min-copies auto`, zones that fail, and removals.
+    /// Adds memory pressure or large bodies, `--min-copies auto`, zones that fail, power cuts, and removals.
     fn vary_storage(&mut self, rng: &mut StdRng) {
         match rng.random_range(0..10) {
             0 | 1 => self.memory = rng.random_range(150_000..600_000),
@@ -361,6 +378,12 @@ impl Scenario {
             self.faults
                 .push((rng.random_range(2 * SECOND..self.end), fault));
         }
+        if self.has_disks {
+            for _ in 0..rng.random_range(0..=2) {
+                let at = rng.random_range(3 * SECOND..self.end - 4 * SECOND);
+                self.faults.push((at, Fault::PowerCut));
+            }
+        }
         if rng.random_bool(0.4) {
             for _ in 0..rng.random_range(1..=8) {
                 self.faults
@@ -369,19 +392,12 @@ impl Scenario {
         }
     }
 
-    /// Replaces the rooms by conversations. Some of these scenarios have disks and power cuts.
+    /// Replaces the rooms by conversations.
     fn converse(&mut self, rng: &mut StdRng) {
         (self.rooms, self.conversations) = (0, rng.random_range(1..=3));
         self.users = rng.random_range(3..=8);
         self.faults
             .retain(|(_, fault)| !matches!(fault, Fault::Removal));
-        self.has_disks = self.careful && rng.random_bool(0.4);
-        if self.has_disks {
-            for _ in 0..rng.random_range(0..=2) {
-                let at = rng.random_range(3 * SECOND..self.end - 4 * SECOND);
-                self.faults.push((at, Fault::PowerCut));
-            }
-        }
     }
 
     /// Lets some nodes leave at the same time as soon as they have joined, again and again. The next owner may then
@@ -402,33 +418,11 @@ impl Scenario {
         }
     }
 
-    /// Returns faults in which a node learns late that others leave and that it is reported as down.
-    fn slander(&self, rng: &mut StdRng) -> Vec<(u64, Fault)> {
-        let machine = rng.random_range(0..self.machines);
-        let late = Fault::Late {
-            machine,
-            by: rng.random_range(500 * MS..1500 * MS),
-            time: rng.random_range(SECOND..4 * SECOND),
-        };
-        let mut group = vec![
-            (0, late),
-            (rng.random_range(0..900 * MS), Fault::FalseDown { machine }),
-        ];
-        let at = rng.random_range(0..600 * MS);
-        for _ in 0..rng.random_range(1..=3) {
-            let goes = Fault::Drain {
-                machine: (machine + rng.random_range(1..self.machines)) % self.machines,
-                restart: rng.random_bool(0.7).then(|| rng.random_range(0..SECOND)),
-            };
-            group.push((at + rng.random_range(0..50 * MS), goes));
-        }
-        group
-    }
-
-    fn fault(&self, rng: &mut StdRng, churn: bool) -> Fault {
+    /// Returns a fault. Only with `splits` may it last so long that a live node is reported as down.
+    fn fault(&self, rng: &mut StdRng, churn: bool, splits: bool) -> Fault {
         let machine = rng.random_range(0..self.machines);
         let to = (machine + rng.random_range(1..self.machines)) % self.machines;
-        let kinds = if self.splits { 13 } else { 8 };
+        let kinds = if splits { 16 } else { 10 };
         let kind = if churn {
             *[0, 6, 6, 7].choose(rng).unwrap_or(&0)
         } else {
@@ -456,11 +450,24 @@ impl Scenario {
                 machine,
                 restart: rng.random_bool(0.4).then(|| rng.random_range(0..SECOND)),
             },
-            8 => Fault::Pause {
-                machine,
-                time: rng.random_range(3 * SECOND..8 * SECOND),
+            8 => Fault::CoordinatorCrash {
+                is_deciding: rng.random(),
+                restart: rng.random_range(0..5 * SECOND),
             },
-            9 | 10 => Fault::FalseDown { machine },
+            9 => Fault::Late {
+                machine,
+                by: rng.random_range(500 * MS..1500 * MS),
+                time: rng.random_range(SECOND..4 * SECOND),
+            },
+            10 | 11 => Fault::Pause {
+                machine,
+                time: long_time(rng),
+            },
+            12 => Fault::FalseDown { machine },
+            13 => Fault::Block {
+                ways: vec![(machine, to)],
+                time: long_time(rng),
+            },
             _ => self.partition(rng),
         }
     }
@@ -469,6 +476,11 @@ impl Scenario {
         Fault::Crash {
             machine: rng.random_range(0..self.machines),
             silent: rng.random(),
+            disk: match rng.random_range(0..4) {
+                0 if self.has_disks => DiskFate::Lost,
+                1 if self.has_disks => DiskFate::Old,
+                _ => DiskFate::Intact,
+            },
             restart: match rng.random_range(0..4) {
                 0 => None,
                 1 | 2 => Some(rng.random_range(0..300 * MS)),
@@ -491,7 +503,13 @@ impl Scenario {
                 }
             }
         }
-        let time = rng.random_range(500 * MS..9 * SECOND);
+        let time = long_time(rng);
         Fault::Block { ways, time }
     }
+}
+
+/// Returns the length of a long fault. Some outlast a lease.
+fn long_time(rng: &mut StdRng) -> u64 {
+    let longest = if rng.random_bool(0.2) { 25 } else { 8 };
+    rng.random_range(SECOND..longest * SECOND)
 }

@@ -7,14 +7,15 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use rand::RngExt as _;
 use ringpost::auth::login::Principal;
-use ringpost::id::{StreamKey, UserId};
+use ringpost::id::UserId;
 use ringpost::protocol::json;
 use ringpost::protocol::{Qos, Recipient, SendMeta, SendRequest};
-use ringpost::router::{Batches, PACED_BYTES, Recovery, Router, SessionConfig};
-use ringpost::store::{PartitionLog, Resume};
+use ringpost::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig, Taken};
+use ringpost::store::Resume;
 use ringpost::websocket::frame;
 
 use super::client::Say;
+use super::reader::parse;
 use super::rooms::room_name;
 use super::scenario::MS;
 use super::world::{Event, Pid, World};
@@ -23,16 +24,15 @@ pub fn user_id(user: usize) -> UserId {
     UserId::new(&format!("u{user}")).expect("a valid name")
 }
 
-/// Passes this node's copy of the stream's partition to `look`, if this node is the owner.
-pub fn owned<R>(
-    router: &Router,
-    key: &StreamKey,
-    look: impl FnOnce(&PartitionLog) -> R,
-) -> Option<R> {
-    let partition = router.topology().view.partition(key.as_str());
-    router.look_at(partition, |machine| {
-        machine.copy().filter(|_| machine.is_owner()).map(look)
-    })
+/// Returns the frames that a node writes.
+fn frames_of(taken: Taken) -> Vec<Bytes> {
+    let batch = taken
+        .into_outgoing()
+        .map(|outgoing| json::encode(&outgoing));
+    let batch: Vec<Bytes> = batch.collect();
+    let frames =
+        (batch.iter()).flat_map(|some| frame::each(some).map(|frame| some.slice_ref(frame)));
+    frames.collect()
 }
 
 impl World {
@@ -54,12 +54,9 @@ impl World {
         match say {
             Say::Hello => self.open(id),
             Say::Send(number) => self.send(id, &router, number),
-            Say::Ack(epoch, offset) => {
-                if let Some(session) = &self.connections[id].session
-                    && let Some(position) = Resume::given(&epoch, offset).position()
-                {
+            Say::Ack(position) => {
+                if let Some(session) = &self.connections[id].session {
                     router.ack(session, position);
-                    self.see_acks(id, &router);
                 }
             }
             Say::Join(name, rooms) => self.ask_to_join(id, &router, &name, rooms),
@@ -108,29 +105,33 @@ impl World {
         }
     }
 
-    /// Records which messages the owner's copy counts as read after an ack.
-    fn see_acks(&mut self, id: usize, router: &Router) {
-        let user = user_id(self.clients[self.connections[id].client].user);
-        if !router.topology().is_mine(user.as_str()) {
-            return;
+    /// Notes the messages that a node has given up. Their sender may never hear of that.
+    fn note_failures(&mut self, frames: &[Bytes]) {
+        const RECEIPT_BYTES_MAX: usize = 500;
+        let short = frames
+            .iter()
+            .filter(|frame| frame.len() < RECEIPT_BYTES_MAX);
+        let failed = short.filter(|frame| memchr::memmem::find(frame, b"\"failed\"").is_some());
+        for receipt in failed.filter_map(parse) {
+            if let Some(number) = receipt["id"].as_str().and_then(|id| self.ledger.find(id)) {
+                self.ledger.messages[number].has_failed = true;
+            }
         }
-        let pid = self.connections[id].pid;
-        let key = StreamKey::Inbox(user);
-        let read = owned(router, &key, |copy| {
-            let stream = copy.stream(&key).into_iter();
-            let entries = stream.flat_map(|stream| {
-                let read = stream.read;
-                stream
-                    .after(0)
-                    .take_while(move |entry| entry.offset <= read)
-            });
-            entries
-                .map(|entry| entry.message.id().to_owned())
-                .collect::<Vec<_>>()
-        });
-        for id in read.into_iter().flatten() {
-            self.ledger.ack_is_taken(&id, pid, self.now);
+    }
+
+    /// Takes the session of a connection that has ended at its node, with what that has not written.
+    pub fn take_session(&mut self, id: usize) -> Option<Arc<Session>> {
+        let session = self.connections[id].session.take()?;
+        let cx = Context::from_waker(Waker::noop());
+        while let Poll::Ready(taken) = session.outbox().poll_take(&cx) {
+            let is_last = taken.is_last;
+            session.outbox().written(taken.bytes);
+            self.note_failures(&frames_of(taken));
+            if is_last {
+                break;
+            }
         }
+        Some(session)
     }
 
     fn open(&mut self, id: usize) {
@@ -145,16 +146,13 @@ impl World {
         }
         let connection = &self.connections[id];
         let client = &self.clients[connection.client];
-        let resume = connection.came_with.as_ref();
         let config = SessionConfig {
             principal: Principal::believed(user_id(client.user)),
             onward: "user=u".into(),
             is_raw: false,
             sees_clients: false,
             needs_subscriptions: false,
-            resume: resume.map_or(Resume::Unread, |(epoch, offset)| {
-                Resume::given(epoch, *offset)
-            }),
+            resume: connection.came_with.map_or(Resume::Unread, Resume::After),
             may_move: client.moves,
             room_positions: Vec::new(),
             recovery: Recovery::Partial,
@@ -168,7 +166,7 @@ impl World {
 
     fn close(&mut self, id: usize) {
         let pid = self.connections[id].pid;
-        let Some(session) = self.connections[id].session.take() else {
+        let Some(session) = self.take_session(id) else {
             return;
         };
         if let Some(process) = self.process_mut(pid) {
@@ -201,9 +199,6 @@ impl World {
                 return;
             }
             let Poll::Ready(taken) = session.outbox().poll_take(&cx) else {
-                if !session.outbox().is_held() {
-                    connection.silent_at = self.now;
-                }
                 return;
             };
             let reads_every = self.clients[connection.client].reads_every;
@@ -222,10 +217,7 @@ impl World {
                 process.router.resume_delivery(&session);
                 self.touch(pid);
             }
-            let batch: Vec<_> = taken.into_outgoing().map(|it| json::encode(&it)).collect();
-            let frames = (batch.iter())
-                .flat_map(|some| frame::each(some).map(|frame| some.slice_ref(frame)));
-            self.deliver(id, frames.collect());
+            self.deliver(id, frames_of(taken));
             if is_last {
                 self.end(id);
                 return;
@@ -234,10 +226,11 @@ impl World {
     }
 
     fn deliver(&mut self, id: usize, frames: Vec<Bytes>) {
+        self.note_failures(&frames);
         let at = self.now + self.rng.random_range(100..10 * MS);
         let connection = &mut self.connections[id];
         connection.heard_at = connection.heard_at.max(at);
-        connection.hears.push_back((connection.silent_at, frames));
+        connection.hears.push_back(frames);
         let after = connection.heard_at - self.now;
         self.after(after, Event::Heard(id));
     }

@@ -4,7 +4,7 @@ use ringpost::store::PartitionLog;
 
 use super::excuses::Excuse;
 use super::gossip::node_id;
-use super::ledger::Target;
+use super::ledger::{Sent, Target};
 use super::server::user_id;
 use super::world::World;
 
@@ -33,7 +33,7 @@ impl World {
                 .ledger
                 .messages
                 .iter()
-                .filter(|it| !it.accepted && !it.refused);
+                .filter(|message| !message.accepted && !message.is_refused());
             let pending = router.pending_sends();
             let may_wait = pending > 0 && open.any(|message| self.is_full(message.to));
             let counts = [
@@ -119,7 +119,7 @@ impl World {
                     if !is_right {
                         wrong.get_or_insert(format!(
                             "{pid:?} should have place {place:?} in {id:?}: {:?}",
-                            machine.config()
+                            machine.entry()
                         ));
                     }
                     let rooms = machine.copy().filter(|_| machine.is_owner()).into_iter();
@@ -155,33 +155,48 @@ impl World {
             }
         }
         for number in 0..self.ledger.messages.len() {
-            let message = &self.ledger.messages[number];
-            if !message.accepted {
+            if !self.ledger.messages[number].accepted {
                 continue;
             }
-            let (missing, is_acked) = match message.to {
-                Target::Room(room) => (self.who_misses(room, number), false),
-                Target::User(user) => {
-                    let devices = self.clients.iter().enumerate();
-                    let mut lacking = devices
-                        .filter(|(id, it)| it.user == user && !message.received.contains_key(id));
-                    let is_lacking = lacking.clone().next().is_some();
-                    let missing = lacking.find(|(_, it)| !it.may_miss(number, message));
-                    (missing.map(|(id, _)| format!("client {id}")), is_lacking)
-                }
-            };
-            let (is_lost, is_removable) = (message.lost, message.removable);
-            match missing {
-                None => _ = self.excuse(Excuse::MissedAcked, is_acked),
-                Some(_) if self.excuse(Excuse::MissedRemoved, is_removable) => {}
-                Some(_) if self.excuse(Excuse::MissedLost, is_lost) => {}
-                Some(missing) => {
+            for id in 0..self.clients.len() {
+                if self.lacks(id, number) && !self.may_lack(id, number) {
                     let message = &self.ledger.messages[number];
-                    let text = format!("accepted, but not received by {missing}: {message:?}");
+                    let text = format!("accepted, but not received by client {id}: {message:?}");
                     return self.ledger.fail(text);
                 }
             }
         }
+    }
+
+    /// Returns true if a message is meant for a client that has not got it.
+    fn lacks(&self, id: usize, number: usize) -> bool {
+        let (client, message) = (&self.clients[id], &self.ledger.messages[number]);
+        let is_meant = match message.to {
+            Target::User(user) => user == client.user,
+            Target::Room(room) => {
+                let membership = client.rooms.get(&room);
+                membership.is_some_and(|membership| membership.from <= number)
+                    && (message.echo || message.client != id)
+            }
+        };
+        is_meant && !message.received.contains_key(&id)
+    }
+
+    fn may_lack(&mut self, id: usize, number: usize) -> bool {
+        let (client, message) = (&self.clients[id], &self.ledger.messages[number]);
+        let Sent {
+            to,
+            made_at,
+            removable,
+            ..
+        } = *message;
+        let is_acked = client.may_miss(number, message);
+        let mut losses = self.losses(to).iter().map(|loss| loss.decided_at);
+        let is_announced = losses
+            .any(|lost_at| made_at <= lost_at && client.began_anew.get(&to) >= Some(&lost_at));
+        self.excuse(Excuse::MissedAcked, is_acked)
+            || self.excuse(Excuse::MissedRemoved, removable)
+            || self.excuse(Excuse::MissedLost, is_announced)
     }
 
     /// Lets every client send one more message.

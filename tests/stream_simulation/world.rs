@@ -8,19 +8,21 @@ use std::sync::Arc;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use ringpost::router::PeerLink;
+use ringpost::store::Offset;
 
+use super::agreement::Agreement;
 use super::client::{Client, Connection};
 use super::clock::VirtualClock;
 use super::conversations::Chat;
-use super::excuses::{Excuses, Harms};
+use super::excuses::Excuses;
 use super::feed::Backend;
 use super::gossip::{Record, Rings};
-use super::ledger::Ledger;
+use super::ledger::{Ledger, Target};
 use super::network::{Intake, Stream};
 use super::node::{Machine, Process};
+use super::order::Order;
 use super::removals::Removal;
 use super::scenario::{Fault, MS, SECOND, Scenario};
-use super::serving::Looks;
 use super::trace::Trace;
 
 /// A node, identified by its machine and the number of its start there.
@@ -48,6 +50,8 @@ pub enum Event {
     Detect(usize),
     Removal(usize),
     CheckRemoved,
+    NoteWhoIsApart,
+    Agree,
     Backend,
     // A node.
     Tick(Pid),
@@ -73,7 +77,6 @@ pub enum Event {
     Lost(usize),
     // Clients.
     Wake(usize),
-    Leave(usize),
     Said(usize),
     Heard(usize),
     Dropped(usize),
@@ -114,6 +117,7 @@ pub struct World {
     pub trace: Trace,
     pub machines: Vec<Machine>,
     pub rings: Rings,
+    pub agreement: Agreement,
     /// Ways between machines that are blocked.
     pub blocked: BTreeSet<(usize, usize)>,
     /// Ways between machines with their additional latency.
@@ -129,16 +133,14 @@ pub struct World {
     pub chat: Chat,
     /// One for each consumer of the feed.
     pub backends: [Backend; 2],
-    pub looks: Looks,
     pub removals: Vec<Removal>,
-    pub harms: Harms,
+    /// The order of each stream after so many losses.
+    pub orders: BTreeMap<(Target, usize), Order>,
+    /// How far each stream had dropped messages when the last node ended.
+    pub floors: BTreeMap<Target, Offset>,
+    /// Last time when a node could not talk to some other running one.
+    pub apart_at: BTreeMap<Pid, u64>,
     pub excuses: Excuses,
-    /// Number of nodes that may still crash before new copies have to be made.
-    pub budget: usize,
-    /// True from a crash until all copies have been made again.
-    pub wounded: bool,
-    /// No node ends before this time, because the cluster has had a power cut.
-    pub recovers_until: u64,
     /// True after the last fault. Clients then stay connected.
     pub calm: bool,
     /// True when clients send no new messages.
@@ -163,9 +165,9 @@ impl World {
                 replicas: scenario.replicas,
                 zones: scenario.zones,
                 has_disks: scenario.has_disks,
-                min_copies: scenario.min_copies,
                 views: BTreeMap::new(),
             },
+            agreement: Agreement::new(&scenario, seed),
             blocked: BTreeSet::new(),
             slow: Vec::new(),
             late: Vec::new(),
@@ -175,13 +177,11 @@ impl World {
             ledger: Ledger::default(),
             chat: Chat::default(),
             backends: Default::default(),
-            looks: Looks::default(),
             removals: Vec::new(),
-            harms: Harms::default(),
+            orders: BTreeMap::new(),
+            floors: BTreeMap::new(),
+            apart_at: BTreeMap::new(),
             excuses: Excuses::new(),
-            budget: 0,
-            wounded: false,
-            recovers_until: 0,
             calm: false,
             quiet: false,
             queue: BinaryHeap::new(),
@@ -196,6 +196,8 @@ impl World {
             world.after(at, Event::Fault(fault));
         }
         world.after(SECOND, Event::CheckRemoved);
+        world.after(SECOND, Event::NoteWhoIsApart);
+        world.after(0, Event::Agree);
         world.make_clients();
         world.make_conversations();
         world
@@ -213,21 +215,18 @@ impl World {
 
     /// Runs until `end` or until the first violation.
     pub fn run_until(&mut self, end: u64) {
-        while let Some(Reverse(next)) = self.queue.pop() {
+        while self.ledger.wrong.is_none() {
+            let Reverse(next) = self.queue.pop().expect("some events repeat for ever");
             if next.at > end {
                 self.queue.push(Reverse(next));
-                break;
+                self.now = end;
+                return self.clock.set(end);
             }
             self.now = self.now.max(next.at);
             self.clock.set(self.now);
             self.trace.step(self.now);
             self.happen(next.event);
-            if self.ledger.wrong.is_some() {
-                return;
-            }
         }
-        self.now = end;
-        self.clock.set(end);
     }
 
     fn happen(&mut self, event: Event) {
@@ -253,6 +252,11 @@ impl World {
                 self.check_removed();
                 self.after(SECOND, Event::CheckRemoved);
             }
+            Event::NoteWhoIsApart => {
+                self.note_who_is_apart();
+                self.after(250 * MS, Event::NoteWhoIsApart);
+            }
+            Event::Agree => self.agree(),
             Event::Backend => self.run_backends(),
             Event::Sync(pid) => self.sync(pid),
             Event::Tick(pid) => self.tick(pid),
@@ -283,7 +287,6 @@ impl World {
             Event::Silent(stream) => self.is_it_silent(stream),
             Event::Lost(stream) => self.stream_lost(stream),
             Event::Wake(client) => self.wake(client),
-            Event::Leave(connection) => self.leave_connection(connection),
             Event::Said(connection) => self.said(connection),
             Event::Heard(connection) => self.heard(connection),
             Event::Dropped(connection) => self.dropped(connection),
@@ -319,10 +322,11 @@ impl World {
             | Event::Detect(_)
             | Event::Removal(_)
             | Event::CheckRemoved
+            | Event::NoteWhoIsApart
+            | Event::Agree
             | Event::Backend
             | Event::Silent(_)
             | Event::Wake(_)
-            | Event::Leave(_)
             | Event::Heard(_)
             | Event::Dropped(_) => None,
         }
@@ -343,8 +347,11 @@ impl World {
     }
 
     /// Returns all running nodes.
+    pub fn processes(&self) -> impl Iterator<Item = &Process> {
+        (self.machines.iter()).filter_map(|machine| machine.process.as_ref())
+    }
+
     pub fn pids(&self) -> Vec<Pid> {
-        let processes = self.machines.iter().filter_map(|m| m.process.as_ref());
-        processes.map(|process| process.pid).collect()
+        self.processes().map(|process| process.pid).collect()
     }
 }

@@ -63,6 +63,17 @@ impl Cluster {
         self
     }
 
+    /// Makes only the first nodes the seeds of all. They then found their map without waiting for the others.
+    #[must_use]
+    pub fn with_seeds(mut self, count: usize) -> Self {
+        let peers = self.nodes[..count].iter().map(|node| node.peer.to_string());
+        let seeds = peers.collect::<Vec<_>>().join(",");
+        for node in &mut self.nodes {
+            node.seeds.clone_from(&seeds);
+        }
+        self
+    }
+
     /// Gives each current node its own data directory. Takes effect at the next start.
     #[must_use]
     pub fn with_disks(mut self, sync: &str) -> Self {

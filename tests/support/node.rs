@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::view::View;
-use super::wait::{PATIENCE, wait_until};
+use super::wait::{PATIENCE, promised, wait_until};
 use super::{http, process};
 
 /// The program under test.
@@ -214,6 +214,25 @@ impl Node {
         let answer = answer.expect("the node answers");
         assert_eq!(answer.status, 200, "{}", answer.text());
         answer.json()
+    }
+
+    /// Waits until the node is ready for clients. After a map in doubt, that takes the 15 s in which old leases end.
+    #[track_caller]
+    pub fn wait_ready(&self) {
+        let what = format!("{} is ready", self.id);
+        wait_until(promised(3 * PATIENCE), &what, || {
+            self.get_admin("/readyz").status == 200
+        });
+    }
+
+    /// Waits until the node is not ready because it has no majority. It has closed its sessions then.
+    #[track_caller]
+    pub fn wait_cut_off(&self) {
+        let what = format!("{} has no majority", self.id);
+        wait_until(promised(3 * PATIENCE), &what, || {
+            let ready = self.get_admin("/readyz");
+            ready.status == 503 && ready.text().contains("no majority")
+        });
     }
 
     /// Returns the user's owner, as this node sees it. The user must be URL-encoded.

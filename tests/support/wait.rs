@@ -23,8 +23,10 @@ fn slack() -> u32 {
     })
 }
 
-/// Time between two checks of a condition.
-const POLL: Duration = Duration::from_millis(10);
+/// Time between two checks of a condition: a twentieth of the wait so far, within these bounds. The checks take processor time
+/// from the nodes that they wait for.
+const POLL_MIN: Duration = Duration::from_millis(10);
+const POLL_MAX: Duration = Duration::from_millis(100);
 
 /// Number of running clusters in this process.
 static RUNNING: Mutex<u32> = Mutex::new(0);
@@ -57,7 +59,7 @@ pub fn within(deadline: Duration, mut condition: impl FnMut() -> bool) -> Option
             return Some(start.elapsed());
         }
         let left = deadline.checked_sub(start.elapsed())?;
-        thread::sleep(POLL.min(left));
+        thread::sleep((start.elapsed() / 20).clamp(POLL_MIN, POLL_MAX).min(left));
     }
 }
 

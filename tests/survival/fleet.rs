@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use crate::ledger::{Ledger, Numbered, Promises};
+use crate::ledger::{Ledger, Numbered, Sends};
 use crate::random::Random;
 use crate::support::{Client, PATIENCE, wait_until, within};
 use crate::user::{Habit, Shared, User, name};
@@ -74,7 +74,7 @@ impl Fleet {
 
     /// Connects the absent users, stops new sends and waits for the outstanding messages. Then checks the promises.
     #[track_caller]
-    pub fn finish(mut self, promises: Promises) {
+    pub fn finish(mut self, sends: Sends) {
         self.shared.sending.store(false, Ordering::Relaxed);
         (PRESENT..PRESENT + ABSENT).for_each(|user| self.add(user));
         let start = Instant::now();
@@ -92,7 +92,7 @@ impl Fleet {
             start.elapsed(),
             ledger.summary()
         );
-        let mut faults = ledger.faults(promises);
+        let mut faults = ledger.faults(sends);
         for (user, missing) in ledger.missing() {
             faults.push(self.look_for(user, &missing));
         }

@@ -37,13 +37,12 @@ pub struct Record {
 #[derive(Debug)]
 pub struct Ledger(Vec<Mutex<Record>>);
 
-/// Promises that a scenario checks in addition to "no accepted message is lost".
-#[derive(Debug, Clone, Copy)]
-pub struct Promises {
-    /// Each recipient gets the messages of one sender in order.
-    pub ordered: bool,
-    /// No client gets a repeat or `"recovered":false`, and every message is accepted.
-    pub seamless: bool,
+/// What a scenario promises to senders. In all of them, accepted messages arrive once and in order, and no client gets
+/// `"recovered":false`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sends {
+    AllAccepted,
+    MayFail,
 }
 
 impl Ledger {
@@ -89,7 +88,7 @@ impl Ledger {
     }
 
     /// Returns all broken promises, as sentences.
-    pub fn faults(&self, promises: Promises) -> Vec<String> {
+    pub fn faults(&self, sends: Sends) -> Vec<String> {
         let mut faults = Vec::new();
         for (user, missing) in self.missing() {
             faults.push(format!(
@@ -119,12 +118,8 @@ impl Ledger {
                     "u{user} got message {number} from u{from}, which was not accepted"
                 ));
             }
-            if promises.ordered {
-                faults.extend(self.disorder(user));
-            }
-            if promises.seamless {
-                faults.extend(self.seams(user));
-            }
+            faults.extend(self.disorder(user));
+            faults.extend(self.seams(user, sends));
         }
         faults
     }
@@ -145,7 +140,7 @@ impl Ledger {
         faults
     }
 
-    fn seams(&self, user: usize) -> Vec<String> {
+    fn seams(&self, user: usize, sends: Sends) -> Vec<String> {
         let record = self.of(user);
         let mut faults = Vec::new();
         if record.repeats > 0 {
@@ -154,7 +149,7 @@ impl Ledger {
         if record.gaps > 0 {
             faults.push(format!("u{user} got recovered:false {} times", record.gaps));
         }
-        if !record.failed.is_empty() {
+        if sends == Sends::AllAccepted && !record.failed.is_empty() {
             faults.push(format!("sends of u{user} failed: {:?}", record.failed));
         }
         faults

@@ -18,7 +18,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use fleet::{Fleet, PROBES};
-use ledger::Promises;
+use ledger::Sends;
 use random::Random;
 use support::{Client, Cluster, PATIENCE, Signal, promised, turn, wait_until};
 
@@ -29,11 +29,6 @@ const TAKEN_OVER: Duration = Duration::from_secs(if cfg!(debug_assertions) { 20 
 const COPIED: Duration = Duration::from_secs(20);
 /// Maximum time until a node has ended after a SIGTERM.
 const DRAINED: Duration = Duration::from_secs(10);
-
-const ALL: Promises = Promises {
-    ordered: true,
-    seamless: true,
-};
 
 /// Returns the number of rounds on one cluster.
 fn rounds(usual: usize) -> usize {
@@ -122,7 +117,7 @@ fn survives_kills(nodes: usize, usual: usize) {
         );
         assert!(taken_over < TAKEN_OVER, "{taken_over:?}");
     }
-    fleet.finish(ALL);
+    fleet.finish(Sends::AllAccepted);
 }
 
 #[test]
@@ -158,7 +153,7 @@ fn killing_all_nodes_at_once_loses_no_accepted_message() {
             "round {round}: all nodes killed after {accepted} messages, settled after {settled:?}"
         );
     }
-    fleet.finish(ALL);
+    fleet.finish(Sends::AllAccepted);
 }
 
 /// Restarts one node after another. Each node drains first.
@@ -187,7 +182,7 @@ fn clients_do_not_notice_a_rolling_restart() {
     for _ in 0..rounds(1) {
         restart_all(&mut cluster);
     }
-    fleet.finish(ALL);
+    fleet.finish(Sends::AllAccepted);
 }
 
 #[test]
@@ -207,7 +202,7 @@ fn a_rolling_restart_changes_the_number_of_copies() {
         let id = format!("{copies}-copies");
         assert_eq!(sender.store_accepted("away", &id, "1"), copies);
     }
-    fleet.finish(ALL);
+    fleet.finish(Sends::AllAccepted);
 }
 
 #[test]
@@ -235,5 +230,5 @@ fn nodes_join_and_leave_under_load() {
             "round {round}: joined in {joined:?}, {owned} users moved in {moved:?}, left in {left:?}"
         );
     }
-    fleet.finish(ALL);
+    fleet.finish(Sends::AllAccepted);
 }

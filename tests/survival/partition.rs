@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::fleet::Fleet;
-use crate::ledger::Promises;
+use crate::ledger::Sends;
 use crate::random::Random;
 use crate::rounds;
 use crate::support::cluster::log_directory;
@@ -22,23 +22,17 @@ const IDS: [&str; NODES] = ["n1", "n2", "n3"];
 const HEALED: Duration = Duration::from_secs(10);
 /// Maximum time until all nodes notice the partition: the time for a crash, and timeouts of connections.
 const NOTICED: Duration = Duration::from_secs(15);
-/// Maximum time until streams that both sides have written are merged and copied.
-const MERGED: Duration = Duration::from_secs(20);
-/// Number of messages that each node accepts before the partition ends.
-const ALONE: u64 = 100;
+/// Maximum time until the node that was cut off has its partitions and copies again.
+const COPIED: Duration = Duration::from_secs(20);
+/// Number of messages that each working node accepts before a fault ends.
+const MEANWHILE: u64 = 100;
 /// Environment variable with the nodes' addresses, for the process of the fleet.
 const NODES_VARIABLE: &str = "RINGPOST_TEST_FLEET_NODES";
 const READY: &str = "the fleet is in";
 
-/// After a partition, clients may see gaps, repeats and another order. No accepted message may be lost.
-const OF_BOTH_SIDES: Promises = Promises {
-    ordered: false,
-    seamless: false,
-};
-
 #[test]
-fn messages_accepted_on_both_sides_of_a_partition_arrive() {
-    // By default a node that is alone accepts nothing.
+fn only_the_majority_accepts_messages_in_a_partition_and_all_arrive_in_order() {
+    // Not even a node that needs no second copy may go on alone.
     under_load(Network::new, &["--min-copies", "1"], |network| {
         let one_and_two: Vec<Way> = vec![(0, 1), (1, 0), (0, 2), (2, 0)];
         for round in 0..rounds(1) {
@@ -57,19 +51,18 @@ fn messages_accepted_on_both_sides_of_a_partition_arrive() {
                     .unwrap_or(0)
             };
             let before = [0, 1, 2].map(accepted);
-            wait_until(3 * PATIENCE, "all nodes accept messages", || {
-                [0, 1, 2]
-                    .iter()
-                    .all(|&index| accepted(index) >= before[index] + ALONE)
+            wait_until(3 * PATIENCE, "n2 and n3 accept messages", || {
+                (1..NODES).all(|index| accepted(index) >= before[index] + MEANWHILE)
             });
+            assert_eq!(accepted(0), before[0], "n1 has accepted messages alone");
             assert!(network.dropped() > 0, "the partition has dropped no frames");
             network.heal();
             let healed = wait_until(promised(HEALED), "all nodes see each other again", || {
                 agree(&network.views(), &IDS)
             });
-            let merged = wait_settled(network, promised(MERGED));
+            let copied = wait_settled(network, promised(COPIED));
             println!(
-                "round {round}: noticed after {noticed:?}, healed in {healed:?}, merged after {merged:?}"
+                "round {round}: noticed after {noticed:?}, healed in {healed:?}, copied after {copied:?}"
             );
         }
     });
@@ -84,7 +77,8 @@ fn messages_go_through_the_third_node_while_the_frames_between_two_are_dropped()
             let relayed = wait_until(promised(NOTICED), "both links are relayed", || {
                 metrics("ringpost_links_relayed") == [Some(1); 2]
             });
-            let enough = metrics("ringpost_accepted_total").map(|count| count.map(|it| it + ALONE));
+            let enough =
+                metrics("ringpost_accepted_total").map(|count| count.map(|it| it + MEANWHILE));
             wait_until(3 * PATIENCE, "both nodes accept messages", || {
                 let accepted = metrics("ringpost_accepted_total");
                 accepted[0] >= enough[0] && accepted[1] >= enough[1]
@@ -201,5 +195,5 @@ fn fleet() {
     let mut line = String::new();
     let read = std::io::stdin().read_line(&mut line);
     assert_eq!(read.ok().zip(Some(line.as_str())), Some((7, "finish\n")));
-    fleet.finish(OF_BOTH_SIDES);
+    fleet.finish(Sends::MayFail);
 }

@@ -11,9 +11,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::fleet::Fleet;
+use crate::ledger::Sends;
 use crate::random::Random;
 use crate::support::{Cluster, Node, Signal, holds_for, promised, skipped, wait_until};
-use crate::{ALL, COPIED, DRAINED, cluster_flags, rounds};
+use crate::{COPIED, DRAINED, cluster_flags, rounds};
 
 /// Host name in the only seed of all nodes.
 const NAME: &str = "ringpost-peers";
@@ -21,7 +22,7 @@ const NAME: &str = "ringpost-peers";
 const FEW: usize = 3;
 /// Number of nodes in between.
 const MANY: usize = 5;
-/// After this time, a node that finds no other node assumes that it is the first one of its cluster.
+/// After this time, a node that finds no other node gives another reason why it is not ready.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Path of the nodes' hosts file.
@@ -133,7 +134,7 @@ fn scaling_from_three_nodes_to_five_and_back_loses_no_message() {
             start.elapsed()
         );
     }
-    fleet.finish(ALL);
+    fleet.finish(Sends::AllAccepted);
 }
 
 #[test]
@@ -154,12 +155,12 @@ fn a_node_that_reaches_only_itself_among_its_seeds_waits_for_others() {
         let answer = alone.get_admin("/readyz");
         let waits = answer.status == 503
             && String::from_utf8_lossy(&answer.body).contains("no other node has answered");
-        // The node stops waiting after its grace period, and this machine may be slow.
+        // The reason changes after the grace period, and this machine may be slow.
         waits || start.elapsed() >= GRACE
     });
-    wait_until(promised(COPIED), "the node becomes ready", || {
-        alone.get_admin("/readyz").status == 200
-    });
+    alone.wait_cut_off();
+    cluster.start_in_order(&[1]);
+    cluster.wait_settled(promised(COPIED));
 }
 
 #[test]

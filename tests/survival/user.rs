@@ -167,16 +167,18 @@ impl User {
                 return None;
             }
         }
-        let position = Position::of(&welcome);
         self.record(|record| {
             record.connects += 1;
             record.last = welcome.to_string();
             record.gaps += u64::from(welcome["recovered"] == false);
         });
-        if welcome.get("recovered").is_some() != self.position.is_some() {
-            self.wrong(format!("resumed from {:?}, got {welcome}", self.position));
+        // While the inbox is unavailable, the welcome has no position, and the client keeps its own.
+        if welcome.get("epoch").is_some() {
+            if welcome.get("recovered").is_some() != self.position.is_some() {
+                self.wrong(format!("resumed from {:?}, got {welcome}", self.position));
+            }
+            self.position = Some(Position::of(&welcome));
         }
-        self.position = Some(position);
         if Habit::of(self.me) == Habit::Restless {
             self.stays_until = Some(Instant::now() + self.random.up_to(STAY));
         }

@@ -18,7 +18,8 @@ describe("in a browser", { skip: withoutBrowser }, () => {
   let sender;
 
   before(async () => {
-    cluster = await Cluster.start(3);
+    // A majority is left after one node has drained and another one is killed.
+    cluster = await Cluster.start(4);
     page = await Page.open();
     const urls = cluster.nodes.map(({ url }) => url);
     sender = listen({ url: urls, user: await cluster.userOf(cluster.nodes[0], "sender"), backoffMaxMs: 1_000 });

@@ -11,7 +11,7 @@ metadata:
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ .Values.nodes }}
-  # All pods start at once. Otherwise the first one would wait for ever for a second one (min_members).
+  # All pods start at once. Otherwise the first one would wait for ever for a majority.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate
@@ -140,7 +140,7 @@ spec:
               port: admin
             periodSeconds: 1
             failureThreshold: 600
-          # A node is ready when it has found another one, has taken over all its users, and does not drain. A rolling
+          # A node is ready when it has a majority, has taken over all its users, and does not drain. A rolling
           # update waits for that.
           readinessProbe:
             httpGet:

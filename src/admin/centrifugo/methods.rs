@@ -1,6 +1,7 @@
 //! Carries out commands, by way of the backend service.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
@@ -37,18 +38,21 @@ pub(super) struct Call<'a> {
     service: &'a BackendService,
     sender: UserId,
     trace: Option<TraceContext>,
+    /// When the node read the head of the request.
+    read_at: Duration,
     /// Bytes that the queries of this call have read so far.
     result_bytes: AtomicUsize,
 }
 
 impl<'a> Call<'a> {
     /// Begins a call. Its messages belong to `trace`.
-    pub fn new(admin: &'a Admin, trace: Option<TraceContext>) -> Self {
+    pub fn new(admin: &'a Admin, trace: Option<TraceContext>, read_at: Duration) -> Self {
         Self {
             admin,
             service: &admin.service,
             sender: UserId::new(BACKEND_USER).expect("the name is valid"),
             trace,
+            read_at,
             result_bytes: AtomicUsize::new(0),
         }
     }
@@ -60,7 +64,14 @@ impl<'a> Call<'a> {
         if command.is_query() {
             self.count_result(0)?;
         }
-        self.result_of(command).await
+        let is_change = !command.is_query()
+            && !matches!(command, Command::PresenceStats(_) | Command::Refused(_));
+        let result = self.result_of(command);
+        if is_change {
+            self.service.unless_stale(self.read_at, result).await?
+        } else {
+            result.await
+        }
     }
 
     /// The future is boxed, so that the waiting commands of a batch stay small.
@@ -86,7 +97,10 @@ impl<'a> Call<'a> {
                 Command::History(it) => self.history(&it).await,
                 Command::HistoryRemove(it) => {
                     let removal = Removal::AllIn(self.stream(it.channel.as_deref())?);
-                    self.service.remove(&removal).await.map_err(unanswered)?;
+                    self.service
+                        .remove(&removal, None)
+                        .await
+                        .map_err(unanswered)?;
                     Ok(encoded(&Empty {}))
                 }
                 Command::Channels(it) => self.channels(given(it.pattern.as_deref())).await,

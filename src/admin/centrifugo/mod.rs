@@ -107,13 +107,14 @@ impl Admin {
         let wants_status =
             single(request.headers(), "x-centrifugo-error-mode") == Some("transport");
         let trace = trace_of(request.headers());
+        let read_at = self.router.since_start();
         let slot = Arc::clone(&self.centrifugo_calls.0).acquire_owned().await;
         let body = self.body(&mut request.into_body()).await?;
 
         // A backend that does not wait for the answer must not get half a broadcast, so the call has a task of its own.
         let (admin, (sender, answer)) = (Arc::clone(self), oneshot::channel());
         self.tasks.spawn(async move {
-            let call = Call::new(&admin, trace);
+            let call = Call::new(&admin, trace, read_at);
             // The backend may have closed its connection.
             let _ = sender.send(respond(&call, form, &body, wants_status).await);
             drop(slot);

@@ -9,7 +9,9 @@ import { LATE_MS } from "./stats.js";
  *   id: string, generation: number, state: string, draining: boolean, url: string, peer: string, weight: number, share: number,
  *   zone?: string, under_replicated: number,
  * }} Member
+ * @typedef {{ total: number, unavailable: number, waiting_for: Record<string, number>, copying: Record<string, number> }} Partitions
  * @typedef {{ node: string, members: Member[], warnings?: string[], failed_seeds?: { seed: string, reason: string }[] }} Cluster
+ * @typedef {{ node: string, coordinator?: string, voters: string[], majority: boolean, absent: string[], partitions: Partitions }} PartitionMap
  */
 
 const SEVERITIES = ["critical", "warning", "info"];

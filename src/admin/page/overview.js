@@ -8,6 +8,7 @@ import { brief, bytes, duration, moment, nodeName, NONE, panel, rate, table, tot
 
 /**
  * @typedef {import("./attention.js").Member} Member
+ * @typedef {import("./attention.js").PartitionMap} PartitionMap
  * @typedef {import("./stats.js").Sample} Sample
  * @typedef {import("./stats.js").Stats} Stats
  */
@@ -31,12 +32,32 @@ byId("charts").append(...Object.values(charts).map(({ element }) => element));
 /** The error codes in the order of their appearance, so that each keeps its colour. @type {Set<string>} */
 const seenCodes = new Set();
 
-/** @param {import("./attention.js").Cluster} cluster @param {Stats} stats */
+/** @param {import("./attention.js").Cluster & PartitionMap} cluster @param {Stats} stats */
 export function drawOverview(cluster, stats) {
   drawTotals(cluster.members, stats);
   drawAlerts(alertsOf(cluster, stats));
   drawCharts(cluster.members, stats);
   drawNodes(cluster.members, stats);
+  drawMap(cluster);
+}
+
+/** @param {PartitionMap} map */
+function drawMap(map) {
+  const { total, unavailable, waiting_for, copying } = map.partitions;
+  /** @param {Record<string, number>} counts @param {string} word */
+  const byNode = (counts, word) => Object.entries(counts).map(([id, number]) => `${count(number)} ${word} ${id}`);
+  const waiting = [`${count(unavailable)} of ${count(total)}`, ...byNode(waiting_for, "wait for")].join(", ");
+  /** @type {import("./widgets.js").Column<PartitionMap>[]} */
+  const columns = [
+    ["Coordinator", ({ coordinator }) => coordinator ?? NONE],
+    ["Voters", ({ voters }) => voters.join(", ") || NONE],
+    ["Majority", ({ majority }) => make("span", majority ? "good" : "bad", majority ? "yes" : "no")],
+    ["Absent", ({ absent }) => absent.join(", ") || NONE],
+    ["Unavailable partitions", () => make("span", unavailable ? "bad" : "", waiting)],
+    ["Being copied", () => byNode(copying, "to").join(", ") || NONE],
+  ];
+  const two = map.voters.length === 2 ? " A cluster of two stops storing when one node dies." : "";
+  update(byId("map"), panel("Partition map", `As ${map.node} sees it.${two}`, table([map], columns)));
 }
 
 /** @param {Member[]} members */

@@ -12,6 +12,8 @@ use ringpost::{Config, Node, StartError};
 use serde::Serialize;
 use tokio::sync::watch;
 
+use super::recovery::{Census, assist};
+
 /// The cluster's name, which seeds the ring. With it the page's first users, alice and bob, have different owners,
 /// and their first conversation has a third one.
 pub const CLUSTER: &str = "demo-7";
@@ -95,10 +97,13 @@ impl Cluster {
         self.start_node(machine.ok_or(ClusterError::Full)?).await
     }
 
-    /// Starts a node. Its seeds are all nodes in the cluster, since any of them may be down.
+    /// Starts a node. Its seeds are the nodes that run. If there are none, it founds a cluster at once.
     pub async fn start_node(&self, machine: &Machine) -> Result<(), ClusterError> {
         let mut config = machine.config.clone();
-        let seeds = self.machines().chain([machine]);
+        let running = self
+            .machines()
+            .filter(|other| other.state() != State::Stopped);
+        let seeds = running.chain([machine]);
         config.seeds = seeds.map(|it| it.config.peer_listen.to_string()).collect();
         // If the node runs already, its ports are taken.
         let node = Node::start(config).await;
@@ -107,8 +112,27 @@ impl Cluster {
             error: Box::new(error),
         })?;
         machine.state.send_replace(State::Running);
-        tokio::spawn(run(node, machine.state.clone()));
+        tokio::spawn(run(node, machine.state.clone(), self.census()));
         Ok(())
+    }
+
+    /// Returns a function that says which nodes run at the moment of its call.
+    fn census(&self) -> impl Fn() -> Census + Send + Sync + use<> {
+        let watched = |machine: &Machine| (machine.config.id.clone(), machine.state.subscribe());
+        let states: Vec<_> = self.0.iter().map(watched).collect();
+        move || {
+            let mut census = Census::default();
+            for (id, state) in &states {
+                match *state.borrow() {
+                    State::Absent => {}
+                    State::Running | State::Stopping | State::Killed => {
+                        census.running.push(id.clone());
+                    }
+                    State::Stopped => census.ended.push(id.clone()),
+                }
+            }
+            census
+        }
     }
 }
 
@@ -173,14 +197,18 @@ impl Machine {
 }
 
 /// Waits until a node ends by itself, by a drain or by a kill.
-async fn run(node: Node, state: watch::Sender<State>) {
+async fn run(node: Node, state: watch::Sender<State>, census: impl Fn() -> Census) {
     let (mut stops, mut kills) = (state.subscribe(), state.subscribe());
     let drained = async {
-        drop(stops.wait_for(|state| *state == State::Stopping).await);
+        tokio::select! {
+            () = async { drop(stops.wait_for(|state| *state == State::Stopping).await) } => {}
+            () = node.dismissed() => {}
+        }
         node.drain().await;
     };
     tokio::select! {
         () = drained => {}
+        never = assist(&node, census) => match never {},
         _ = kills.wait_for(|state| *state == State::Killed) => {}
         Err(error) = node.wait() => tracing::error!(%error, "a node has ended by itself"),
     }

@@ -8,6 +8,7 @@ mod assistant;
 mod cluster;
 mod desk;
 mod page;
+mod recovery;
 
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -241,7 +241,7 @@ fn a_refused_duration_is_shown_in_the_largest_unit_that_divides_it() {
     for text in ["366d", "8761h", "525601m", "31536001s", "999ms", "0s"] {
         let time = crate::config::parse_duration(text).unwrap();
         refused("max-absence", &format!("= {text}"), |config| {
-            config.max_absence = time;
+            config.max_absence = Some(time);
         });
     }
 }

@@ -220,7 +220,7 @@ impl Opening {
             followed: Vec::new(),
             deferred: Vec::new(),
             readings: Readings::default(),
-            inbox: Inbox::new(inbox_position(connect, &principal.user).is_some()),
+            inbox: Inbox::new(inbox_position(connect, &principal.user)),
             nonce: rand::random(),
             unnumbered: 0,
         };

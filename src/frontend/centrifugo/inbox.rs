@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use super::positions::Place;
-use crate::store::Position;
+use crate::store::{Position, Resume};
 
 /// A message is followed by a ping at once, unless there was such a ping within this time. So a page that is loaded again
 /// can get the messages of its last second again, and a busy client answers one more ping each second.
@@ -17,8 +17,8 @@ const UNCONFIRMED_MAX: usize = 32;
 pub(super) struct Inbox {
     /// The position after the last message that was sent.
     pub sent: Option<Place>,
-    /// The client has given a position, and must be told whether it has recovered from there.
-    pub is_recovering: bool,
+    /// The position that the client has given. It must be told whether it has recovered from there.
+    pub given: Option<Resume>,
     /// The client has been told that a session of its user has begun or ended.
     pub follows_sessions: bool,
     pings: usize,
@@ -33,9 +33,9 @@ pub(super) struct Inbox {
 
 impl Inbox {
     /// Creates the state of a client that has nothing yet.
-    pub fn new(is_recovering: bool) -> Self {
+    pub fn new(given: Option<Resume>) -> Self {
         Self {
-            is_recovering,
+            given,
             ..Self::default()
         }
     }

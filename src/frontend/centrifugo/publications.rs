@@ -37,7 +37,8 @@ impl Encoder<'_> {
             }
         };
         let (format, mut start) = (self.client.format, first.position);
-        if before.is_some_and(|it| it.position.epoch != start.epoch) {
+        // An inbox that was not served at `connect` may have no position yet.
+        if before.is_none_or(|place| place.position.epoch != start.epoch) {
             start.offset = start.offset.saturating_sub(1);
             self.move_to(&stored.stream, start);
         }

@@ -20,7 +20,7 @@ use crate::protocol::{
     Reply, Request, RequestLimits, Shared, StoredMessages, Subscribed, Welcome,
 };
 use crate::runtime::clock::{Clock, NodeClock, SystemClock};
-use crate::store::{self, Ballot, Position, Process, Resume};
+use crate::store::{self, EpochId, Position, Resume};
 use crate::websocket::frame;
 
 const NOW_MS: u64 = 1_000_000;
@@ -47,7 +47,7 @@ fn room(name: &str) -> RoomName {
 }
 
 fn at(round: u32, offset: u64) -> Position {
-    let epoch = Ballot::after(round, Process::default());
+    let epoch = EpochId::numbered(round + 1);
     Position { epoch, offset }
 }
 

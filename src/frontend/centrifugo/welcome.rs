@@ -11,6 +11,7 @@ use crate::error::CloseCode;
 use crate::id::StreamKey;
 use crate::protocol::centrifugo::channel_of;
 use crate::protocol::{Abort, JoinedRoom, Outgoing, Reply, Shared, StoredMessages, Welcome};
+use crate::store::Resume;
 
 impl Encoder<'_> {
     /// Answers the `connect` command. If the token names rooms or the user has conversations, the answer waits until they are
@@ -25,12 +26,20 @@ impl Encoder<'_> {
             unreachable!("an outbox has one welcome, before all else");
         };
         self.client.id = welcome.session;
-        self.client.inbox.sent = (welcome.start).map(|(position, _)| self.client.place(position));
-        // After a gap the inbox starts as for a client without a position.
-        let is_recovering = self.client.inbox.is_recovering;
+        // While the inbox is not served, the client keeps its own position, and is told nothing of a recovery.
         let start = (welcome.start).map(|(position, recovered)| {
-            (position, is_recovering.then(|| recovered == Some(true)))
+            // After a gap the inbox starts as for a client without a position.
+            (
+                position,
+                self.client.inbox.given.map(|_| recovered == Some(true)),
+            )
         });
+        let given = self.client.inbox.given.and_then(Resume::position);
+        let start = start.or(given.map(|position| (position, None)));
+        self.client.inbox.sent = start.map(|(position, _)| self.client.place(position));
+        // A library drops the transient messages of a channel that is not in `subs`.
+        let subscription =
+            (!welcome.user.is_anonymous()).then(|| start.map(subscribed).unwrap_or_default());
         let inbox = channel_of(&StreamKey::from(&welcome.user));
         let (expires, ttl) = self.time_to_live(welcome.expires_at);
         let result = proto::ConnectResult {
@@ -38,8 +47,8 @@ impl Encoder<'_> {
             version: VERSION.to_owned(),
             expires,
             ttl,
-            subs: start
-                .map(|start| (inbox, subscribed(start)))
+            subs: subscription
+                .map(|subscription| (inbox, subscription))
                 .into_iter()
                 .collect(),
             // The interval varies by a tenth.

@@ -1,6 +1,6 @@
 //! Saves and restores the streams of a partition.
 
-use super::{Effect, PartitionSet, members, refusal};
+use super::{Effect, PartitionSet, refusal, writable};
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -12,25 +12,23 @@ impl<T> PartitionSet<T> {
     /// Returns the part of a backup at a cursor.
     ///
     /// # Errors
-    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, has not merged the copies
-    /// of all live members yet, or has to wait for a commit.
+    /// [`Outcome::NotOwner`] and [`Outcome::Busy`] if this node does not serve the partition now, or has to wait
+    /// for a commit. [`Outcome::Unreachable`] if the partition waits for absent nodes.
     pub fn save(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
         let partition = cursor.partition;
         let machine = &self.all[self.place(partition)];
-        // A node that returns is no longer absent, some time before the owner has its messages.
-        let has_all = machine.has_merged_all(&members(ctx, &[], &[]));
-        let served = (machine.served()).filter(|_| has_all && ctx.owners.is_ready(partition));
+        let served = machine.served().filter(|_| ctx.has_majority);
         let (copy, committed) = served.ok_or_else(|| refusal(ctx, partition))?;
-        // What live nodes have lost with their disks will not come back, so it fails no backup.
-        let may_lack = ctx.view.census.may_lack && ctx.absent() > 0;
-        let part = self.listings.read(ctx, copy, committed, cursor)?;
-        Ok(Part { may_lack, ..part })
+        self.listings.read(ctx, copy, committed, cursor)
     }
 
     /// Like [`Self::save`], for a partition without an owner: returns a part of this node's best copy, which may lack data.
     pub fn save_unserved(&mut self, ctx: &Context<'_>, cursor: &Cursor) -> Result<Part, Outcome> {
         match self.all[self.place(cursor.partition)].copy() {
-            Some(copy) => self.listings.read(ctx, copy, copy.end(), cursor),
+            Some(copy) => Ok(Part {
+                may_lack: true,
+                ..self.listings.read(ctx, copy, copy.end(), cursor)?
+            }),
             None => Ok(Part {
                 streams: Vec::new(),
                 next: None,
@@ -56,9 +54,8 @@ impl<T> PartitionSet<T> {
             step.feed = step.feed.for_restore();
             let mut skipped = Skipped::default();
             let restored = streams.into_iter().try_fold(0, |_, saved| {
-                let serving = machine.served().and(machine.accepting());
-                let (copy, copies) = serving.ok_or_else(|| refusal(ctx, partition))?;
-                if copies < step.min_copies || ctx.partition(&saved.stream) != partition {
+                let (copy, _) = writable(ctx, partition, machine)?;
+                if ctx.partition(&saved.stream) != partition {
                     return Err(Outcome::Unreachable);
                 }
                 let is_conversation = saved.has_tally() || copy.is_conversation(&saved.stream);

@@ -111,9 +111,8 @@ impl<T> PartitionSet<T> {
 
 /// Checks whether a change fits its target and the limits. `is_next` is false if an earlier message of its sender is
 /// missing, which may be the target.
-pub(super) fn check<T>(
+pub(super) fn check(
     ctx: &Context<'_>,
-    machine: &Partition<T>,
     copy: &PartitionLog,
     key: &StreamKey,
     (change, version): (&Message, Version),
@@ -128,8 +127,6 @@ pub(super) fn check<T>(
         });
     let (stream, entry) = found.map_err(|outcome| match outcome {
         Outcome::NotFound | Outcome::TooLarge if !is_next => Outcome::OutOfOrder,
-        // The target may be in a copy that is still to be merged.
-        Outcome::NotFound if !machine.has_heard_all() => Outcome::Busy,
         outcome => outcome,
     })?;
     let kind = change.change().map(|it| it.kind);
@@ -138,9 +135,7 @@ pub(super) fn check<T>(
         let older = stream.namesakes(entry);
         namesakes.extend(older.map(|it| (it.offset, it.deleting(key, version))));
     }
-    let oldest = namesakes.last().map_or(entry.offset, |(offset, _)| *offset);
-    // A replica that is still fetching the target would acknowledge a change that it cannot keep.
-    if machine.copies_since(oldest) < ctx.min_copies() || stream.step_bytes() >= STEP_BYTES_MAX {
+    if stream.step_bytes() >= STEP_BYTES_MAX {
         return Err(Outcome::Busy);
     }
     match kind {

@@ -3,22 +3,55 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{PartitionSet, Unwritten};
+use super::{Effect, PartitionSet, Unwritten};
 use crate::partition::context::Context;
 use crate::partition::message::ReplicaMessage;
-use crate::partition::step::Output;
 use crate::ring::PartitionId;
 use crate::store::{Journal, PartitionLog, Process};
 
 impl<T> PartitionSet<T> {
-    /// Returns the number of changes that must be written before an acknowledgement is sent, or `None` if it goes at once.
-    pub(super) fn ack_waits_for(&self, journal: &Journal) -> Option<u64> {
-        if journal.delays_acks() && journal.count() > journal.written() {
-            return Some(journal.count());
+    /// Handles [`crate::partition::Output::Acknowledge`].
+    pub(super) fn acknowledge(
+        &mut self,
+        partition: PartitionId,
+        to: Process,
+        ack: ReplicaMessage,
+        is_just_filled: bool,
+    ) {
+        // An owner relies on an acknowledgement, and would be wrong if this node lost its memory now.
+        let needs_disk = self.journal.as_ref().is_some_and(|journal| {
+            journal.count() > journal.written() && (is_just_filled || journal.delays_acks())
+        });
+        // No acknowledgement overtakes another one of its partition.
+        let is_before = |(_, id, step): &(_, _, Unwritten)| {
+            *id == partition && matches!(step, Unwritten::Ack(..))
+        };
+        if !needs_disk && !self.unwritten.iter().rev().any(is_before) {
+            return self.effects.push_back(Effect::Send(to, partition, ack));
         }
-        // No acknowledgement overtakes another one.
-        let is_ack = |(.., it): &(_, _, Unwritten<T>)| matches!(it, Unwritten::Output(_));
-        self.unwritten.iter().rev().any(is_ack).then_some(0)
+        if self.journal.iter().any(|journal| journal.refuses()) {
+            // A failed disk confirms nothing. But a copy is filled only once, so that must not get lost.
+            if !is_just_filled {
+                return;
+            }
+            (self.unwritten)
+                .retain(|(_, id, step)| *id != partition || matches!(step, Unwritten::Own(_)));
+        }
+        if needs_disk {
+            self.await_disk(partition, Unwritten::Ack(to, ack));
+        } else {
+            // With a write of its own it would hold back the next one in turn, for as long as operations come.
+            self.unwritten
+                .push_back((0, partition, Unwritten::Ack(to, ack)));
+        }
+    }
+
+    /// Lets a step wait until all changes so far are on disk.
+    pub(super) fn await_disk(&mut self, partition: PartitionId, step: Unwritten) {
+        if let Some(journal) = &self.journal {
+            journal.hurry();
+            self.unwritten.push_back((journal.count(), partition, step));
+        }
     }
 
     /// Continues with what has waited for the disk.
@@ -29,7 +62,7 @@ impl<T> PartitionSet<T> {
         let mut owned = BTreeMap::new();
         for (_, partition, waiting) in self.unwritten.drain(..done).collect::<Vec<_>>() {
             match waiting {
-                Unwritten::Output(output) => self.take_output(ctx, partition, output),
+                Unwritten::Ack(to, ack) => self.effects.push_back(Effect::Send(to, partition, ack)),
                 Unwritten::Own(position) => _ = owned.insert(partition, position),
                 Unwritten::Flushed(..) if self.journal.iter().any(|it| it.has_failed()) => {}
                 Unwritten::Flushed(to, message) => self.confirm_flush(ctx, partition, to, message),
@@ -40,20 +73,18 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Handles [`Output::Flush`].
+    /// Handles [`crate::partition::Output::Flush`].
     pub(super) fn flush(
         &mut self,
         ctx: &Context<'_>,
         partition: PartitionId,
-        to: Process,
+        to: Option<Process>,
         answer: ReplicaMessage,
     ) {
         match &self.journal {
             Some(journal) if journal.has_failed() => {}
             Some(journal) if journal.count() > journal.written() => {
-                journal.hurry();
-                let waiting = Unwritten::Flushed(to, answer);
-                (self.unwritten).push_back((journal.count(), partition, waiting));
+                self.await_disk(partition, Unwritten::Flushed(to, answer));
             }
             _ => self.confirm_flush(ctx, partition, to, answer),
         }
@@ -63,13 +94,15 @@ impl<T> PartitionSet<T> {
         &mut self,
         ctx: &Context<'_>,
         partition: PartitionId,
-        to: Process,
+        to: Option<Process>,
         message: ReplicaMessage,
     ) {
-        if to == self.me {
-            self.change(ctx, partition, |it, step| it.receive(step, to, message));
-        } else {
-            self.take_output(ctx, partition, Output::Send { to, message });
+        let me = self.me;
+        match to {
+            Some(to) => self.effects.push_back(Effect::Send(to, partition, message)),
+            None => self.change(ctx, partition, |machine, step| {
+                machine.receive(step, me, message);
+            }),
         }
     }
 
@@ -78,11 +111,10 @@ impl<T> PartitionSet<T> {
         &mut self,
         journal: &Arc<Journal>,
         copies: &mut BTreeMap<PartitionId, Vec<PartitionLog>>,
-        has_loss: bool,
     ) {
         for (id, partition) in self.ids().zip(&mut self.all) {
             let copies = copies.remove(&id).unwrap_or_default();
-            partition.attach_journal(journal, id, copies, has_loss);
+            partition.attach_journal(journal, copies);
         }
         self.journal = Some(Arc::clone(journal));
     }

@@ -7,7 +7,7 @@ use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::ring::PartitionId;
 use crate::store::{
-    Ballot, Consumer, FeedEvent, FeedTrim, Lane, Loss, Millis, Offset, Operation, PartitionLog,
+    Consumer, EpochId, FeedEvent, FeedTrim, Lane, Loss, Millis, Offset, Operation, PartitionLog,
     Position,
 };
 
@@ -27,8 +27,7 @@ impl<T> PartitionSet<T> {
     /// Returns the copy with a stream and its last committed offset, if this node may send its events now.
     fn sending(&self, ctx: &Context<'_>, stream: &StreamKey) -> Option<(&PartitionLog, Offset)> {
         let machine = self.of(ctx.partition(stream));
-        let served = machine.accepting().and(machine.served());
-        served.filter(|_| !machine.awaits_removals())
+        (machine.accepting().and(machine.served())).filter(|_| ctx.has_majority)
     }
 
     /// Returns the committed events of a stream in the order for a consumer: gaps first. They are not redacted.
@@ -62,7 +61,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Returns true if this node owns a stream, and has done so since it gave out positions in this epoch.
-    pub fn owns_since(&self, ctx: &Context<'_>, stream: &StreamKey, epoch: Ballot) -> bool {
+    pub fn owns_since(&self, ctx: &Context<'_>, stream: &StreamKey, epoch: EpochId) -> bool {
         let machine = self.of(ctx.partition(stream));
         let copy = machine.copy().filter(|_| machine.is_owner());
         copy.is_some_and(|it| it.history().position(0).epoch == epoch)

@@ -6,16 +6,17 @@
 
 use std::collections::BTreeSet;
 
-use super::{PartitionSet, refusal};
+use super::removal::{conclude, is_repeat};
+use super::{PartitionSet, refusal, writable};
 use crate::error::Outcome;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::partition::context::Context;
 use crate::partition::conversation::Conversation;
 use crate::partition::machine::Partition;
-use crate::partition::step::Step;
 use crate::ring::PartitionId;
 use crate::store::{
-    Grant, IndexChange, Key, Offset, PartitionLog, Position, Served, Value, Version, size_of_member,
+    Grant, IndexChange, Key, MessageKey, Offset, PartitionLog, Position, Served, Value, Version,
+    size_of_member,
 };
 
 /// A backend's change of the members of one room. A user is in at most one of the lists.
@@ -86,25 +87,6 @@ impl<'a> UserIndex<'a> {
     }
 }
 
-/// Returns the owner's copy and its last committed offset, if it can be changed now.
-fn writable<'a, T>(
-    ctx: &Context<'_>,
-    partition: PartitionId,
-    machine: &'a Partition<T>,
-    step: &Step<'_, T>,
-) -> Result<(&'a PartitionLog, Offset), Outcome> {
-    let serving = machine.served().zip(machine.accepting());
-    let (served, (_, copies)) = serving.ok_or_else(|| refusal(ctx, partition))?;
-    if copies >= step.min_copies {
-        Ok(served)
-    } else if 1 + ctx.placement.others_storing < step.min_copies {
-        Err(Outcome::Unreachable)
-    } else {
-        // Another member is about to become a replica.
-        Err(Outcome::Busy)
-    }
-}
-
 /// Returns the copy of a partition that [`writable`] has accepted in this step.
 fn own<T>(machine: &Partition<T>) -> &PartitionLog {
     machine.copy().expect("an owner has a copy")
@@ -132,7 +114,7 @@ fn admit(
 }
 
 impl<T> PartitionSet<T> {
-    /// Returns the committed state of a room's members. After a split it waits for removals, as history does.
+    /// Returns the committed state of a room's members.
     pub fn conversation(
         &self,
         ctx: &Context<'_>,
@@ -140,11 +122,10 @@ impl<T> PartitionSet<T> {
     ) -> Result<Conversation<'_>, Outcome> {
         let partition = ctx.view.partition(room.as_str());
         let conversation = self.live_conversation(ctx, room);
-        let conversation = conversation.filter(|_| !self.of(partition).awaits_removals());
         conversation.ok_or_else(|| refusal(ctx, partition))
     }
 
-    /// Like [`Self::conversation`], for deliveries, which do not wait after a split. It exists whenever [`Self::served`] does.
+    /// Like [`Self::conversation`], for deliveries. It exists whenever [`Self::served`] does.
     pub fn live_conversation(
         &self,
         ctx: &Context<'_>,
@@ -190,14 +171,14 @@ impl<T> PartitionSet<T> {
         let stream = StreamKey::Room(room.clone());
         let partition = ctx.partition(&stream);
         self.change(ctx, partition, |machine, step| {
-            let (copy, _) = writable(ctx, partition, machine, step)?;
+            let (copy, _) = writable(ctx, partition, machine)?;
             admit(copy, &stream, update, ctx.config.room_members_max)?;
             let version = copy.next_version(step.clock.max(update.above.next()));
             let removal = |user| match copy.member(&stream, user) {
                 Some(later) if update.only_up_to.is_some_and(|it| later.version > it) => {
                     copy.adding(&stream, user, Grant::default(), later.version)
                 }
-                // A later addition on the other side of a split has to win, and so has one that is on its way.
+                // A later addition that is still on its way has to win.
                 _ => {
                     let known = copy.index_change(room, user).map(|it| it.version);
                     let bound = update.only_up_to.map(|it| it.max(known.unwrap_or(it)));
@@ -226,7 +207,7 @@ impl<T> PartitionSet<T> {
 
     /// Removes all members and all committed messages of a room. The members become [pending](Self::pending_changes)
     /// removals. `waiter` gets the numbers of messages and of members. The sender that it returns is answered once enough
-    /// disks have the marks.
+    /// disks have the marks. A repeat, which has a known `id`, removes nothing.
     ///
     /// # Errors
     /// Also [`Outcome::NodeFull`] if the marks free nothing and have no space.
@@ -234,12 +215,18 @@ impl<T> PartitionSet<T> {
         &mut self,
         ctx: &Context<'_>,
         room: &RoomName,
+        id: Option<MessageKey>,
         waiter: impl FnOnce(u64, u64) -> T,
     ) -> Result<(), Outcome> {
         let stream = StreamKey::Room(room.clone());
         let partition = ctx.partition(&stream);
         self.change(ctx, partition, |machine, step| {
-            let (copy, committed) = writable(ctx, partition, machine, step)?;
+            let (copy, committed) = writable(ctx, partition, machine)?;
+            if is_repeat(machine, id) {
+                let end = conclude(machine, step, id)?;
+                machine.wait_for_disks(step, waiter(0, 0), end);
+                return Ok(());
+            }
             let entries = copy.messages(&stream);
             let messages = entries.take_while(|it| it.offset <= committed).count();
             let members = copy.count_live(&stream);
@@ -248,7 +235,7 @@ impl<T> PartitionSet<T> {
             }
             machine.put(step, &stream, Key::Members, Value::Removed);
             machine.put(step, &stream, Key::Messages, Value::Removed);
-            let end = own(machine).end();
+            let end = conclude(machine, step, id)?;
             machine.wait_for_disks(step, waiter(messages as u64, members as u64), end);
             Ok(())
         })
@@ -268,21 +255,11 @@ impl<T> PartitionSet<T> {
         let partition = ctx.partition(&stream);
         self.change(ctx, partition, |machine, step| {
             let (copy, committed) =
-                writable(ctx, partition, machine, step).map_err(ReadError::Refused)?;
+                writable(ctx, partition, machine).map_err(ReadError::Refused)?;
             let before = copy.member(&stream, user).ok_or(ReadError::NotMember)?;
-            let position = copy.with_epoch(position);
-            if !copy.can_resume(&stream, position, committed) {
-                // Another member's copy may still make the position known.
-                let later = ReadError::Refused(Outcome::Busy);
-                let is_final = machine.has_heard_all();
-                return Err(if is_final {
-                    ReadError::UnknownPosition
-                } else {
-                    later
-                });
-            }
-            let through = copy.read_at(&stream, position, committed);
-            if let Some(operation) = through.and_then(|it| copy.reading(&stream, user, it)) {
+            let through = copy.read_at(copy.with_epoch(position), committed);
+            let through = through.ok_or(ReadError::UnknownPosition)?;
+            if let Some(operation) = copy.reading(&stream, user, through) {
                 machine.append(step, &operation);
             }
             let copy = own(machine);
@@ -364,7 +341,7 @@ impl<T> PartitionSet<T> {
         waiter: impl FnOnce() -> T,
     ) -> Result<(), Outcome> {
         self.change(ctx, partition, |machine, step| {
-            let (_, committed) = writable(ctx, partition, machine, step)?;
+            let (_, committed) = writable(ctx, partition, machine)?;
             if (changes.iter()).any(|it| ctx.view.partition(it.user.as_str()) != partition) {
                 return Err(Outcome::NotOwner);
             }
@@ -381,7 +358,7 @@ impl<T> PartitionSet<T> {
     }
 
     /// Sets a user's mark "all rooms". `waiter` gets the removals that it asks for. The sender that it returns is answered
-    /// once enough disks have the mark.
+    /// once enough disks have the mark. A repeat, which has a known `id`, leaves the mark as it is.
     ///
     /// # Errors
     /// Also [`Outcome::NodeFull`] if the mark frees nothing and has no space.
@@ -389,17 +366,21 @@ impl<T> PartitionSet<T> {
         &mut self,
         ctx: &Context<'_>,
         user: &UserId,
+        id: Option<MessageKey>,
         waiter: impl FnOnce(Vec<IndexChange>) -> T,
     ) -> Result<(), Outcome> {
         let inbox = StreamKey::from(user);
         let partition = ctx.partition(&inbox);
         self.change(ctx, partition, |machine, step| {
-            let (copy, _) = writable(ctx, partition, machine, step)?;
-            if copy.count_live(&inbox) == 0 && copy.erased(&inbox).is_none() {
-                copy.takes(size_of_member(user.as_str()))?;
+            let (copy, _) = writable(ctx, partition, machine)?;
+            if !is_repeat(machine, id) {
+                if copy.count_live(&inbox) == 0 && copy.erased(&inbox).is_none() {
+                    copy.takes(size_of_member(user.as_str()))?;
+                }
+                let put = machine.put(step, &inbox, Key::Rooms, Value::Removed);
+                put.ok_or(Outcome::Busy)?;
             }
-            let put = machine.put(step, &inbox, Key::Rooms, Value::Removed);
-            let (offset, _) = put.ok_or(Outcome::Busy)?;
+            let offset = conclude(machine, step, id)?;
             let copy = own(machine);
             let to = waiter(UserIndex { user, copy }.covered().collect());
             machine.wait_for_disks(step, to, offset);

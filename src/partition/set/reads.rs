@@ -1,9 +1,11 @@
 //! Serves readers: the place from which they go on, and pages of history.
 
 use super::{PartitionSet, refusal};
+use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::partition::context::Context;
+use crate::partition::machine::Partition;
 use crate::store::{
     Offset, Position, Resume, Resumed, Served, StreamHistory, Version, next_messages,
 };
@@ -18,19 +20,27 @@ impl<T> PartitionSet<T> {
         is_reader: bool,
     ) -> Result<Resumed, Outcome> {
         let partition = ctx.partition(key);
-        let mut resumed = self.of(partition).subscribe(key, resume, is_reader);
-        let is_cut_off = (ctx.placement).is_cut_off(ctx.view, ctx.config.min_copies);
-        if let Ok(resumed) = &mut resumed
-            && !is_reader
-            && (is_cut_off || ctx.view.census.is_minority)
-        {
-            // The others may have gone on without this node. A reader that stays gets their messages after the merge.
-            resumed.recovered = resumed.recovered.map(|_| false);
-        }
-        resumed.map_err(|outcome| match outcome {
-            Outcome::NotOwner => refusal(ctx, partition),
-            outcome => outcome,
-        })
+        let resumed = (self.of(partition)).subscribe(millis(ctx.now), key, resume, is_reader);
+        let resumed = resumed.filter(|_| !ctx.is_cut_off);
+        resumed.ok_or_else(|| refusal(ctx, partition))
+    }
+
+    /// See [`crate::partition::Partition::refresh`].
+    pub fn refresh(&mut self, ctx: &Context<'_>, key: &StreamKey) {
+        self.change(ctx, ctx.partition(key), Partition::refresh);
+    }
+
+    /// Tells `waiter` one outcome: [`Outcome::Done`] if what this node serves of a stream is up to date, and else why it cannot
+    /// tell; see [`Partition::confirm`].
+    pub fn confirm(&mut self, ctx: &Context<'_>, key: &StreamKey, waiter: T) {
+        let partition = ctx.partition(key);
+        self.change(ctx, partition, |machine, step| {
+            if machine.served().is_some() && ctx.has_majority {
+                machine.confirm(step, waiter);
+            } else {
+                machine.wait(step, waiter, vec![(0, refusal(ctx, partition))]);
+            }
+        });
     }
 
     /// Returns the messages and changes after a position, without appends: about `bytes_max` bytes, and at least one
@@ -49,14 +59,8 @@ impl<T> PartitionSet<T> {
             visible_from,
             ..served
         };
-        let (messages, cursor) = next_messages(
-            &served,
-            &resumed,
-            resumed.cursor,
-            Offset::MAX,
-            bytes_max,
-            |_| (),
-        );
+        let (messages, cursor) =
+            next_messages(&served, resumed.cursor, Offset::MAX, bytes_max, |_| ());
         Ok(StreamHistory {
             position: served.position(resumed.cursor),
             recovered: resumed.recovered.unwrap_or(true),
@@ -104,12 +108,9 @@ impl<T> PartitionSet<T> {
         })
     }
 
-    /// Like [`Self::served`], for a reader of old messages. After a split that has to wait for removals.
+    /// Like [`Self::served`], with the outcome of a request that finds no such stream.
     pub fn served_past(&self, ctx: &Context<'_>, key: &StreamKey) -> Result<Served<'_>, Outcome> {
-        let partition = ctx.partition(key);
-        let served = self.served(ctx, key);
-        let served = served.filter(|_| !self.of(partition).awaits_removals());
-        served.ok_or_else(|| refusal(ctx, partition))
+        (self.served(ctx, key)).ok_or_else(|| refusal(ctx, ctx.partition(key)))
     }
 
     /// Returns a stream that this node serves, or `None` while its readers have to subscribe again.

@@ -1,18 +1,66 @@
 //! Sets marks of removal, and applies the node's index of marks about senders.
 
-use super::{Effect, PartitionSet, refusal};
+use super::{Effect, PartitionSet, writable};
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::partition::context::Context;
+use crate::partition::machine::Partition;
+use crate::partition::step::Step;
 use crate::ring::PartitionId;
-use crate::store::{Key, Value, Version, Versioned, size_of_entry};
+use crate::store::{
+    Entry, Key, MessageKey, Offset, Operation, PartitionLog, Value, Version, Versioned,
+    size_of_entry,
+};
 
 /// Marks about senders may exceed the node's budget by this fraction of it.
 const SENT_RESERVE: usize = 16;
 
+/// The messages that a mark of removal covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MarkScope {
+    /// All that are committed, by a mark with a new version.
+    Committed {
+        /// The mark gets a higher version than this one.
+        above: Version,
+        /// If the partition remembers this id, the removal is a repeat and covers nothing more.
+        id: Option<MessageKey>,
+    },
+    /// Those up to the version of an earlier mark.
+    UpTo(Version),
+}
+
+impl MarkScope {
+    /// All committed messages, whether or not the removal is a repeat.
+    pub const ALL: Self = Self::Committed {
+        above: Version(0),
+        id: None,
+    };
+}
+
+/// Returns true if a removal with this id has been carried out, within `--dedupe-window`.
+pub(super) fn is_repeat<T>(machine: &Partition<T>, id: Option<MessageKey>) -> bool {
+    (machine.copy().zip(id)).is_some_and(|(copy, id)| copy.accepted(&id).is_some())
+}
+
+/// Ends the operations of a removal, and returns the offset for which its answer has to wait. So a removal that has been
+/// answered is recognised by every later owner.
+pub(super) fn conclude<T>(
+    machine: &mut Partition<T>,
+    step: &mut Step<'_, T>,
+    id: Option<MessageKey>,
+) -> Result<Offset, Outcome> {
+    let offset = match id {
+        None => machine.copy().map(PartitionLog::end),
+        // The first try may not be on enough disks yet. To remember the id again would extend its window.
+        Some(_) if is_repeat(machine, id) => machine.append(step, &Operation::Barrier),
+        Some(id) => machine.append(step, &Operation::RememberId(id)),
+    };
+    offset.ok_or(Outcome::Busy)
+}
+
 impl<T> PartitionSet<T> {
-    /// Sets a mark of removal, and removes the committed messages of the stream that it is about. `waiter` gets their
+    /// Sets a mark of removal, and removes the messages of the stream that it is about and covers. `waiter` gets their
     /// number and the mark's version. The sender that it returns is answered once enough disks have the mark.
     ///
     /// # Errors
@@ -23,20 +71,25 @@ impl<T> PartitionSet<T> {
         ctx: &Context<'_>,
         stream: &StreamKey,
         key: Key,
+        scope: MarkScope,
         waiter: impl FnOnce(u64, Version) -> T,
     ) -> Result<(), Outcome> {
         let partition = ctx.partition(stream);
         self.change(ctx, partition, |machine, step| {
-            let serving = machine.served().zip(machine.accepting());
-            let ((copy, committed), (_, copies)) =
-                serving.ok_or_else(|| refusal(ctx, partition))?;
-            if copies < step.min_copies {
-                return Err(Outcome::Unreachable);
+            let (copy, committed) = writable(ctx, partition, machine)?;
+            let (id, is_covered): (_, &dyn Fn(&Entry) -> bool) = match scope {
+                MarkScope::Committed { id, .. } => (id, &|entry| entry.offset <= committed),
+                MarkScope::UpTo(version) => (None, &move |entry| entry.version <= version),
+            };
+            if is_repeat(machine, id) {
+                // If the mark is a later one, another removal has asked for all that it covers.
+                let version = copy.keyed(stream, &key).map(|mark| mark.version);
+                let offset = conclude(machine, step, id)?;
+                machine.wait_for_disks(step, waiter(0, version.unwrap_or_default()), offset);
+                return Ok(());
             }
-            let messages = copy
-                .messages(stream)
-                .take_while(|it| it.offset <= committed);
-            let count = messages.filter(|it| key.is_about(&it.message)).count();
+            let covered = copy.messages(stream).filter(|entry| is_covered(entry));
+            let count = covered.filter(|entry| key.is_about(&entry.message)).count();
             let is_new = count == 0
                 && copy.keyed(stream, &key).is_none()
                 && !copy.replaces_marks(stream, &key);
@@ -51,8 +104,26 @@ impl<T> PartitionSet<T> {
             if is_new && bytes > bytes_max.saturating_add(reserve) {
                 return Err(Outcome::NodeFull);
             }
-            let put = machine.put(step, stream, key, Value::Removed);
-            let (offset, version) = put.ok_or(Outcome::Busy)?;
+            let stream = stream.clone();
+            let (version, operation) = match scope {
+                MarkScope::Committed { above, .. } => {
+                    let version = copy.next_version(step.clock.max(above.next()));
+                    let mark = Operation::Put {
+                        stream,
+                        key,
+                        state: Versioned::removed(version),
+                        through: committed,
+                    };
+                    (version, mark)
+                }
+                MarkScope::UpTo(version) => {
+                    let mark = copy.merging(stream, key, &Versioned::removed(version));
+                    // If the stream has the mark already, that may not be on enough disks yet.
+                    (version, mark.unwrap_or(Operation::Barrier))
+                }
+            };
+            machine.append(step, &operation).ok_or(Outcome::Busy)?;
+            let offset = conclude(machine, step, id)?;
             machine.wait_for_disks(step, waiter(count as u64, version), offset);
             Ok(())
         })

@@ -10,15 +10,16 @@ use super::*;
 use crate::auth::access::Rules;
 use crate::config::{MinCopies, Shares};
 use crate::id::{Generation, NodeId, ZoneName};
-use crate::partition::LocalDisk;
+use crate::map::{PartitionMap, fixture};
 use crate::partition::context::PartitionConfig;
 use crate::partition::placement::{Owners, Placement};
+use crate::partition::{Follow, IfBehind, LocalDisk, Order};
 use crate::ring::Seed;
 use crate::ring::view::MemberState::{Alive, Down};
 use crate::ring::view::{Member, MemberState, View};
 use crate::store::{
-    Ballot, Bookmark, Branch, Count, Cursor, Key, Message, Offset, Resume, SavedStream,
-    SendCondition, SentMarks, StreamLimits, Version, Versioned, WhenFull,
+    Bookmark, Count, Cursor, History, Key, Message, Offset, Resume, SavedStream, SendCondition,
+    SentMarks, StreamLimits, Version, Versioned, WhenFull,
 };
 
 const LIMITS: StreamLimits = StreamLimits {
@@ -55,10 +56,18 @@ fn view(members: &[(&str, MemberState)]) -> View {
     )
 }
 
+/// Returns the placement of a view whose members have all joined the map.
+fn placement(view: &View) -> Placement {
+    let map = Arc::new(fixture::elected(view));
+    Placement::new(view, &fixture::standing(&map, &view.me))
+}
+
 /// Everything that a [`Context`] refers to.
 struct World {
     now: Duration,
     view: View,
+    map: PartitionMap,
+    is_cut_off: bool,
     placement: Placement,
     owners: Arc<Owners>,
     budget: Arc<Budget>,
@@ -73,7 +82,9 @@ impl World {
         let view = view(&members);
         Self {
             now: Duration::from_secs(1000),
-            placement: Placement::new(&view),
+            map: fixture::begun(&view),
+            is_cut_off: false,
+            placement: placement(&view),
             owners: Arc::new(Owners::new(view.partitions)),
             view,
             budget: Arc::new(Budget::new(1 << 20, 100)),
@@ -101,7 +112,7 @@ impl World {
     fn partitions(&self) -> PartitionSet<()> {
         let me = Process::from(&self.view.members[0]);
         let mut partitions = PartitionSet::new(me, (0, 1), &self.budget, self.view.partitions);
-        partitions.on_view(&self.context());
+        partitions.update(&self.context(), true);
         partitions
     }
 
@@ -111,6 +122,9 @@ impl World {
             unix_us: 1000 * millis(self.now),
             sent: &self.sent,
             view: &self.view,
+            map: &self.map,
+            has_majority: !self.is_cut_off,
+            is_cut_off: self.is_cut_off,
             placement: &self.placement,
             owners: &self.owners,
             config: &self.config,
@@ -130,8 +144,8 @@ fn the_zones_of_the_view_decide_which_node_stands_in_for_a_silent_one() {
     for (member, zone) in world.view.members.iter_mut().zip(["a", "b", "a", "b"]) {
         member.zone = ZoneName::new(zone).ok();
     }
-    world.placement = Placement::new(&world.view);
-    let all = &world.placement.live;
+    world.placement = placement(&world.view);
+    let all = &world.placement.processes;
     let wanted = members(&world.context(), all, &[]).wanted_without(&[all[1]]);
     assert_eq!(wanted, [all[0], all[3]]);
 }
@@ -222,7 +236,7 @@ fn the_highest_replica_count_of_all_live_nodes_applies() {
     let mut view = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
     view.members[1].replicas = 3;
     view.members[2].replicas = 5;
-    assert_eq!(Placement::new(&view).replicas, 3);
+    assert_eq!(placement(&view).replicas, 3);
 }
 
 #[test]
@@ -231,7 +245,8 @@ fn without_a_known_live_owner_the_first_node_on_the_ring_counts_as_owner() {
     let without_n3 = view(&[("n1", Alive), ("n2", Alive), ("n3", Down)]);
     let owners = Owners::new(all.partitions);
     let owner = |view: &View, partition| {
-        let owner = Placement::new(view).owner(view, &owners, partition);
+        let owner =
+            Placement::new(view, &crate::map::Standing::default()).owner(view, &owners, partition);
         owner.unwrap().id.clone()
     };
     let first = |view: &View, partition| {
@@ -297,31 +312,12 @@ fn save(partitions: &mut PartitionSet<()>, world: &World) -> Result<bool, Outcom
 }
 
 #[test]
-fn a_backup_may_lack_what_absent_nodes_have_accepted_alone() {
+fn a_backup_lacks_nothing_and_needs_a_majority() {
     let mut world = World::new(&["n1"]);
     let mut partitions = world.partitions();
-    partitions.tick(&world.context());
-    for (absent, may_lack, expected) in [(1, true, true), (1, false, false), (0, true, false)] {
-        (world.view.census.absent, world.view.census.may_lack) = (absent, may_lack);
-        assert_eq!(save(&mut partitions, &world), Ok(expected));
-    }
-}
-
-#[test]
-fn a_backup_waits_for_the_report_of_a_node_that_has_returned() {
-    let mut world = World::new(&["n1"]);
-    let mut partitions = world.partitions();
-    partitions.tick(&world.context());
     assert_eq!(save(&mut partitions, &world), Ok(false));
-    world.view = view(&[("n1", Alive), ("n2", Alive)]);
-    world.placement = Placement::new(&world.view);
-    assert!(save(&mut partitions, &world).is_err());
-    partitions.on_view(&world.context());
-    for _ in 0..200 {
-        world.now += Duration::from_millis(50);
-        partitions.tick(&world.context());
-        assert!(save(&mut partitions, &world).is_err());
-    }
+    world.is_cut_off = true;
+    assert_eq!(save(&mut partitions, &world), Err(Outcome::Unreachable));
 }
 
 #[test]
@@ -347,7 +343,7 @@ fn with_journal(world: &World) -> (PartitionSet<()>, Arc<Journal>) {
     let me = Process::from(&world.view.members[0]);
     let mut partitions = PartitionSet::new(me, (0, 1), &world.budget, world.view.partitions);
     let journal = Arc::new(Journal::new(false));
-    partitions.attach_journal(&journal, &mut BTreeMap::new(), false);
+    partitions.attach_journal(&journal, &mut BTreeMap::new());
     (partitions, journal)
 }
 
@@ -356,7 +352,7 @@ fn an_owner_whose_disk_is_behind_is_busy_for_a_flood_and_accepts_other_messages(
     let mut world = World::new(&["n1"]);
     world.budget = Arc::default();
     let (mut partitions, journal) = with_journal(&world);
-    partitions.on_view(&world.context());
+    partitions.update(&world.context(), true);
     let mut send = |from: &str, number: usize| {
         let from = UserId::new(from).unwrap();
         let inbox = StreamKey::Inbox(UserId::new(&format!("user{number}")).unwrap());
@@ -384,17 +380,24 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
     let mut world = World::new(&["n1", "n2"]);
     world.budget = Arc::default();
     let (mut partitions, journal) = with_journal(&world);
-    let (ctx, partition) = (world.context(), PartitionId(0));
-    let owner = Process::from(&world.view.members[1]);
-    let ballot = Ballot::after(0, owner);
-    let mut branch = Branch::default();
-    branch.history.open(ballot, false);
-    let follow = ReplicaMessage::Follow {
-        ballot,
-        known: vec![branch],
-        whole: 0,
-        forgotten: 0,
+    let (ctx, owner) = (world.context(), Process::from(&world.view.members[1]));
+    let is_theirs = |partition: &PartitionId| world.view.home(*partition).next() == Some(1);
+    let partition = world.view.partitions.all().find(is_theirs).unwrap();
+    let order = Order {
+        map: world.map.stamp.map.name,
+        epoch: world.map.entries.of(partition).epoch,
+        attempt: 1,
     };
+    let mut history = History::default();
+    history.open(order.epoch, false);
+    let follow = ReplicaMessage::Follow(Box::new(Follow {
+        order,
+        history,
+        start: 0,
+        earlier: Vec::new(),
+        forgotten: 0,
+        if_behind: IfBehind::Fill,
+    }));
     partitions.receive(&ctx, owner, partition, vec![follow]);
     let user = UserId::new("alice").unwrap();
     let message = Message::new(&user, "m", &"1".repeat(1 << 20), 0, false);
@@ -406,12 +409,13 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
         version: Version::default(),
         age_ms: 0,
         count: Count::default(),
-        earlier: Vec::new(),
+        is_restored: false,
     };
-    for offset in 1..=60 {
+    for before in 0..60 {
         let append = ReplicaMessage::Append {
-            attempt: ballot.round,
-            offset,
+            attempt: order.attempt,
+            before,
+            committed: 0,
             operations: vec![operation.clone()],
         };
         partitions.receive(&ctx, owner, partition, vec![append]);
@@ -431,15 +435,19 @@ fn a_replica_whose_disk_is_behind_holds_back_its_acks_and_then_takes_no_operatio
 }
 
 #[test]
-fn in_a_minority_only_readers_that_stay_are_recovered() {
+fn a_node_that_is_cut_off_takes_no_reader_and_no_message() {
     let mut world = World::new(&["n1"]);
     let mut partitions = world.partitions();
-    partitions.tick(&world.context());
-    let inbox = StreamKey::from(&UserId::new("alice").unwrap());
-    for (is_minority, is_reader) in [(false, false), (true, false), (true, true)] {
-        world.view.census.is_minority = is_minority;
-        let from = Resume::After(Position::START);
-        let resumed = partitions.subscribe(&world.context(), &inbox, from, is_reader);
-        assert_eq!(resumed.unwrap().recovered, Some(is_reader || !is_minority));
+    let user = UserId::new("alice").unwrap();
+    let (inbox, from) = (StreamKey::from(&user), Resume::After(Position::START));
+    for (is_cut_off, expected) in [(true, Outcome::Unreachable), (false, Outcome::Done)] {
+        world.is_cut_off = is_cut_off;
+        let ctx = world.context();
+        let resumed = partitions.subscribe(&ctx, &inbox, from, false);
+        assert_eq!(resumed.err().unwrap_or(Outcome::Done), expected);
+        let messages = vec![Message::new(&user, "m", "1", 0, false)];
+        partitions.append(&ctx, &inbox, messages, None, SendCondition::Always, ());
+        let is_told = |effect: &Effect<()>| matches!(effect, Effect::Settled { outcomes, .. } if *outcomes == [expected]);
+        assert!(effects(&mut partitions).iter().any(is_told));
     }
 }

@@ -35,7 +35,7 @@ impl<T> PartitionSet<T> {
         }
     }
 
-    /// Sets the timers of a partition that this node begins to serve, or has merged.
+    /// Sets the timers of a partition that this node begins to serve.
     pub(super) fn await_all_reads(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let copy = self.all[self.place(partition)].copy();
         let Some(copy) = copy.filter(|_| ctx.config.feed.filter.posts(WebhookEvent::Unread)) else {

@@ -2,13 +2,12 @@
 
 use super::changes::{self, Target};
 use super::targets::{ArchivedTargets, Lookup};
-use super::{Effect, PartitionSet, can_age, members, refusal};
+use super::{Effect, PartitionSet, can_age, check_copies, refusal};
 use crate::config::millis;
 use crate::error::Outcome;
 use crate::id::StreamKey;
 use crate::partition::context::Context;
 use crate::partition::machine::Partition;
-use crate::partition::step::LocalDisk;
 use crate::ring::PartitionId;
 use crate::store::{
     Consumer, Eviction, Journal, Message, MessageKey, Offset, Operation, PartitionLog, Position,
@@ -79,7 +78,7 @@ impl<T> PartitionSet<T> {
                             message,
                             version,
                             age_ms: 0,
-                            earlier: Vec::new(),
+                            is_restored: false,
                         };
                         let offset = machine.append(step, &operation);
                         first_new = first_new.or(offset);
@@ -139,7 +138,7 @@ impl<T> PartitionSet<T> {
         let Some((copy, committed)) = self.of(partition).served() else {
             return;
         };
-        let through = copy.read_at(inbox, position, committed);
+        let through = copy.read_at(position, committed);
         let (Some(through), Some(stream)) = (through, copy.stream(inbox)) else {
             return;
         };
@@ -180,7 +179,7 @@ impl<T> PartitionSet<T> {
     /// Drops what is too old.
     pub(super) fn sweep(&mut self, ctx: &Context<'_>, partition: PartitionId) {
         let machine = &self.all[self.place(partition)];
-        let may_forget = machine.may_forget(&members(ctx, &[], &[]));
+        let may_forget = machine.may_forget_marks();
         let served = machine.served();
         let Some((copy, committed)) = served.filter(|(copy, _)| can_age(copy)) else {
             self.retention.remove(&partition);
@@ -258,7 +257,7 @@ fn check<T>(
     previous: Option<MessageKey>,
     condition: SendCondition,
 ) -> Result<Admission, Outcome> {
-    let accepting = machine.accepting();
+    let accepting = machine.accepting().filter(|_| ctx.has_majority);
     let (copy, copies) = accepting.ok_or_else(|| refusal(ctx, ctx.partition(stream)))?;
     if let Some(offset) = copy.accepted(&key) {
         return Ok(Admission::Repeat(offset));
@@ -268,14 +267,7 @@ fn check<T>(
     if !copy.meets(stream, || message.sender(), condition) {
         return Err(Outcome::NotAllowed);
     }
-    let own = usize::from(ctx.disk != LocalDisk::Refusing);
-    if own + ctx.placement.others_storing < ctx.min_copies() {
-        return Err(Outcome::Unreachable);
-    }
-    if own + (copies - 1) < ctx.min_copies() {
-        // Another member is about to become a replica, so the send queue tries again.
-        return Err(Outcome::Busy);
-    }
+    check_copies(ctx, copies)?;
     let is_next = previous.is_none_or(|previous| copy.accepted(&previous).is_some());
     let version = copy.next_version(ctx.clock());
     let has_archive = ctx.config.feed.filter.serves(Consumer::Archive);
@@ -291,10 +283,6 @@ fn check<T>(
         if !is_next {
             return Err(Outcome::OutOfOrder);
         }
-        // The target may be in a copy that is still to be merged.
-        if !machine.has_heard_all() {
-            return Err(Outcome::Busy);
-        }
         let (both, config) = ((&targets.take(key, &target)?, message), ctx.config);
         copy.admit_amendment(stream, both, ctx.sent, config.message_bytes_max)?;
         copy.admit_among_amendments(stream, message, config.shares.user_of_inbox)?;
@@ -302,7 +290,7 @@ fn check<T>(
             PartitionLog::amending(stream, both, key, version, config.feed.filter).into(),
         )
     } else if message.is_change() {
-        let target = changes::check(ctx, machine, copy, stream, (message, version), is_next)?;
+        let target = changes::check(ctx, copy, stream, (message, version), is_next)?;
         Admission::Change { version, target }
     } else {
         let there = copy.stream(stream);

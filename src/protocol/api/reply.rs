@@ -13,7 +13,7 @@ use crate::protocol::json::objects::{self, History, ReceiptObject, Roster};
 use crate::protocol::page::Messages;
 use crate::protocol::reply::Receipt;
 use crate::protocol::room::RosterPage;
-use crate::store::{Ballot, Offset};
+use crate::store::{EpochId, Offset};
 use crate::util::json::{AsText, to_vec};
 
 /// Returns the HTTP status for the receipt of a single message.
@@ -112,7 +112,7 @@ pub(crate) struct SessionJson<'a> {
 
 #[derive(Serialize)]
 struct InboxJson {
-    epoch: AsText<Ballot>,
+    epoch: AsText<EpochId>,
     offset: Offset,
     acked: Offset,
     waiting: u64,
@@ -278,7 +278,7 @@ mod tests {
             sessions: vec![session],
             inbox: Some(InboxReport {
                 position: Position {
-                    epoch: Ballot::ZERO,
+                    epoch: EpochId::ZERO,
                     offset: 9,
                 },
                 acked: 7,

@@ -14,7 +14,7 @@ use crate::store::{OFFSET_END, Resume, is_epoch};
 /// Maximum number of users in one response.
 pub const ROOM_USERS_MAX: u32 = 1000;
 
-const PATHS: [(&str, &str); 22] = [
+const PATHS: [(&str, &str); 23] = [
     ("/v1/send", "POST"),
     ("/v1/users/{user}", READ_OR_DELETE),
     ("/v1/users/{user}/rooms", READ),
@@ -30,6 +30,7 @@ const PATHS: [(&str, &str); 22] = [
     ("/v1/backup", READ),
     ("/v1/restore", "POST"),
     ("/v1/cluster", READ),
+    ("/v1/cluster/members/{member}", "DELETE"),
     ("/v1/tail", READ),
     ("/v1/stats", READ),
     ("/v1/config", READ),
@@ -101,6 +102,7 @@ pub fn check_query(method: &str, pattern: &str, query: &str) -> Result<(), Fault
         ("GET" | "HEAD", "/v1/tail") => &["user", "room", "bodies"],
         ("GET" | "HEAD", "/v1/stats") => &["since"],
         ("PUT", "/v1/log-filter") => &["node"],
+        ("DELETE", "/v1/cluster/members/{member}") => &["dry_run", "accept_loss", "force"],
         _ => &[],
     };
     let mut given = Vec::new();

@@ -1,7 +1,8 @@
 //! What backends learn about a user, and what they ask to remove. The owner of the user answers.
 
+use super::{Fault, bad};
 use crate::id::{NodeId, SessionId, StreamKey, UserId};
-use crate::store::Position;
+use crate::store::{MessageKey, Position};
 
 /// An open session of a user.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,4 +42,30 @@ pub enum Removal {
     AllIn(StreamKey),
     /// All messages of one sender, in all inboxes and rooms.
     SentBy(UserId),
+}
+
+/// A backend's name for one removal, which it also gives to the repeats of that call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IdempotencyKey(String);
+
+impl IdempotencyKey {
+    const BYTES_MAX: usize = 255;
+
+    /// Checks a key.
+    pub fn new(key: &str) -> Result<Self, Fault> {
+        let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+        if is_printable && (1..=Self::BYTES_MAX).contains(&key.len()) {
+            return Ok(Self(key.to_owned()));
+        }
+        Err(bad(format!(
+            "a call takes one idempotency key, of 1 to {} printable ASCII characters",
+            Self::BYTES_MAX
+        )))
+    }
+
+    /// Returns the id by which the owner of `stream` remembers one part of the call. Each kind of call names its parts
+    /// differently, so a key that is used for another call does not keep that from being carried out.
+    pub fn id(&self, stream: &StreamKey, part: &str) -> MessageKey {
+        MessageKey::of_removal(stream, part, &self.0)
+    }
 }

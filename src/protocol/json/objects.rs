@@ -12,7 +12,7 @@ use crate::protocol::message::Message;
 use crate::protocol::page::Messages;
 use crate::protocol::reply::{JoinedRoom, Receipt};
 use crate::protocol::room::{RosterPage, Start};
-use crate::store::{Ballot, ChangeKind, MessageState, Position};
+use crate::store::{ChangeKind, EpochId, MessageState, Position};
 use crate::util::json::AsText;
 
 /// Appends an object in compact JSON.
@@ -369,7 +369,7 @@ impl<'a> From<&'a Refusal> for Fault<'a> {
 /// The fields of a position.
 #[derive(Serialize)]
 pub struct Place {
-    epoch: AsText<Ballot>,
+    epoch: AsText<EpochId>,
     offset: u64,
 }
 

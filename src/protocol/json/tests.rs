@@ -7,10 +7,10 @@ use serde_json::value::RawValue;
 
 use super::*;
 use crate::error::{ErrorCode, Refusal};
-use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
+use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::room::RosterPage;
 use crate::protocol::*;
-use crate::store::{self, Ballot, OFFSET_END, Position, Process, Resume};
+use crate::store::{self, EpochId, OFFSET_END, Position, Resume};
 use crate::util::hidden::Hidden;
 use crate::websocket::frame;
 
@@ -327,7 +327,7 @@ fn ack(epoch: &str, offset: &str) -> String {
 fn an_ack_has_a_position_unless_its_epoch_is_of_another_cluster() {
     let last = OFFSET_END - 1;
     let root = |offset| Position {
-        epoch: Ballot::ZERO,
+        epoch: EpochId::ZERO,
         offset,
     };
     for (epoch, offset, position) in [
@@ -474,10 +474,9 @@ proptest! {
 
     #[test]
     fn an_ack_contains_exactly_the_given_position(
-        round in 1_u32.., generation in any::<u64>(), offset in 0..OFFSET_END,
+        generation in 1_u32.., number in 1_u32.., began_us in any::<u64>(), offset in 0..OFFSET_END,
     ) {
-        let node = NodeId::new("n1").unwrap();
-        let epoch = Ballot { round, owner: Process::new(&node, Generation(generation)) };
+        let epoch = EpochId { generation, number, began_us };
         let text = ack(&epoch.to_string(), &offset.to_string());
         let position = Some(Position { epoch, offset });
         prop_assert_eq!(read(&text), Ok(Request::Ack { position }));
@@ -525,7 +524,7 @@ fn a_message_may_go_to_a_room_or_to_everyone() {
 fn a_client_joins_and_leaves_rooms() {
     let at = |offset| {
         Some(Resume::After(Position {
-            epoch: Ballot::ZERO,
+            epoch: EpochId::ZERO,
             offset,
         }))
     };
@@ -675,12 +674,10 @@ fn transient(to: Recipient, messages: &[(&str, &str)]) -> Outgoing {
 
 /// A position of a usual size. `PLACE` in an expected text stands for its fields.
 const AT: Position = Position {
-    epoch: Ballot {
-        round: 10,
-        owner: Process {
-            started_ms: 1_732_350_000_123,
-            id: 0xabcd_1234,
-        },
+    epoch: EpochId {
+        generation: 1,
+        number: 10,
+        began_us: 1_732_350_000_123_456,
     },
     offset: 12,
 };

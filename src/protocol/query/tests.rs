@@ -3,8 +3,7 @@ use std::fmt::Write as _;
 use proptest::prelude::*;
 
 use super::*;
-use crate::id::{Generation, NodeId};
-use crate::store::{Ballot, Position, Process};
+use crate::store::{EpochId, Position};
 
 fn user(raw: &str) -> Option<String> {
     let query = Query::parse(raw).unwrap_or_else(|why| panic!("{raw}: {why}"));
@@ -91,15 +90,12 @@ fn invalid_queries_are_refused() {
 #[test]
 fn a_position_needs_both_epoch_and_offset() {
     let at = |epoch, offset| Resume::After(Position { epoch, offset });
-    let epoch = Ballot {
-        round: 3,
-        owner: Process::new(&NodeId::new("n1").unwrap(), Generation(1)),
-    };
+    let epoch = EpochId::numbered(3);
     let last = format!("offset=9007199254740991&epoch={epoch}");
     for (raw, resume) in [
         ("user=a", Resume::Unread),
-        ("epoch=0&offset=0", at(Ballot::ZERO, 0)),
-        ("epoch=%30&offset=007", at(Ballot::ZERO, 7)),
+        ("epoch=0&offset=0", at(EpochId::ZERO, 0)),
+        ("epoch=%30&offset=007", at(EpochId::ZERO, 7)),
         (&last, at(epoch, OFFSET_END - 1)),
         ("epoch=another-clusters&offset=5", Resume::Unknown),
     ] {

@@ -7,7 +7,7 @@ use crate::id::{RoomName, UserId};
 use crate::link::conversations::{Step, StepAnswer, StepResult};
 use crate::protocol::conversation::MemberUpdate;
 use crate::router::Router;
-use crate::store::Version;
+use crate::store::{MessageKey, Version};
 
 const NOT_CONFIRMED: &str = "too few nodes have confirmed the change in time; it may have happened all the same, so repeat the call";
 
@@ -58,14 +58,16 @@ impl Router {
         self.run_jobs();
     }
 
-    /// Erases the messages and the members of a room. `done` gets the number of the messages.
+    /// Erases the messages and the members of a room. `done` gets the number of the messages. A repeat with the same `id`
+    /// erases nothing.
     pub fn erase_room(
         &self,
         room: RoomName,
+        id: Option<MessageKey>,
         done: impl FnOnce(Result<u64, Refusal>) + Send + 'static,
     ) {
         self.begin_step(
-            Step::EraseRoom(room),
+            Step::EraseRoom { room, id },
             self.round_deadline(),
             |router, result| {
                 done(match result {
@@ -77,14 +79,16 @@ impl Router {
         self.run_jobs();
     }
 
-    /// Ends all memberships of a user, also those that only the other side of a split knows.
+    /// Ends all memberships of a user, also those that the user's index lacks. A repeat with the same `id` ends
+    /// none that has begun since.
     pub fn erase_memberships(
         &self,
         user: UserId,
+        id: Option<MessageKey>,
         done: impl FnOnce(Result<(), Refusal>) + Send + 'static,
     ) {
         self.begin_step(
-            Step::EraseUser(user),
+            Step::EraseUser { user, id },
             self.round_deadline(),
             |router, result| {
                 done(match result {

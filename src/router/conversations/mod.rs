@@ -1,7 +1,7 @@
 //! Conversations: the members of rooms, their read positions, and the index of a user's rooms.
 //!
 //! The node that is asked turns a call into [steps](crate::link::conversations::Step) for the owners of rooms and users.
-//! Answers and ticks drive the work, so it needs no task. The rules are in `docs/replication.md`, section "Members".
+//! Answers and ticks drive the work, so it needs no task. The rules are in `docs/stored-data.md`, section "Members".
 //!
 //! | files | subject |
 //! | --- | --- |

@@ -14,7 +14,7 @@ use crate::protocol::conversation::{ENTRIES_MAX, Member, MemberPage, MembersQuer
 use crate::ring::PartitionId;
 use crate::router::Router;
 use crate::router::state::origin::Waiter;
-use crate::router::state::replies::ReplyTo;
+use crate::router::state::replies::{Callback, ReplyTo};
 use crate::router::state::shard::Shard;
 use crate::router::state::steps::StepReply;
 use crate::store::{Grant, IndexChange, Position, Rights, Version};
@@ -33,7 +33,8 @@ impl Router {
                 writes.entry(partition).or_default().push((write, reply));
                 continue;
             }
-            self.with_shard(&step.stream(), |shard, ctx, _| {
+            let (stream, is_local) = (step.stream(), matches!(step, Step::Release { .. }));
+            self.with_shard(&stream, |shard, ctx, _| {
                 // The version would come from this same reading of the clock.
                 let result = if step.takes_new_version() && ctx.unix_ms() > steps.not_after_ms {
                     self.counters.member_steps_late.add();
@@ -41,8 +42,24 @@ impl Router {
                 } else {
                     self.take_step(shard, ctx, step, &reply)
                 };
-                if let Some(result) = result.transpose() {
-                    reply.send(result);
+                match result.transpose() {
+                    None => {}
+                    // No commit stands behind such an answer, and another node may own the stream by now.
+                    Some(result @ (Ok(_) | Err(Outcome::TooMany))) if !is_local => {
+                        let confirmed = Callback::new(move |outcome, _| {
+                            reply.send(if outcome == Outcome::Done {
+                                result
+                            } else {
+                                Err(outcome)
+                            });
+                        });
+                        (shard.streams).confirm(
+                            ctx,
+                            &stream,
+                            Waiter::ReplyTo(ReplyTo::Callback(confirmed)),
+                        );
+                    }
+                    Some(result) => reply.send(result),
                 }
             });
         }
@@ -93,9 +110,9 @@ impl Router {
                 let waiter = |changes| self.index_and_count(room.clone(), changes, reply);
                 streams.change_members(ctx, &room, &update, waiter)?;
             }
-            Step::EraseRoom(room) => {
+            Step::EraseRoom { room, id } => {
                 let waiter = |messages, _| self.unindex(room.clone(), messages, reply);
-                streams.erase_room(ctx, &room, waiter)?;
+                streams.erase_room(ctx, &room, id, waiter)?;
             }
             Step::Read {
                 room,
@@ -130,8 +147,8 @@ impl Router {
                 let rooms = rooms.map(|(room, _)| room.clone()).collect();
                 return Ok(Some(StepAnswer::Rooms(rooms)));
             }
-            Step::EraseUser(user) => {
-                streams.erase_index(ctx, &user, |covered| self.expel_all(covered, reply))?;
+            Step::EraseUser { user, id } => {
+                streams.erase_index(ctx, &user, id, |covered| self.expel_all(covered, reply))?;
             }
             Step::Index(_) => unreachable!("`take_steps` handles these"),
         }

@@ -1,4 +1,4 @@
-//! Keeps the indexes of users right without a caller: after a crash between the two writes, a merge, a restore or a loss.
+//! Keeps the indexes of users right without a caller: after a crash between the two writes, a restore or a loss.
 
 use std::sync::Arc;
 

@@ -40,7 +40,6 @@ impl Router {
                 .closed(&asker, &[Action::Join(room), history])
                 .is_none()
         };
-        let asked_at = self.now();
         self.find_conversations(user, query, shows_last, move |router, listed| {
             let mut cost = 0;
             match listed {
@@ -48,7 +47,6 @@ impl Router {
                     let (mut page, rooms) = (listed.page, listed.asked);
                     for it in &mut page.rooms {
                         it.start = session.member_start(&it.room);
-                        router.note_answer(&session, &it.room, it.top, asked_at);
                     }
                     cost = work::of_conversations(rooms + page.rooms.len())
                         .saturating_add(work::of_stored(page.rooms.len(), page.size()));

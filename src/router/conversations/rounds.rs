@@ -11,15 +11,13 @@ use crate::id::NodeId;
 use crate::link::conversations::{STEPS_MAX, Step, StepResult, Steps};
 use crate::link::rounds::{Attempt, RoundId};
 use crate::link::{Answer, Request};
-use crate::router::Router;
 use crate::router::state::origin::Origin;
 use crate::router::state::replies::ReplyTo;
+use crate::router::{DELAY_MAX, Router};
 use crate::util::lock::locked;
 
 /// Time for a round whose caller can do without some of the results.
 const SHORT_TIME: Duration = Duration::from_secs(2);
-/// Time in which an owner may begin a step that [takes a new version](Step::takes_new_version).
-const VALID_TIME: Duration = Duration::from_secs(2);
 /// Maximum number of jobs in one go, so that the thread gets back to its sockets. The next event or tick goes on.
 const JOBS_MAX: usize = 4096;
 
@@ -90,7 +88,7 @@ impl Router {
     }
 
     /// Returns a receiver whose answer goes to `then`, as soon as no lock is held.
-    pub(super) fn later(
+    pub(in crate::router) fn later(
         &self,
         then: impl FnOnce(&Self, Outcome, Answer) + Send + 'static,
     ) -> ReplyTo {
@@ -142,15 +140,19 @@ impl Router {
     /// Sends steps. `owner_ms` is a reading of the owner's wall clock that is not from the future.
     fn send_steps(&self, part: Part, owner_ms: Option<u64>) {
         let (now, round, places) = (self.since_start(), part.round, part.places);
-        if now >= part.deadline {
+        // A standstill before the reading of the owner's clock shows here, and one after it makes the steps late at the owner.
+        let began = (part.deadline).saturating_sub(self.config.node.limits.request_timeout);
+        if now >= part.deadline || owner_ms.is_some() && self.is_stale(began) {
+            locked(&self.conversations.rounds).give_up(round);
             let results = vec![Err(Outcome::Unreachable); places.len()];
             return self.steps_answered(round, places, results);
         }
-        let valid_for = VALID_TIME.min(part.deadline.saturating_sub(now));
+        let valid_for = DELAY_MAX.min(part.deadline.saturating_sub(now));
         let reply_to = self.later(move |router, outcome, answer| {
             let results = match answer {
                 Answer::Steps(results) if results.len() == places.len() => results,
-                _ if outcome == Outcome::Unreachable => vec![Err(outcome); places.len()],
+                // The steps were not sent. Only an owner can say that their partitions wait.
+                _ if outcome == Outcome::Unreachable => vec![Err(Outcome::Busy); places.len()],
                 _ => {
                     if owner_ms.is_some() {
                         // The steps may still be on their way, and must not come after their own repeat.

@@ -222,10 +222,10 @@ pub struct JoinTicket {
 }
 
 impl JoinTicket {
-    /// Gives up the join if its deadline has passed, and returns whether it has. The session leaves the room before
+    /// Gives up the join if its deadline has passed or its room `is_waiting`, and returns whether it has. The session leaves the room before
     /// the client is told, because the client may join again at once.
-    pub fn give_up(&self, now: Instant) -> bool {
-        let late = self.earlier.first().unwrap_or(self).request.deadline <= now;
+    pub fn give_up(&self, now: Instant, is_waiting: bool) -> bool {
+        let late = is_waiting || self.earlier.first().unwrap_or(self).request.deadline <= now;
         if late {
             self.request.session.leave(&self.request.rooms[self.index]);
             self.settle(Err(ErrorCode::Unreachable.into()));

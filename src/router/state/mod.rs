@@ -9,11 +9,13 @@ pub(super) mod hooks;
 pub(super) mod jobs;
 pub(super) mod join;
 pub(super) mod journal;
+pub(super) mod majority;
 pub(super) mod member_listeners;
 pub(super) mod member_work;
 pub(super) mod orders;
 pub(super) mod origin;
 pub(super) mod peer_link;
+pub(super) mod proposals;
 pub(super) mod redirects;
 pub(super) mod removal;
 pub(super) mod repair;
@@ -22,6 +24,7 @@ pub(super) mod reports;
 pub(super) mod reservations;
 pub(super) mod senders;
 pub(super) mod shard;
+pub(super) mod standstill;
 pub(super) mod steps;
 pub(super) mod takeover;
 pub(super) mod topology;
@@ -32,7 +35,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
 
 use arc_swap::{ArcSwap, Guard};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 use self::catch_ups::CatchUps;
 use self::conversations::ConversationWork;
@@ -41,13 +44,16 @@ use self::guests::GuestQueue;
 use self::held::HeldMessages;
 use self::hooks::{ArchiveRequest, Hooks, ProgramControls, SessionRights};
 use self::journal::JournalHandle;
+use self::majority::Majority;
 use self::member_listeners::MemberListeners;
 use self::member_work::MemberTimers;
 use self::orders::OrderQueue;
 use self::origin::{Origin, Waiter};
+use self::proposals::Proposals;
 use self::redirects::Redirects;
 use self::reports::ReplicationReports;
 use self::shard::{Locked, Shard};
+use self::standstill::Standstills;
 use self::takeover::Takeover;
 use self::topology::Topology;
 use self::user_work::UserWork;
@@ -58,6 +64,7 @@ use crate::id::{Generation, NodeId, StreamKey};
 use crate::limits::anonymous::AnonymousSessions;
 use crate::link::Request;
 use crate::link::missed::Missed;
+use crate::map::Standing;
 use crate::metrics::counters::Counters;
 use crate::metrics::history::History;
 use crate::metrics::timings::Timings;
@@ -80,6 +87,7 @@ pub struct Router {
     pub(super) counters: Arc<Counters>,
     pub(crate) timings: Timings,
     pub(super) hooks: Hooks,
+    pub(super) standstills: Standstills,
 
     // Streams
     pub(super) shards: Box<[Locked]>,
@@ -99,8 +107,10 @@ pub struct Router {
 
     // The cluster
     pub(super) topology: ArcSwap<Topology>,
-    /// Number of changes of the members or the ring that not all shards have applied yet.
+    /// Number of changes of the members, the ring or the map that not all shards have applied yet.
     pub(super) views_in_progress: AtomicUsize,
+    pub(super) majority: Majority,
+    pub(super) proposals: Proposals,
     pub(super) takeover: Takeover,
     pub(super) reports: ReplicationReports,
     pub(super) draining: AtomicBool,
@@ -138,14 +148,14 @@ pub struct Router {
     pub(crate) samples: Mutex<History>,
     /// Empty unless the program is `ringpost serve`.
     pub(crate) controls: OnceLock<Box<dyn ProgramControls>>,
+    /// True once an operator has removed this node. It has a receiver only while the program waits for that.
+    pub(crate) is_dismissed: watch::Sender<bool>,
 
     // The log
     /// Limits how often the log names a user who has filled the share of a node.
     pub(super) share_warnings: Mutex<LogThrottle>,
     /// Limits how often the log says that listeners of a room have missed messages.
     pub(super) gap_warnings: Mutex<LogThrottle>,
-    /// Limits how often the log says that an outdated copy was set aside.
-    pub(super) set_aside_warnings: Mutex<LogThrottle>,
     /// Limits how often the log says that events of the feed were given up.
     pub(super) feed_warnings: Mutex<LogThrottle>,
 }
@@ -180,17 +190,21 @@ impl Router {
             observer: Observer::new(me.clone(), clock.clone(), Arc::clone(&counters)).into(),
             samples: Mutex::default(),
             controls: OnceLock::new(),
+            is_dismissed: watch::Sender::default(),
             counters,
             timings: Timings::default(),
             hooks: Hooks::default(),
+            standstills: Standstills::default(),
             shards: (0..shards).map(shard).collect(),
             evictor: Mutex::default(),
             transfers: Mutex::default(),
             sent: SentMarks::default(),
             journal: None,
             archive: None,
-            topology: ArcSwap::from_pointee(Topology::alone(view, &owners)),
+            topology: ArcSwap::from_pointee(Topology::alone(view, Standing::default(), &owners)),
             views_in_progress: AtomicUsize::new(0),
+            majority: Majority::new(clock.since_start()),
+            proposals: Proposals::default(),
             takeover: Takeover::default(),
             reports: ReplicationReports::default(),
             draining: AtomicBool::new(false),
@@ -218,7 +232,6 @@ impl Router {
             feed_warnings: Mutex::default(),
             share_warnings: Mutex::default(),
             gap_warnings: Mutex::default(),
-            set_aside_warnings: Mutex::default(),
             me,
             config,
             clock,

@@ -1,10 +1,12 @@
-//! The numbers of under-replicated streams that nodes report to each other.
+//! What nodes report to each other: their numbers of under-replicated streams, and how far they have registered their readers.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::id::NodeId;
+use crate::link::Routing;
+use crate::partition::Registered;
 use crate::ring::Digest;
 use crate::util::lock::locked;
 
@@ -24,6 +26,10 @@ pub struct ReplicationReports {
     received: Mutex<BTreeMap<NodeId, UnderReplicated>>,
     /// The last report of this node, and its time.
     sent: Mutex<Option<(UnderReplicated, Instant)>>,
+    /// The routing for which each other node has registered its readers.
+    routings: Mutex<BTreeMap<NodeId, Routing>>,
+    /// The same for this node.
+    own: Mutex<Option<Routing>>,
 }
 
 impl ReplicationReports {
@@ -37,6 +43,48 @@ impl ReplicationReports {
     pub fn streams_at(&self, node: &NodeId, ring: Digest) -> Option<u64> {
         let report = *locked(&self.received).get(node)?;
         (report.ring == ring).then_some(report.streams)
+    }
+
+    /// Records that another node has registered its readers by this routing.
+    pub fn registered(&self, node: &NodeId, routing: Routing) {
+        locked(&self.routings).insert(node.clone(), routing);
+    }
+
+    /// Records that this node has registered its readers by this routing. Returns true if that is new.
+    pub fn note_own(&self, routing: Routing) -> bool {
+        locked(&self.own).replace(routing) != Some(routing)
+    }
+
+    /// Returns the routing by which this node has registered its readers.
+    pub fn own(&self) -> Option<Routing> {
+        *locked(&self.own)
+    }
+
+    /// Forgets the reports of a node that is no longer linked.
+    pub fn forget(&self, node: &NodeId) {
+        locked(&self.received).remove(node);
+        locked(&self.routings).remove(node);
+    }
+
+    /// Returns how far all of `nodes` have registered their readers. `own` is the routing of this node.
+    pub fn registered_at<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a NodeId>,
+        own: Routing,
+    ) -> Registered {
+        let routings = locked(&self.routings);
+        let mut all = Registered {
+            index: own.last_election,
+            has_same_ring: true,
+        };
+        for routing in nodes.map(|node| routings.get(node).filter(|routing| routing.map == own.map))
+        {
+            all.index = all
+                .index
+                .min(routing.map_or(0, |routing| routing.last_election));
+            all.has_same_ring &= routing.is_some_and(|routing| routing.ring == own.ring);
+        }
+        all
     }
 
     /// Returns whether this node must send a report now, and records it as sent. It must after each change, and again from

@@ -1,7 +1,7 @@
 //! Who has sent a message, and gets its receipt.
 
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -80,16 +80,23 @@ pub struct PendingReceipt {
     receipt: oneshot::Sender<BackendReceipt>,
     /// The position that the owner has given the message.
     pub(in crate::router) position: Option<Position>,
+    /// When the node got the message from a backend. `None` for one of the program, which stands still with the node.
+    pub(in crate::router) read_at: Option<Duration>,
     /// The message's part of the memory for such messages, released on drop.
     _memory: OwnedSemaphorePermit,
 }
 
 impl PendingReceipt {
     /// Holds `memory` until the receipt is sent.
-    pub fn new(receipt: oneshot::Sender<BackendReceipt>, memory: OwnedSemaphorePermit) -> Self {
+    pub fn new(
+        receipt: oneshot::Sender<BackendReceipt>,
+        memory: OwnedSemaphorePermit,
+        read_at: Option<Duration>,
+    ) -> Self {
         Self {
             receipt,
             position: None,
+            read_at,
             _memory: memory,
         }
     }

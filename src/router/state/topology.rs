@@ -1,32 +1,59 @@
-//! An immutable snapshot of the members, the ring and the links.
+//! An immutable snapshot of the members, the ring, the partition map and the links.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::peer_link::PeerLink;
 use crate::id::NodeId;
-use crate::partition::{Owners, Placement};
+use crate::link::Routing;
+use crate::map::Standing;
+use crate::partition::{Availability, Owners, Placement};
 use crate::ring::PartitionId;
-use crate::ring::view::{Member, View};
+use crate::ring::view::{Member, MemberState, View};
 
 /// A view with the link to each of its members.
 #[derive(Debug)]
 pub struct Topology {
     pub view: Arc<View>,
+    /// Its lease may have been renewed since.
+    pub standing: Standing,
     /// The members as processes of the replication protocol.
     pub placement: Placement,
     pub(in crate::router) owners: Arc<Owners>,
     /// The link to each member of the view, in the same order. `None` for this node and for members that are down.
     pub(in crate::router) links: Vec<Option<Arc<PeerLink>>>,
+    /// Counted when an operator first asks for it.
+    pub(in crate::router) availability: OnceLock<Availability>,
 }
 
 impl Topology {
     /// Creates a topology without links.
-    pub(in crate::router) fn alone(view: Arc<View>, owners: &Arc<Owners>) -> Self {
+    pub(in crate::router) fn alone(
+        view: Arc<View>,
+        standing: Standing,
+        owners: &Arc<Owners>,
+    ) -> Self {
         Self {
-            placement: Placement::new(&view),
+            placement: Placement::new(&view, &standing),
+            standing,
             view,
             owners: Arc::clone(owners),
             links: Vec::new(),
+            availability: OnceLock::new(),
+        }
+    }
+
+    /// Returns how many partitions are unavailable, and how many are being copied.
+    pub(crate) fn availability(&self) -> &Availability {
+        let count = || Availability::new(&self.view, &self.placement, &self.standing.map.entries);
+        self.availability.get_or_init(count)
+    }
+
+    /// Returns what decides where this node sends requests.
+    pub(in crate::router) fn routing(&self) -> Routing {
+        Routing {
+            map: self.standing.map.stamp.map.name,
+            last_election: self.standing.map.entries.last_election,
+            ring: self.view.ring.digest,
         }
     }
 
@@ -55,6 +82,15 @@ impl Topology {
     /// Returns whether this node owns a user or room.
     pub fn is_mine(&self, user: &str) -> bool {
         self.owner_elsewhere(user).is_none()
+    }
+
+    /// Returns true if each owner in the map is a process that this node sees alive.
+    pub(in crate::router) fn sees_all_owners(&self) -> bool {
+        let entries = self.standing.map.entries.all.iter();
+        entries.filter_map(|entry| entry.owner).all(|owner| {
+            let member = self.placement.member(&self.view, owner.process);
+            member.is_some_and(|member| member.state != MemberState::Down)
+        })
     }
 
     /// Returns the link to the owner of a partition, or `None` like [`Self::owner_elsewhere`].

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{later, session, starting_with};
+use super::{found, later, session, starting_with};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
@@ -74,7 +74,7 @@ fn visit(router: &Router, number: usize) {
 #[test]
 fn a_node_forgets_all_users_and_rooms_that_are_gone() {
     let (router, clock) = starting_with(1 << 20);
-    router.join();
+    found(&router);
     later(&router, &clock, Duration::from_millis(250));
     for number in 0..20 {
         visit(&router, number);
@@ -105,7 +105,7 @@ fn a_node_forgets_all_users_and_rooms_that_are_gone() {
 #[test]
 fn subscriptions_of_a_peer_are_forgotten_when_it_reconnects() {
     let (router, clock) = starting_with(1 << 20);
-    router.join();
+    found(&router);
     later(&router, &clock, Duration::from_millis(250));
     let (peer, friend) = (NodeId::new("n2").unwrap(), UserId::new(MARK).unwrap());
     let (outcome, _) = router.take_watch(&peer, &StreamKey::from(&friend), false);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{later, session, starting_with};
+use super::{found, later, session, starting_with};
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 
@@ -12,7 +12,7 @@ const TURN_MAX: u64 = 100;
 #[test]
 fn a_message_to_a_large_room_is_distributed_in_small_turns() {
     let (router, clock) = starting_with(1 << 20);
-    router.join();
+    found(&router);
     later(&router, &clock, Duration::from_millis(250));
     let room = RoomName::new("lobby").unwrap();
     let join = |number| {

@@ -4,7 +4,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use super::counting::link;
-use super::{doubtful_with, later, session, starting_with};
+use super::{doubtful_with, found, later, session, starting_with};
 use crate::auth::login::Principal;
 use crate::id::{Generation, NodeId, RoomName, SessionId, StreamKey, UserId};
 use crate::link::{ClientReport, Extent, MemberReport, PeerId, Request, Standing};
@@ -84,7 +84,7 @@ fn announcements_leave_space_in_a_link_and_the_gap_is_reported_when_it_is_free()
 #[test]
 fn a_follower_is_told_of_the_gap_if_a_room_has_too_many_changes_in_a_tick() {
     let (router, clock) = starting_with(1 << 20);
-    router.join();
+    found(&router);
     later(&router, &clock, Duration::from_millis(250));
     let follower = router.open(SessionConfig {
         principal: Principal::believed(user("alice")),

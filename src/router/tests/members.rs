@@ -18,7 +18,7 @@ use crate::auth::access::{Access, Basis, Lease, Leased, Rules};
 use crate::auth::login::Principal;
 use crate::config::Config;
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::link::Announcement;
+use crate::link::{Announcement, Request};
 use crate::partition::MemberUpdate;
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
@@ -34,6 +34,8 @@ use crate::store::{Grant, IndexChange, Position, Resume, Rights};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(10);
+/// Time in which the first node reads an index and checks its rooms. Its replica has to confirm each answer.
+const CONFIRMED: Duration = Duration::from_millis(150);
 
 /// The first node owns the room and the user. Sessions are opened on the second one.
 struct Chat {
@@ -294,9 +296,9 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
 
 #[test]
 fn a_session_that_learns_late_of_an_addition_is_told_if_messages_were_dropped_since() {
-    for (since_addition, has_gap) in [(0, false), (5, false), (30, true)] {
+    for (since_addition, has_gap) in [(0, false), (5, false), (60, true)] {
         let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
-            node.config.streams.conversations.read_max = 20;
+            node.config.streams.conversations.read_max = 50;
             node
         }));
         let session = chat.connect();
@@ -307,7 +309,7 @@ fn a_session_that_learns_late_of_an_addition_is_told_if_messages_were_dropped_si
             })
         };
         add(&chat, &UserId::new("other").unwrap());
-        chat.talk(30);
+        chat.talk(60);
         chat.pair.run(SECOND);
         let change = add(&chat, &chat.user);
         // Otherwise the room's owner would write the index, and announce the addition in time.
@@ -897,107 +899,20 @@ fn a_node_refuses_sessions_of_members_while_it_has_too_many_listeners() {
 }
 
 #[test]
-fn an_open_session_finds_a_room_that_only_a_merge_brings_into_the_index() {
-    let mut chat = Chat::new();
-    // A session on the other side is closed at the merge, and reads the index when it connects again.
-    let session = session(&chat.pair.nodes[0], &chat.user);
-    chat.pair.run(SECOND);
-    // No repair announces a membership that is not pending.
-    let changes = [chat.write(&MemberUpdate {
-        add: vec![chat.user.clone()],
-        ..MemberUpdate::default()
-    })];
-    chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
-        shard.streams.clear_pending(ctx, &changes);
-    });
-    chat.pair.run(SECOND);
-    let inbox = StreamKey::from(&chat.user);
-    chat.pair.split(|pair| {
-        assert_eq!(session.member_status(&chat.room), MemberStatus::NoMember);
-        let written = pair.nodes[1].with_shard(&inbox, |shard, ctx, _| {
-            (shard.streams).write_index(ctx, ctx.partition(&inbox), &changes, nobody)
-        });
-        written.unwrap();
-    });
-    chat.talk(1);
-    assert_eq!(chat.heard(&session), (vec![1], vec![true]));
-
-    // Nor does the removal need the index.
-    let key = chat.key();
-    chat.pair.split(|pair| {
-        let update = MemberUpdate {
-            remove: vec![chat.user.clone()],
-            ..MemberUpdate::default()
-        };
-        let written = pair.nodes[1].with_shard(&key, |shard, ctx, _| {
-            (shard.streams).change_members(ctx, &chat.room, &update, |_| nobody())
-        });
-        written.unwrap();
-    });
-    chat.talk(1);
-    assert_eq!(chat.heard(&session), (vec![], vec![false]));
-}
-
-#[test]
-fn a_member_with_an_answer_of_the_other_side_hears_of_a_gap_when_the_side_of_its_node_is_merged() {
-    let (mut chat, session) = Chat::with_member(Arc::default(), false);
-    let (node, key) = (Arc::clone(&chat.pair.nodes[1]), chat.key());
-    let own = node.shard(&key).directory.position(&key).unwrap();
-    let stream = format!("room:{}", chat.room);
-    for request in [
-        json!({"type": "rooms"}),
-        json!({"type": "history", "stream": stream}),
-    ] {
-        for position in [Position::START, own] {
-            node.shard(&key).directory.set_position(&key, position);
-            chat.request(&session, request.clone());
-            chat.pair.run(SECOND);
-            node.branch_was_merged(&mut node.shard(&key).rooms, &chat.room);
-            let has_gap = read(&session).iter().any(|it| it["code"] == "unknown");
-            assert_eq!(has_gap, position != own, "{request}");
-        }
-    }
-}
-
-#[test]
-fn a_member_hears_of_a_gap_if_the_news_of_a_merge_overtakes_its_answer() {
-    let (mut chat, session) = Chat::with_member(Arc::default(), false);
-    let (node, key) = (Arc::clone(&chat.pair.nodes[1]), chat.key());
-    let top = node.shard(&key).directory.position(&key).unwrap();
-    let before = node.now();
-    chat.pair.run(SECOND);
-    node.branch_was_merged(&mut node.shard(&key).rooms, &chat.room);
-    for (asked, is_overtaken) in [(before, true), (node.now(), false)] {
-        node.note_answer(&session, &chat.room, top, asked);
-        let has_gap = read(&session).iter().any(|it| it["code"] == "unknown");
-        assert_eq!(has_gap, is_overtaken);
-    }
-}
-
-#[test]
 fn a_node_that_is_cut_off_does_not_leave_with_the_only_copy_of_a_removal() {
-    let mut chat = Chat::new();
-    let node = Arc::clone(&chat.pair.nodes[0]);
-    let view = Arc::clone(&node.topology().view);
-    let mut members = view.members.clone();
-    (members[0].draining, members[1].state) = (true, MemberState::Down);
-    let (key, update) = (
-        chat.key(),
-        MemberUpdate {
-            remove: vec![chat.user.clone()],
-            ..MemberUpdate::default()
-        },
-    );
-    chat.pair.split(|_| {
+    for has_removal in [false, true] {
+        let chat = Chat::new();
+        if has_removal {
+            chat.remove();
+        }
+        let node = &chat.pair.nodes[0];
+        let view = Arc::clone(&node.topology().view);
+        let mut members = view.members.clone();
+        (members[0].draining, members[1].state) = (true, MemberState::Down);
         node.apply_view(Arc::new(view.with_members(members)));
-        assert!(!node.is_needed());
-        let written = node.with_shard(&key, |shard, ctx, _| {
-            (shard.streams).change_members(ctx, &chat.room, &update, |_| nobody())
-        });
-        written.unwrap();
-        assert!(node.is_needed());
-        assert_eq!(node.count_streams_with_data(), 1);
-    });
+        assert_eq!(node.is_needed(), has_removal);
+        assert_eq!(node.count_streams_with_data(), usize::from(has_removal));
+    }
 }
 
 #[test]
@@ -1018,7 +933,10 @@ fn a_list_names_the_rooms_of_an_owner_that_does_not_answer_and_has_the_others() 
     chat.add(false);
     for (is_silent, rooms, unavailable) in [(false, 2, vec![]), (true, 1, vec![far.clone()])] {
         chat.pair.run(SECOND);
-        chat.pair.is_silent = is_silent;
+        if is_silent {
+            // The other node still works as a replica. Otherwise this one could not confirm its own answers.
+            chat.pair.drops = |request| matches!(request, Request::Steps(_));
+        }
         let (done, mut listed) = oneshot::channel();
         node.list_rooms(chat.user.clone(), RoomsQuery::default(), |it| {
             _ = done.send(it);
@@ -1084,7 +1002,11 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
     chat.pair.run(SECOND);
     let sessions: Vec<_> = (0..100).map(|_| session(&node, &chat.user)).collect();
     assert_eq!(node.member_listener_count(), 0);
-    assert!(!session(&node, &other).outbox().is_held());
+    let of_other = session(&node, &other);
+    chat.pair.run(CONFIRMED);
+    assert!(!of_other.outbox().is_held());
+    // The long index has three pages.
+    chat.pair.run(CONFIRMED / 2);
 
     let is_refused = |session: &&Arc<Session>| session.outbox().close_code() == Some(1013);
     let refused = sessions.iter().filter(is_refused).count();
@@ -1097,8 +1019,8 @@ fn the_sessions_of_a_member_enter_their_rooms_at_the_rate_of_its_work_and_before
         let entered = node.member_listener_count().abs_diff(6000 + seconds * 8000);
         assert!(entered <= 2 * ROOMS, "{}", node.member_listener_count());
         for session in sessions.iter().filter(|session| !is_refused(session)) {
-            let expected = if session.outbox().is_held() { 0 } else { ROOMS };
-            assert_eq!(session.count_attached(), expected);
+            let attached = session.count_attached();
+            assert!(attached == ROOMS || (attached == 0 && session.outbox().is_held()));
         }
     }
     // A list of all rooms waits behind the sessions that are still to come.
@@ -1117,19 +1039,24 @@ fn one_member_has_only_a_share_of_the_listeners_of_a_node() {
         chat.index(&other);
         chat.pair.run(SECOND);
         let is_open = |session: &Arc<Session>| session.outbox().close_code().is_none();
-        let sessions = [(); 12].map(|()| session(&node, &chat.user));
+        let mut open = |user: &UserId| {
+            let session = session(&node, user);
+            chat.pair.run(CONFIRMED);
+            session
+        };
+        let sessions = [(); 12].map(|()| open(&chat.user));
         assert_eq!(
             sessions.iter().filter(|session| is_open(session)).count(),
             admitted
         );
-        assert!(is_open(&session(&node, &other)));
+        assert!(is_open(&open(&other)));
 
         for room in sessions[0].all_rooms().iter().take(4) {
             node.vacate(&sessions[0], room);
         }
         assert_eq!(node.member_listener_count(), admitted * 10 + 1 - 4);
         node.close(&sessions[0]);
-        assert!(is_open(&session(&node, &chat.user)));
+        assert!(is_open(&open(&chat.user)));
         assert_eq!(node.member_listener_count(), admitted * 10 + 1);
     }
 }

@@ -14,7 +14,10 @@ mod recovery;
 mod removal;
 mod rooms;
 mod slow_readers;
+mod stale_owner;
+mod standstill;
 mod two_nodes;
+mod waiting;
 
 use std::cell::Cell;
 use std::sync::{Arc, Mutex};
@@ -25,6 +28,7 @@ use super::{Recovery, Router, RouterConfig, Session, SessionConfig};
 use crate::auth::login::Principal;
 use crate::config::{Config, MinCopies, Shares};
 use crate::id::{Generation, NodeId, UserId};
+use crate::map::{PartitionMap, fixture};
 use crate::partition::PartitionConfig;
 use crate::protocol::json;
 use crate::ring::view::{Member, MemberState, View};
@@ -115,6 +119,7 @@ pub(crate) fn doubtful() -> (Router, Arc<ManualClock>) {
 fn doubtful_with(queue_bytes_max: usize) -> (Router, Arc<ManualClock>) {
     let (router, clock) = starting_with(queue_bytes_max);
     router.apply_view(view(&["n1", "n2"]));
+    found(&router);
     (router, clock)
 }
 
@@ -156,6 +161,36 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
     )
 }
 
+/// Gives a node a new map, which all members of its view have joined. A node that is alone serves from then on.
+pub(crate) fn found(router: &Router) {
+    router.join();
+    let view = Arc::clone(&router.topology().view);
+    publish(fixture::elected(&view), &[router]);
+    agree(&[router]);
+}
+
+/// Gives a map to these nodes.
+fn publish(map: PartitionMap, nodes: &[&Router]) {
+    let map = Arc::new(map);
+    for node in nodes {
+        node.apply_standing(fixture::standing(&map, node.me()));
+    }
+}
+
+/// Returns the map that a node has.
+fn map_of(router: &Router) -> PartitionMap {
+    PartitionMap::clone(&router.topology().standing.map)
+}
+
+/// Applies the proposals of nodes that have the same map, and gives them the result.
+fn agree(nodes: &[&Router]) {
+    for record in nodes.iter().filter_map(|node| node.take_proposals()) {
+        let mut map = map_of(nodes[0]);
+        map.apply(&record);
+        publish(map, nodes);
+    }
+}
+
 /// Advances the time in steps, with ticks.
 fn later(router: &Router, clock: &ManualClock, by: Duration) {
     let steps = by.as_millis().div_ceil(250).max(1);
@@ -163,6 +198,7 @@ fn later(router: &Router, clock: &ManualClock, by: Duration) {
         *locked(&clock.1) += by / u32::try_from(steps).unwrap();
         // One tick handles only some of the partitions.
         (0..5).for_each(|_| router.tick());
+        agree(&[router]);
     }
 }
 

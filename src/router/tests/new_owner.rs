@@ -1,24 +1,29 @@
 //! Answers of a new owner, before it knows all sessions and has the streams. Also the requests of a node to
 //! the owner of a room.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use super::counting::{link, user_elsewhere};
 use super::{doubtful, doubtful_with, later, session, user_of, view, written};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey, UserId};
-use crate::link::{Answer, Question, Registration, Reply, Request};
+use crate::link::{Answer, Question, Registration, Reply, Request, Routing};
 use crate::protocol::api::sessions::SessionOrder;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient, SendMeta, SendRequest};
 use crate::router::Router;
-use crate::store::{Ballot, Position, Resume, StreamHistory};
+use crate::store::{EpochId, Position, Resume, StreamHistory};
 use crate::util::lock::locked;
 
 fn other() -> NodeId {
     NodeId::new("n2").unwrap()
 }
 
-fn online_of(user: &UserId) -> Question {
-    Question::Online(vec![user.clone()])
+/// Asks a node, as the owner of a user, whether that is online.
+fn ask_online(router: &Router, user: &UserId) -> (Outcome, Answer) {
+    let question = Question::Online(vec![user.clone()]);
+    let mut answer = router.ask_node_and_wait(router.me(), question, router.deadline());
+    answer.try_recv().unwrap()
 }
 
 /// Registers a session of the other node.
@@ -45,7 +50,7 @@ fn registered(
 }
 
 fn at(offset: u64) -> Position {
-    let epoch = Ballot::ZERO;
+    let epoch = EpochId::ZERO;
     Position { epoch, offset }
 }
 
@@ -59,7 +64,7 @@ fn a_new_owner_reports_no_user_as_offline_before_it_knows_all_sessions() {
     let answer = written(&reply_to);
     assert!(answer.contains(r#""code":"unreachable""#), "{answer}");
     assert_eq!(router.known_user(&user), None);
-    let online = router.answer(online_of(&user));
+    let online = ask_online(&router, &user);
     assert_eq!(online, (Outcome::NotOwner, Answer::None));
 }
 
@@ -84,25 +89,52 @@ fn a_new_owner_limits_sessions_once_it_knows_all_of_them() {
 }
 
 #[test]
-fn nodes_that_start_together_take_over_nothing_before_they_have_met() {
-    let (router, clock) = doubtful();
-    let topology = router.topology();
-    let link = topology.links().next().unwrap();
-    link.lock().connected();
-    let asks = || {
-        let sent = link.take_batch(1000, 1 << 20);
-        let is_ask = |(_, request): &(u64, Request)| matches!(request, Request::Replica(..));
-        sent.iter().any(is_ask)
+fn a_new_owner_knows_all_sessions_once_the_other_nodes_have_registered_theirs_after_its_election() {
+    let (router, _) = doubtful();
+    let (user, own) = (user_of(&router), router.topology().routing());
+    let earlier = Routing {
+        last_election: own.last_election - 1,
+        ..own
     };
-    later(&router, &clock, Duration::from_millis(200));
-    assert!(!asks());
-    later(&router, &clock, Duration::from_millis(100));
-    assert!(asks());
+    let of_another_map = Routing {
+        map: own.map + 1,
+        ..own
+    };
+    for (routing, expected) in [
+        (earlier, (Outcome::NotOwner, Answer::None)),
+        (of_another_map, (Outcome::NotOwner, Answer::None)),
+        (own, (Outcome::Done, Answer::Online(vec![false]))),
+    ] {
+        let batch = [(0, Request::Registered(routing))];
+        router.peer_requests(&link(&router).member, batch, &Arc::default());
+        router.tick();
+        assert_eq!(ask_online(&router, &user), expected, "{routing:?}");
+    }
+}
+
+#[test]
+fn a_node_reports_that_it_has_registered_its_readers_only_behind_their_registrations() {
+    let (router, _) = doubtful();
+    let _guest = session(&router, &user_elsewhere(&router));
+    let link = link(&router);
+    router.link_connected(&link);
+    let sent = link.take_batch(usize::MAX, usize::MAX).into_iter();
+    let sent = sent.filter_map(|(_, request)| match request {
+        Request::Register(_) => Some(None),
+        Request::Registered(routing) => Some(Some(routing)),
+        _ => None,
+    });
+    assert_eq!(
+        sent.collect::<Vec<_>>(),
+        [None, Some(router.topology().routing())]
+    );
 }
 
 #[test]
 fn a_qos_0_message_waits_until_all_readers_are_known() {
-    let (router, clock) = doubtful();
+    let (mut router, clock) = doubtful();
+    // A message then waits less long for the readers than the owner does.
+    router.config.node.limits.request_timeout = Duration::from_secs(2);
     let user = user_of(&router);
     let sender = session(&router, &UserId::new("sender").unwrap());
     sender.outbox().open(None);
@@ -183,7 +215,7 @@ fn a_guest_accepted_by_the_previous_owner_counts_before_its_stream_is_served() {
         assert_eq!(guests(), [1 << 40]);
     }
     later(&router, &clock, Duration::from_secs(10));
-    let online = router.answer(online_of(&user));
+    let online = ask_online(&router, &user);
     assert_eq!(online, (Outcome::Done, Answer::Online(vec![true])));
     let one_more = session(&router, &user);
     let refused = written(&one_more);
@@ -224,7 +256,6 @@ fn a_failed_fetch_is_repeated_at_the_next_tick_not_after_another_fetch() {
                     position: at(5),
                     recovered: None,
                     checks_members: false,
-                    was_merged: false,
                 },
                 Request::Members { .. } => Answer::None,
                 Request::Ask(Question::History { .. }) => {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use super::{ManualClock, later, session, starting_with};
+use super::{ManualClock, found, later, session, starting_with};
 use crate::auth::login::Principal;
 use crate::error::ErrorCode;
 use crate::id::{RoomName, StreamKey, UserId};
@@ -12,11 +12,11 @@ use crate::protocol::{
     Event, Join, JoinRoom, Outgoing, Qos, Recipient, Reply, SendMeta, SendRequest,
 };
 use crate::router::{Batches, PACED_BYTES, Recovery, Router, Session, SessionConfig};
-use crate::store::{Ballot, Position, Process, Resume};
+use crate::store::{EpochId, Position, Resume};
 
 fn started() -> (Router, Arc<ManualClock>) {
     let (router, clock) = starting_with(1 << 20);
-    router.join();
+    found(&router);
     later(&router, &clock, Duration::from_millis(250));
     (router, clock)
 }
@@ -82,7 +82,7 @@ fn after_an_unknown_position_only_the_unread_messages_of_the_inbox_come() {
     later(&router, &clock, Duration::from_millis(250));
     router.ack(&first, messages(&first)[0].1);
     router.close(&first);
-    let epoch = Ballot::after(77, Process::default());
+    let epoch = EpochId::numbered(78);
     let second = open(
         &router,
         "alice",

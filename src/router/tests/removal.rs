@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
-use super::{session, starting_with};
+use super::{found, session, starting_with};
 use crate::error::Outcome;
 use crate::id::{StreamKey, UserId};
 use crate::link::{Answer, Remove};
@@ -40,7 +40,7 @@ const INBOXES: u64 = 100;
 /// mark of that removal; and the number of messages that the step has removed.
 fn after_the_first_step() -> (Router, SentMark, u64) {
     let (mut router, _) = starting_with(1 << 20);
-    router.join();
+    found(&router);
     let spammer = UserId::new("spammer").unwrap();
     let sender = session(&router, &spammer);
     for number in 0..INBOXES {
@@ -62,8 +62,9 @@ fn after_the_first_step() -> (Router, SentMark, u64) {
     let search = Remove::Search {
         mark: mark.clone(),
         from: 0,
+        spares_newer: false,
     };
-    let first = router.remove_and_wait(search).try_recv();
+    let first = router.remove_and_wait(search, u64::MAX).try_recv();
     let Ok((Outcome::Done, Answer::Removed { messages, next, .. })) = first else {
         panic!("the first step has failed");
     };
@@ -76,8 +77,8 @@ async fn the_messages_of_one_sender_are_removed_in_small_steps() {
     let (router, mark, removed) = after_the_first_step();
     let removal = Removal::SentBy(mark.sender);
     let service = BackendService::new(Arc::new(router));
-    assert_eq!(service.remove(&removal).await, Ok(INBOXES - removed));
-    assert_eq!(service.remove(&removal).await, Ok(0));
+    assert_eq!(service.remove(&removal, None).await, Ok(INBOXES - removed));
+    assert_eq!(service.remove(&removal, None).await, Ok(0));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::{ManualClock, later, session, starting_with};
+use super::{ManualClock, found, later, session, starting_with};
 use crate::id::{RoomName, UserId};
 use crate::protocol::json;
 use crate::protocol::{Join, JoinRoom, Page, Qos, Recipient, SendMeta, SendRequest};
@@ -50,7 +50,7 @@ impl Node {
     fn new() -> Self {
         let (mut router, clock) = starting_with(1 << 20);
         router.config.node.limits.outbound_bytes_max = OUTBOX_BYTES;
-        router.join();
+        found(&router);
         later(&router, &clock, Duration::from_millis(250));
         let [sender, reader] =
             ["sender", "reader"].map(|it| session(&router, &UserId::new(it).unwrap()));

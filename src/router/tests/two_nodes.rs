@@ -7,13 +7,15 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use super::counting::{link, message};
-use super::{ManualClock, later, node, session, view_of};
+use super::{ManualClock, agree, node, publish, session, view_of};
 use crate::config::Config;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, UserId};
 use crate::link::{Answer, Append, Reply, Request};
+use crate::map::fixture;
 use crate::protocol::{Qos, Recipient};
 use crate::router::state::origin::Origin;
+use crate::router::tick::TICK;
 use crate::router::{ReplyQueue, Router, Session};
 use crate::runtime::clock::Clock as _;
 use crate::service::Readiness;
@@ -37,6 +39,10 @@ pub(super) struct Pair {
     under_way: VecDeque<(u64, usize, Parcel)>,
     /// True if the network drops everything.
     pub is_silent: bool,
+    /// The requests that the network drops in any case.
+    pub drops: fn(&Request) -> bool,
+    /// True if the first node neither reaches the map nor hears of its changes.
+    pub is_first_stale: bool,
     /// Latency in each direction, in steps.
     pub latency: u64,
     steps: u64,
@@ -68,6 +74,8 @@ impl Pair {
             node.apply_view(view);
             Arc::new(node)
         });
+        let map = fixture::elected(&nodes[0].topology().view);
+        publish(map, &[&nodes[0], &nodes[1]]);
         for node in &nodes {
             node.link_connected(&link(node));
             node.peer_opened(link(node).node());
@@ -82,17 +90,21 @@ impl Pair {
             replies: [(); 2].map(|()| Arc::default()),
             under_way: VecDeque::new(),
             is_silent: false,
+            drops: |_| false,
+            is_first_stale: false,
             latency: 15,
             steps: 0,
             users,
         }
     }
 
-    /// Advances the time. Both nodes tick and exchange parcels.
+    /// Advances the time. Both nodes tick and exchange parcels, and the map takes their proposals.
     pub fn run(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / STEP.as_millis() {
             self.steps += 1;
             *locked(&self.clock.1) += STEP;
+            let nodes = self.nodes.each_ref().map(Arc::as_ref);
+            agree(&nodes[usize::from(self.is_first_stale)..]);
             for place in 0..2 {
                 if self.steps.is_multiple_of(5) {
                     self.nodes[place].tick();
@@ -117,6 +129,7 @@ impl Pair {
                 let node = &self.nodes[place];
                 let peer = link(node);
                 match parcel {
+                    Parcel::Request(_, request) if (self.drops)(&request) => {}
                     Parcel::Request(seq, request) => {
                         let batch = [(seq, request)];
                         node.peer_requests(&peer.member, batch, &self.replies[place]);
@@ -125,27 +138,6 @@ impl Pair {
                 }
             }
         }
-    }
-
-    /// Lets each node go on alone for a while, calls `meanwhile`, and lets them meet again.
-    pub fn split(&mut self, meanwhile: impl FnOnce(&Self)) {
-        self.under_way.clear();
-        for node in &self.nodes {
-            let me = node.me().as_str();
-            node.apply_view(view_of(me, &[me]));
-        }
-        for _ in 0..10 {
-            (self.nodes.iter()).for_each(|node| later(node, &self.clock, STEP * 25));
-        }
-        meanwhile(self);
-        self.replies = [(); 2].map(|()| Arc::default());
-        for node in &self.nodes {
-            node.apply_view(view_of(node.me().as_str(), &["n1", "n2"]));
-            node.link_connected(&link(node));
-            node.peer_opened(link(node).node());
-        }
-        self.run(Duration::from_secs(3));
-        self.run_until_settled();
     }
 
     pub fn run_until_settled(&mut self) {
@@ -172,7 +164,8 @@ fn two_nodes_are_ready_once_all_copies_exist_and_stay_ready() {
     let why = readiness[0].why_not_ready();
     assert_eq!(why, Some("streams are being taken over"));
     pair.run_until_settled();
-    pair.run(Duration::from_millis(50));
+    // A node counts its missing copies in every fourth tick.
+    pair.run(4 * TICK);
     assert_eq!(
         readiness.each_ref().map(Readiness::why_not_ready),
         [None; 2]

@@ -110,6 +110,7 @@ proptest! {
             prop_assert!(is_reported(name) || is_reported("manifest"), "{name}");
         }
         prop_assert!(node.damaged.iter().all(|name| harmed.contains(&name)));
+        prop_assert!(harmed.is_empty() || node.loss.is_some());
         let kept = node.bodies();
         for (partition, bodies) in &kept {
             prop_assert!(all[partition].starts_with(bodies), "{bodies:?}");
@@ -119,7 +120,6 @@ proptest! {
         drop(node);
         let node = Node::start(&directory);
         prop_assert_eq!(node.bodies(), kept);
-        prop_assert!(harmed.is_empty() || node.has_marks_of_loss());
     }
 }
 
@@ -147,7 +147,7 @@ fn a_flipped_bit_costs_one_partition_and_its_file_is_set_aside_for_a_while() {
         drop(node);
 
         let mut node = Node::start(&directory);
-        assert!(node.loss.is_none() && node.has_marks_of_loss());
+        assert_eq!(node.loss, None);
         node.settle();
         assert_eq!(directory.names("damaged").len(), 1);
         if left == 0 {
@@ -237,12 +237,12 @@ fn a_directory_that_was_copied_or_is_marked_as_restored_has_a_loss_once() {
     fs::write(original.0.join("restored"), "").unwrap();
     for directory in [copy, original] {
         assert_eq!(Node::start(&directory).loss, Some(Loss::Restored));
-        // That process has died before it wrote its marks.
+        // That process has died before its first commit.
         let mut node = Node::start(&directory);
         assert_eq!((node.loss, node.damaged.len()), (Some(Loss::Unfinished), 0));
         node.settle();
         drop(node);
         let node = Node::start(&directory);
-        assert!(node.loss.is_none() && node.has_marks_of_loss());
+        assert_eq!(node.loss, None);
     }
 }

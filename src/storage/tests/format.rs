@@ -7,21 +7,17 @@ use crate::id::{RoomName, StreamKey, UserId};
 use crate::ring::PartitionId;
 use crate::storage::recovery;
 use crate::store::{
-    Ballot, Chunk, Count, Journal, Key, Message, Operation, PartitionLog, Position, Process,
-    Replay, StreamHash, Value, Version, Versioned,
+    Chunk, Count, EpochId, Journal, Key, Message, Operation, PartitionLog, Replay, Value, Version,
+    Versioned,
 };
 
-const OWNER: Process = Process {
-    started_ms: 1_798_000_000_000,
-    id: 7,
-};
 /// The time of the changes on the node's clock.
 const NOW: u64 = 1000;
 
 fn new_copy(journal: &Arc<Journal>, partition: u16, round: u32) -> PartitionLog {
-    let mut copy = PartitionLog::new(OWNER, &Arc::default());
+    let mut copy = PartitionLog::new(&Arc::default());
     copy.record(NOW, journal, PartitionId(partition));
-    copy.open(Ballot::after(round, OWNER), round > 0);
+    copy.open(EpochId::numbered(round + 1), round > 0);
     copy
 }
 
@@ -30,10 +26,6 @@ fn operations() -> Vec<Operation> {
     let alice = UserId::new("alice").unwrap();
     let inbox = || StreamKey::from(&alice);
     let room = || StreamKey::Room(RoomName::new("lobby").unwrap());
-    let mut fork = PartitionLog::new(OWNER, &Arc::default());
-    fork.open(Ballot::after(8, OWNER), false);
-    fork.apply(NOW, &Operation::Barrier);
-    let earlier: Vec<Position> = fork.history().operation(1).into_iter().collect();
     let append = |stream: StreamKey, number: u64| {
         let (id, body) = (format!("m{number}"), format!("\"text {number}\""));
         let mut message = Message::new(&alice, &id, &body, 5 * number, number == 3);
@@ -47,7 +39,7 @@ fn operations() -> Vec<Operation> {
             version: Version(10 * number),
             age_ms: 0,
             count: Count::default(),
-            earlier: earlier[..usize::from(number == 4)].to_vec(),
+            is_restored: number == 4,
         }
     };
     let put = |key, value| Operation::Put {
@@ -67,11 +59,6 @@ fn operations() -> Vec<Operation> {
         put(Key::Sent, Value::Deleted),
         put(Key::Named("data".into()), Value::Data([1, 2].into())),
         put(Key::Named("maximum".into()), Value::Maximum(9)),
-        Operation::Earlier {
-            stream: inbox(),
-            offset: 3,
-            earlier: earlier.clone(),
-        },
         Operation::Read {
             stream: inbox(),
             through: 3,
@@ -83,12 +70,6 @@ fn operations() -> Vec<Operation> {
         Operation::Evict {
             stream: inbox(),
             offsets: vec![2],
-        },
-        Operation::Merged {
-            branches: vec![fork.branch.clone()],
-            missing: vec![StreamHash(99)],
-            ids: vec![Message::new(&alice, "merged", "1", 0, false).key(&room())],
-            forgotten: Some(Version(3)),
         },
         Operation::ForgetIds(1),
         Operation::ForgetFloors(2),
@@ -121,10 +102,10 @@ fn write(directory: &Scratch) -> Node {
     // A replica with a gap gets a chunk, and its earlier copy ends.
     let owner = &node.copies.all[&PartitionId(1)];
     let earlier = new_copy(&journal, 3, 4);
-    let mut replica = PartitionLog::new(OWNER, &Arc::default());
+    let mut replica = PartitionLog::new(&Arc::default());
     replica.record(NOW, &journal, PartitionId(3));
-    replica.follow(OWNER, owner.history().clone(), 0);
-    replica.add(NOW, content(owner), true);
+    replica.skip_to(owner.history(), owner.end());
+    replica.add(NOW, content(owner));
     drop(earlier);
     node.copies.all.insert(PartitionId(3), replica);
     node.settle();
@@ -152,7 +133,10 @@ fn a_data_directory_is_read_as_it_was_written() {
     assert!(!replay.needs_checkpoints());
     let read = replay.end();
     assert!(read.keys().eq(expected.keys()));
-    let state = |copy: &PartitionLog| (copy.owner, copy.branch.clone(), content(copy));
+    let state = |copy: &PartitionLog| {
+        let kept: Vec<_> = copy.kept_after(0).cloned().collect();
+        (copy.branch.clone(), kept, content(copy))
+    };
     for (partition, copies) in &read {
         let states: Vec<_> = copies.iter().map(state).collect();
         assert_eq!(states, [state(&expected[partition])], "{partition:?}");

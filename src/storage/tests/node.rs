@@ -15,7 +15,7 @@ use crate::storage::disk::{Disk, Settings, Source};
 use crate::storage::error::FORMAT;
 use crate::storage::recovery::{self, Loss};
 use crate::store::{
-    Ballot, Changes, Count, Journal, Message, Operation, PartitionLog, Process, Replay, Version,
+    Changes, Count, EpochId, Journal, Message, Operation, PartitionLog, Replay, Version,
 };
 use crate::wire::proto::FileHeader;
 
@@ -153,11 +153,7 @@ impl Node {
         let (loss, has_gaps) = (found.loss, replay.needs_checkpoints());
         let damaged = found.damaged.iter().map(|(name, _)| name.clone()).collect();
         let all = replay.end().into_iter();
-        let mut all: BTreeMap<_, _> = all.map(|(id, mut it)| (id, it.remove(0))).collect();
-        for copy in all.values_mut().filter(|_| loss.is_some()) {
-            let round = copy.history().0.last().unwrap().id.round;
-            copy.mark_loss(Ballot::after(round, Process::default()));
-        }
+        let all: BTreeMap<_, _> = all.map(|(id, mut it)| (id, it.remove(0))).collect();
         let requests = Arc::<Compactions>::default();
         let settings = Settings {
             directory: directory.0.clone(),
@@ -183,12 +179,13 @@ impl Node {
     fn apply(&mut self, partition: u16, operation: impl FnOnce(u64) -> Operation) {
         let (partition, journal) = (PartitionId(partition), &self.copies.journal);
         let copy = self.copies.all.entry(partition).or_insert_with(|| {
-            let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+            let mut copy = PartitionLog::new(&Arc::default());
             copy.record(0, journal, partition);
-            copy.open(Ballot::after(0, Process::default()), false);
+            copy.open(EpochId::numbered(1), false);
             copy
         });
-        copy.apply(0, &operation(copy.end()));
+        let offset = copy.apply(0, &operation(copy.end()));
+        copy.commit(offset);
     }
 
     pub fn send(&mut self, partition: u16, body: &str) {
@@ -202,7 +199,7 @@ impl Node {
                 version: Version::default(),
                 age_ms: 0,
                 count: Count::default(),
-                earlier: Vec::new(),
+                is_restored: false,
             }
         });
     }
@@ -224,12 +221,6 @@ impl Node {
             Some((id.0, entries.map(|it| it.message.body().into()).collect()))
         };
         self.copies.all.iter().filter_map(of).collect()
-    }
-
-    /// Returns true if every copy has an epoch after a loss.
-    pub fn has_marks_of_loss(&self) -> bool {
-        let mut copies = self.copies.all.values();
-        copies.all(|copy| copy.history().0.iter().any(|epoch| epoch.lossy))
     }
 
     /// Commits, and does a step of a compaction. Returns true if there is more to do.

@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::id::{RoomName, UserId};
-use crate::store::{Ballot, Budget, Count, Merge, Process, Resume, SentMark};
+use crate::store::{Budget, Count, EpochId, Resume, SentMark};
 
 const HOUR_MS: Millis = 3_600_000;
 /// The node that saves, and the one that restores a minute later. Their own clocks have nothing in common.
@@ -24,8 +24,8 @@ fn inbox(name: &str) -> StreamKey {
 }
 
 fn open(round: u32, budget: Budget) -> PartitionLog {
-    let mut copy = PartitionLog::new(Process::default(), &Arc::new(budget));
-    copy.open(Ballot::after(round, Process::default()), false);
+    let mut copy = PartitionLog::new(&Arc::new(budget));
+    copy.open(EpochId::numbered(round + 1), false);
     copy
 }
 
@@ -38,7 +38,7 @@ fn send(copy: &mut PartitionLog, stream: &StreamKey, id: &str, bytes: usize) -> 
         version: copy.next_version(Version(0)),
         age_ms: 0,
         count: Count::default(),
-        earlier: Vec::new(),
+        is_restored: false,
     };
     copy.apply(SAVED.own_ms - 1000, &operation)
 }
@@ -315,7 +315,7 @@ fn unread_messages_that_do_not_fit_are_refused() {
 
 fn is_recovered(copy: &PartitionLog, stream: &StreamKey, position: Position) -> bool {
     let resumed = copy.resume(stream, Resume::After(position), copy.end(), false);
-    resumed.unwrap().recovered.unwrap()
+    resumed.recovered.unwrap()
 }
 
 #[test]
@@ -339,21 +339,4 @@ fn a_restored_stream_is_not_recovered_from_the_start_but_from_a_new_position() {
         evict(&mut restored, &stream, 1);
         assert!(!is_recovered(&restored, &stream, Position::START));
     }
-}
-
-#[test]
-fn a_merge_takes_over_restored_messages_and_that_they_are_restored() {
-    let (mut copy, bob) = (open(0, Budget::default()), inbox("bob"));
-    send(&mut copy, &bob, "a", 1);
-    let (mut others, mut owner) = ([open(1, Budget::default())], open(2, Budget::default()));
-    restore(&mut others[0], &saved(&copy)).unwrap();
-    send(&mut owner, &bob, "new", 1);
-    let mut merge = Merge::new(&owner, &others, RESTORED.own_ms, HOUR_MS);
-    while let Some(operations) = merge.next_stage(&owner) {
-        for operation in &operations {
-            owner.apply(RESTORED.own_ms, operation);
-        }
-    }
-    assert_eq!(ids(&owner, &bob), "new a");
-    assert!(!is_recovered(&owner, &bob, Position::START));
 }

@@ -4,7 +4,7 @@ use crate::store::Count;
 use proptest::prelude::*;
 
 use super::super::budget::{Budget, Usage};
-use super::super::history::{Ballot, Process};
+use super::super::history::EpochId;
 use super::super::limits::{Author, ID_BYTES};
 use super::super::message::Message;
 use super::*;
@@ -28,8 +28,8 @@ impl Node {
     fn new(user_percent: u8) -> Self {
         let budget = Arc::new(Budget::new(BUDGET, user_percent));
         let open = |_| {
-            let mut copy = PartitionLog::new(Process::default(), &budget);
-            copy.open(Ballot::after(0, Process::default()), false);
+            let mut copy = PartitionLog::new(&budget);
+            copy.open(EpochId::numbered(1), false);
             copy
         };
         Self {
@@ -54,7 +54,7 @@ impl Node {
             version: Version(1),
             age_ms: 0,
             count: Count::default(),
-            earlier: Vec::new(),
+            is_restored: false,
         };
         self.apply(partition, &append)
     }
@@ -246,7 +246,7 @@ fn a_request_about_another_history_removes_nothing() {
         user: None,
     };
     assert_eq!(eviction.operations(copy, |_, it| it.read).len(), 1);
-    eviction.through.epoch.round += 1;
+    eviction.through.epoch.number += 1;
     assert_eq!(eviction.operations(copy, |_, it| it.read), []);
 }
 

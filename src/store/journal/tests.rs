@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::id::{StreamKey, UserId};
 use crate::store::{
-    Ballot, Budget, Count, Key, KeyedEntry, PartitionLog, Replay, SnapshotMeta, StreamState,
+    Budget, Count, EpochId, Key, KeyedEntry, PartitionLog, Replay, SnapshotMeta, StreamState,
     Version, Versioned,
 };
 
@@ -29,15 +29,15 @@ fn append(copy: &mut PartitionLog, to: u64, bytes: usize) {
         version: copy.next_version(Version::default()),
         age_ms: 0,
         count: Count::default(),
-        earlier: Vec::new(),
+        is_restored: false,
     };
     copy.apply(copy.end(), &operation);
 }
 
 fn opened(journal: &Arc<Journal>) -> PartitionLog {
-    let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+    let mut copy = PartitionLog::new(&Arc::default());
     copy.record(0, journal, PARTITION);
-    copy.open(Ballot::after(0, Process::default()), false);
+    copy.open(EpochId::numbered(1), false);
     copy
 }
 
@@ -135,6 +135,7 @@ fn one_large_stream_is_cut_into_bounded_parts_and_counts_in_the_budget_as_before
     let journal = Arc::new(Journal::new(false));
     let mut copy = opened(&journal);
     (0..2000).for_each(|_| append(&mut copy, 0, 100));
+    copy.commit(copy.end());
     let records = journal.checkpoint(PARTITION, [&copy].into_iter(), 5000, 0, 4096);
     for record in &records {
         let bytes: usize = record.all.iter().map(|(_, change)| change.size()).sum();
@@ -152,6 +153,7 @@ fn one_large_stream_is_cut_into_bounded_parts_and_counts_in_the_budget_as_before
 fn a_new_copy_claims_nothing_until_all_of_it_is_written() {
     let mut copy = opened(&Arc::default());
     (0..20).for_each(|to| append(&mut copy, to, 60_000));
+    copy.commit(copy.end());
     let journal = Arc::new(Journal::new(false));
     copy.record(100, &journal, PARTITION);
     let mut records = Vec::new();
@@ -165,6 +167,53 @@ fn a_new_copy_claims_nothing_until_all_of_it_is_written() {
     }
     assert!(records.len() > 5);
     assert_eq!(state(&restore(records).unwrap()), state(&copy));
+}
+
+fn kept(copy: &PartitionLog) -> Vec<KeptOperation> {
+    copy.kept_after(0).cloned().collect()
+}
+
+#[test]
+fn a_replayed_copy_keeps_the_same_operations_with_or_without_a_checkpoint() {
+    let mut owner = opened(&Arc::default());
+    (0..3).for_each(|to| append(&mut owner, to, 1));
+    for (has_gap, kept_from) in [(false, 7), (true, 3)] {
+        for checkpoint_after in [None, Some(5), Some(9)] {
+            let journal = Arc::new(Journal::new(false));
+            let mut copy = PartitionLog::new(&Arc::default());
+            copy.record(0, &journal, PARTITION);
+            if has_gap {
+                copy.skip_to(owner.history(), 3);
+            } else {
+                copy.continue_with(0, owner.history(), &kept(&owner));
+            }
+            let mut records = Vec::new();
+            while copy.end() < 9 {
+                copy.commit(copy.end() - 1);
+                append(&mut copy, 0, 1);
+                if checkpoint_after == Some(copy.end()) {
+                    // The checkpoint replaces all records so far.
+                    journal.take(usize::MAX, 0);
+                    records = journal.checkpoint(PARTITION, [&copy].into_iter(), 100, 0, 200);
+                }
+            }
+            records.extend(journal.take(usize::MAX, 0).records);
+            let restored = restore(records).unwrap();
+            assert_eq!(restored.kept_from(), kept_from, "{checkpoint_after:?}");
+            assert_eq!(kept(&restored), kept(&copy), "{checkpoint_after:?}");
+            assert_eq!(state(&restored), state(&copy), "{checkpoint_after:?}");
+        }
+    }
+}
+
+#[test]
+fn a_commit_that_no_operation_has_followed_is_forgotten_in_a_replay() {
+    let journal = Arc::new(Journal::new(false));
+    let mut copy = opened(&journal);
+    append(&mut copy, 0, 1);
+    copy.commit(1);
+    let restored = restore(journal.take(usize::MAX, 0).records).unwrap();
+    assert_eq!((copy.kept_from(), restored.kept_from()), (1, 0));
 }
 
 proptest! {

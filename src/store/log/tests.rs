@@ -5,9 +5,32 @@ use crate::store::history::Position;
 use crate::store::message::Message;
 use crate::store::resume::Resume;
 
+impl PartitionLog {
+    /// Returns a second copy with the same state, which counts in the same budget.
+    pub(crate) fn duplicate(&self) -> Self {
+        // No message is younger than this, so each one keeps its time.
+        let now = Millis::MAX;
+        let mut copy = Self::new(&self.budget);
+        copy.set_branch(self.branch.clone());
+        let states = self.streams().map(|(key, _)| self.state_of(now, key));
+        let chunk = Chunk {
+            streams: states.flatten().collect(),
+            keyed: self.keyed_entries(None).collect(),
+            feed: self.feed_entries(0, None).collect(),
+            ids: Vec::new(),
+            meta: Some(self.snapshot_meta()),
+        };
+        copy.add(now, chunk);
+        for (key, accepted) in &self.ids {
+            copy.remember(*key, accepted.at, accepted.author);
+        }
+        copy
+    }
+}
+
 #[test]
 fn the_oldest_floors_are_forgotten_if_there_are_too_many() {
-    let mut copy = PartitionLog::new(Process::default(), &Arc::default());
+    let mut copy = PartitionLog::new(&Arc::default());
     (1..=10).for_each(|floor| copy.set_floor(StreamHash(floor), floor));
     let surplus = [10, 8, 0].map(|max| copy.surplus_floors(max));
     assert_eq!(surplus, [None, Some(6), Some(10)]);
@@ -23,24 +46,27 @@ fn message(id: &str) -> Message {
 
 /// Returns a copy with two messages in room `a`, at offsets 1 and 2.
 fn copy() -> PartitionLog {
-    let mut copy = PartitionLog::new(Process::default(), &Arc::default());
-    copy.open(Ballot::after(0, Process::default()), false);
+    let mut copy = PartitionLog::new(&Arc::default());
+    copy.open(EpochId::numbered(1), false);
     append(&mut copy, "1");
     append(&mut copy, "2");
     copy
 }
 
-fn append(copy: &mut PartitionLog, id: &str) -> Offset {
-    let operation = Operation::Append {
+fn appending(message: Message) -> Operation {
+    Operation::Append {
         stream: room("a"),
-        key: message(id).key(&room("a")),
-        message: message(id),
+        key: message.key(&room("a")),
+        message,
         version: Version(1),
         age_ms: 0,
         count: Count::default(),
-        earlier: Vec::new(),
-    };
-    copy.apply(0, &operation)
+        is_restored: false,
+    }
+}
+
+fn append(copy: &mut PartitionLog, id: &str) -> Offset {
+    copy.apply(0, &appending(message(id)))
 }
 
 fn remove(copy: &mut PartitionLog, through: Offset) {
@@ -82,7 +108,7 @@ fn a_reader_learns_whether_messages_after_its_position_are_missing() {
     let mut copy = copy();
     let recovered = |copy: &PartitionLog, from| {
         let resumed = copy.resume(&room("a"), from, copy.end(), false);
-        resumed.and_then(|resumed| resumed.recovered)
+        resumed.recovered
     };
     let start = Resume::After(Position::START);
     let after = [0, 1, 2].map(|offset| Resume::After(copy.history().position(offset)));
@@ -102,15 +128,15 @@ fn a_reader_learns_whether_messages_after_its_position_are_missing() {
         "the room counts as new"
     );
     assert_eq!(recovered(&copy, Resume::Unknown), Some(false));
-    copy.open(Ballot::after(1, Process::default()), true);
+    copy.open(EpochId::numbered(2), true);
     assert_eq!(all(&copy), [Some(false); 3], "messages may be lost");
 }
 
 #[test]
 fn copies_return_all_memory_to_the_budget() {
     let budget = Arc::new(Budget::default());
-    let mut copy = PartitionLog::new(Process::default(), &budget);
-    copy.open(Ballot::after(0, Process::default()), false);
+    let mut copy = PartitionLog::new(&budget);
+    copy.open(EpochId::numbered(1), false);
     let user = UserId::new("alice").unwrap();
     let messages = ["1", "2", "3"].map(|id| Message::new(&user, id, "1", 0, false));
     let author = messages[0].author;
@@ -123,14 +149,14 @@ fn copies_return_all_memory_to_the_budget() {
             version: Version(1),
             age_ms: 0,
             count: Count::default(),
-            earlier: Vec::new(),
+            is_restored: false,
         };
         copy.apply(0, &append);
     }
     let taken = || (budget.usage().total(), budget.usage_of(author).total());
     let once = taken();
     assert!(once.0 > 0 && once.1 > 0);
-    let double = copy.before_gap();
+    let double = copy.duplicate();
     assert_eq!(taken(), (2 * once.0, 2 * once.1));
     drop(double);
     assert_eq!(taken(), once);
@@ -151,14 +177,49 @@ fn copies_return_all_memory_to_the_budget() {
 }
 
 #[test]
-fn a_copy_that_follows_many_owners_keeps_few_old_branches() {
-    let mut copy = PartitionLog::new(Process::default(), &Arc::default());
-    let mut history = History::default();
-    for round in 0..1000 {
-        let ballot = Ballot::after(round, Process::default());
-        history.open(ballot, false);
-        history.0.last_mut().unwrap().last += 1;
-        copy.follow(ballot.owner, history.clone(), history.end());
+fn a_whole_copy_keeps_only_the_operations_that_it_does_not_know_to_be_committed() {
+    let mut copy = copy();
+    assert_eq!((copy.kept_from(), copy.kept_after(0).count()), (0, 2));
+    copy.commit(1);
+    assert_eq!((copy.kept_from(), copy.kept_after(0).count()), (1, 1));
+    // The news of a commit may be ahead of the copy.
+    copy.commit(9);
+    append(&mut copy, "3");
+    copy.commit(0);
+    assert_eq!((copy.kept_from(), copy.kept_after(0).count()), (2, 1));
+}
+
+#[test]
+fn a_copy_with_a_gap_keeps_committed_operations_up_to_a_limit_and_until_it_is_whole() {
+    let mut stand_in = PartitionLog::new(&Arc::default());
+    stand_in.skip_to(copy().history(), 2);
+    let body = "1".repeat(1_000_000);
+    let mut kept_from = Vec::new();
+    for id in ["3", "4", "5", "6", "7"] {
+        let message = Message::new(&UserId::new("alice").unwrap(), id, &body, 0, false);
+        let offset = stand_in.apply(0, &appending(message));
+        stand_in.commit(offset);
+        kept_from.push(stand_in.kept_from());
     }
-    assert!(copy.forks.len() < 5, "{} branches", copy.forks.len());
+    assert_eq!(kept_from, [2, 2, 2, 2, 3]);
+    stand_in.fill();
+    assert_eq!(stand_in.kept_from(), stand_in.end());
+}
+
+#[test]
+fn a_copy_continues_with_the_kept_operations_of_another_one_each_in_its_epoch() {
+    let (mut behind, mut ahead) = (copy(), copy());
+    append(&mut ahead, "3");
+    ahead.open(EpochId::numbered(2), false);
+    ahead.apply(0, &Operation::SkipTo(100));
+    append(&mut ahead, "4");
+    ahead.open(EpochId::numbered(3), false);
+    let kept: Vec<_> = ahead.kept_after(0).cloned().collect();
+    behind.continue_with(0, ahead.history(), &kept[3..]);
+    assert_eq!(behind.end(), 2, "the next operation is missing");
+    for _ in 0..2 {
+        behind.continue_with(0, ahead.history(), &kept);
+        assert_eq!(behind.branch, ahead.branch);
+        assert!(behind.messages(&room("a")).eq(ahead.messages(&room("a"))));
+    }
 }

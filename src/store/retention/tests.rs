@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::id::UserId;
-use crate::store::{Ballot, Count, Key, Message, Process, Version, Versioned, WhenFull};
+use crate::store::{Count, EpochId, Key, Message, Version, Versioned, WhenFull};
 
 const POLICY: RetentionPolicy = RetentionPolicy {
     ids_ms: 4000,
@@ -12,11 +12,6 @@ const POLICY: RetentionPolicy = RetentionPolicy {
     shortest_ms: 4000,
     node_bytes_max: usize::MAX,
     partitions: 1,
-};
-
-const ALL: MayForget = MayForget {
-    marks: true,
-    epochs: true,
 };
 
 fn inbox() -> StreamKey {
@@ -32,7 +27,7 @@ struct Aging {
 
 impl Aging {
     fn new() -> Self {
-        let copy = PartitionLog::new(Process::default(), &Arc::default());
+        let copy = PartitionLog::new(&Arc::default());
         Self {
             copy,
             now: 0,
@@ -41,9 +36,9 @@ impl Aging {
     }
 
     /// Lets a new owner accept a message, and sweep for 5 s.
-    fn next_owner(&mut self, may_forget: MayForget) {
+    fn next_owner(&mut self, may_forget_marks: bool) {
         let copy = &mut self.copy;
-        copy.open(Ballot::after(self.round, Process::default()), false);
+        copy.open(EpochId::numbered(self.round + 1), false);
         self.round += 1;
         let message = Message::new(
             &UserId::new("ann").unwrap(),
@@ -59,7 +54,7 @@ impl Aging {
             version: copy.next_version(Version(0)),
             age_ms: 0,
             count: Count::default(),
-            earlier: Vec::new(),
+            is_restored: false,
         };
         copy.apply(self.now, &append);
         let limits = |_: &StreamKey| StreamLimits {
@@ -74,7 +69,14 @@ impl Aging {
         let mut retention = Retention::default();
         for _ in 0..20 {
             self.now += 250;
-            let sweep = retention.sweep(self.now, copy, copy.end(), &POLICY, may_forget, limits);
+            let sweep = retention.sweep(
+                self.now,
+                copy,
+                copy.end(),
+                &POLICY,
+                may_forget_marks,
+                limits,
+            );
             (sweep.operations.iter()).for_each(|it| _ = copy.apply(self.now, it));
         }
     }
@@ -93,13 +95,13 @@ impl Aging {
 #[test]
 fn a_mark_is_kept_for_its_time_through_changes_of_owner_and_stops_of_all_nodes() {
     let mut aging = Aging::new();
-    aging.next_owner(ALL);
+    aging.next_owner(true);
     aging.remove();
     let mut running_ms = 0;
     while aging.has_mark() {
         // All nodes are stopped for an hour.
         aging.now += 3_600_000;
-        aging.next_owner(ALL);
+        aging.next_owner(true);
         running_ms += 5000;
         assert!(running_ms < 2 * POLICY.marks_ms, "the mark stays");
     }
@@ -111,7 +113,7 @@ fn a_mark_is_kept_for_its_time_through_changes_of_owner_and_stops_of_all_nodes()
 fn the_history_does_not_grow_and_has_the_epochs_of_all_stored_messages() {
     let mut aging = Aging::new();
     for _ in 0..100 {
-        aging.next_owner(ALL);
+        aging.next_owner(true);
         let history = aging.copy.history();
         assert!(history.0.len() <= 6, "{history:?}");
         let mut messages = aging.copy.messages(&inbox());
@@ -120,13 +122,12 @@ fn the_history_does_not_grow_and_has_the_epochs_of_all_stored_messages() {
 }
 
 #[test]
-fn nothing_is_forgotten_while_another_copy_may_need_it() {
+fn no_mark_is_forgotten_while_another_copy_may_need_it() {
     let mut aging = Aging::new();
-    aging.next_owner(ALL);
+    aging.next_owner(true);
     aging.remove();
-    let (marks, epochs) = (false, false);
-    (0..30).for_each(|_| aging.next_owner(MayForget { marks, epochs }));
-    assert_eq!((aging.copy.history().0.len(), aging.has_mark()), (31, true));
-    aging.next_owner(ALL);
-    assert!(aging.copy.history().0.len() <= 6 && !aging.has_mark());
+    (0..30).for_each(|_| aging.next_owner(false));
+    assert!(aging.has_mark());
+    aging.next_owner(true);
+    assert!(!aging.has_mark());
 }

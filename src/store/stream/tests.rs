@@ -28,7 +28,7 @@ fn message_from(from: &str) -> Message {
 fn append_to(stream: &mut Stream, from: &str) -> Offset {
     let offset = stream.entries.back().map_or(0, |entry| entry.offset) + 1;
     let message = message_from(from);
-    let entry = Entry::new(offset, offset, message, Version(1), &[]);
+    let entry = Entry::new(offset, offset, message, Version(1), false);
     stream.append(entry);
     offset
 }
@@ -145,7 +145,7 @@ fn the_messages_of_one_sender_can_be_removed() {
 
 fn entry_of(offset: Offset, id: &str, version: u64) -> Entry {
     let message = Message::new(&crate::id::UserId::new("ann").unwrap(), id, "1", 0, false);
-    Entry::new(offset, 0, message, Version(version), &[])
+    Entry::new(offset, 0, message, Version(version), false)
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub struct Terms {
 pub enum News {
     /// It has begun while the session was open.
     Begun,
-    /// It is older, but was [found later](Found::Later). A restore, a repair of the index and a merge bring such memberships.
+    /// It is older, but was [found later](Found::Later). A restore and a repair of the index bring such memberships.
     Older,
 }
 
@@ -65,7 +65,6 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
             needs_check: false,
             is_muted: terms.is_muted,
             found: terms.found,
-            has_other_epoch: false,
             not_before: terms.not_before,
             start: None,
         }));
@@ -106,22 +105,6 @@ impl<H: Clone, J, R> Room<H, J, R> {
         if let Some(member) = (self.listeners.get_mut(&id)).and_then(|it| it.member.as_mut()) {
             member.is_muted = is_muted;
         }
-    }
-
-    /// Notes that a member has got a page or a list from another epoch than the node reads.
-    pub fn note_other_epoch(&mut self, id: SessionId) {
-        if let Some(member) = (self.listeners.get_mut(&id)).and_then(|it| it.member.as_mut()) {
-            member.has_other_epoch = true;
-        }
-    }
-
-    /// Returns the members for which [`Self::note_other_epoch`] was called since the last call.
-    pub fn take_other_epochs(&mut self) -> Vec<H> {
-        let noted = self.listeners.values_mut().filter_map(|it| {
-            let is_noted = std::mem::take(&mut it.member.as_mut()?.has_other_epoch);
-            is_noted.then(|| it.handle.clone())
-        });
-        noted.collect()
     }
 
     /// Gives a live member all that is queued for it, out of turn. Then it is at the position of the node.

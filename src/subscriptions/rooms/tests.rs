@@ -6,9 +6,8 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::*;
-use crate::id::Generation;
 use crate::protocol::presence::ProfileFields;
-use crate::store::{Ballot, Message, Process};
+use crate::store::{EpochId, Message};
 
 /// Stands for a `join` of this room and maybe others.
 #[derive(Debug, Clone, Default)]
@@ -39,7 +38,7 @@ fn lobby() -> RoomName {
 
 fn at(offset: u64) -> Position {
     Position {
-        epoch: Ballot::ZERO,
+        epoch: EpochId::ZERO,
         offset,
     }
 }
@@ -259,10 +258,7 @@ fn a_gap_between_two_pages_is_reported() {
 
 /// Returns a position in another epoch.
 fn elsewhere(offset: u64) -> Position {
-    let epoch = Ballot {
-        round: 2,
-        owner: Process::new(&node("n1"), Generation(1)),
-    };
+    let epoch = EpochId::numbered(2);
     Position { epoch, offset }
 }
 

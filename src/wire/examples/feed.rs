@@ -30,7 +30,7 @@ fn append() -> Operation {
         message: message(),
         version: VERSION,
         age_ms: 0,
-        earlier: Vec::new(),
+        is_restored: false,
         count: Count::default(),
     }
 }
@@ -112,14 +112,15 @@ pub fn requests() -> Vec<(&'static str, Request)> {
             ..meta()
         }),
     };
-    let snapshot = ReplicaMessage::Snapshot(Box::new(SnapshotChunk {
+    let snapshot = ReplicaMessage::Snapshot(Some(Box::new(SnapshotChunk {
         content,
         end: 301,
         ..SnapshotChunk::default()
-    }));
+    })));
     let append = ReplicaMessage::Append {
         attempt: 2,
-        offset: 300,
+        before: 300,
+        committed: 300,
         operations: [operations(), vec![Operation::SkipTo(1 << 48)]].concat(),
     };
     let trim = FeedTrim {

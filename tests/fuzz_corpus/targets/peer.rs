@@ -10,6 +10,7 @@ use ringpost::auth::login::Principal;
 use ringpost::config::{Config, MinCopies, Shares};
 use ringpost::id::{Generation, NodeId, StreamKey, UserId};
 use ringpost::link::{PeerId, Request};
+use ringpost::map::{Applicant, Coordinator, PartitionMap, Place, Standing, Token};
 use ringpost::partition::PartitionConfig;
 use ringpost::protocol::json::{encode, parse};
 use ringpost::protocol::{Request as Asked, RequestLimits};
@@ -42,6 +43,36 @@ const LIMITS: StreamLimits = StreamLimits {
 /// Views with all three nodes, and without the last one. They are built once, because rings take the most time.
 static VIEWS: LazyLock<[Arc<View>; 2]> = LazyLock::new(|| [view(3), view(2)]);
 
+/// A map that all three nodes have joined, after its first elections. Its name is small, so that inputs find it.
+static MAP: LazyLock<PartitionMap> = LazyLock::new(|| {
+    let mut map = PartitionMap::founded(1);
+    for member in &VIEWS[0].members {
+        let applicant = Applicant {
+            node: member.id.clone(),
+            process: member.generation,
+            token: Token(1),
+            inherited: Vec::new(),
+            place: Place {
+                peer: Arc::clone(&member.peer),
+                directory: None,
+            },
+            has_disk: false,
+            had_copies: false,
+            is_leaving: false,
+            has_drained: false,
+        };
+        map.apply(&applicant.next_record(&map).expect("it has not joined"));
+    }
+    elect(&mut map, &VIEWS[0]);
+    map
+});
+
+fn elect(map: &mut PartitionMap, view: &View) {
+    for record in Coordinator::new(None).decide(Duration::ZERO, 0, map, view, |_| true) {
+        map.apply(&record);
+    }
+}
+
 /// Input: steps. Each step has one byte for its kind, two bytes for the length of its data (big-endian), and the data.
 pub fn peer(data: &[u8]) {
     let mut node = Node::new();
@@ -71,6 +102,7 @@ impl Clock for Hands {
 
 struct Node {
     router: Router,
+    map: PartitionMap,
     clock: Arc<Hands>,
     replies: Arc<ReplyQueue>,
     sessions: VecDeque<Arc<Session>>,
@@ -85,13 +117,27 @@ impl Node {
         let router = Router::new(Arc::clone(&VIEWS[0]), config(), 1, shared);
         router.apply_view(Arc::clone(&VIEWS[0]));
         router.join();
-        Self {
+        let mut node = Self {
             router,
+            map: MAP.clone(),
             clock,
             connected: Vec::new(),
             replies: Arc::default(),
             sessions: VecDeque::new(),
-        }
+        };
+        node.publish_map();
+        node.carry_out();
+        node
+    }
+
+    fn publish_map(&self) {
+        self.router.apply_standing(Standing {
+            map: Arc::new(self.map.clone()),
+            holder: Some(self.map.members[self.router.me()].holder),
+            lease_until: Duration::from_secs(u32::MAX.into()),
+            voters: self.map.members.keys().cloned().collect(),
+            ..Standing::default()
+        });
     }
 
     fn step(&mut self, kind: u8, bytes: &[u8]) {
@@ -133,7 +179,10 @@ impl Node {
             13 => self.router.peer_opened(&peer.node),
             14 => self.connect_or_break(&peer.node),
             _ => {
-                self.router.apply_view(Arc::clone(&VIEWS[bytes.len() % 2]));
+                let view = &VIEWS[bytes.len() % 2];
+                self.router.apply_view(Arc::clone(view));
+                elect(&mut self.map, view);
+                self.publish_map();
             }
         }
     }
@@ -242,8 +291,13 @@ impl Node {
         }
     }
 
-    /// Checks that peers can decode everything that the node sends, and that frames for clients are within the limit.
+    /// Applies the node's proposals. Checks that peers can decode everything that it sends, and that frames for clients are
+    /// within the limit.
     fn carry_out(&mut self) {
+        if let Some(record) = self.router.take_proposals() {
+            self.map.apply(&record);
+            self.publish_map();
+        }
         let replies = Replies::new(self.replies.take()).encode_to_vec();
         let replies = Replies::decode(&replies).expect("the peer can decode it");
         assert!(replies.refused.is_empty(), "{:?}", replies.refused);

@@ -47,7 +47,8 @@ fn a_user_is_disconnected_although_the_owner_has_just_crashed() {
 
 #[test]
 fn a_node_considered_dead_closes_the_sessions_when_it_returns() {
-    let mut cluster = Cluster::of(3, &[]);
+    // Two nodes will be away at once.
+    let mut cluster = Cluster::of(5, &[]);
     // The third node owns the first user, so no other node knows that session. The second user is a guest.
     let users = [2, 0].map(|owner| cluster.user_of(owner, "bob"));
     let mut sessions = users.clone().map(|user| session_at(&cluster, 2, &user).0);
@@ -61,11 +62,16 @@ fn a_node_considered_dead_closes_the_sessions_when_it_returns() {
     }
     // A second crash before the streams have new copies would lose messages.
     wait_until(3 * PATIENCE, "every stream has its copies again", || {
-        let mut live = cluster.nodes[..2].iter();
+        let mut live = cluster.running().filter(|node| node.id != "n3");
         live.all(|node| node.metric("ringpost_streams_under_replicated") == 0)
     });
-    // The node that took the requests dies. The second node has to repeat them to the third.
+    // The node that took the requests dies. The others have to repeat them to the third.
     cluster.nodes[0].signal(Signal::Kill);
+    // It may have been the coordinator. A node that wakes up and gets no lease would close all its sessions.
+    wait_until(3 * PATIENCE, "the others have another coordinator", || {
+        let mut live = cluster.running().filter(|node| node.id != "n3");
+        live.any(|node| node.metric("ringpost_is_coordinator") == 1)
+    });
     cluster.nodes[2].signal(Signal::Continue);
     for session in &mut sessions {
         assert_eq!(session.read_to_close(3 * PATIENCE).1, Some(4510));

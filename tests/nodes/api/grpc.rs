@@ -250,7 +250,12 @@ fn a_user_is_looked_up_and_disconnected() {
 
 async fn client_removes(node: &Node, what: Option<What>) -> Result<u64, Code> {
     let mut client = ApiClient::new(channel(node).await);
-    let answer = client.remove(RemoveRequest { what }).await;
+    let answer = client
+        .remove(RemoveRequest {
+            what,
+            ..RemoveRequest::default()
+        })
+        .await;
     answer.map_or_else(|e| Err(e.code()), |answer| Ok(answer.into_inner().removed))
 }
 
@@ -280,7 +285,7 @@ fn the_service_is_healthy_when_the_node_is_ready() {
             let mut client = ApiClient::new(channel(node).await);
             client.send(request("bob", "o1", "1")).await
         });
-        // On a busy machine the node may have formed a cluster before the calls. Then try again.
+        // On a busy machine the grace period may have ended before the calls. Then try again.
         if begun.elapsed() < GRACE || attempt == 3 {
             assert!(told.is_some(), "the node reports that it is not ready");
             assert_eq!(refused.expect_err("no cluster").code(), Code::Unavailable);
@@ -288,8 +293,8 @@ fn the_service_is_healthy_when_the_node_is_ready() {
         }
         cluster.nodes[0].signal(Signal::Kill);
     }
-    // After the grace period, the node forms a cluster of its own.
-    wait_until(PATIENCE, "the node is ready", || {
+    cluster.start_in_order(&[1]);
+    wait_until(3 * PATIENCE, "the node is ready", || {
         all_are(&cluster.nodes[0], ServingStatus::Serving)
     });
 }

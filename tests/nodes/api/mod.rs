@@ -2,12 +2,14 @@
 
 mod disconnecting;
 mod grpc;
+mod idempotency;
 mod keys;
 mod openapi;
 mod refusing;
 mod removing;
 mod rooms;
 mod sending;
+mod standstill;
 mod users;
 
 use std::time::Duration;

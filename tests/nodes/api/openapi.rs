@@ -118,7 +118,10 @@ fn the_server_has_exactly_the_described_paths_and_methods() {
     let node = &cluster.nodes[0];
     let documented = documented();
     for (path, methods) in &documented {
-        let target = path.replace("{user}", "bob").replace("{room}", "lobby");
+        let target = path
+            .replace("{user}", "bob")
+            .replace("{room}", "lobby")
+            .replace("{member}", "n9");
         assert!(!target.contains('{'), "an unknown parameter in {path}");
         for method in METHODS {
             let response = call(node, method, &target, "");
@@ -154,7 +157,10 @@ fn every_call_refuses_what_it_does_not_take_and_changes_nothing() {
     let with_ttl = new.replacen('{', r#"{"ttl":5,"#, 1);
     let calls = documented().into_iter();
     for (path, methods) in calls.filter(|(path, _)| path.starts_with("/v1/")) {
-        let target = path.replace("{user}", "bob").replace("{room}", "lobby");
+        let target = path
+            .replace("{user}", "bob")
+            .replace("{room}", "lobby")
+            .replace("{member}", "n9");
         for method in methods.iter().filter(|method| *method != "HEAD") {
             let body = if method == "POST" { &*new } else { "" };
             let mut requests = vec![

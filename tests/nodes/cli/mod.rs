@@ -8,6 +8,7 @@ mod checking;
 mod clients;
 mod configuration;
 mod packages;
+mod removing;
 mod serving;
 
 use std::process::{Command, Output, Stdio};

@@ -140,12 +140,17 @@ fn systemd_is_notified_that_a_node_waits_is_ready_and_drains() {
     let path = std::env::temp_dir().join(name);
     let socket = UnixDatagram::bind(&path).unwrap();
     socket.set_read_timeout(Some(2 * PATIENCE)).unwrap();
-    // This seed accepts connections and never answers.
+    // This seed accepts connections and does not answer, until a node takes its place.
     let seed = TcpListener::bind("127.0.0.1:0").unwrap();
-    let more = format!("--drain-timeout 1s --seeds {}", seed.local_addr().unwrap());
+    let address = seed.local_addr().unwrap();
+    let more = format!("--drain-timeout 1s --seeds {address}");
     let mut node = Serving::run(Serving::command(&more).env("NOTIFY_SOCKET", &path));
 
     assert_eq!(heard(&socket), "STATUS=no other node has answered yet\n");
+    drop(seed);
+    let _seed = Serving::run(&mut ringpost(&format!(
+        "serve --id n2 --insecure-users --listen 127.0.0.1:0 --peer-listen {address} --admin-listen 127.0.0.1:0"
+    )));
     let mut last = heard(&socket);
     while last.starts_with("STATUS=") {
         last = heard(&socket);

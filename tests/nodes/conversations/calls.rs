@@ -216,6 +216,8 @@ fn an_index_that_was_lost_is_rebuilt_from_the_rooms() {
         &format!("rooms/{room}/members/{user}"),
     );
     cluster.nodes[2].signal(Signal::Kill);
+    // The partition waits for its only copy, until the node is back without it.
+    cluster.nodes[2].start();
     wait_until(8 * PATIENCE, "the index has the room again", || {
         let list = call(
             &cluster.nodes[1],
@@ -304,10 +306,20 @@ fn grpc_has_the_calls_about_members() {
         let removed = api.update_members(update(&[], &["ann"])).await;
         assert_eq!(removed.unwrap().into_inner().count, 1);
         let user = "cy".to_owned();
-        let erased = api.erase_user(api::EraseUserRequest { user }).await;
+        let erased = api
+            .erase_user(api::EraseUserRequest {
+                user,
+                ..Default::default()
+            })
+            .await;
         assert_eq!(erased.unwrap().into_inner().removed, 1);
         let room = "a".to_owned();
-        let erased = api.erase_room(api::EraseRoomRequest { room }).await;
+        let erased = api
+            .erase_room(api::EraseRoomRequest {
+                room,
+                ..Default::default()
+            })
+            .await;
         assert_eq!(erased.unwrap().into_inner().removed, 1);
     });
     assert_eq!(rooms_of(node, "bob"), json!([]));

@@ -140,9 +140,18 @@ fn a_membership_is_a_right_and_its_changes_are_events() {
     assert_no_message(node, "ann", &mut ann);
 }
 
+/// What becomes of the sessions of a node while it is away.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sessions {
+    Stay,
+    /// The node notices that it has no majority and closes them. Their clients come back to it.
+    Return,
+}
+
 /// Removes one member and adds another while their node is `away`, and checks what they get when it is `back`.
 fn change_members_while_away(
     cluster: &mut Cluster,
+    sessions: Sessions,
     away: impl FnOnce(&mut Cluster),
     back: impl FnOnce(&mut Cluster),
 ) {
@@ -161,6 +170,12 @@ fn change_members_while_away(
     );
     let mut clients = [gone, stays, new].map(|user| session_at(&cluster.nodes[2], user));
     away(cluster);
+    if sessions == Sessions::Return {
+        for (client, user) in clients.iter_mut().zip(&users) {
+            assert_eq!(client.read_to_close(PATIENCE).1, Some(1013));
+            *client = session_at(&cluster.nodes[2], user);
+        }
+    }
     let (node, id) = (&cluster.nodes[0], &cluster.nodes[2].id);
     wait_until(6 * PATIENCE, "the others go on alone", || {
         (cluster.nodes[..2].iter()).all(|it| it.view().is_some_and(|view| !view.on_ring(id)))
@@ -179,9 +194,11 @@ fn change_members_while_away(
     for client in &mut clients[1..] {
         assert_eq!(ids_until_end(client), ["after"]);
     }
-    let is_own = |it: &Value| it["type"] == "member" && it["user"] == **gone;
-    let removal = clients[0].find(3 * PATIENCE, is_own);
-    assert_eq!(removal.expect("the event")["member"], false);
+    if sessions == Sessions::Stay {
+        let is_own = |event: &Value| event["type"] == "member" && event["user"] == **gone;
+        let removal = clients[0].find(3 * PATIENCE, is_own);
+        assert_eq!(removal.expect("the event")["member"], false);
+    }
     assert_no_message(node, gone, &mut clients[0]);
 }
 
@@ -189,6 +206,7 @@ fn change_members_while_away(
 fn a_node_that_was_frozen_gives_messages_to_new_members_and_none_to_removed_ones() {
     change_members_while_away(
         &mut Cluster::of(3, &[]),
+        Sessions::Stay,
         |cluster| cluster.nodes[2].signal(Signal::Stop),
         |cluster| cluster.nodes[2].signal(Signal::Continue),
     );
@@ -204,12 +222,9 @@ fn a_node_that_was_cut_off_gives_messages_to_new_members_and_none_to_removed_one
     network.start(&mut cluster, &[0, 1, 2]);
     let cut = |cluster: &mut Cluster| {
         network.cut(Fault::Refuse, &[(0, 2), (2, 0), (1, 2), (2, 1)]);
-        wait_until(6 * PATIENCE, "the node is alone", || {
-            let view = cluster.nodes[2].view();
-            view.is_some_and(|it| !it.on_ring("n1") && !it.on_ring("n2"))
-        });
+        cluster.nodes[2].wait_cut_off();
     };
-    change_members_while_away(&mut cluster, cut, |_| network.heal());
+    change_members_while_away(&mut cluster, Sessions::Return, cut, |_| network.heal());
 }
 
 #[test]

@@ -10,13 +10,14 @@ use super::markdown::{documents, read};
 use crate::support::Cluster;
 use crate::support::node::BINARY;
 
-const COMMANDS: [&str; 17] = [
+const COMMANDS: [&str; 18] = [
     "serve",
     "demo",
     "backup",
     "restore",
     "locate",
     "status",
+    "remove",
     "user",
     "room",
     "rooms",

@@ -84,6 +84,7 @@ assert [room.room for room in call("list_rooms").rooms] == [ROOM]
 assert len(call("cluster").members) == 2
 for name in "get_stats", "get_config", "healthz", "readyz", "metrics", "compact":
     call(name)
+assert call("remove_node", "n9").state == "gone"
 call("set_log_filter", body=models.SetLogFilterBody(filter_="info"))
 assert call("backup").payload.read()
 # A tail does not end, and the steps of a restore are those of `ringpost restore`. So these two are only refused.

@@ -102,7 +102,7 @@ fn a_node_that_is_full_of_copies_makes_their_owner_evict() {
 }
 
 #[test]
-fn quiet_rooms_give_way_after_their_owner_has_died() {
+fn quiet_rooms_give_way_after_their_owner_has_left() {
     let mut cluster = Cluster::of(2, &SMALL);
     let fill = |node: &Node, rooms: &[String]| {
         for room in rooms {
@@ -115,7 +115,8 @@ fn quiet_rooms_give_way_after_their_owner_has_died() {
         cluster.users_of(0, "new", 30),
     );
     fill(&cluster.nodes[0], &old);
-    cluster.nodes[1].signal(crate::support::node::Signal::Kill);
+    cluster.nodes[1].signal(crate::support::node::Signal::Terminate);
+    cluster.nodes[1].wait_exit(RECEIPT);
     cluster.wait_settled(RECEIPT);
     fill(&cluster.nodes[0], &new);
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");

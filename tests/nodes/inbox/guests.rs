@@ -31,7 +31,7 @@ fn a_guest_gets_all_messages_after_its_node_was_considered_dead() {
 #[test]
 fn a_guest_that_has_missed_messages_is_closed_and_not_recovered() {
     let flags = ["--replicas", "1", "--max-inbox-messages", "5"];
-    let mut cluster = Cluster::of(2, &flags);
+    let mut cluster = Cluster::of(3, &flags);
     let bob = cluster.user_of(1, "bob");
     let mut alice = session_at(&cluster, 1, "alice", "").0;
     let (mut home, _) = session_at(&cluster, 1, &bob, "");

@@ -77,8 +77,11 @@ fn messages_for_an_absent_user_wait_until_they_are_acked() {
 }
 
 #[test]
-fn a_receipt_has_the_number_of_copies_and_min_copies_is_enforced() {
-    let mut cluster = Cluster::reserve(3).with(&["--replicas", "3", "--min-copies", "2"]);
+fn a_receipt_has_the_number_of_copies() {
+    let mut cluster =
+        Cluster::reserve(3)
+            .with_seeds(2)
+            .with(&["--replicas", "3", "--min-copies", "2"]);
     cluster.start_in_order(&[0, 1]);
     cluster.wait_settled(3 * PATIENCE);
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
@@ -86,16 +89,7 @@ fn a_receipt_has_the_number_of_copies_and_min_copies_is_enforced() {
     cluster.start_in_order(&[2]);
     cluster.wait_settled(3 * PATIENCE);
     assert_eq!(alice.store_accepted("bob", "m2", "1"), 3);
-    for index in [1, 2] {
-        cluster.nodes[index].signal(Signal::Kill);
-    }
-    for id in ["n2", "n3"] {
-        cluster.wait_down(id, PATIENCE);
-    }
-    let refused = alice.store("bob", "m3", "1");
-    assert_eq!(outcome(&refused), "unreachable", "{refused}");
-    assert_eq!(refused["error"]["retry"], true, "{refused}");
-    cluster.start_in_order(&[1]);
+    cluster.nodes[2].signal(Signal::Kill);
     cluster.wait_settled(3 * PATIENCE);
     assert_eq!(alice.store_accepted("bob", "m3", "1"), 2);
     let (mut bob, _) = session_at(&cluster, 1, "bob", "");
@@ -104,11 +98,11 @@ fn a_receipt_has_the_number_of_copies_and_min_copies_is_enforced() {
 
 #[test]
 fn a_message_in_flight_is_not_accepted_when_too_few_nodes_are_left() {
-    let flags = ["--min-copies", "2", "--request-timeout", "6s"];
-    let mut cluster = Cluster::of(2, &flags);
+    let flags = ["--replicas=3", "--min-copies=3", "--request-timeout=6s"];
+    let mut cluster = Cluster::of(3, &flags);
     let bob = cluster.user_of(0, "bob");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
-    assert_eq!(alice.store_accepted(&bob, "m1", "1"), 2);
+    assert_eq!(alice.store_accepted(&bob, "m1", "1"), 3);
     // The replica's process is stopped: its connections stay open, but it acknowledges nothing.
     cluster.nodes[1].signal(Signal::Stop);
     alice.send_stored(&bob, "m2", "1");
@@ -117,10 +111,13 @@ fn a_message_in_flight_is_not_accepted_when_too_few_nodes_are_left() {
     bobs.expect_messages(&["m1", "m2"]);
     let receipt = alice.reply_to("m2", PATIENCE);
     assert_eq!(outcome(&receipt), "unknown", "{receipt}");
+    let refused = alice.store(&bob, "m3", "1");
+    assert_eq!(outcome(&refused), "unreachable", "{refused}");
+    assert_eq!(refused["error"]["retry"], true, "{refused}");
     cluster.nodes[1].signal(Signal::Continue);
     cluster.wait_settled(3 * PATIENCE);
     let again = alice.store(&bob, "m2", "1");
-    assert_eq!(again["copies"], 2, "{again}");
+    assert_eq!(again["copies"], 3, "{again}");
     bobs.assert_quiet_and_alive();
 }
 
@@ -153,17 +150,21 @@ fn a_draining_node_keeps_its_copies_until_its_clients_have_moved() {
 }
 
 #[test]
-fn the_last_node_keeps_its_copy_and_replicates_it_when_another_one_starts() {
-    let mut cluster = Cluster::of(2, &[]);
+fn one_of_two_nodes_stores_nothing_alone_and_gives_its_copy_to_the_successor_of_the_other() {
+    let mut cluster = Cluster::of(2, &["--request-timeout", "5s"]);
     let bob = cluster.user_of(1, "bob");
     let (mut alice, _) = session_at(&cluster, 0, "alice", "");
     assert_eq!(alice.store_accepted(&bob, "m1", "1"), 2);
     cluster.nodes[1].signal(Signal::Kill);
-    cluster.wait_down("n2", PATIENCE);
-    assert_eq!(alice.store_accepted(&bob, "m2", "1"), 1);
+    cluster.nodes[0].wait_cut_off();
+    let (mut alice, _) = session_at(&cluster, 0, "alice", "");
+    assert_eq!(outcome(&alice.store(&bob, "alone", "1")), "unreachable");
     cluster.nodes[1].start();
     cluster.wait_settled(3 * PATIENCE);
+    assert_eq!(alice.store_accepted(&bob, "m2", "1"), 2);
     cluster.nodes[0].signal(Signal::Kill);
+    cluster.nodes[0].start();
+    cluster.wait_settled(3 * PATIENCE);
     let (mut bobs, _) = session_at(&cluster, 1, &bob, "");
     bobs.expect_messages(&["m1", "m2"]);
 }

@@ -54,7 +54,6 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
             from: Record::alive(identity),
             digest: 0,
             members: Vec::new(),
-            known: Vec::new(),
         })
     }
 }

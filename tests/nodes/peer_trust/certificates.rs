@@ -10,7 +10,11 @@ use crate::support::{Cluster, Node, PATIENCE, wait_until};
 
 /// Starts nodes with certificates of this CA. The last node of the cluster has no certificate, and is not started.
 fn cluster_and_stranger(count: usize, ca: &Ca) -> Cluster {
-    let mut cluster = Cluster::reserve(count + 1);
+    let mut cluster = Cluster::reserve(count + 1).with_seeds(count);
+    if count > 1 {
+        // n1 calls the stranger, too. Another node founds the map without waiting for it.
+        cluster.nodes[0].seeds = cluster.seeds();
+    }
     for index in 0..count {
         give_certificate(&mut cluster, index, ca, ca);
     }

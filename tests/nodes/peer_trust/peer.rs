@@ -214,7 +214,6 @@ impl Caller {
                 from: record(from),
                 digest: 0,
                 members: others.into_iter().map(record).collect(),
-                known: Vec::new(),
             })
         }
     }

@@ -64,7 +64,7 @@ fn assert_nobody_noticed(cluster: &Cluster, talk: Talk) {
 #[test]
 fn a_secret_can_be_changed_node_by_node_while_users_send_messages() {
     let (old, new) = (secret("old"), secret("new"));
-    let mut cluster = Cluster::reserve(4);
+    let mut cluster = Cluster::reserve(4).with_seeds(3);
     for index in 0..3 {
         give_secrets(&mut cluster, index, std::slice::from_ref(&old));
     }

@@ -13,7 +13,11 @@ use crate::support::{Cluster, PATIENCE, wait_until};
 
 /// Starts nodes with the same secret. The last node of the cluster has no secret, and is not started.
 fn cluster_and_stranger(count: usize) -> Cluster {
-    let mut cluster = Cluster::reserve(count + 1);
+    let mut cluster = Cluster::reserve(count + 1).with_seeds(count);
+    if count > 1 {
+        // n1 calls the stranger, too. Another node founds the map without waiting for it.
+        cluster.nodes[0].seeds = cluster.seeds();
+    }
     for index in 0..count {
         give_secrets(&mut cluster, index, &[secret("ours")]);
     }

@@ -113,7 +113,7 @@ fn the_oldest_sessions_are_closed_with_replace_oldest() {
 
 #[test]
 fn a_change_of_owner_closes_no_session_and_keeps_the_limit() {
-    let mut cluster = Cluster::of(2, &["--max-sessions-per-user", "2"]);
+    let mut cluster = Cluster::of(3, &["--max-sessions-per-user", "2"]);
     let user = cluster.user_of(0, "user");
     let url = format!("{}&redirect=never", cluster.nodes[1].url(&user));
     let mut clients = [Client::welcomed(&url).0, Client::welcomed(&url).0];

@@ -154,7 +154,7 @@ fn new_ids_above_the_dedupe_limit_are_refused_at_once_but_repeats_are_not() {
 
 #[test]
 fn a_room_accepts_messages_again_after_a_stopped_node_is_removed() {
-    let mut cluster = Cluster::of(2, &["--replicas", "1"]);
+    let mut cluster = Cluster::of(3, &["--replicas", "1"]);
     let room = cluster.user_of(0, "room");
     let mut member = session_at(&cluster, 1, "ann");
     join(&mut member, &room);

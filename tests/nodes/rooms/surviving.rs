@@ -109,7 +109,7 @@ fn the_users_of_a_killed_node_leave_the_room_whichever_node_owned_it() {
 #[test]
 fn the_users_of_a_node_that_restarts_at_once_leave_its_rooms() {
     for owner in 0..2 {
-        let mut cluster = Cluster::of(2, &[]);
+        let mut cluster = Cluster::of(3, &[]);
         let room = cluster.user_of(owner, "room");
         let mut watcher = session_at(&cluster, 0, "watcher");
         join(&mut watcher, &room);

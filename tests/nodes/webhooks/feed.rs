@@ -133,7 +133,7 @@ fn beyond_its_share_the_feed_gives_up_the_oldest_events_and_says_how_many() {
 #[test]
 fn a_flood_in_a_shared_room_leaves_the_events_of_others_in_both_copies() {
     let flags = [ALL, "--max-node-inbox-bytes=20000000", "--max-feed-share=1"];
-    let (mut cluster, address) = cluster_and_dead_receiver(2, &flags);
+    let (mut cluster, address) = cluster_and_dead_receiver(3, &flags);
     let send = |user: &str, count: usize, body: &str| {
         let (mut client, _) = session_at(&cluster.nodes[0], user);
         for id in (0..count).map(|number| number.to_string()) {
@@ -155,7 +155,7 @@ fn a_flood_in_a_shared_room_leaves_the_events_of_others_in_both_copies() {
     cluster.nodes[owner].signal(Signal::Kill);
     let receiver = Receiver::start(address, |_| 204);
     wait_until(DELIVERY, "the feed is empty", || {
-        cluster.nodes[1 - owner].metric("ringpost_feed_bytes") == 0
+        (cluster.running()).all(|node| node.metric("ringpost_feed_bytes") == 0)
     });
     let events = receiver.events_of("room:r");
     let of_alice = events.iter().filter(|event| event["from"] == "alice");

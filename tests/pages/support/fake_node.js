@@ -21,7 +21,9 @@ function cluster(count) {
     const rest = { url: `ws://${id}:7001`, peer: `${id}:7101`, zone: "ab"[index % 2], weight: 1, share: shareOf(index, count) };
     return { id, generation: 1_732_350_000_000 + index, state, draining: index === 11, under_replicated: index % 2, ...rest };
   });
-  return { node: "node-1", digest: "00112233aabbccdd", sessions: 1002, guests: 2, members };
+  const partitions = { total: 4096, unavailable: 7, waiting_for: { "node-10": 7 }, copying: { "node-2": 30 } };
+  const map = { coordinator: "node-2", voters: ["node-1", "node-2", "node-3"], majority: true, absent: ["node-10"], partitions };
+  return { node: "node-1", digest: "00112233aabbccdd", sessions: 1002, guests: 2, ...map, members };
 }
 
 /** The time at which the clocks of the fake cluster stand. */

@@ -110,14 +110,14 @@ impl World {
             Kind::Update { room, user, change } => {
                 effect = change;
                 let update = update_for(user, change);
-                router.update_members(room_name(room), update, move |it| reply(it.is_ok()));
+                router.update_members(room_name(room), update, move |result| reply(result.is_ok()));
             }
             Kind::EraseRoom(room) => {
                 self.chat.rooms[room].erasures.push(fact);
-                router.erase_room(room_name(room), move |it| reply(it.is_ok()));
+                router.erase_room(room_name(room), None, move |result| reply(result.is_ok()));
             }
             Kind::EraseUser(user) => {
-                router.erase_memberships(user_id(user), move |it| reply(it.is_ok()));
+                router.erase_memberships(user_id(user), None, move |result| reply(result.is_ok()));
             }
         }
         for (room, user) in &pairs {
@@ -138,20 +138,15 @@ impl World {
         self.trace
             .say(format_args!("== {:?} has ended: {is_good}", call.kind));
         for &(room, user) in &call.pairs {
-            let (damage, of_index) = (
-                self.damage(Target::Room(room)),
-                self.damage(Target::User(user)),
-            );
+            let of_index = self.last_loss(Target::User(user));
             let calls = self.chat.rooms[room].calls.entry(user).or_default();
             let ((_, fact), earlier) = calls.split_last_mut().expect("the call has begun");
             // The answer for a user waits only for the rooms that the index knows.
-            let is_indexed = earlier.last().is_some_and(|(change, it)| {
-                *change != Change::Remove
-                    && it.holds_everywhere(fact.began, of_index)
-                    && !of_index.is_split_since(it.began)
+            let is_indexed = earlier.last().is_some_and(|(change, addition)| {
+                *change != Change::Remove && addition.holds(fact.began, of_index)
             });
             let is_done = is_indexed || !matches!(call.kind, Kind::EraseUser(_));
-            fact.end(self.now, is_good && is_done, damage);
+            fact.end(self.now, is_good && is_done);
             let fact = *fact;
             if let (Kind::EraseRoom(_), Some(erasure)) =
                 (call.kind, self.chat.rooms[room].erasures.last_mut())

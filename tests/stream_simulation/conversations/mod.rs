@@ -7,7 +7,7 @@
 //!
 //! | files | subject |
 //! | --- | --- |
-//! | `fact` | a request with its times, and what faults mean for it |
+//! | `fact` | a request with its times, and what a loss means for it |
 //! | `model`, `text` | one conversation: who is a member, what is unread, and which texts a message may have |
 //! | `backend`, `writer`, `viewer` | those who act: backends, and the two halves of a client |
 //! | `lists`, `verdict` | checks of each list of rooms, and those after the last fault |
@@ -28,28 +28,19 @@ use ringpost::id::StreamKey;
 use ringpost::protocol::Page;
 use ringpost::protocol::conversation::RoomsQuery;
 use ringpost::router::{Batches, Router};
-use ringpost::store::{self, Resume};
+use ringpost::store::Position;
 use serde_json::Value;
 
 use self::backend::Call;
-use self::fact::Damage;
+use self::fact::LastLoss;
 use self::model::Conversation;
 pub use self::text::PADDING;
 use self::viewer::View;
 use self::writer::Write;
 use super::client::Say;
-use super::excuses::Harm;
 use super::ledger::Target;
 use super::rooms::room_name;
 use super::world::{Event, Pid, World};
-
-/// A position as clients get it.
-type Position = (String, u64);
-
-fn parsed((epoch, offset): &Position) -> store::Position {
-    let position = Resume::given(epoch, *offset).position();
-    position.expect("a node has given out the position")
-}
 
 /// The model of all conversations, and the state of those who act in them.
 #[derive(Default)]
@@ -70,6 +61,12 @@ impl Chat {
             .find(|it| it.key == *room)
             .expect("a conversation");
         room.amended.insert(id[1..].parse().expect("a number"));
+    }
+
+    /// Returns true if a backend has begun to erase this stream.
+    pub fn has_erasure(&self, stream: Target) -> bool {
+        let key = stream.key();
+        (self.rooms.iter()).any(|room| room.key == key && !room.erasures.is_empty())
     }
 
     /// Returns the room, the id and the time of each accepted message.
@@ -138,7 +135,7 @@ struct Device {
 }
 
 /// A client's request about conversations.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Copy)]
 pub enum Ask {
     Write(Write),
     Rooms,
@@ -169,15 +166,8 @@ impl World {
         self.after(0, Event::Backend);
     }
 
-    /// Returns what faults have done to the partition of a stream so far.
-    fn damage(&mut self, stream: Target) -> Damage {
-        self.look_for_harm();
-        let until = |harm| self.harmed_until(stream, harm);
-        Damage {
-            split_until: until(Harm::Divided).max(until(Harm::Torn)),
-            lost_until: until(Harm::Lost),
-            has_stale_copy: self.has_stale_copy(stream),
-        }
+    fn last_loss(&self, stream: Target) -> LastLoss {
+        LastLoss(self.losses(stream).last().map(|loss| loss.decided_at))
     }
 
     /// Lets a client begin on a new connection.
@@ -212,13 +202,16 @@ impl World {
         let Some(id) = connection.filter(|id| self.connections[*id].welcomed) else {
             return;
         };
+        if let Ask::Write(write) = ask {
+            self.fact_of(write).attempts += 1;
+        }
         let device = &mut self.chat.devices[client];
         device.requests += 1;
         let name = match &ask {
             Ask::Write(write) => write.id(),
             _ => format!("q{}", device.requests),
         };
-        device.asked.insert(name.clone(), (ask.clone(), self.now));
+        device.asked.insert(name.clone(), (ask, self.now));
         self.say(id, Say::Chat(name, ask));
     }
 
@@ -237,7 +230,7 @@ impl World {
             Ask::Rooms => router.rooms(&session, name, RoomsQuery::default()),
             Ask::History { room, since } => {
                 let page = Page {
-                    at: Some(parsed(&since)),
+                    at: Some(since),
                     is_latest: false,
                     limit: if self.quiet { 1000 } else { 20 },
                     with_changes: true,
@@ -278,8 +271,10 @@ impl World {
                     None => return false,
                     Some((Ask::Write(write), _)) => self.written(id, write, value),
                     Some((Ask::Rooms, at)) => self.listed(id, at, value),
-                    Some((Ask::History { room, .. }, at)) => self.paged(id, room, at, value),
-                    Some((Ask::Join { room, .. }, _)) => self.has_joined(id, room, value),
+                    Some((Ask::History { room, since }, at)) => {
+                        self.paged(id, room, (since, at), value);
+                    }
+                    Some((Ask::Join { room, since }, _)) => self.has_joined(id, room, since, value),
                     Some((Ask::Read { room, number }, _)) => self.has_read(id, room, number, value),
                 }
             }

@@ -4,14 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use ringpost::id::StreamKey;
-use ringpost::store::{Ballot, PartitionLog, Position};
+use ringpost::store::{EpochId, PartitionLog, Position};
 
-use super::fact::{Damage, Fact};
+use super::fact::{Fact, LastLoss};
 use super::text::Message;
-use crate::scenario::MS;
-
-/// In a split, a removal wins against an addition that follows it within this time.
-const UNCLEAR: u64 = 250 * MS;
 
 /// What a backend does to a membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,8 +21,6 @@ pub enum Change {
 pub struct Read {
     pub user: usize,
     pub position: Position,
-    /// The node has sent the position after this time.
-    pub position_since: u64,
     pub fact: Fact,
 }
 
@@ -41,7 +35,7 @@ struct Order {
 #[derive(Debug)]
 struct Acceptance {
     user: usize,
-    epoch: Ballot,
+    epoch: EpochId,
     offset: u64,
     at: u64,
 }
@@ -59,9 +53,9 @@ pub struct Conversation {
     /// The messages that were changed in the archive. Only one that is still stored stops counting when it is deleted.
     pub amended: BTreeSet<usize>,
     pub reads: Vec<Read>,
-    orders: BTreeMap<Ballot, Order>,
+    orders: BTreeMap<EpochId, Order>,
     acceptances: Vec<Acceptance>,
-    /// The messages with the versions that copies have had. Each side of a split may give one.
+    /// The messages with the versions that copies have had. A message that was not committed may get another one.
     versions: BTreeSet<(usize, u64)>,
 }
 
@@ -70,8 +64,8 @@ pub struct Conversation {
 pub struct Standing {
     pub is_member: bool,
     pub may_be_member: bool,
-    /// The call that has removed the user, if no addition has begun since.
-    pub removal: Option<Fact>,
+    /// A call has removed the user, and no addition has begun since.
+    pub is_removed: bool,
     /// The membership has begun by this time.
     pub began_by: u64,
     /// The membership has not begun before this call.
@@ -79,9 +73,9 @@ pub struct Standing {
 }
 
 impl Standing {
-    /// Returns whether the user's index, which has suffered this damage, may have lost its entry for the membership.
-    pub fn may_be_lost_in(self, index: Damage) -> bool {
-        index.is_lost_since(self.began_with.map_or(0, |it| it.began))
+    /// Returns whether the user's index may have lost its entry for the membership.
+    pub fn may_be_lost_in(self, index: LastLoss) -> bool {
+        index.is_since(self.began_with.map_or(0, |call| call.began))
     }
 }
 
@@ -118,7 +112,7 @@ impl Conversation {
                 break;
             }
             order.offsets.insert(number, entry.offset);
-            if self.versions.insert((number, entry.version.0)) && entry.earlier().is_empty() {
+            if self.versions.insert((number, entry.version.0)) {
                 self.acceptances.push(Acceptance {
                     user: self.messages[number].user,
                     epoch,
@@ -133,49 +127,46 @@ impl Conversation {
         self.calls.get(&user).into_iter().flatten()
     }
 
-    /// Returns what holds for a user all the time from `from` to `until`, once the sides of a split have met.
-    pub fn standing(&self, user: usize, (from, until): (u64, u64), damage: Damage) -> Standing {
-        let mut it = Standing::default();
-        // The last removal, unless an addition has followed that all sides know.
-        let mut unsettled: Option<Fact> = None;
-        for (change, fact) in self.calls_about(user).filter(|it| it.1.began <= until) {
-            let holds = fact.holds(from, damage);
-            if *change == Change::Remove {
-                (it.is_member, unsettled) = (false, Some(*fact));
-                if holds {
-                    (it.may_be_member, it.removal) = (false, Some(*fact));
-                    it.began_with = it.began_with.filter(|_| fact.is_one_sided(damage));
+    /// Returns what holds for a user all the time from `from` to `until`.
+    pub fn standing(&self, user: usize, (from, until): (u64, u64), loss: LastLoss) -> Standing {
+        let mut standing = Standing::default();
+        for (change, fact) in self
+            .calls_about(user)
+            .filter(|(_, fact)| fact.began <= until)
+        {
+            let holds = fact.holds(from, loss);
+            match change {
+                Change::Remove if holds => {
+                    standing = Standing {
+                        is_removed: true,
+                        ..Standing::default()
+                    };
                 }
-                continue;
+                Change::Remove => standing.is_member = false,
+                Change::Add { .. } => {
+                    if !standing.is_member {
+                        standing.began_by = fact.ended;
+                    }
+                    standing.is_member |= holds;
+                    standing.began_with.get_or_insert(*fact);
+                    (standing.may_be_member, standing.is_removed) = (true, false);
+                }
             }
-            // To a side that has missed a removal, the next addition is a repeat. Then a later one on the other side wins.
-            if !it.is_member || unsettled.is_some() {
-                it.began_by = fact.ended;
-            }
-            let is_unclear = unsettled.is_some_and(|removal| {
-                fact.began <= removal.ended.saturating_add(UNCLEAR)
-                    && damage.is_split_since(removal.began)
-            });
-            it.is_member |= holds && !is_unclear;
-            it.began_with.get_or_insert(*fact);
-            (it.may_be_member, it.removal) = (true, None);
-            unsettled = unsettled.filter(|_| !holds || fact.was_split || is_unclear);
         }
-        it
+        standing
     }
 
     /// Returns whether no membership of the user has shown the message.
     pub fn is_hidden(&self, user: usize, message: &Message) -> bool {
         let mut additions = self.calls_about(user).filter(|it| it.0 != Change::Remove);
-        !message.sent.was_split
-            && additions.all(|(change, fact)| {
-                matches!(
-                    change,
-                    Change::Add {
-                        hides_history: true
-                    }
-                ) && message.sent.ended < fact.began
-            })
+        additions.all(|(change, fact)| {
+            matches!(
+                change,
+                Change::Add {
+                    hides_history: true
+                }
+            ) && message.sent.ended < fact.began
+        })
     }
 
     /// Returns whether some membership of the user may have hidden the message.
@@ -196,86 +187,82 @@ impl Conversation {
             .any(|it| message.sent.began <= it.ended)
     }
 
-    pub fn is_erased(&self, message: &Message, at: u64, damage: Damage) -> bool {
-        let covers = |it: &Fact| it.holds(at, damage) && message.sent.ended < it.began;
-        !message.sent.was_split && self.erasures.iter().any(covers)
+    pub fn is_erased(&self, message: &Message, at: u64, loss: LastLoss) -> bool {
+        let covers = |erasure: &Fact| erasure.holds(at, loss) && message.sent.ended < erasure.began;
+        self.erasures.iter().any(covers)
     }
 
     /// Returns whether the room has a message that was accepted before a time, unless it has dropped it.
-    pub fn keeps(&self, message: &Message, at: u64, damage: Damage) -> bool {
-        message.sent.holds(at, damage) && !self.may_be_erased(message)
+    pub fn keeps(&self, message: &Message, at: u64, loss: LastLoss) -> bool {
+        message.sent.holds(at, loss) && !self.may_be_erased(message)
     }
 
-    /// Returns the values that a member's `unread` may have, if it was asked for at `asked`, after any split.
-    pub fn unread(&self, user: usize, asked: u64, damage: Damage) -> RangeInclusive<usize> {
-        let standing = self.standing(user, (asked, u64::MAX), damage);
-        let read_before = self.read_before(user, standing, asked, damage);
+    /// Returns the values that a member's `unread` may have, if it was asked for at `asked`.
+    pub fn unread(&self, user: usize, asked: u64, loss: LastLoss) -> RangeInclusive<usize> {
+        let standing = self.standing(user, (asked, u64::MAX), loss);
+        let read_before = self.read_before(user, standing, asked, loss);
         let messages = || self.messages.iter().enumerate();
         let surely = messages().filter(|(number, it)| {
-            self.keeps(it, asked, damage)
+            self.keeps(it, asked, loss)
                 && !it.may_be_deleted()
                 && it.sent.began > standing.began_by
-                && !self.may_be_read(user, *number, damage)
+                && !self.may_be_read(user, *number)
         });
         let possibly = messages().filter(|(number, it)| {
-            let is_deleted = it.deletion().is_some_and(|it| it.holds(asked, damage))
+            let is_deleted = it.deletion().is_some_and(|it| it.holds(asked, loss))
                 && !self.amended.contains(number);
-            let is_earlier = it.sent.ended < read_before && !damage.is_lost_since(it.sent.began);
+            let is_earlier = it.sent.ended < read_before && !loss.is_since(it.sent.began);
             let was_stored = self
                 .versions
                 .range((*number, 0)..(number + 1, 0))
                 .next()
                 .is_some();
-            was_stored && !(is_deleted || is_earlier || self.is_read(user, *number, asked, damage))
+            was_stored && !(is_deleted || is_earlier || self.is_read(user, *number, asked, loss))
         });
         surely.count()..=possibly.count()
     }
 
     /// Returns a time before which all accepted messages are read, because the membership or a message of the user followed.
-    pub fn read_before(&self, user: usize, standing: Standing, at: u64, damage: Damage) -> u64 {
+    pub fn read_before(&self, user: usize, standing: Standing, at: u64, loss: LastLoss) -> u64 {
         let own = self.messages.iter().filter(|it| it.user == user);
         let own = own
             .map(|it| it.sent)
-            .filter(|it| self.is_members(user, it, at, damage));
+            .filter(|sent| self.is_members(user, sent, at, loss));
         let start = standing
             .began_with
-            .filter(|it| !it.is_one_sided(damage) && !damage.is_lost_since(it.began));
+            .filter(|call| !loss.is_since(call.began));
         own.chain(start).map(|it| it.began).max().unwrap_or(0)
     }
 
-    /// Returns whether a request of the user holds everywhere, and the user was a member while it was under way.
-    fn is_members(&self, user: usize, fact: &Fact, at: u64, damage: Damage) -> bool {
-        fact.holds_everywhere(at, damage)
-            && (self.standing(user, (fact.began, fact.ended), damage)).is_member
+    /// Returns whether a request of the user holds, and the user was a member while it was under way.
+    fn is_members(&self, user: usize, fact: &Fact, at: u64, loss: LastLoss) -> bool {
+        fact.holds(at, loss) && (self.standing(user, (fact.began, fact.ended), loss)).is_member
     }
 
-    fn is_read(&self, user: usize, number: usize, at: u64, damage: Damage) -> bool {
+    fn is_read(&self, user: usize, number: usize, at: u64, loss: LastLoss) -> bool {
         let message = &self.messages[number];
         let mut reads = self.reads.iter().filter(|it| it.user == user);
         let covers = |Read { position, fact, .. }: &Read| {
             let Some(order) = self.orders.get(&position.epoch) else {
                 return false;
             };
-            let was_dropped = message.sent.holds_everywhere(order.began, damage);
+            let was_dropped = message.sent.holds(order.began, loss);
             let offset = order.offsets.get(&number);
-            fact.holds_everywhere(at, damage)
-                && offset.map_or(was_dropped, |it| *it <= position.offset)
+            fact.holds(at, loss) && offset.map_or(was_dropped, |offset| *offset <= position.offset)
         };
-        message.user == user && self.is_members(user, &message.sent, at, damage)
-            || reads.any(covers)
+        message.user == user && self.is_members(user, &message.sent, at, loss) || reads.any(covers)
     }
 
-    fn may_be_read(&self, user: usize, number: usize, damage: Damage) -> bool {
+    fn may_be_read(&self, user: usize, number: usize) -> bool {
         let message = &self.messages[number];
-        let covers = |epoch: Ballot, through: u64, until: u64| {
+        let covers = |epoch: EpochId, through: u64, until: u64| {
             let offset = self
                 .orders
                 .get(&epoch)
                 .and_then(|it| it.offsets.get(&number));
-            // No order shows the place of a dropped message that a merge has counted.
-            let is_unplaced = offset.is_none() || damage.is_split_since(message.sent.began);
+            // The order of an epoch lacks the messages that were dropped before it.
             offset.is_some_and(|it| *it <= through)
-                || self.may_drop && is_unplaced && message.sent.began <= until
+                || self.may_drop && offset.is_none() && message.sent.began <= until
         };
         let mut reads = self.reads.iter().filter(|it| it.user == user);
         let mut own = self.acceptances.iter().filter(|it| it.user == user);

@@ -4,8 +4,7 @@
 
 use serde_json::Value;
 
-use super::fact::{Damage, Fact};
-use crate::excuses::Excuse;
+use super::fact::{Fact, LastLoss};
 use crate::scenario::SECOND;
 
 /// An owner cancels an open message that has had no append for this long.
@@ -73,8 +72,10 @@ impl Text {
 pub enum WrongText {
     /// No changes can have made it.
     Impossible,
-    /// It lacks changes, which this may excuse.
-    Stale(Option<Excuse>),
+    /// It lacks a change that holds.
+    Stale,
+    /// It lacks an append, or has one after its end.
+    Incomplete,
 }
 
 impl Message {
@@ -84,21 +85,13 @@ impl Message {
     }
 
     pub fn may_be_deleted(&self) -> bool {
-        self.deletion().is_some()
-    }
-
-    /// Returns whether a side of a split may have had the message without all of its changes. A delete leaves a mark,
-    /// and does not count.
-    pub fn has_one_sided_change(&self, at: u64, damage: Damage) -> bool {
-        let mut facts = self.revisions.iter().map(|it| &it.1).chain(&self.cancel);
-        facts.any(|it| it.is_confirmed && it.is_one_sided(damage))
-            && !self.deletion().is_some_and(|it| it.holds(at, damage))
+        self.deletion().is_some_and(|deletion| !deletion.is_refused)
     }
 
     /// Returns whether the author may begin another change.
     pub fn is_at_rest(&self) -> bool {
         let last = self.revisions.last().map_or(&self.sent, |it| &it.1);
-        last.is_confirmed && !self.may_be_deleted()
+        last.is_confirmed && self.deletion().is_none()
     }
 
     /// Returns whether the author has not closed the message.
@@ -108,7 +101,7 @@ impl Message {
 
     /// Returns whether anybody but the author may have closed the message.
     pub fn may_be_cancelled(&self, now: u64) -> bool {
-        self.is_open && (self.cancel.is_some() || self.is_idle(now))
+        self.is_open && (self.cancel.is_some_and(|cancel| !cancel.is_refused) || self.is_idle(now))
     }
 
     /// Returns whether an owner may have cancelled the message by itself.
@@ -116,27 +109,31 @@ impl Message {
         self.sent.began + IDLE <= now
     }
 
-    /// Checks a text that was asked for at `asked`, when the partition was not divided.
+    /// Checks a text that was asked for at `asked`.
     pub fn check(
         &self,
         text: &Text,
         (asked, now): (u64, u64),
-        damage: Damage,
+        loss: LastLoss,
     ) -> Result<(), WrongText> {
+        require(!self.sent.is_refused, WrongText::Impossible)?;
         if text.state == "deleted" {
             return require(
                 self.may_be_deleted() && text.body.is_empty(),
                 WrongText::Impossible,
             );
         }
-        if self.deletion().is_some_and(|it| it.holds(asked, damage)) {
-            return Err(WrongText::Stale(None));
+        if self
+            .deletion()
+            .is_some_and(|deletion| deletion.holds(asked, loss))
+        {
+            return Err(WrongText::Stale);
         }
         // The text has at least so many revisions.
         let least = self
             .revisions
             .iter()
-            .rposition(|it| it.1.holds(asked, damage));
+            .rposition(|revision| revision.1.holds(asked, loss));
         let least = least.map_or(0, |last| last + 1);
         if text.state == "edited" {
             let number = text
@@ -147,12 +144,10 @@ impl Message {
             let Some((number, (Revision::Edit, fact))) = edit else {
                 return Err(WrongText::Impossible);
             };
-            let excuse = fact
-                .has_met_split(damage)
-                .then_some(Excuse::ChangeRepeatedLate);
-            require(number + 1 >= least, WrongText::Stale(excuse))
+            require(!fact.is_refused, WrongText::Impossible)?;
+            require(number + 1 >= least, WrongText::Stale)
         } else {
-            self.check_appends(text, least, (asked, now), damage)
+            self.check_appends(text, least, (asked, now), loss)
         }
     }
 
@@ -161,7 +156,7 @@ impl Message {
         text: &Text,
         least: usize,
         (asked, now): (u64, u64),
-        damage: Damage,
+        loss: LastLoss,
     ) -> Result<(), WrongText> {
         let appends = self.revisions.iter();
         let appends = appends.take_while(|it| matches!(it.0, Revision::Append | Revision::Finish));
@@ -178,10 +173,12 @@ impl Message {
             is_in_order && words.last() < Some(&appends.len()),
             WrongText::Impossible,
         )?;
+        let has_refused = words.iter().any(|word| appends[*word].1.is_refused);
+        require(!has_refused, WrongText::Impossible)?;
         let is_finished = words
             .last()
             .is_some_and(|it| appends[*it].0 == Revision::Finish);
-        let is_cancelled = self.cancel.is_some_and(|it| it.holds(asked, damage));
+        let is_cancelled = self.cancel.is_some_and(|cancel| cancel.holds(asked, loss));
         let (is_possible, is_right) = match text.state.as_str() {
             "" => (!self.is_open || is_finished, !is_cancelled),
             "open" => (self.is_open && !is_finished, !is_cancelled),
@@ -189,14 +186,8 @@ impl Message {
             _ => (false, false),
         };
         require(is_possible, WrongText::Impossible)?;
-        let mut facts = appends.iter().map(|it| &it.1).chain(&self.cancel);
-        let excuse = if damage.is_lost_since(self.sent.began) {
-            Some(Excuse::TextLost)
-        } else {
-            (facts.any(|it| it.has_met_split(damage))).then_some(Excuse::TextOfOneSide)
-        };
         let is_whole = words.len() >= least && words.iter().copied().eq(0..words.len());
-        require(is_whole && is_right, WrongText::Stale(excuse))
+        require(is_whole && is_right, WrongText::Incomplete)
     }
 }
 

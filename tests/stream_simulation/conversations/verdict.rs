@@ -12,7 +12,7 @@ use super::text::Text;
 use super::viewer::Stage;
 use crate::excuses::Excuse;
 use crate::ledger::Target;
-use crate::server::{owned, user_id};
+use crate::server::user_id;
 use crate::world::World;
 
 /// What the owner of a room has.
@@ -73,23 +73,18 @@ impl World {
             .for_each(|it| say(it));
         (room.messages.iter().enumerate())
             .for_each(|(number, it)| say(&(number, it.user, it.sent, it.deletion())));
-        for process in self.machines.iter().filter_map(|it| it.process.as_ref()) {
-            owned(&process.router, &room.key, |copy| {
+        self.served(&room.key, |_, copy, _| {
+            let member = copy.keyed(&room.key, &Key::Member(user_id(user)));
+            say(&(copy.tally(&room.key), member));
+            for entry in copy.messages(&room.key) {
                 say(&(
-                    copy.tally(&room.key),
-                    copy.keyed(&room.key, &Key::Member(user_id(user))),
+                    entry.message.id(),
+                    entry.number,
+                    entry.offset,
+                    entry.version,
                 ));
-                for it in copy.messages(&room.key) {
-                    say(&(
-                        it.message.id(),
-                        it.number,
-                        it.offset,
-                        it.version,
-                        it.earlier(),
-                    ));
-                }
-            });
-        }
+            }
+        });
     }
 
     fn stored(&self, room: usize) -> Result<Stored, String> {
@@ -116,13 +111,12 @@ impl World {
                 members: members.collect(),
             })
         };
-        let mut processes = self.machines.iter().filter_map(|it| it.process.as_ref());
-        let stored = processes.find_map(|it| owned(&it.router, &key, read));
+        let stored = self.served(&key, |_, copy, _| read(copy));
         stored.unwrap_or_else(|| Err("no owner".to_owned()))
     }
 
     fn check_stored(&mut self, number: usize, stored: &Stored) -> Result<(), String> {
-        let (now, damage) = (self.now, self.damage(Target::Room(number)));
+        let (now, loss) = (self.now, self.last_loss(Target::Room(number)));
         for (message, text) in &stored.texts {
             if !self.allows_text(number, *message, now, text) {
                 let known = &self.chat.rooms[number].messages[*message];
@@ -131,7 +125,7 @@ impl World {
         }
         let room = &self.chat.rooms[number];
         for user in 0..self.scenario.users {
-            let standing = room.standing(user, (now, now), damage);
+            let standing = room.standing(user, (now, now), loss);
             let is_member = stored.members.contains(&user);
             if is_member && !standing.may_be_member || !is_member && standing.is_member {
                 return Err(format!(
@@ -140,14 +134,13 @@ impl World {
                 ));
             }
         }
-        let has_dropped = room.may_drop && self.has_floor(Target::Room(number));
-        // A room drops its oldest messages. Those that a merge has brought may be after newer ones.
+        let has_dropped = room.may_drop && self.floor(Target::Room(number)) > 0;
+        // A room drops its oldest messages.
         let stays = stored.texts.keys().map(|it| room.messages[*it].sent);
-        let stays = stays.filter(|it| !damage.is_split_since(it.began));
         let first = stays.map(|it| it.ended).min().unwrap_or(u64::MAX);
         let lacking = room.messages.iter().enumerate().find(|(number, it)| {
             let may_be_dropped = has_dropped && it.sent.began <= first;
-            room.keeps(it, now, damage) && !may_be_dropped && !stored.texts.contains_key(number)
+            room.keeps(it, now, loss) && !may_be_dropped && !stored.texts.contains_key(number)
         });
         lacking.map_or(Ok(()), |it| {
             Err(format!("this message is not stored: {it:?}"))
@@ -161,7 +154,7 @@ impl World {
         stored: &Stored,
         listed_since: u64,
     ) -> Result<(), String> {
-        let damage = self.damage(Target::Room(number));
+        let loss = self.last_loss(Target::Room(number));
         let (user, device) = (self.clients[client].user, &self.chat.devices[client]);
         let list = device.list.as_ref().filter(|it| it.1 >= listed_since);
         let (list, _) = list.ok_or("has got no list")?;
@@ -171,20 +164,21 @@ impl World {
         let is_member = stored.members.contains(&user);
         if entry_for(list, number).is_some() != is_member {
             let list = list.to_string();
-            // A node that was cut off has not heard of the loss, and repairs the index only with its daily walk.
-            let index = self.damage(Target::User(user));
-            let standing = self.chat.rooms[number].standing(user, (self.now, self.now), damage);
-            let is_unheard = standing.may_be_lost_in(index) && self.scenario.splits;
+            // The owner of the room repairs a lost index at once only if it gets the notice of the loss, and else within a day.
+            let (index, now) = (self.last_loss(Target::User(user)), self.now);
+            let standing = self.chat.rooms[number].standing(user, (now, now), loss);
+            let owner = self.served(&Target::Room(number).key(), |owner, _, _| owner.pid);
+            let is_unheard = standing.may_be_lost_in(index)
+                && (owner.zip(index.0)).is_some_and(|(owner, at)| self.was_apart(owner, at));
+            // The room may have lost a removal that the index has.
             let calls = self.chat.rooms[number]
                 .calls
                 .get(&user)
                 .into_iter()
                 .flatten();
             let mut removals = calls.filter(|it| it.0 == Change::Remove);
-            let is_undone = removals.any(|it| damage.is_lost_since(it.1.began));
-            if self.excuse(Excuse::IndexLost, is_member && is_unheard)
-                || self.excuse(Excuse::RemovalLost, is_member && is_undone)
-            {
+            let is_undone = removals.any(|call| loss.is_since(call.1.began));
+            if self.excuse(Excuse::StateLost, is_member && (is_undone || is_unheard)) {
                 return Ok(());
             }
             return Err(format!("is a member: {is_member}, and has the list {list}"));
@@ -202,7 +196,7 @@ impl World {
             let (has, text) = (view.texts.get(&number), stored.texts.get(&number));
             let is_right = match text {
                 Some(_) => has == text,
-                None => has.is_some() || !room.keeps(message, self.now, damage),
+                None => has.is_some() || !room.keeps(message, self.now, loss),
             };
             if is_right || room.may_be_hidden(user, message) {
                 continue;
@@ -210,8 +204,8 @@ impl World {
             let was_told = view.gap_at >= Some(message.sent.began);
             if was_told && text.is_none() {
                 excuses.push(Excuse::MissedDropped);
-            } else if was_told && damage.is_lost_since(message.sent.began) {
-                excuses.push(Excuse::TextLost);
+            } else if was_told && loss.is_since(message.sent.began) {
+                excuses.push(Excuse::MissedLost);
             } else {
                 return Err(format!(
                     "has {has:?} for {text:?} as message {number}: {message:?}"

@@ -5,26 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ringpost::store::Position;
 use serde_json::Value;
 
 use super::text::{Text, WrongText};
-use super::{Ask, Position, number_in};
+use super::{Ask, number_in};
 use crate::excuses::Excuse;
 use crate::ledger::Target;
 use crate::reader::position_of;
-use crate::scenario::SECOND;
 use crate::world::World;
-
-/// After a fault has ended, a node may take this long to read a room from its owner again.
-const NODE_LAG: u64 = 3 * SECOND;
 
 /// What a client has of one room.
 #[derive(Debug)]
 pub struct View {
     /// The client has everything up to here.
     pub at: Position,
-    /// The node sent `at` after this time.
-    pub at_since: u64,
     pub stage: Stage,
     pub texts: BTreeMap<usize, Text>,
     /// The last time when the client was told that messages may be missing.
@@ -44,8 +39,7 @@ pub enum Stage {
 impl Default for View {
     fn default() -> Self {
         Self {
-            at: ("0".to_owned(), 0),
-            at_since: 0,
+            at: Position::START,
             stage: Stage::Behind { held: Vec::new() },
             texts: BTreeMap::new(),
             gap_at: None,
@@ -73,16 +67,16 @@ impl View {
         }
     }
 
-    fn take_live(&mut self, entry: &Value, since: u64) {
+    fn take_live(&mut self, entry: &Value) {
         let position = position_of(entry).expect("a stored message has a position");
         match &mut self.stage {
             Stage::Behind { held } => held.push(entry.clone()),
-            Stage::Live { top: Some(top) } if top.0 != position.0 => {
+            Stage::Live { top: Some(top) } if top.epoch != position.epoch => {
                 self.stage = Stage::Behind { held: Vec::new() };
             }
-            Stage::Live { top: Some(top) } if position.1 <= top.1 => {}
+            Stage::Live { top: Some(top) } if position.offset <= top.offset => {}
             Stage::Live { top } => {
-                (*top, self.at, self.at_since) = (None, position, since);
+                (*top, self.at) = (None, position);
                 self.apply(entry);
             }
         }
@@ -115,7 +109,7 @@ impl World {
             });
             if let (Stage::Behind { held }, false) = (&mut view.stage, is_asking) {
                 held.clear();
-                let since = view.at.clone();
+                let since = view.at;
                 asks.push(if device.joins {
                     Ask::Join { room, since }
                 } else {
@@ -128,8 +122,14 @@ impl World {
         }
     }
 
-    /// Handles a page of the history that was asked for at `asked`.
-    pub(super) fn paged(&mut self, id: usize, room: usize, asked: u64, page: &Value) {
+    /// Handles a page of the history after `since` that was asked for at `asked`.
+    pub(super) fn paged(
+        &mut self,
+        id: usize,
+        room: usize,
+        (since, asked): (Position, u64),
+        page: &Value,
+    ) {
         let client = self.connections[id].client;
         let (Some(entries), Some(top)) = (page["messages"].as_array(), position_of(&page["top"]))
         else {
@@ -137,8 +137,9 @@ impl World {
         };
         // A gap that was reported meanwhile may be behind this page.
         let is_outdated = self.view(client, room).gap_at > Some(asked);
+        self.check_recovered(id, Target::Room(room), (since, top), page);
         if page["recovered"] == false {
-            self.hears_of_gap(id, room, page);
+            self.hears_of_gap(client, room);
         }
         for entry in entries {
             self.check_visible(id, room, entry);
@@ -151,22 +152,21 @@ impl World {
             view.at = position_of(page).expect("a page has a position");
         } else if let Stage::Behind { held } = &mut view.stage {
             let held = std::mem::take(held);
-            // Each page before the last one may report the same gap.
-            view.at_since = asked;
-            (view.at, view.stage) = (top.clone(), Stage::Live { top: Some(top) });
+            (view.at, view.stage) = (top, Stage::Live { top: Some(top) });
             for entry in &held {
-                view.take_live(entry, asked);
+                view.take_live(entry);
             }
         }
         self.catch_up(client);
     }
 
-    pub(super) fn has_joined(&mut self, id: usize, room: usize, receipt: &Value) {
+    pub(super) fn has_joined(&mut self, id: usize, room: usize, since: Position, receipt: &Value) {
         let client = self.connections[id].client;
         if receipt["recovered"] == false {
-            self.hears_of_gap(id, room, receipt);
+            self.hears_of_gap(client, room);
         }
         if let Some(position) = position_of(receipt) {
+            self.check_recovered(id, Target::Room(room), (since, position), receipt);
             let view = self.view(client, room);
             (view.at, view.stage) = (position, Stage::Live { top: None });
             view.arrived.clear();
@@ -174,14 +174,14 @@ impl World {
     }
 
     pub(super) fn hears_live(&mut self, id: usize, room: usize, entry: &Value) {
-        let (client, made_at) = (self.connections[id].client, self.connections[id].made_at);
+        let client = self.connections[id].client;
         let number = message_number(entry);
         self.check_visible(id, room, entry);
         let is_new_room = !self.chat.devices[client].views.contains_key(&room);
         let view = self.view(client, room);
         let was_live = matches!(view.stage, Stage::Live { .. });
         let is_repeat = entry["type"] == "message" && !view.arrived.insert(number);
-        view.take_live(entry, made_at);
+        view.take_live(entry);
         if is_new_room || was_live && matches!(view.stage, Stage::Behind { .. }) {
             self.catch_up(client);
         }
@@ -200,35 +200,26 @@ impl World {
         if entry["type"] == "message" {
             self.check_none_skipped(id, room, began, entry);
         }
-        if is_repeat {
-            let damage = self.damage(Target::Room(room));
-            let is_harmed = damage.is_split_since(began) || damage.is_lost_since(began);
-            if !self.excuse(Excuse::RepeatAfterDivision, is_harmed) {
-                self.wrong(id, "a repeat", entry);
-            }
+        if is_repeat && !self.excuse_loss(Excuse::StoredAgainAfterLoss, Target::Room(room), began) {
+            self.wrong(id, "a repeat", entry);
         }
     }
 
     /// Checks that a message which was sent at `sent_at` has not overtaken one that the session of a member has to get live.
     fn check_none_skipped(&mut self, id: usize, number: usize, sent_at: u64, entry: &Value) {
-        let (client, damage) = (
+        let (client, loss) = (
             self.connections[id].client,
-            self.damage(Target::Room(number)),
+            self.last_loss(Target::Room(number)),
         );
         let (device, room) = (&self.chat.devices[client], &self.chat.rooms[number]);
         let view = &device.views[&number];
         let since = device.welcomed_at.max(view.gap_at.unwrap_or(0));
         let skipped = room.messages.iter().enumerate().position(|(number, it)| {
             let began = it.sent.began;
-            began > since
-                && !view.arrived.contains(&number)
-                && room.keeps(it, sent_at, damage)
-                && !damage.is_split_since(began)
-                && {
-                    let standing =
-                        room.standing(self.clients[client].user, (began, self.now), damage);
-                    standing.is_member && standing.began_by < began
-                }
+            began > since && !view.arrived.contains(&number) && room.keeps(it, sent_at, loss) && {
+                let standing = room.standing(self.clients[client].user, (began, self.now), loss);
+                standing.is_member && standing.began_by < began
+            }
         });
         // A client that joins again may have got a message before.
         if let Some(skipped) = skipped.filter(|_| !device.joins) {
@@ -252,48 +243,45 @@ impl World {
 
     /// Handles an `error` about a room. What is still stored of the missing messages is behind the client's position.
     pub(super) fn hears_of_live_gap(&mut self, id: usize, room: usize, error: &Value) {
-        let (client, made_at) = (self.connections[id].client, self.connections[id].made_at);
+        let client = self.connections[id].client;
         // The gap is behind the position of the node, which may be older than the client's last page.
-        let view = self.view(client, room);
-        view.at_since = view.at_since.min(made_at.saturating_sub(NODE_LAG));
-        self.hears_of_gap(id, room, error);
+        if !self.may_have_gap(Target::Room(room), Position::START) {
+            self.wrong(id, "needless news of a gap in a conversation", error);
+        }
+        self.hears_of_gap(client, room);
         if !self.chat.devices[client].joins {
             self.view(client, room).stage = Stage::Behind { held: Vec::new() };
             self.catch_up(client);
         }
     }
 
-    fn hears_of_gap(&mut self, id: usize, room: usize, value: &Value) {
-        let (now, client) = (self.now, self.connections[id].client);
+    fn hears_of_gap(&mut self, client: usize, room: usize) {
+        let now = self.now;
         let view = self.view(client, room);
         view.gap_at = Some(now);
         view.arrived.clear();
-        let since = view.at_since;
-        let erasures = &self.chat.rooms[room].erasures;
-        let is_erased = erasures.iter().any(|it| it.ended >= since);
-        if !self.may_have_gap(Target::Room(room), since)
-            && !self.excuse(Excuse::GapAfterDrop, is_erased)
-        {
-            self.wrong(id, "needless news of a gap in a conversation", value);
-        }
     }
 
-    /// Checks that a member gets no hidden message, and that nobody gets one without a membership.
+    /// Checks that a message has its place, that a member gets no hidden one, and that nobody gets one without a membership.
     fn check_visible(&mut self, id: usize, room: usize, entry: &Value) {
-        let client = self.connections[id].client;
+        let (client, number) = (self.connections[id].client, message_number(entry));
+        let began = self.chat.rooms[room].messages[number].sent.began;
+        if let Some(position) = position_of(entry).filter(|_| entry["type"] == "message") {
+            self.check_place(id, (Target::Room(room), position), (number, began), entry);
+        }
         if self.chat.devices[client].joins {
             return;
         }
-        let (user, damage) = (self.clients[client].user, self.damage(Target::Room(room)));
+        let (user, loss) = (
+            self.clients[client].user,
+            self.last_loss(Target::Room(room)),
+        );
         let room = &self.chat.rooms[room];
-        let message = &room.messages[message_number(entry)];
-        if room.is_hidden(user, message) && !damage.is_lost_since(message.sent.began) {
+        let message = &room.messages[number];
+        if room.is_hidden(user, message) && !loss.is_since(message.sent.began) {
             return self.wrong(id, "a hidden message", entry);
         }
-        let began = message.sent.began;
-        if !room.standing(user, (began, self.now), damage).may_be_member
-            && !self.excuse(Excuse::RemovedBehindSplit, damage.is_split_since(began))
-        {
+        if !room.standing(user, (began, self.now), loss).may_be_member {
             self.wrong(id, "a message for somebody who is no member", entry);
         }
     }
@@ -315,22 +303,16 @@ impl World {
         asked: u64,
         text: &Text,
     ) -> bool {
-        let damage = self.damage(Target::Room(room));
+        let loss = self.last_loss(Target::Room(room));
         self.chat.checks.texts += 1;
         let message = &self.chat.rooms[room].messages[number];
-        let is_erased = self.chat.rooms[room].is_erased(message, asked, damage);
-        match message.check(text, (asked, self.now), damage) {
-            Err(WrongText::Impossible) => false,
-            Ok(()) if !is_erased => true,
-            Err(WrongText::Stale(Some(excuse))) if !is_erased => self.excuse(excuse, true),
-            Ok(()) | Err(WrongText::Stale(_)) => {
-                let was_dropped = !is_erased
-                    && message.has_one_sided_change(asked, damage)
-                    && self.chat.rooms[room].may_drop
-                    && self.has_floor(Target::Room(room));
-                self.excuse(Excuse::AnswerOfOneSide, damage.is_split_since(asked))
-                    || self.excuse(Excuse::ChangeDroppedInSplit, was_dropped)
+        let is_erased = self.chat.rooms[room].is_erased(message, asked, loss);
+        let began = message.sent.began;
+        !is_erased
+            && match message.check(text, (asked, self.now), loss) {
+                Ok(()) => true,
+                Err(WrongText::Impossible | WrongText::Stale) => false,
+                Err(WrongText::Incomplete) => self.excuse(Excuse::StateLost, loss.is_since(began)),
             }
-        }
     }
 }

@@ -6,15 +6,15 @@ use ringpost::protocol::{Qos, Recipient, RequestId, SendKind, SendMeta, SendRequ
 use ringpost::store::SendCondition;
 use serde_json::Value;
 
-use super::fact::{Damage, Fact};
+use super::Ask;
+use super::fact::{Fact, LastLoss};
 use super::model::Read;
 use super::text::{Message, PADDING, Revision, Text};
-use super::{Ask, parsed};
 use crate::excuses::Excuse;
 use crate::ledger::Target;
 use crate::run::CALM;
 use crate::scenario::MEMORY_AMPLE;
-use crate::server::{owned, user_id};
+use crate::server::user_id;
 use crate::world::World;
 
 /// A request that is stored.
@@ -194,45 +194,52 @@ impl World {
         }
     }
 
+    pub(super) fn fact_of(&mut self, write: Write) -> &mut Fact {
+        let message = &mut self.chat.rooms[write.room].messages[write.message];
+        match write.part {
+            Part::Send => &mut message.sent,
+            Part::Revision(number) => &mut message.revisions[number].1,
+            Part::Cancel => message.cancel.as_mut().expect("the cancel has begun"),
+        }
+    }
+
     /// Handles the receipt of a write.
     pub(super) fn written(&mut self, id: usize, write: Write, value: &Value) {
         let code = value["error"]["code"].as_str();
         if matches!(code, Some("unknown" | "unreachable")) {
             return;
         }
-        let damage = self.damage(Target::Room(write.room));
+        let loss = self.last_loss(Target::Room(write.room));
         let client = self.connections[id].client;
         self.chat.devices[client].writes.retain(|it| *it != write);
-        let message = &mut self.chat.rooms[write.room].messages[write.message];
-        let fact = match write.part {
-            Part::Send => &mut message.sent,
-            Part::Revision(number) => &mut message.revisions[number].1,
-            Part::Cancel => message.cancel.as_mut().expect("the cancel has begun"),
-        };
-        // After a refusal, an earlier attempt may still be on its way.
+        let now = self.now;
+        let fact = self.fact_of(write);
         if code.is_none() {
-            fact.end(self.now, true, damage);
+            fact.end(now, true);
         }
+        // After a refusal, an earlier attempt may still be on its way.
+        fact.is_refused = code.is_some() && fact.attempts == 1;
         let began = fact.began;
-        if !self.is_due(write, began, code, damage)
-            && !self.excuse(Excuse::OutcomeOfOneSide, damage.is_split_since(began))
-        {
+        if !self.is_due(write, began, code, loss) {
             self.wrong(id, "an outcome that the model does not allow", value);
         }
     }
 
-    /// Returns whether a write that began at some time may have this outcome without a split.
-    fn is_due(&self, write: Write, began: u64, code: Option<&str>, damage: Damage) -> bool {
+    /// Returns whether a write that began at some time may have this outcome.
+    fn is_due(&self, write: Write, began: u64, code: Option<&str>, loss: LastLoss) -> bool {
         let room = &self.chat.rooms[write.room];
         let message = &room.messages[write.message];
-        let standing = room.standing(message.user, (began, self.now), damage);
-        let is_lost = damage.is_lost_since(message.sent.began);
-        // A receipt may arrive when the power has failed, and no copy can be looked at.
-        let is_dark = self.machines.iter().any(|it| it.is_dark);
+        let standing = room.standing(message.user, (began, self.now), loss);
+        let is_lost = loss.is_since(message.sent.began);
         let is_cancel = write.part == Part::Cancel;
         match (write.part, code) {
-            (Part::Send, None) => !message.needs_membership || standing.removal.is_none(),
-            (Part::Send, Some("not_allowed")) => message.needs_membership && !standing.is_member,
+            (Part::Send, None) => !message.needs_membership || !standing.is_removed,
+            (Part::Send, Some("not_allowed")) => {
+                let is_stored = self.has_place(Target::Room(write.room), write.message);
+                message.needs_membership
+                    && !standing.is_member
+                    && (!is_stored || message.sent.attempts > 1)
+            }
             (_, None) => true,
             (_, Some("inbox_full")) => room.may_drop,
             (Part::Revision(_) | Part::Cancel, Some("not_found")) => {
@@ -240,9 +247,7 @@ impl World {
                 let is_archived = self.scenario.has_feed
                     && self.scenario.memory >= MEMORY_AMPLE
                     && matches!(write.part, Part::Revision(it) if matches!(message.revisions[it].0, Revision::Edit | Revision::Delete));
-                !is_archived
-                    && room.may_drop
-                    && (self.has_floor(Target::Room(write.room)) || is_dark)
+                !is_archived && room.may_drop && self.floor(Target::Room(write.room)) > 0
                     || is_lost
                     || room.may_be_erased(message)
                     || is_cancel && message.may_be_deleted()
@@ -266,8 +271,7 @@ impl World {
         let reads = &mut self.chat.rooms[room].reads;
         reads.push(Read {
             user: self.clients[client].user,
-            position: parsed(&view.at),
-            position_since: view.at_since,
+            position: view.at,
             fact: Fact::begin(self.now),
         });
         let number = reads.len() - 1;
@@ -275,34 +279,29 @@ impl World {
     }
 
     pub(super) fn has_read(&mut self, id: usize, room: usize, number: usize, value: &Value) {
-        let (damage, key) = (self.damage(Target::Room(room)), Target::Room(room).key());
-        if let Some(code) = value["error"]["code"].as_str() {
-            let Read {
-                user,
-                fact,
-                position_since,
-                ..
-            } = self.chat.rooms[room].reads[number];
-            let standing = self.chat.rooms[room].standing(user, (fact.began, self.now), damage);
-            let is_due = match code {
-                "not_allowed" => !standing.is_member,
-                // A position that is not known is a gap for a client that resumes from it.
-                "bad_request" => self.may_have_gap(Target::Room(room), position_since),
-                _ => fact.began < self.scenario.end + CALM,
-            };
-            if !is_due && !self.excuse(Excuse::OutcomeOfOneSide, damage.is_split_since(fact.began))
-            {
-                self.wrong(id, "a refused read", value);
+        let Read {
+            user,
+            position,
+            fact,
+        } = self.chat.rooms[room].reads[number];
+        let stream = Target::Room(room);
+        let is_due = match value["error"]["code"].as_str() {
+            None => return self.chat.rooms[room].reads[number].fact.end(self.now, true),
+            Some("not_allowed") => {
+                let time = (fact.began, self.now);
+                !self.chat.rooms[room]
+                    .standing(user, time, self.last_loss(stream))
+                    .is_member
             }
-            return;
+            // The owner does not know the position.
+            Some("bad_request") => {
+                let is_lost = self.losses_until(stream, position.epoch) < self.losses(stream).len();
+                self.excuse(Excuse::GapAfterLoss, is_lost)
+            }
+            Some(_) => fact.began < self.scenario.end + CALM,
+        };
+        if !is_due {
+            self.wrong(id, "a refused read", value);
         }
-        let read = &mut self.chat.rooms[room].reads[number];
-        read.fact.end(self.now, true, damage);
-        // A position of a merged branch covers only what precedes the first message of the other side.
-        let position = read.position;
-        let mut processes = self.machines.iter().filter_map(|it| it.process.as_ref());
-        read.fact.was_split |= !processes.any(|process| {
-            owned(&process.router, &key, |copy| copy.history().knows(position)) == Some(true)
-        });
     }
 }

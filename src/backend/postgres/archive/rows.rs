@@ -13,7 +13,7 @@ use crate::events::event_id;
 use crate::id::{SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    Ballot, EventKind, FeedEvent, Message, MessageKey, MessageRecord, MessageState, Meta, Millis,
+    EpochId, EventKind, FeedEvent, Message, MessageKey, MessageRecord, MessageState, Meta, Millis,
     OFFSET_END, Position, Version,
 };
 use crate::util::json::AsText;
@@ -40,7 +40,7 @@ struct MessageRow<'a> {
     body: &'a str,
     state: Option<&'static str>,
     ts: u64,
-    epoch: AsText<Ballot>,
+    epoch: AsText<EpochId>,
     offset: u64,
     version: u64,
     revision: u64,
@@ -217,7 +217,7 @@ pub(super) fn read_position(
     offset: &str,
 ) -> Result<Position, DatabaseError> {
     Ok(Position {
-        epoch: Ballot::parse(row.try_get(epoch)?).ok_or(DatabaseError::InvalidRow)?,
+        epoch: EpochId::parse(row.try_get(epoch)?).ok_or(DatabaseError::InvalidRow)?,
         offset: read_number(row, offset)?,
     })
 }

@@ -159,8 +159,9 @@ impl OutboxRelay {
         Ok(())
     }
 
+    /// A node that has just woken would refuse each message, so it leaves the outbox to another.
     fn is_ready(&self) -> bool {
-        self.readiness.why_not_ready().is_none()
+        self.readiness.why_not_ready().is_none() && !self.router.has_just_woken()
     }
 
     fn message_bytes_max(&self) -> usize {
@@ -171,6 +172,7 @@ impl OutboxRelay {
     async fn send_new(&self, term: &Term) -> Result<(), DatabaseError> {
         let mut pause = IDLE_PAUSE_MIN;
         while term.goes_on() && self.is_ready() {
+            let read_at = self.router.since_start();
             let mut round = self.next_round(Queue::New).await?;
             if round.rows.is_empty() {
                 sleep(pause).await;
@@ -182,7 +184,8 @@ impl OutboxRelay {
             for stream in tables::waiting_streams(&self.database, streams.keys().collect()).await? {
                 streams.remove(&stream);
             }
-            self.send_streams(streams.into_values(), Queue::New).await;
+            self.send_streams(streams.into_values(), Queue::New, read_at)
+                .await;
             self.settle(Queue::New, &round).await?;
             let waits =
                 |message: &RowMessage| matches!(message.status, Status::Untried | Status::Retry(_));
@@ -218,13 +221,13 @@ impl OutboxRelay {
 
     /// Runs one round of waiting messages. Returns false if none was due.
     async fn send_waiting(&self, queue: Queue) -> Result<bool, DatabaseError> {
-        let began = Instant::now();
+        let (began, read_at) = (Instant::now(), self.router.since_start());
         let mut round = self.next_round(queue).await?;
         // The search visits every waiting stream. It gets a quarter of the connection's time at most.
         let next_search = began + 4 * began.elapsed();
         let has_rows = !round.rows.is_empty();
         if has_rows {
-            self.send_streams(round.by_stream().into_values(), queue)
+            self.send_streams(round.by_stream().into_values(), queue, read_at)
                 .await;
             self.settle(queue, &round).await?;
         }
@@ -253,10 +256,13 @@ impl OutboxRelay {
     }
 
     /// Sends to all streams at once, and to each one message at a time. Notes the status of each message.
+    ///
+    /// After a standstill since `read_at` it sends nothing: another relay may have sent these rows, and later ones.
     async fn send_streams(
         &self,
         streams: impl Iterator<Item = Vec<&mut RowMessage>>,
         queue: Queue,
+        read_at: Duration,
     ) {
         let end = Instant::now() + SEND_TIME;
         let deadline = match queue {
@@ -268,7 +274,7 @@ impl OutboxRelay {
         for messages in streams {
             sending.push(async move {
                 for message in messages {
-                    if Instant::now() >= end {
+                    if Instant::now() >= end || self.router.is_stale(read_at) {
                         break;
                     }
                     message.status = self.send(message, deadline).await;

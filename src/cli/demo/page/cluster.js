@@ -22,6 +22,8 @@ export const cluster = {
   places: new Map(),
   /** URLs of all nodes, including those that can still be added. @type {string[]} */
   addresses: [],
+  /** False if a running node says that it has no majority. */
+  hasMajority: true,
   /** False if the page's server does not answer. */
   answers: true,
 };
@@ -50,7 +52,7 @@ export async function watch(keys, draw) {
     const { nodes, addresses, ring, cluster: seen } = await (await fetch(`/api/state?${query}`)).json();
     const { places = {}, ...circle } = ring ?? { digest: "", nodes: [], parts: [] };
     const members = new Map((seen?.members ?? []).map((/** @type {Member} */ member) => [member.id, member]));
-    Object.assign(cluster, { nodes, addresses, members, ring: circle, answers: true });
+    Object.assign(cluster, { nodes, addresses, members, ring: circle, hasMajority: seen?.majority !== false, answers: true });
     cluster.places = new Map([...cluster.places, ...Object.entries(places)]);
   } catch {
     cluster.answers = false;

@@ -35,7 +35,9 @@ export function listenForNodes() {
 }
 
 function drawNotice() {
-  const none = cluster.members.size ? "" : "No node is running. Start one.";
+  const stopped = cluster.nodes.filter(({ state }) => state === "stopped").length;
+  const few = !cluster.hasMajority && 2 * stopped >= cluster.nodes.length ? "Messages wait until most nodes run. Start another one." : "";
+  const none = cluster.members.size ? few : "No node is running. Start one.";
   const text = cluster.answers ? complaint || none : "The demo has ended. Start it again with “ringpost demo”.";
   write(byId("notice"), text);
   byId("notice").hidden = !text;

@@ -245,7 +245,7 @@ fn appends_behind_a_failed_opening_send_get_its_error_and_have_to_be_repeated() 
 fn an_append_that_finds_no_target_holds_back_others_unless_its_sender_opens_a_new_text() {
     let mut writing = Writing::new();
     assert_eq!(writing.send("a"), [NotFound]);
-    // A merge has brought the message.
+    // A restore has brought the message.
     writing.owner.accept("m");
     assert_eq!(writing.send("b"), [NotFound]);
     assert_eq!(writing.send("ab"), [Done; 2]);

@@ -5,7 +5,7 @@ use crate::id::RoomName;
 use crate::partition::MemberUpdate;
 use crate::partition::set::upkeep::OPEN_MS;
 use crate::store::ChangeKind::{Append, Cancel, Delete, Edit, Finish};
-use crate::store::{ChangeKind, Entry, Merge, MessageChange, MessageState, Meta};
+use crate::store::{ChangeKind, Entry, MessageChange, MessageState, Meta};
 
 fn room() -> StreamKey {
     StreamKey::Room(RoomName::new("r").unwrap())
@@ -179,7 +179,7 @@ fn a_deleted_text_leaves_the_memory_at_once_and_its_mark_counts_for_its_sender()
 }
 
 #[test]
-fn a_mark_deletes_the_text_of_another_copy_and_of_a_backup_in_any_order() {
+fn a_mark_deletes_the_text_of_a_backup_in_any_order() {
     let mut node = Node::new();
     node.send(&room(), &[open("m", r#""secret""#)]);
     let cursor = Cursor {
@@ -199,17 +199,7 @@ fn a_mark_deletes_the_text_of_another_copy_and_of_a_backup_in_any_order() {
     let mark = save(&mut node);
     for parts in [[text.clone(), mark.clone()], [mark, text]] {
         let mut restored = Node::new();
-        let mut copies = [0, 1].map(|round| {
-            let mut copy = PartitionLog::new(Process::default(), &Arc::default());
-            copy.open(Ballot::after(round, Process::default()), false);
-            copy
-        });
-        for (part, copy) in parts.into_iter().zip(&mut copies) {
-            let (operations, _) =
-                (copy.restoring(part[0].clone(), 0, 1, &SentMarks::default())).unwrap();
-            for operation in &operations {
-                copy.apply(1, operation);
-            }
+        for part in parts {
             (restored.partitions).restore(
                 &restored.world.context(),
                 cursor.partition,
@@ -218,20 +208,6 @@ fn a_mark_deletes_the_text_of_another_copy_and_of_a_backup_in_any_order() {
             );
         }
         assert!(restored.first().as_of(Offset::MAX).is_deleted());
-        let ([copy], others) = copies.split_first_chunk_mut().unwrap();
-        let mut merge = Merge::new(copy, others, 1, Millis::MAX);
-        while let Some(operations) = merge.next_stage(copy) {
-            for operation in &operations {
-                copy.apply(1, operation);
-            }
-        }
-        assert!(
-            copy.messages(&room())
-                .next()
-                .unwrap()
-                .as_of(Offset::MAX)
-                .is_deleted()
-        );
     }
 }
 
@@ -239,13 +215,9 @@ fn a_mark_deletes_the_text_of_another_copy_and_of_a_backup_in_any_order() {
 fn a_replica_that_lacks_an_append_takes_no_later_one() {
     let mut node = Node::new();
     node.send(&room(), &[open("m", r#""a""#)]);
-    let mut replica = node.copy().before_gap();
+    let mut replica = node.copy().duplicate();
     node.send(&room(), &[change("1", Append, "m", r#""b""#)]);
-    replica.follow(
-        node.copy().owner,
-        node.copy().history().clone(),
-        replica.end(),
-    );
+    replica.skip_to(node.copy().history(), node.copy().end());
     let change = change("2", Append, "m", r#""c""#);
     let key = change.key(&room());
     let operation = Operation::Change {
@@ -335,7 +307,7 @@ fn with_reused_id() -> Node {
 #[test]
 fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
     let mut node = with_reused_id();
-    let mut other = node.copy().before_gap();
+    let mut other = node.copy().duplicate();
     let deletes = ["1", "2"].map(|id| change(id, Delete, "m", "null"));
     assert_eq!(
         node.send(&room(), &deletes),
@@ -350,90 +322,6 @@ fn a_delete_and_its_mark_take_all_messages_with_a_reused_id() {
         other.apply(1, operation);
     }
     assert!((other.messages(&room())).all(|it| it.as_of(Offset::MAX).is_deleted()));
-}
-
-#[test]
-fn a_merge_gives_a_change_to_its_own_message_of_a_reused_id() {
-    let node = with_reused_id();
-    let [mut own, mut other] = [0, 1].map(|_| node.copy().before_gap());
-    own.open(Ballot::after(8, Process::default()), false);
-    other.open(Ballot::after(9, Process::default()), false);
-    other.apply(1, &node.first().cancelling(&room()));
-    let others = [other];
-    let mut merge = Merge::new(&own, &others, 1, Millis::MAX);
-    while let Some(operations) = merge.next_stage(&own) {
-        for operation in &operations {
-            own.apply(1, operation);
-        }
-    }
-    let states = own.messages(&room()).map(|it| it.state_as_of(Offset::MAX));
-    assert_eq!(
-        states.collect::<Vec<_>>(),
-        [Some(MessageState::Cancelled), None]
-    );
-}
-
-#[test]
-fn a_users_edit_of_a_backends_message_counts_in_the_users_share_after_a_merge_in_either_direction()
-{
-    for has_own_edited in [false, true] {
-        let (mut node, mut message) = (Node::new(), open("m", r#""a""#));
-        message.mark_of_backend();
-        node.send(&room(), &[message]);
-        let [mut own, mut other] = [0, 1].map(|_| node.copy().before_gap());
-        own.open(Ballot::after(8, Process::default()), false);
-        other.open(Ballot::after(9, Process::default()), false);
-        let edit = Operation::Change {
-            stream: room(),
-            key: None,
-            target: node.first().offset,
-            after: node.first().offset,
-            change: change("1", Edit, "m", "1"),
-            version: Version(u64::MAX / 2),
-        };
-        let cancel = node.first().cancelling(&room());
-        own.apply(1, if has_own_edited { &edit } else { &cancel });
-        other.apply(1, if has_own_edited { &cancel } else { &edit });
-        let others = [other];
-        let mut merge = Merge::new(&own, &others, 1, Millis::MAX);
-        while let Some(operations) = merge.next_stage(&own) {
-            for operation in &operations {
-                own.apply(1, operation);
-            }
-        }
-        let message = own.messages(&room()).next().unwrap().as_of(Offset::MAX);
-        assert_eq!((message.body(), message.is_of_backend()), ("1", false));
-    }
-}
-
-#[test]
-fn a_change_that_a_merged_replica_has_skipped_comes_with_the_next_copy_that_has_it() {
-    let mut node = Node::new();
-    node.send(&room(), &[open("m", r#""a""#)]);
-    let (mut own, mut other) = (node.copy().before_gap(), node.copy().before_gap());
-    let mut gapped = PartitionLog::new(Process::default(), &Arc::default());
-    gapped.follow(Process::default(), own.history().clone(), 0);
-    let edit = Operation::Change {
-        stream: room(),
-        key: None,
-        target: node.first().offset,
-        after: node.first().offset,
-        change: change("1", Edit, "m", "1"),
-        version: Version(u64::MAX / 2),
-    };
-    gapped.apply(1, &edit);
-    other.apply(1, &edit);
-    own.open(Ballot::after(8, Process::default()), false);
-    for others in [[gapped], [other]] {
-        let mut merge = Merge::new(&own, &others, 1, Millis::MAX);
-        while let Some(operations) = merge.next_stage(&own) {
-            for operation in &operations {
-                own.apply(1, operation);
-            }
-        }
-    }
-    let message = own.messages(&room()).next().unwrap().as_of(Offset::MAX);
-    assert_eq!(message.body(), "1");
 }
 
 #[test]

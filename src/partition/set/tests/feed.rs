@@ -8,6 +8,7 @@ use super::*;
 use crate::config::WebhookEvent;
 use crate::events::event_id;
 use crate::id::RoomName;
+use crate::partition::MarkScope;
 use crate::partition::MemberUpdate;
 use crate::store::ChangeKind::{Append, Delete, Edit};
 use crate::store::Consumer::{Archive, Webhook};
@@ -312,7 +313,13 @@ fn trims_leave_one_gap_before_the_later_events_and_spare_removals() {
     node.trim();
     node.send(&room(), "b");
     node.set
-        .remove(&node.world.context(), &room(), Key::Messages, |_, _| ())
+        .remove(
+            &node.world.context(),
+            &room(),
+            Key::Messages,
+            MarkScope::ALL,
+            |_, _| (),
+        )
         .unwrap();
     node.trim();
     node.send(&room(), "c");
@@ -473,7 +480,7 @@ proptest! {
             }
         }
         // This archive never applies the removal.
-        node.set.remove(&node.world.context(), &room(), Key::MessagesFrom(user("eve")), |_, _| ()).unwrap();
+        node.set.remove(&node.world.context(), &room(), Key::MessagesFrom(user("eve")), MarkScope::ALL, |_, _| ()).unwrap();
         let (mut before, mut found) = (None, Vec::new());
         for (turn, (count, meanwhile, new)) in reads.into_iter().enumerate() {
             let page = node.page(before, count, meanwhile);

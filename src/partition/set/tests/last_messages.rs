@@ -261,7 +261,7 @@ fn a_full_share_is_freed_by_an_answer_by_a_shorter_message_and_by_a_delete() {
 fn a_user_whom_other_copies_have_put_far_over_its_share_can_still_free_it() {
     let mut node = Node::new();
     (0..4).for_each(|number| assert_eq!(node.send("ann", number, 8000), Outcome::Done));
-    let copies = || node.set.copies().map(|(_, copy)| copy.before_gap());
+    let copies = || node.set.copies().map(|(_, copy)| copy.duplicate());
     let _others: Vec<_> = copies().chain(copies()).chain(copies()).collect();
     assert!(promised(&node.world.budget, "ann") > 3 * BUDGET / 10);
     assert_eq!(node.send("ann", 4, 10), Outcome::OverNodeShare);
@@ -306,7 +306,7 @@ fn a_last_message_is_promised_as_long_as_its_room_has_members() {
     let (author, _) = Message::new(&UserId::new("ann").unwrap(), "1", "1", 0, false).charge();
     let partition = node.world.context().partition(&StreamKey::Room(room(99)));
     let (once, copy) = (budget.usage_of(author), node.set.of(partition).copy());
-    let double = copy.unwrap().before_gap();
+    let double = copy.unwrap().duplicate();
     assert_eq!(budget.usage_of(author), once + once);
     drop((double, node.set));
     assert_eq!(

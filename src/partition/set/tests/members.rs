@@ -185,7 +185,7 @@ fn the_last_message_and_the_members_outlive_the_age_and_an_erased_room_leaves_no
     assert_eq!((summary.unread, summary.last.unwrap().0), (3, positions[2]));
     let counts = |messages, members| assert_eq!((messages, members), (1, 2));
     (node.set)
-        .erase_room(&node.world.context(), &room(), counts)
+        .erase_room(&node.world.context(), &room(), None, counts)
         .unwrap();
     // Without the mark, the members would be back.
     node.wait(200);
@@ -424,7 +424,7 @@ fn a_message_counts_until_its_delete_is_committed() {
     let mut node = Node::new();
     node.update(&["ann"], &[]).unwrap();
     node.send(&stream(), "bob", 3);
-    let mut copy = node.copy().before_gap();
+    let mut copy = node.copy().duplicate();
     drop(node);
     let (mut log, before) = (MemberLog::new(copy.end()), copy.end());
     let tally: *const _ = copy.tally(&stream()).unwrap();
@@ -468,7 +468,7 @@ fn erasing_a_large_room_takes_no_memory_for_its_members_and_removes_them_in_part
     node.update(&["user-7"], &[]).unwrap();
     let (before, end) = (node.world.budget.usage().promised, node.copy().end());
     let ctx = node.world.context();
-    node.set.erase_room(&ctx, &room(), |_, _| ()).unwrap();
+    node.set.erase_room(&ctx, &room(), None, |_, _| ()).unwrap();
     assert!(node.world.budget.usage().promised < before + 1000);
     let conversation = node.set.conversation(&ctx, &room()).unwrap();
     assert_eq!(

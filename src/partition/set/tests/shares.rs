@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::id::RoomName;
+use crate::partition::MarkScope;
 use crate::partition::MemberUpdate;
 use crate::store::ChangeKind::{Append, Delete, Edit};
 use crate::store::{
@@ -172,7 +173,10 @@ fn the_holes_of_a_flood_leave_a_bounded_tally_and_nothing_unread_after_a_removal
     }
     assert!(node.copy(&chat).tally(&chat).unwrap().uncounted.len() < 400);
     let ctx = node.world.context();
-    (node.set.remove(&ctx, &chat, Key::Messages, |_, _| ())).unwrap();
+    (node
+        .set
+        .remove(&ctx, &chat, Key::Messages, MarkScope::ALL, |_, _| ()))
+    .unwrap();
     assert_eq!(node.copy(&chat).unread(&chat, 0, Offset::MAX), 0);
 }
 

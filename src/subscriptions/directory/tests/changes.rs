@@ -1,4 +1,4 @@
-//! Compares what readers make of changes with a model, through resumes, cut pages, folds, new owners and merges.
+//! Compares what readers make of changes with a model, through resumes, cut pages, folds and new owners.
 //!
 //! The readers are naive: a message sets its text, a replacement replaces it, and an append adds to it.
 
@@ -12,9 +12,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use crate::error::Outcome;
 use crate::id::{NodeId, RoomName, SessionId, StreamKey};
 use crate::store::{
-    Ballot, Budget, ChangeKind, Chunk, Count, Merge, Message, MessageChange, MessageState, Meta,
-    Offset, Operation, PartitionLog, Position, Process, Resume, Resumed, Served, Version,
-    next_messages,
+    Budget, ChangeKind, Chunk, Count, EpochId, Message, MessageChange, MessageState, Meta, Offset,
+    Operation, PartitionLog, Position, Resume, Resumed, Served, Version, next_messages,
 };
 use crate::subscriptions::directory::{Progress, Subscriber};
 use crate::wire::Wire;
@@ -45,8 +44,11 @@ impl Shown {
 }
 
 /// Gives a copy the state of another one, as a replica gets it.
-fn fetch(copy: &mut PartitionLog, from: &PartitionLog, whole: Offset) {
-    copy.follow(from.owner, from.history().clone(), whole);
+fn fetch(copy: &mut PartitionLog, from: &PartitionLog) {
+    if copy.end() < from.end() {
+        copy.skip_to(from.history(), from.end());
+    }
+    copy.continue_with(1, from.history(), &[]);
     let chunk = Chunk {
         feed: Vec::new(),
         streams: from.state_of(1, &room()).into_iter().collect(),
@@ -54,13 +56,13 @@ fn fetch(copy: &mut PartitionLog, from: &PartitionLog, whole: Offset) {
         ids: from.first_ids(usize::MAX, |_| true),
         meta: Some(from.snapshot_meta()),
     };
-    copy.add(1, Chunk::from_proto(chunk.into_proto()).unwrap(), true);
+    copy.add(1, Chunk::from_proto(chunk.into_proto()).unwrap());
+    copy.fill();
 }
 
 fn clone(from: &PartitionLog) -> PartitionLog {
-    let mut copy = PartitionLog::new(from.owner, &from.budget);
-    fetch(&mut copy, from, 0);
-    copy.fill();
+    let mut copy = PartitionLog::new(&from.budget);
+    fetch(&mut copy, from);
     copy
 }
 
@@ -100,12 +102,9 @@ impl Side {
         }
     }
 
-    /// A reader whose position is unknown gets everything again.
     fn resume(&self, position: Position) -> Resumed {
-        let resume = |from| self.copy.resume(&room(), from, self.replica.end(), false);
-        resume(Resume::After(position))
-            .or_else(|| resume(Resume::Unknown))
-            .unwrap()
+        let from = Resume::After(position);
+        self.copy.resume(&room(), from, self.replica.end(), false)
     }
 
     fn expected(&self, id: &str, at: Offset) -> Option<&Shown> {
@@ -169,7 +168,7 @@ impl Side {
                 version,
                 age_ms: 0,
                 count: Count::default(),
-                earlier: Vec::new(),
+                is_restored: false,
             });
             self.states.insert(id, [(offset, shown)].into());
             return;
@@ -243,66 +242,15 @@ impl Side {
         }
     }
 
-    /// Returns a side that goes on from what is committed.
-    fn successor(&self, round: u32) -> Self {
-        let (mut copy, mut states) = (clone(&self.replica), self.states.clone());
+    /// Returns a side that goes on from what is committed. `copy` is an earlier state of the replica, and fetches the rest.
+    fn successor(&self, mut copy: PartitionLog, round: u32) -> Self {
+        fetch(&mut copy, &self.replica);
+        let mut states = self.states.clone();
         for states in states.values_mut() {
             states.retain(|offset, _| *offset <= copy.end());
         }
-        copy.open(Ballot::after(round, Process::default()), false);
+        copy.open(EpochId::numbered(round + 1), false);
         Self::new(copy, states, round)
-    }
-
-    /// Merges another copy into `copy`, and serves the result. `check` judges the messages then.
-    fn merged(
-        mut copy: PartitionLog,
-        other: PartitionLog,
-        round: u32,
-        check: impl FnOnce(&BTreeMap<String, Shown>),
-    ) -> Self {
-        let others = [other];
-        let mut merge = Merge::new(&copy, &others, 1, u64::MAX);
-        while let Some(operations) = merge.next_stage(&copy) {
-            for operation in operations {
-                copy.apply(1, &operation);
-            }
-        }
-        let stored = Self::stored(&copy);
-        check(&stored);
-        let states = stored
-            .into_iter()
-            .map(|(id, shown)| (id, [(0, shown)].into()));
-        Self::new(copy, states.collect(), round)
-    }
-
-    /// Heals a split.
-    fn meet(self, other: Self, round: u32, base: &BTreeMap<String, Shown>) -> Self {
-        let sides = [self.latest(), other.latest()];
-        Self::merged(self.copy, other.copy, round, |merged| {
-            for id in sides.iter().flat_map(BTreeMap::keys) {
-                let both = sides.iter().filter_map(|side| side.get(id));
-                let changed: Vec<_> = both.filter(|it| Some(*it) != base.get(id)).collect();
-                let deleted = changed
-                    .iter()
-                    .find(|it| it.state == Some(MessageState::Deleted));
-                match (deleted, &changed[..]) {
-                    (Some(shown), _) | (None, [shown]) => assert!(merged[id] == **shown, "{id}"),
-                    (None, []) => assert!(merged[id] == base[id], "{id}"),
-                    (None, both) => {
-                        assert!(both.iter().any(|it| it.body == merged[id].body), "{id}");
-                    }
-                }
-            }
-        })
-    }
-
-    /// Lets an old copy take over that has fetched the stream, but does not know that it is complete.
-    fn taken_over_with_gap(self, mut old: PartitionLog, round: u32) -> Self {
-        let whole = old.end();
-        fetch(&mut old, &self.copy, whole);
-        let mut copy = old.before_gap();
-        copy.open(Ballot::after(round, Process::default()), false);
-        Self::merged(copy, old, round, |merged| assert!(*merged == self.latest()))
     }
 }
 
@@ -310,8 +258,6 @@ impl Side {
 struct Reader {
     shown: BTreeMap<String, Shown>,
     position: Position,
-    /// The index of the side that it reads from.
-    side: usize,
     /// Its subscription, with the round of the owner that knows it.
     live: Option<(u32, Subscriber)>,
     appends: usize,
@@ -339,14 +285,7 @@ impl Reader {
     /// Reads one page, as a session does that catches up.
     fn read_page(&mut self, side: &Side, bytes_max: usize) {
         let (served, resumed) = (side.served(), side.resume(self.position));
-        let (page, upto) = next_messages(
-            &served,
-            &resumed,
-            resumed.cursor,
-            Offset::MAX,
-            bytes_max,
-            |_| (),
-        );
+        let (page, upto) = next_messages(&served, resumed.cursor, Offset::MAX, bytes_max, |_| ());
         self.take(side, &page, 0);
         (self.position, self.live) = (served.position(upto), None);
     }
@@ -388,51 +327,35 @@ impl Reader {
 /// Plays one history. Returns the number of appends that readers have got as such.
 fn play(seed: u64) -> usize {
     let (mut rng, budget) = (StdRng::seed_from_u64(seed), Arc::new(Budget::default()));
-    let mut copy = PartitionLog::new(Process::default(), &budget);
-    copy.open(Ballot::after(0, Process::default()), false);
+    let mut copy = PartitionLog::new(&budget);
+    copy.open(EpochId::numbered(1), false);
     let mut readers = [(); 3].map(|()| Reader {
         shown: BTreeMap::new(),
         position: Position::START,
-        side: 0,
         live: None,
         appends: 0,
     });
-    let mut sides = vec![Side::new(copy, BTreeMap::new(), 0)];
-    // The messages before a split, and a replica that has stopped following.
-    let (mut base, mut old) = (BTreeMap::new(), None);
+    let mut side = Side::new(copy, BTreeMap::new(), 0);
+    // A replica that has stopped following.
+    let mut old = None;
     for round in (1..).take(STEPS) {
-        let (count, reader) = (sides.len(), &mut readers[rng.random_range(0..3)]);
-        let (side, read) = (rng.random_range(0..count), reader.side % count);
-        match rng.random_range(0..100) {
-            0..35 => sides[side].write(&mut rng, round.into()),
-            35..53 => sides[side].commit(rng.random_range(1..6)),
-            53..57 => sides[side].fold(&mut rng),
-            57..78 => _ = reader.read_live(&sides[read], Outcome::Done),
+        let reader = &mut readers[rng.random_range(0..3)];
+        match rng.random_range(0..97) {
+            0..35 => side.write(&mut rng, round.into()),
+            35..53 => side.commit(rng.random_range(1..6)),
+            53..57 => side.fold(&mut rng),
+            57..78 => _ = reader.read_live(&side, Outcome::Done),
             78..88 => {
                 let outcomes = [Outcome::Busy, Outcome::Unknown, Outcome::NotOwner];
-                reader.read_live(&sides[read], outcomes[rng.random_range(0..3)]);
+                reader.read_live(&side, outcomes[rng.random_range(0..3)]);
             }
-            88..93 => reader.read_page(&sides[read], rng.random_range(1..200)),
-            93 => reader.side += 1,
-            94 if count == 1 => sides[0] = sides[0].successor(round),
-            95 if count == 1 => {
-                sides.push(sides[0].successor(round));
-                (base, old) = (sides[1].latest(), None);
+            88..93 => reader.read_page(&side, rng.random_range(1..200)),
+            93..95 => old = Some(clone(&side.replica)),
+            _ => {
+                let copy = old.take().unwrap_or_else(|| clone(&side.replica));
+                side = side.successor(copy, round);
             }
-            96 if count == 1 => old = Some(clone(&sides[0].replica)),
-            97 if count == 1 && old.is_some() => {
-                let side = sides.remove(0);
-                sides.push(side.taken_over_with_gap(old.take().unwrap(), round));
-            }
-            98.. if count == 2 => {
-                sides = vec![sides.remove(side).meet(sides.remove(0), round, &base)];
-            }
-            _ => {}
         }
-    }
-    let mut side = sides.remove(0);
-    if let Some(other) = sides.pop() {
-        side = side.meet(other, u32::MAX, &base);
     }
     side.commit(usize::MAX);
     assert!(Side::stored(&side.replica) == side.latest());

@@ -1,0 +1,167 @@
+//! `ringpost remove`: takes members out of a cluster, and shows the progress.
+
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use hyper::Request;
+use ringpost::client::{Error, http};
+use ringpost::id::NodeId;
+use serde::Deserialize;
+use tokio::time::{sleep, timeout};
+
+use super::address::sentence;
+use super::args::RemoveArgs;
+use super::ask::{ask_admin, authorization, parsed};
+use super::outcome::{Failure, Outcome, refused};
+use super::output::print;
+
+/// Pause between two questions about the members.
+const PAUSE: Duration = Duration::from_millis(250);
+/// The command gives up after this time without progress. A drain has a limit of its own.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum size of an answer, in bytes.
+const ANSWER_BYTES_MAX: usize = 64 * 1024;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum State {
+    Live,
+    Leaving,
+    Absent,
+    Gone,
+}
+
+/// The answer of `DELETE /v1/cluster/members/{member}`.
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+struct Report {
+    state: State,
+    generation: Option<u64>,
+    copies: usize,
+    only_copies: usize,
+    shared_with_absent: usize,
+    /// The whole answer.
+    #[serde(skip)]
+    json: String,
+}
+
+/// The result of a call that the node has not refused for good.
+enum Reply {
+    Report(Report),
+    /// A repeat may succeed. Has the reason.
+    Later(String),
+    /// No connection could be made. Has the reason.
+    NoNode(String),
+}
+
+/// Removes the members, and returns when they are gone.
+pub async fn run(args: RemoveArgs) -> Outcome {
+    if args.members.len() > 1 && !args.force {
+        return Err(refused("only --force takes several members at once"));
+    }
+    let cluster = ask_admin(&args.query, "/v1/cluster").await?;
+    let cluster = parsed(&args.query.server.node(), &cluster)?;
+    let mut pending = Vec::new();
+    for member in &args.members {
+        let report = match call(&args, member, true).await? {
+            Reply::Report(report) => report,
+            Reply::Later(reason) | Reply::NoNode(reason) => return Err(reason.into()),
+        };
+        if report.state == State::Gone {
+            return Err(format!("{member} is no member of this cluster").into());
+        }
+        show(&args, member, &report);
+        pending.push((member, report));
+    }
+    let mut progress_at = Instant::now();
+    // In rounds, because a majority may need the operator's word about several members together.
+    while !pending.is_empty() {
+        let mut obstacle = "the cluster has not agreed to the removal".to_owned();
+        for (member, last) in &mut pending {
+            // Another order would also stop the next process of this node, if a supervisor starts one.
+            match call(&args, member, last.state == State::Leaving).await? {
+                Reply::Report(report) => {
+                    if report.generation.is_some() && report.generation != last.generation {
+                        return Err(format!("{member} was started again, and is a member").into());
+                    }
+                    if report != *last || report.state == State::Leaving {
+                        progress_at = Instant::now();
+                    }
+                    if report != *last {
+                        show(&args, member, &report);
+                    }
+                    *last = report;
+                }
+                Reply::NoNode(_) if cluster["node"] == member.as_str() => {
+                    if !args.query.json {
+                        print(&format!(
+                            "{member} has stopped; `ringpost status` at another node shows whether it has left the map"
+                        ));
+                    }
+                    last.state = State::Gone;
+                }
+                Reply::Later(reason) | Reply::NoNode(reason) => obstacle = reason,
+            }
+        }
+        pending.retain(|(_, last)| last.state != State::Gone);
+        if progress_at.elapsed() > PATIENCE {
+            return Err(format!("no progress for {PATIENCE:?}: {obstacle}").into());
+        }
+        sleep(PAUSE).await;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn call(args: &RemoveArgs, member: &NodeId, is_dry_run: bool) -> Result<Reply, Failure> {
+    let (query, node) = (&args.query, args.query.server.node());
+    let key = query
+        .api_key_file
+        .as_deref()
+        .map(authorization)
+        .transpose()?;
+    let request = Request::delete(format!(
+        "/v1/cluster/members/{member}?dry_run={is_dry_run}&accept_loss={}&force={}",
+        args.accept_loss, args.force
+    ));
+    let sending = http::send(&node, request, key, Bytes::new(), ANSWER_BYTES_MAX);
+    let Ok(answer) = timeout(query.timeout, sending).await else {
+        let limit = query.timeout;
+        return Ok(Reply::Later(format!(
+            "no answer of {node} within {limit:?}"
+        )));
+    };
+    let body = match answer {
+        Ok(body) => body,
+        Err(error) => {
+            let reason = sentence(&error, query.api_key_file.is_some());
+            return match error {
+                Error::Connect { .. } => Ok(Reply::NoNode(reason)),
+                Error::Refused { status, .. } if status < 503 => Err(reason.into()),
+                _ => Ok(Reply::Later(reason)),
+            };
+        }
+    };
+    let report: Report = serde_json::from_slice(&body)
+        .map_err(|error| format!("the answer of {node} is not understood: {error}"))?;
+    let json = String::from_utf8_lossy(&body).into_owned();
+    Ok(Reply::Report(Report { json, ..report }))
+}
+
+fn show(args: &RemoveArgs, member: &NodeId, report: &Report) {
+    if args.query.json {
+        return print(&report.json);
+    }
+    let (copies, only, shared) = (report.copies, report.only_copies, report.shared_with_absent);
+    print(&match report.state {
+        State::Live => format!("{member} lives, and has copies of {copies} partitions"),
+        State::Leaving => format!("{member} is leaving: {copies} partitions are left"),
+        State::Absent if only > 0 => format!(
+            "{member} is absent, and has the only in-sync copies of {only} partitions: without it, their messages and members may be lost"
+        ),
+        State::Absent if shared > 0 => format!(
+            "{member} is absent; only other absent members have {shared} of its partitions, which may be lost if they are removed, too"
+        ),
+        State::Absent => format!("{member} is absent; live members have all its partitions"),
+        State::Gone => format!("{member} is removed"),
+    });
+}

@@ -1,0 +1,147 @@
+//! What the tasks of this folder share.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot, watch};
+use tonic::Status;
+
+use super::disk::Disk;
+use super::messages::{Reply, Request};
+use super::network::Network;
+use super::replica::Replica;
+use crate::id::NodeId;
+use crate::map::founding::{Answer, Question};
+use crate::map::{MapId, Record, Standing};
+use crate::peer::MapService;
+use crate::router::Router;
+use crate::wire::Wire as _;
+use crate::wire::proto::map as proto;
+
+/// A message to the task that drives the founding.
+pub(super) enum Command {
+    Question {
+        question: Question,
+        reply: oneshot::Sender<Answer>,
+    },
+    Answer {
+        node: NodeId,
+        answer: Answer,
+    },
+    Force(BTreeSet<NodeId>),
+}
+
+/// A record on its way to the log of one generation.
+pub(super) struct Submission {
+    pub map: MapId,
+    pub record: Record,
+    /// It has come from another node, and is not sent on. So no record goes in a circle.
+    pub is_forwarded: bool,
+}
+
+/// How far this process is on its way out of the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Departure {
+    Stays,
+    Drains,
+    GivesUpVote,
+    RemovesItself,
+}
+
+pub(super) struct Context {
+    pub router: Arc<Router>,
+    pub network: Network,
+    /// `None` without a data directory.
+    pub disk: Option<Disk>,
+    /// When it is full, senders wait.
+    pub commands: mpsc::Sender<Command>,
+    /// When it is full, records are dropped. Their senders repeat them.
+    pub submissions: mpsc::Sender<Submission>,
+    /// `None` while the node knows no map, or has renounced its generation.
+    pub replica: watch::Sender<Option<Arc<Replica>>>,
+    /// The node that is taken for the coordinator of the replica's generation.
+    pub coordinator: watch::Sender<Option<NodeId>>,
+    /// When a coordinator has last confirmed its majority to this node. `None` once it has failed to.
+    pub confirmed_at: watch::Sender<Option<Duration>>,
+    pub departure: watch::Sender<Departure>,
+    pub standing: watch::Sender<Standing>,
+}
+
+impl Context {
+    pub fn now(&self) -> Duration {
+        self.router.clock().since_start()
+    }
+
+    pub fn submit(&self, map: MapId, record: Record, is_forwarded: bool) {
+        let _ = self.submissions.try_send(Submission {
+            map,
+            record,
+            is_forwarded,
+        });
+    }
+
+    /// Calls a node, which may be this one.
+    pub async fn call(&self, node: &NodeId, request: Request) -> Result<Reply, Status> {
+        if node == self.router.me() {
+            Box::pin(self.serve(request)).await
+        } else {
+            self.network.call(node, request).await
+        }
+    }
+
+    fn replica_of(&self, map: MapId) -> Result<Arc<Replica>, Status> {
+        let replica = self.replica.borrow().clone();
+        let replica = replica.filter(|replica| replica.map == map);
+        replica.ok_or_else(|| Status::unavailable("this node takes no part in that generation"))
+    }
+
+    async fn serve(&self, request: Request) -> Result<Reply, Status> {
+        match request {
+            Request::Founding(question) => {
+                let (reply, answer) = oneshot::channel();
+                // Without the task, there is no answer either.
+                let _ = (self.commands.send(Command::Question { question, reply })).await;
+                let answer = answer.await.map_err(|_| Status::unavailable("no answer"))?;
+                Ok(Reply::Founding(answer))
+            }
+            Request::Attend(map, attendance) => self.replica_of(map)?.attend(attendance).await,
+            Request::Submit(map, records) => {
+                for record in records {
+                    self.submit(map, record, true);
+                }
+                Ok(Reply::Taken)
+            }
+            Request::Raft { map, voter, call } => {
+                let replica = self.replica_of(map)?;
+                if replica.voter != voter {
+                    return Err(Status::unavailable("this node is another voter"));
+                }
+                replica.answer(call).await
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl MapService for Context {
+    async fn answer(
+        &self,
+        caller: &NodeId,
+        request: proto::Request,
+    ) -> Result<proto::Reply, Status> {
+        let request = Request::from_proto(request);
+        let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let author = match &request {
+            Request::Founding(Question::Hello(report)) => Some(&report.voter),
+            Request::Attend(_, attendance) => Some(&attendance.voter),
+            Request::Founding(_) | Request::Submit(..) | Request::Raft { .. } => None,
+        };
+        if author.is_some_and(|author| author.node != *caller) {
+            return Err(Status::permission_denied(
+                "the caller speaks for another node",
+            ));
+        }
+        self.serve(request).await.map(Reply::into_proto)
+    }
+}

@@ -1,0 +1,453 @@
+//! Drives the founding: keeps its pledge on disk, and runs Raft while this node votes in a generation.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use tokio::sync::{mpsc, watch};
+
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::context::{Command, Context};
+use super::disk::{Disk, Write};
+use super::log::{RaftLog, Recovered, to_file};
+use super::messages::{Reply, Request};
+use super::raft_types::quietly;
+use super::replica::{Attendee, Replica, Sight, start_raft};
+use super::store::Store;
+use super::{election, office};
+use crate::id::NodeId;
+use crate::map::founding::{
+    Founding, Head, Log, MapSnapshot, Output, Pledge, Question, Succession, Surroundings,
+};
+use crate::map::voters::Voter;
+use crate::peer::SeedAddresses;
+use crate::ring::view::{MemberState, View};
+use crate::runtime::tasks::Tasks;
+use crate::storage::map_files::Condition;
+use crate::util::lock::locked;
+
+/// Longest time between two steps of the founding: without a coordinator, and with one.
+const TICK: Duration = Duration::from_millis(100);
+const CALM_TICK: Duration = Duration::from_millis(500);
+/// A node has a coordinator for this time after a confirmation, and the coordinator greets a node that has not asked for one
+/// for so long. Two renewals of a lease fit into it.
+const CONFIRMATION_LIFE: Duration = Duration::from_secs(5);
+/// Pause before Raft starts again after it has failed although the disk works.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// Where this node's log is.
+enum Custody {
+    Unknown,
+    /// Raft does not run: this node has renounced the generation, or is about to start Raft.
+    Resting(Box<RaftLog>),
+    Running {
+        replica: Arc<Replica>,
+        /// Ends the calls for elections, and the coordinator's work.
+        _office: DropGuard,
+    },
+}
+
+impl Custody {
+    fn read<T>(&self, read: impl FnOnce(&RaftLog) -> T) -> Option<T> {
+        match self {
+            Self::Unknown => None,
+            Self::Resting(log) => Some(read(log)),
+            Self::Running { replica, .. } => replica.store.with(|log| read(log)).ok(),
+        }
+    }
+
+    fn replica(&self) -> Option<&Arc<Replica>> {
+        match self {
+            Self::Running { replica, .. } => Some(replica),
+            Self::Unknown | Self::Resting(_) => None,
+        }
+    }
+
+    fn sight(&self) -> Sight {
+        self.replica()
+            .map(|replica| replica.sight())
+            .unwrap_or_default()
+    }
+}
+
+impl Log for Custody {
+    fn head(&self) -> Option<Head> {
+        self.read(RaftLog::head)
+    }
+
+    fn whole(&self) -> Option<MapSnapshot> {
+        self.read(RaftLog::whole)
+    }
+
+    fn committed(&self) -> Option<MapSnapshot> {
+        self.read(|log| log.applied.clone())
+    }
+}
+
+pub(super) struct Driver {
+    context: Arc<Context>,
+    tasks: Tasks,
+    seeds: watch::Receiver<SeedAddresses>,
+    founding: Founding,
+    custody: Custody,
+    /// `None` without a data directory, and after the log on it has failed.
+    disk: Option<Disk>,
+    /// The pledge that the disk has, and under which Raft runs.
+    saved: Option<Pledge>,
+    maps_given_up: u32,
+    logged_coordinator: Option<NodeId>,
+    /// The nodes that have not answered a greeting yet.
+    greeted: Arc<Mutex<BTreeSet<NodeId>>>,
+}
+
+impl Driver {
+    pub fn new(
+        context: Arc<Context>,
+        tasks: Tasks,
+        seeds: watch::Receiver<SeedAddresses>,
+        found: Recovered,
+    ) -> Self {
+        let router = &context.router;
+        if found.condition == Condition::Damaged {
+            router.counters().disk_errors.add();
+            tracing::error!(node = %router.me(),
+                "the partition map in the data directory is damaged: this node keeps what it can read, as a new voter");
+        }
+        let pledge = found.pledge.unwrap_or_else(|| Pledge {
+            voter: Voter {
+                node: router.me().clone(),
+                since: router.generation(),
+                tag: rand::random(),
+            },
+            lineage: None,
+            promised: None,
+            accepted: None,
+        });
+        let min_members = router.config.node.min_members.into();
+        let mut founding = Founding::new(context.now(), pledge, min_members, rand::random());
+        if found.condition != Condition::Whole {
+            founding.become_new_voter(router.unix_ms());
+        }
+        Self {
+            disk: context.disk.clone(),
+            context,
+            tasks,
+            seeds,
+            founding,
+            custody: (found.log).map_or(Custody::Unknown, |log| Custody::Resting(log.into())),
+            saved: None,
+            maps_given_up: 0,
+            logged_coordinator: None,
+            greeted: Arc::default(),
+        }
+    }
+
+    /// Never returns.
+    pub async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+        let mut views = self.context.network.views.clone();
+        let mut confirmations = self.context.confirmed_at.subscribe();
+        loop {
+            let has_coordinator = self.with_founding(|founding, around| {
+                founding.poll(around);
+                around.has_coordinator
+            });
+            self.context.network.calls.close_idle();
+            self.settle().await;
+            self.name_coordinator();
+            tokio::select! {
+                Some(command) = commands.recv() => self.obey(command).await,
+                Ok(()) = views.changed() => {}
+                Ok(()) = self.seeds.changed() => {}
+                () = new_sight(self.custody.replica()) => {}
+                Ok(()) = confirmations.changed() => {}
+                () = tokio::time::sleep(if has_coordinator { CALM_TICK } else { TICK }) => {}
+            }
+        }
+    }
+
+    fn with_founding<T>(&mut self, act: impl FnOnce(&mut Founding, &Surroundings) -> T) -> T {
+        let (context, view) = (&self.context, self.context.network.view());
+        let others = view.members.iter().filter(|member| member.id != view.me);
+        let live = others.filter(|member| member.state != MemberState::Down);
+        let live: Vec<NodeId> = live.map(|member| member.id.clone()).collect();
+        let (leads, now) = (self.custody.sight().leads, context.now());
+        let mut strangers = Vec::new();
+        if let Some(replica) = self.custody.replica().filter(|_| leads) {
+            let attendees = replica.attendees.borrow();
+            let attends = |node: &NodeId| {
+                attendees.get(node).is_some_and(|attendee| {
+                    attendee.at.elapsed() < CONFIRMATION_LIFE
+                        && is_live_process(&view, node, attendee)
+                })
+            };
+            strangers.extend(live.iter().filter(|node| !attends(node)).cloned());
+        }
+        let seeds = match self.custody {
+            Custody::Unknown => self.seeds.borrow().nodes(&view),
+            Custody::Resting(_) | Custody::Running { .. } => Vec::new(),
+        };
+        let confirmed_at = *context.confirmed_at.borrow();
+        let around = Surroundings {
+            now,
+            unix_ms: context.router.unix_ms(),
+            process: view.me().map(|me| me.generation).unwrap_or_default(),
+            live: &live,
+            seeds: &seeds,
+            log: &self.custody,
+            leads,
+            has_coordinator: leads || confirmed_at.is_some_and(|at| now < at + CONFIRMATION_LIFE),
+            strangers: &strangers,
+        };
+        act(&mut self.founding, &around)
+    }
+
+    async fn obey(&mut self, command: Command) {
+        match command {
+            Command::Question { question, reply } => {
+                // The answer must not see a Raft that runs, and then be a promise all the same.
+                if let Question::Prepare { .. } = question {
+                    if !self
+                        .with_founding(|founding, around| founding.will_promise(around, &question))
+                    {
+                        let refusal =
+                            self.with_founding(|founding, around| founding.refusal(around));
+                        return drop(reply.send(refusal));
+                    }
+                    self.stop_raft().await;
+                }
+                let voter = self.founding.pledge().voter.clone();
+                let answer =
+                    self.with_founding(|founding, around| founding.answer(around, question));
+                self.settle().await;
+                // If the disk has failed meanwhile, the voter that has answered no longer exists.
+                if self.founding.pledge().voter == voter {
+                    drop(reply.send(answer));
+                }
+            }
+            Command::Answer { node, answer } => {
+                self.with_founding(|founding, around| founding.take_answer(around, &node, answer));
+                self.settle().await;
+            }
+            Command::Force(nodes) => self.force(nodes),
+        }
+    }
+
+    fn force(&mut self, nodes: BTreeSet<NodeId>) {
+        tracing::warn!(node = %self.context.router.me(), ?nodes, "an operator declares that nodes are gone for good");
+        self.founding.force(self.context.now(), nodes);
+    }
+
+    /// Brings the disk and Raft into line with the founding, and then sends its questions.
+    async fn settle(&mut self) {
+        if self.custody.sight().has_failed {
+            self.give_up_voter().await;
+        }
+        let outputs = self.founding.take_outputs();
+        for output in &outputs {
+            if let Output::Adopt {
+                snapshot,
+                succession,
+            } = output
+            {
+                self.adopt(snapshot.clone(), *succession).await;
+            }
+        }
+        while self.saved.as_ref() != Some(self.founding.pledge()) {
+            self.stop_raft().await;
+            self.save().await;
+        }
+        if self.founding.votes() {
+            self.start_raft().await;
+        }
+        for output in outputs {
+            match (output, self.custody.replica()) {
+                (Output::Ask { node, question }, _) => self.ask(node, question),
+                (Output::Campaign, Some(replica)) => {
+                    drop(quietly(replica.raft.trigger().elect(false)).await);
+                }
+                (Output::Campaign | Output::Adopt { .. }, _) => {}
+            }
+        }
+    }
+
+    fn ask(&self, node: NodeId, question: Question) {
+        // Greetings would pile up at a node that is slow, and make it slower.
+        let is_hello = matches!(question, Question::Hello(_));
+        if is_hello && !locked(&self.greeted).insert(node.clone()) {
+            return;
+        }
+        let (context, greeted) = (Arc::clone(&self.context), Arc::clone(&self.greeted));
+        self.tasks.spawn(async move {
+            let reply = context.call(&node, Request::Founding(question)).await;
+            if is_hello {
+                locked(&greeted).remove(&node);
+            }
+            if let Ok(Reply::Founding(answer)) = reply {
+                drop(
+                    context
+                        .commands
+                        .send(Command::Answer { node, answer })
+                        .await,
+                );
+            }
+        });
+    }
+
+    /// Goes on as a new voter, because nobody knows what the old one has left on the disk or in its log.
+    async fn give_up_voter(&mut self) {
+        self.stop_raft().await;
+        if self.disk.take_if(|disk| disk.has_lost_log()).is_none() {
+            tracing::error!(node = %self.context.router.me(), "Raft has failed: this node goes on as a new voter");
+            tokio::time::sleep(RESTART_PAUSE).await;
+        }
+        (self.founding).become_new_voter(self.context.router.unix_ms());
+    }
+
+    async fn save(&mut self) {
+        let pledge = self.founding.pledge().clone();
+        if let Some(disk) = &self.disk {
+            let file = self.custody.read(|log| to_file(&pledge, Some(log)));
+            let file = file.unwrap_or_else(|| to_file(&pledge, None));
+            if disk.write(Write::Replace(file)).await.is_err() {
+                return self.give_up_voter().await;
+            }
+        }
+        self.saved = Some(pledge);
+    }
+
+    async fn adopt(&mut self, snapshot: MapSnapshot, succession: Succession) {
+        self.stop_raft().await;
+        let (router, generation) = (&self.context.router, snapshot.map.stamp.map.generation);
+        let (node, voters) = (router.me(), snapshot.head.electorate.voting_nodes());
+        let lineage = self.founding.pledge().lineage.as_ref();
+        match succession {
+            Succession::First => {
+                tracing::info!(%node, generation, ?voters, "this node has a partition map");
+            }
+            Succession::Descendant if lineage.is_some_and(|lineage| lineage.is_exact) => {
+                tracing::info!(%node, generation, ?voters,
+                    "the partition map was founded again, because a majority of its voters was lost; it is complete");
+            }
+            Succession::Descendant => {
+                tracing::warn!(%node, generation, ?voters,
+                    "the partition map was founded again, because a majority of its voters was lost; it may lack its last changes");
+            }
+            Succession::Rival => {
+                let line = "this node has met another cluster with the same name, and joins it";
+                match router.count_streams_with_data() {
+                    0 => tracing::info!(%node, generation, ?voters, "{line}"),
+                    streams => tracing::warn!(%node, generation, ?voters, streams, "{line}"),
+                }
+                self.maps_given_up += 1;
+                // First, so that no crash leaves the new map beside the tokens of the old one.
+                if let Some(disk) = &self.context.disk {
+                    drop(disk.write(Write::Tokens(Vec::new())).await);
+                }
+            }
+        }
+        self.custody = Custody::Resting(RaftLog::from_snapshot(snapshot).into());
+    }
+
+    async fn stop_raft(&mut self) {
+        let Some(replica) = self.custody.replica().cloned() else {
+            return;
+        };
+        self.context.replica.send_replace(None);
+        self.context.confirmed_at.send_replace(None);
+        self.context.coordinator.send_replace(None);
+        // Raft confirms only what is in the log. So the log that is taken here has all that this voter ever confirms.
+        let log = replica
+            .store
+            .close()
+            .expect("only this function closes a store");
+        self.custody = Custody::Resting(log.compacted().into());
+        drop(quietly(replica.raft.shutdown()).await);
+    }
+
+    async fn start_raft(&mut self) {
+        let Custody::Resting(log) = &self.custody else {
+            return;
+        };
+        let (context, pledge) = (Arc::clone(&self.context), self.founding.pledge().clone());
+        let (map, voter) = (log.applied.map.stamp.map, pledge.voter.clone());
+        let counters = Arc::clone(context.router.counters());
+        let store = Store::new(pledge, RaftLog::clone(log), self.disk.clone(), counters);
+        let Some(raft) = start_raft(map, voter.clone(), &store, context.network.clone()).await
+        else {
+            store.close();
+            self.custody = Custody::Resting(RaftLog::from_snapshot(log.applied.clone()).into());
+            return self.give_up_voter().await;
+        };
+        let replica = Arc::new(Replica {
+            map,
+            directory: self.disk.as_ref().map(|_| voter.tag),
+            voter,
+            maps_given_up: self.maps_given_up,
+            raft,
+            store,
+            attendees: watch::Sender::default(),
+            unlogged: std::sync::Mutex::default(),
+        });
+        context.replica.send_replace(Some(Arc::clone(&replica)));
+        let (end, leader) = (CancellationToken::new(), Arc::clone(&replica));
+        let working = async move {
+            let (router, views) = (&context.router, context.network.views.clone());
+            tokio::join!(
+                office::run(&leader, router, views),
+                election::run(&leader, router)
+            );
+        };
+        (self.tasks).spawn_essential(
+            "coordinator",
+            end.clone().run_until_cancelled_owned(working),
+        );
+        self.custody = Custody::Running {
+            replica,
+            _office: end.drop_guard(),
+        };
+    }
+
+    /// Raft knows the coordinator once that sends this node the log. Until then the reports of other nodes name it.
+    fn name_coordinator(&mut self) {
+        let reported = || {
+            self.custody
+                .replica()
+                .and(self.founding.coordinator())
+                .cloned()
+        };
+        let coordinator = self.custody.sight().coordinator.or_else(reported);
+        if let Some(new) = coordinator
+            .as_ref()
+            .filter(|_| coordinator != self.logged_coordinator)
+        {
+            tracing::info!(node = %self.context.router.me(), "{new} is the coordinator");
+            self.context.router.counters().coordinator_changes.add();
+            self.logged_coordinator.clone_from(&coordinator);
+        }
+        (self.context.coordinator).send_if_modified(|known| {
+            let is_new = *known != coordinator;
+            *known = coordinator;
+            is_new
+        });
+    }
+}
+
+/// Returns false if the node was started again since it has attended.
+fn is_live_process(view: &View, node: &NodeId, attendee: &Attendee) -> bool {
+    (view.member(node)).is_some_and(|member| member.generation <= attendee.attendance.process)
+}
+
+/// Waits until Raft has news about who leads.
+async fn new_sight(replica: Option<&Arc<Replica>>) {
+    if let Some(replica) = replica {
+        let (mut metrics, before) = (replica.raft.metrics(), replica.sight());
+        while metrics.changed().await.is_ok() {
+            if replica.sight() != before {
+                return;
+            }
+        }
+    }
+    std::future::pending::<()>().await;
+}

@@ -1,0 +1,256 @@
+//! This process as a member: it joins the map, keeps its lease, sends records to the coordinator, and publishes its
+//! [`Standing`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::context::{Context, Departure, Submission};
+use super::disk::Write;
+use super::messages::{Attendance, RECORDS_MAX, Reply, Request};
+use super::replica::Replica;
+use crate::id::NodeId;
+use crate::map::{Applicant, LEASE, PartitionMap, Standing, Token};
+
+/// Time after which a record about this process is submitted again.
+const REPEAT: Duration = Duration::from_millis(500);
+/// Time between two renewals of the lease. After an election, most of the lease is left.
+const RENEWAL: Duration = Duration::from_secs(2);
+/// Pause after a renewal has failed. It doubles from the first to the second.
+const RETRY_MIN: Duration = Duration::from_millis(20);
+const RETRY_MAX: Duration = Duration::from_millis(500);
+
+/// Changes the standing, and tells its receivers if that has made a difference.
+fn publish(context: &Context, change: impl FnOnce(&mut Standing)) {
+    context.standing.send_if_modified(|standing| {
+        let before = standing.clone();
+        change(standing);
+        // Each record changes the stamp, so there is no need to compare whole maps.
+        before.map.stamp != standing.map.stamp
+            || (before.holder, before.lease_until) != (standing.holder, standing.lease_until)
+            || (&before.coordinator, &before.voters) != (&standing.coordinator, &standing.voters)
+            || before.maps_given_up != standing.maps_given_up
+    });
+}
+
+/// The part of a process that outlasts the runs of Raft.
+pub(super) struct Member {
+    context: Arc<Context>,
+    applicant: Applicant,
+    maps_given_up: u32,
+}
+
+impl Member {
+    pub fn new(context: Arc<Context>, applicant: Applicant) -> Self {
+        Self {
+            context,
+            applicant,
+            maps_given_up: 0,
+        }
+    }
+
+    /// Never returns.
+    pub async fn run(mut self) {
+        let context = Arc::clone(&self.context);
+        let mut replicas = context.replica.subscribe();
+        self.save_tokens().await;
+        loop {
+            let replica = replicas.borrow_and_update().clone();
+            let Some(replica) = replica else {
+                publish(&context, |standing| standing.coordinator = None);
+                drop(replicas.changed().await);
+                continue;
+            };
+            if replica.maps_given_up != self.maps_given_up {
+                // The copies of this process belong to another history.
+                self.maps_given_up = replica.maps_given_up;
+                self.applicant.token = Token(rand::random());
+                (self.applicant.inherited, self.applicant.had_copies) = (Vec::new(), false);
+                self.save_tokens().await;
+            }
+            self.applicant.place.directory = replica.directory;
+            // The renewals must not see the holder in the last map.
+            self.publish_map(&replica);
+            let token = self.applicant.token;
+            tokio::select! {
+                biased;
+                _ = replicas.changed() => {}
+                () = self.keep_joined(&replica) => {}
+                () = keep_lease(&context, &replica, token) => {}
+            }
+        }
+    }
+
+    async fn save_tokens(&self) {
+        if let Some(disk) = &self.context.disk {
+            // A failure only makes the next process a new holder.
+            drop(disk.write(Write::Tokens(self.applicant.tokens())).await);
+        }
+    }
+
+    fn publish_map(&self, replica: &Replica) -> Arc<PartitionMap> {
+        let state = replica.store.applied().borrow().clone();
+        let holder = self.applicant.holder(&state.map);
+        let coordinator = self.context.coordinator.borrow().clone();
+        publish(&self.context, |standing| {
+            if holder != standing.holder {
+                // A lease is given to one holder.
+                standing.lease_until = Duration::ZERO;
+            }
+            *standing = Standing {
+                map: Arc::clone(&state.map),
+                holder,
+                lease_until: standing.lease_until,
+                coordinator,
+                voters: state.head.electorate.voting_nodes(),
+                maps_given_up: self.maps_given_up,
+            };
+        });
+        state.map
+    }
+
+    /// Publishes each map, and submits what it lacks about this process.
+    async fn keep_joined(&mut self, replica: &Replica) {
+        let context = Arc::clone(&self.context);
+        let mut applied = replica.store.applied().subscribe();
+        let mut coordinators = context.coordinator.subscribe();
+        let mut departures = context.departure.subscribe();
+        let (mut submitted_for, mut repeat_at) = (None, Instant::now());
+        loop {
+            applied.mark_unchanged();
+            let coordinator = coordinators.borrow_and_update().clone();
+            let departure = *departures.borrow_and_update();
+            let map = self.publish_map(replica);
+            self.update_applicant(&map, departure);
+            // The records of other nodes are no reason to repeat this one's.
+            let member = map.members.get(&self.applicant.node);
+            let version = member.map_or(map.last_removal, |member| member.version);
+            let occasion = Some((version, coordinator, departure));
+            let is_due = Instant::now() >= repeat_at;
+            if is_due || occasion != submitted_for {
+                (submitted_for, repeat_at) = (occasion, Instant::now() + REPEAT);
+                if let Some(record) = self.applicant.next_record(&map) {
+                    context.submit(replica.map, record, false);
+                }
+            }
+            tokio::select! {
+                Ok(()) = applied.changed() => {}
+                Ok(()) = coordinators.changed() => {}
+                Ok(()) = departures.changed() => {}
+                () = sleep_until(repeat_at) => {}
+            }
+        }
+    }
+
+    fn update_applicant(&mut self, map: &PartitionMap, departure: Departure) {
+        let applicant = &mut self.applicant;
+        // Gossip gives a process a later start if the clock was set back.
+        if let Some(me) = self.context.network.view().me() {
+            applicant.process = me.generation;
+        }
+        applicant.is_leaving = departure >= Departure::Drains;
+        applicant.has_drained = departure == Departure::RemovesItself;
+        if applicant.holder(map).is_none() {
+            return;
+        }
+        // If this process has to join again, it comes with what it has got since.
+        applicant.had_copies = true;
+        if !std::mem::take(&mut applicant.inherited).is_empty()
+            && let Some(disk) = self.context.disk.clone()
+        {
+            let tokens = Write::Tokens(applicant.tokens());
+            // The earlier tokens do no harm if they stay, so this need not wait for the disk.
+            disk.write_if_idle(tokens);
+        }
+    }
+}
+
+/// Asks the coordinator for the log and for a lease, again and again.
+async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
+    let mut standings = context.standing.subscribe();
+    let mut departures = context.departure.subscribe();
+    let mut retry = RETRY_MIN;
+    loop {
+        let (holder, coordinator) = {
+            let standing = standings.borrow_and_update();
+            (standing.holder, standing.coordinator.clone())
+        };
+        let attendance = Attendance {
+            voter: replica.voter.clone(),
+            process: (context.network.view().me()).map_or(replica.voter.since, |me| me.generation),
+            token,
+            holder,
+            resigns: *departures.borrow_and_update() >= Departure::GivesUpVote,
+        };
+        let renewing = async {
+            let asked_at = context.now();
+            let has_lease = ask(context, replica, coordinator.as_ref(), attendance).await;
+            (context.confirmed_at).send_replace(has_lease.map(|_| asked_at));
+            if has_lease == Some(true) {
+                publish(context, |standing| {
+                    if standing.holder == holder {
+                        standing.lease_until = asked_at + LEASE;
+                    }
+                });
+            }
+            if has_lease.is_some() {
+                retry = RETRY_MIN;
+                sleep(RENEWAL).await;
+            } else {
+                sleep(retry).await;
+                retry = RETRY_MAX.min(2 * retry);
+            }
+        };
+        let is_news = |now: &Standing| now.holder != holder || now.coordinator != coordinator;
+        tokio::select! {
+            () = renewing => {}
+            () = async { drop(standings.wait_for(is_news).await) } => retry = RETRY_MIN,
+            Ok(()) = departures.changed() => {}
+        }
+    }
+}
+
+/// Returns whether this process has a lease, or `None` if no coordinator has confirmed its majority.
+async fn ask(
+    context: &Context,
+    replica: &Replica,
+    coordinator: Option<&NodeId>,
+    attendance: Attendance,
+) -> Option<bool> {
+    let request = Request::Attend(replica.map, attendance);
+    match context.call(coordinator?, request).await {
+        Ok(Reply::Attended { has_lease }) => Some(has_lease),
+        Ok(_) | Err(_) => None,
+    }
+}
+
+/// Writes submitted records if this node is the coordinator, and sends them there otherwise. Never returns.
+pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Submission>) {
+    let mut coordinators: watch::Receiver<Option<NodeId>> = context.coordinator.subscribe();
+    let mut batch = Vec::new();
+    while queue.recv_many(&mut batch, RECORDS_MAX).await > 0 {
+        let batch = std::mem::take(&mut batch).into_iter();
+        let coordinator = coordinators.borrow_and_update().clone();
+        let Some((replica, coordinator)) = context.replica.borrow().clone().zip(coordinator) else {
+            continue;
+        };
+        let is_here = coordinator == *context.router.me();
+        let batch = batch.filter(|one| one.map == replica.map && (is_here || !one.is_forwarded));
+        let records: Vec<_> = batch.map(|submission| submission.record).collect();
+        let passing = async {
+            if is_here {
+                replica.write(records).await;
+            } else if !records.is_empty() {
+                let request = Request::Submit(replica.map, records);
+                drop(context.call(&coordinator, request).await);
+            }
+        };
+        // Later records must not wait for a coordinator that is dead.
+        tokio::select! {
+            () = passing => {}
+            _ = coordinators.changed() => {}
+        }
+    }
+}

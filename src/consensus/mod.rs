@@ -1,0 +1,227 @@
+//! Keeps the partition map among the nodes, by Raft (openraft). `docs/replication.md` has the rules, and `map` the decisions.
+//!
+//! The rest of a node knows only a [`MapHandle`]: it submits records, and watches its [`Standing`]. All tasks here run on
+//! one thread of their own, so that neither messages nor ticks delay a heartbeat. Syncs run on other threads.
+//!
+//! | | |
+//! | --- | --- |
+//! | `driver` | drives the founding, and starts and stops Raft |
+//! | `member` | this process as a member: joining, the lease, submitted records |
+//! | `context` | what these tasks share; answers the calls of other nodes |
+//! | `office` | the coordinator's work: records, learners and voters |
+//! | `election` | when a voter calls an election |
+//! | `replica` | one run of Raft, as one voter of one generation |
+//! | `network`, `messages` | the calls to other nodes |
+//! | `store`, `log`, `disk` | Raft's storage, the log in memory, and the task that writes it |
+//! | `raft_types` | openraft's types |
+
+mod context;
+mod disk;
+mod driver;
+mod election;
+mod log;
+mod member;
+mod messages;
+mod network;
+mod office;
+mod raft_types;
+mod replica;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use self::context::{Command, Context, Departure};
+use self::disk::Disk;
+use self::driver::Driver;
+use self::log::Recovered;
+use self::member::Member;
+use self::network::Network;
+use crate::id::NodeId;
+use crate::map::{Applicant, Place, Record, Removal, Standing, Token};
+use crate::peer::{Gate, MapCalls, MapService, SeedAddresses};
+use crate::ring::view::View;
+use crate::router::Router;
+use crate::runtime::tasks::Tasks;
+use crate::storage::map_files::MapFiles;
+
+/// Most questions and answers of the founding that wait.
+const COMMANDS_MAX: usize = 256;
+/// Most records that wait for the coordinator, or at it.
+const SUBMISSIONS_MAX: usize = 1024;
+/// A node leaves the map no sooner after the start of its drain. By then it knows whether the others were stopped with it.
+const DRAIN_MIN: Duration = Duration::from_millis(250);
+/// Longest time for leaving the map. One election fits into it.
+const LEAVE_MAX: Duration = Duration::from_secs(4);
+
+/// What the map needs from the rest of a node.
+pub(crate) struct Setup {
+    pub router: Arc<Router>,
+    pub gate: Arc<Gate>,
+    pub views: watch::Receiver<Arc<View>>,
+    pub seeds: watch::Receiver<SeedAddresses>,
+    /// `None` without a data directory.
+    pub directory: Option<Directory>,
+}
+
+/// What the journal has found in the data directory.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Directory {
+    /// It has all that the last process has confirmed.
+    pub is_intact: bool,
+    pub had_copies: bool,
+}
+
+/// The way to the partition map. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct MapHandle(Arc<Context>);
+
+impl fmt::Debug for MapHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MapHandle").finish_non_exhaustive()
+    }
+}
+
+impl MapHandle {
+    /// Reads the files of the map, and starts its tasks on the present runtime.
+    pub fn start(setup: Setup, tasks: &Tasks) -> Self {
+        let (router, directory) = (setup.router, setup.directory);
+        let config = &router.config.node;
+        let files = (config.data_dir.as_ref()).map(|path| MapFiles::new(path, config));
+        let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
+        let is_intact = directory.is_some_and(|directory| directory.is_intact);
+        let inherited = files
+            .as_ref()
+            .filter(|_| is_intact)
+            .map(MapFiles::read_tokens);
+        let me = setup.views.borrow().me().cloned();
+        let me = me.expect("a node that starts is in its own view");
+        let applicant = Applicant {
+            node: me.id,
+            process: me.generation,
+            token: Token(rand::random()),
+            inherited: inherited.unwrap_or_default(),
+            place: Place {
+                peer: me.peer,
+                directory: None,
+            },
+            has_disk: directory.is_some(),
+            had_copies: directory.is_some_and(|directory| directory.had_copies),
+            is_leaving: false,
+            has_drained: false,
+        };
+        let disk = files.map(|files| {
+            let (disk, writing) = Disk::new(files, Arc::clone(&router));
+            tasks.spawn_essential("map files", writing);
+            disk
+        });
+        let (commands, command_queue) = mpsc::channel(COMMANDS_MAX);
+        let (submissions, submission_queue) = mpsc::channel(SUBMISSIONS_MAX);
+        let context = Arc::new(Context {
+            network: Network {
+                calls: Arc::new(MapCalls::new(setup.gate)),
+                views: setup.views,
+            },
+            router,
+            disk,
+            commands,
+            submissions,
+            replica: watch::Sender::default(),
+            coordinator: watch::Sender::default(),
+            confirmed_at: watch::Sender::default(),
+            departure: watch::Sender::new(Departure::Stays),
+            standing: watch::Sender::default(),
+        });
+        let shared = || Arc::clone(&context);
+        let driver = Driver::new(
+            shared(),
+            tasks.clone(),
+            setup.seeds,
+            Recovered::from_file(found),
+        );
+        tasks.spawn_essential("founding", driver.run(command_queue));
+        tasks.spawn_essential("map member", Member::new(shared(), applicant).run());
+        tasks.spawn_essential("map records", member::pass_on(shared(), submission_queue));
+        Self(context)
+    }
+
+    /// Returns what answers the calls of other nodes.
+    pub fn service(&self) -> Arc<dyn MapService> {
+        Arc::clone(&self.0) as _
+    }
+
+    /// Returns a receiver that has this node's standing as soon as a record is applied.
+    pub fn standings(&self) -> watch::Receiver<Standing> {
+        self.0.standing.subscribe()
+    }
+
+    /// Sends a record to the coordinator of the present standing's generation, without waiting. It may get lost, so repeat
+    /// it until the map shows its result.
+    pub fn submit(&self, record: Record) {
+        let map = self.0.standing.borrow().map.stamp.map;
+        self.0.submit(map, record, false);
+    }
+
+    /// Removes members on an operator's word that they are gone for good. Without a coordinator, that word lets the other
+    /// nodes found the map again. Like a record, this may get lost.
+    pub fn force_removal(&self, nodes: BTreeSet<NodeId>) {
+        let standing = self.0.standing.borrow().clone();
+        // A coordinator that has lost its majority still sends heartbeats.
+        if self.0.confirmed_at.borrow().is_none() {
+            return drop(self.0.commands.try_send(Command::Force(nodes)));
+        }
+        let removal = |node| standing.map.removal(node, Removal::Ordered);
+        (nodes.iter().filter_map(removal)).for_each(|record| self.submit(record));
+    }
+
+    /// Tells the map that this node drains.
+    pub fn begin_drain(&self) {
+        self.depart(Departure::Drains);
+    }
+
+    /// At the end of a drain that has begun at `since`, gives up this node's vote and removes it from the map. Does neither
+    /// if no other member stays, or if there is no majority.
+    pub async fn leave(&self, since: std::time::Instant, deadline: std::time::Instant) {
+        let (me, mut standings) = (self.0.router.me(), self.standings());
+        let deadline = Instant::from_std(deadline).min(Instant::now() + LEAVE_MAX);
+        let is_futile = |standing: &Standing| {
+            let has_majority =
+                standing.coordinator.is_some() || self.0.now() < standing.lease_until;
+            !has_majority || !standing.map.goes_on_without(me)
+        };
+        if is_futile(&standings.borrow()) {
+            return;
+        }
+        sleep_until(deadline.min(Instant::from_std(since) + DRAIN_MIN)).await;
+        let leaving = async {
+            // In this order, because a voter that is no member would be missed without being expected back.
+            self.depart(Departure::GivesUpVote);
+            let has_no_vote = |standing: &Standing| !standing.voters.contains(me);
+            drop(
+                standings
+                    .wait_for(|now| has_no_vote(now) || is_futile(now))
+                    .await,
+            );
+            self.depart(Departure::RemovesItself);
+            drop(
+                standings
+                    .wait_for(|now| now.holder.is_none() || is_futile(now))
+                    .await,
+            );
+        };
+        if timeout_at(deadline, leaving).await.is_err() {
+            tracing::warn!(node = %me, "stops as a member of the partition map, because no majority has confirmed that it leaves");
+        }
+    }
+
+    fn depart(&self, next: Departure) {
+        (self.0.departure).send_modify(|departure| *departure = next.max(*departure));
+    }
+}

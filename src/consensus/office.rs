@@ -1,0 +1,312 @@
+//! What a node does while it is the coordinator: it writes the records that follow from the map and the view, sends the log
+//! to each node that asks for it, and chooses the voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::{ChangeMembers, Instant as _, ServerState};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::raft_types::{Vote, quietly};
+use super::replica::{Attendee, Replica};
+use crate::id::NodeId;
+use crate::map::founding::MapSnapshot;
+use crate::map::voters::{Candidate, Electorate, Health, Prospect, Voter, choose_voters};
+use crate::map::{Coordinator, PartitionMap};
+use crate::ring::view::{MemberState, View};
+use crate::router::Router;
+
+/// Longest time between two decisions.
+const TICK: Duration = Duration::from_millis(250);
+/// Pause after Raft has refused a change.
+const RETRY: Duration = Duration::from_millis(50);
+/// A node has just answered if it has within this time. A learner gets a heartbeat each second.
+const JUST: Duration = Duration::from_millis(1500);
+/// A voter that is silent for so long is dead, whatever gossip says.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A learner gets a vote only if it lacks at most so many entries.
+const LAG_MAX: u64 = 16;
+/// Time for the election of the successor to which this node has handed its office.
+const HAND_OVER: Duration = Duration::from_millis(500);
+
+/// Does the coordinator's work in each term in which this node leads. Never returns.
+pub(super) async fn run(replica: &Replica, router: &Router, views: watch::Receiver<Arc<View>>) {
+    let mut states = replica.raft.server_metrics();
+    let mut term_after = async |before: &Option<Vote>| loop {
+        let term = {
+            let state = states.borrow_and_update();
+            (state.state == ServerState::Leader).then(|| state.vote.clone())
+        };
+        if term != *before {
+            return term;
+        }
+        if states.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    };
+    let mut term = None;
+    loop {
+        let office = term.clone().map(|vote| Office {
+            replica,
+            router,
+            views: views.clone(),
+            vote,
+            since: Instant::now(),
+        });
+        let working = async {
+            match &office {
+                Some(office) => office.work().await,
+                None => std::future::pending().await,
+            }
+        };
+        term = tokio::select! {
+            next = term_after(&term) => next,
+            () = working => None,
+        };
+    }
+}
+
+/// One term of this node as the coordinator.
+struct Office<'a> {
+    replica: &'a Replica,
+    router: &'a Router,
+    views: watch::Receiver<Arc<View>>,
+    vote: Vote,
+    since: Instant,
+}
+
+impl Office<'_> {
+    async fn work(&self) {
+        // The first entry of a term commits all earlier ones. Until then the map may be old.
+        let mut applied = self.replica.store.applied().subscribe();
+        let is_current = |state: &MapSnapshot| {
+            let (position, leader) = (&state.head.position, &self.vote.leader_id);
+            position.term == leader.term && position.leader == leader.node_id
+        };
+        drop(applied.wait_for(is_current).await);
+        tokio::join!(self.keep_deciding(), self.keep_electorate());
+    }
+
+    async fn keep_deciding(&self) {
+        let new = || Coordinator::new(self.router.config.node.max_absence);
+        let (mut coordinator, mut views) = (new(), self.views.clone());
+        let mut applied = self.replica.store.applied().subscribe();
+        loop {
+            let map = Arc::clone(&applied.borrow_and_update().map);
+            let view = Arc::clone(&views.borrow_and_update());
+            if self.replica.sight().coordinator.is_none() {
+                // Without a majority, this node may be the one that is absent.
+                coordinator = new();
+            }
+            let records = {
+                let attendees = self.replica.attendees.borrow();
+                let has_lease =
+                    |node: &NodeId| attendees.get(node).is_some_and(Attendee::has_lease);
+                let clock = self.router.clock();
+                coordinator.decide(clock.since_start(), clock.unix_us(), &map, &view, has_lease)
+            };
+            self.replica.log_entries_if_due();
+            if !self.replica.write(records).await {
+                sleep(RETRY).await;
+                continue;
+            }
+            tokio::select! {
+                Ok(()) = applied.changed() => {}
+                Ok(()) = views.changed() => {}
+                () = sleep(TICK) => {}
+            }
+        }
+    }
+
+    async fn keep_electorate(&self) {
+        let mut applied = self.replica.store.applied().subscribe();
+        let mut attendees = self.replica.attendees.subscribe();
+        let mut has_handed_over = false;
+        loop {
+            let state = applied.borrow_and_update().clone();
+            let present = attendees.borrow_and_update().clone();
+            let view = Arc::clone(&self.views.borrow());
+            let electorate = &state.head.electorate;
+            let candidates = self.candidates(electorate, &state.map, &view, &present);
+            let mut pause = TICK;
+            if let Some(successor) = self.successor(electorate, &candidates)
+                && !std::mem::replace(&mut has_handed_over, true)
+            {
+                let _ = quietly(self.replica.raft.trigger().transfer_leader(successor)).await;
+                sleep(HAND_OVER).await;
+                continue;
+            } else if let Some(change) = next_change(electorate, &candidates, &view, &present) {
+                if !self.change(electorate, change, &candidates).await {
+                    sleep(RETRY).await;
+                }
+                continue;
+            } else if applied.borrow().head.position != state.head.position
+                || candidates.iter().any(|one| one.health == Health::Late)
+            {
+                // Nothing announces that a learner has caught up.
+                pause = RETRY;
+            }
+            tokio::select! {
+                Ok(()) = applied.changed() => {}
+                Ok(()) = attendees.changed() => {}
+                () = sleep(pause) => {}
+            }
+        }
+    }
+
+    /// Judges all voters and learners.
+    fn candidates(
+        &self,
+        electorate: &Electorate,
+        map: &PartitionMap,
+        view: &View,
+        attendees: &BTreeMap<NodeId, Attendee>,
+    ) -> Vec<Candidate> {
+        let all: BTreeSet<&Voter> = electorate.voters().chain(&electorate.learners).collect();
+        let judge = |voter: &Voter| {
+            let (seen, member) = (view.member(&voter.node), map.members.get(&voter.node));
+            let attendance = attendees.get(&voter.node).map(|one| &one.attendance);
+            let is_replaced = attendance.is_some_and(|attendance| attendance.voter != *voter);
+            let is_down = seen.is_none_or(|seen| seen.state == MemberState::Down);
+            let health = match self.health(voter) {
+                _ if is_replaced => Health::Dead,
+                Health::Late if is_down => Health::Dead,
+                health => health,
+            };
+            let stays = attendance.zip(member).is_some_and(|(attendance, member)| {
+                member.token == attendance.token && member.has_joined && !member.is_leaving
+            });
+            let resigns = attendance.is_some_and(|attendance| attendance.resigns);
+            let prospect = if resigns || (health == Health::Dead && member.is_none()) {
+                Prospect::Retires
+            } else if stays && seen.is_some_and(|seen| !seen.draining) {
+                Prospect::Stays
+            } else {
+                Prospect::Uncertain
+            };
+            Candidate {
+                voter: voter.clone(),
+                zone: seen.and_then(|seen| seen.zone.clone()),
+                health,
+                prospect,
+            }
+        };
+        all.into_iter().map(judge).collect()
+    }
+
+    /// Returns what Raft's own calls say about a node.
+    fn health(&self, voter: &Voter) -> Health {
+        if *voter == self.replica.voter {
+            return Health::Answering;
+        }
+        self.replica.metrics(|metrics| {
+            let answered = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|all| all.get(voter)?.as_ref());
+            let matched = metrics
+                .replication
+                .as_ref()
+                .and_then(|all| all.get(voter)?.as_ref());
+            let last = metrics.last_log_index.unwrap_or(0);
+            let has_log = matched.is_some_and(|matched| matched.index + LAG_MAX >= last);
+            match answered.map(|at| at.elapsed()) {
+                Some(silence) if silence < JUST && has_log => Health::Answering,
+                silence if silence.unwrap_or(self.since.elapsed()) < SILENCE_MAX => Health::Late,
+                _ => Health::Dead,
+            }
+        })
+    }
+
+    /// Returns a voter that can take over, if this node gives up its vote.
+    fn successor(&self, electorate: &Electorate, candidates: &[Candidate]) -> Option<Voter> {
+        let own = candidates
+            .iter()
+            .find(|one| one.voter == self.replica.voter)?;
+        let fit = candidates.iter().find(|one| {
+            let votes = electorate.sets.iter().all(|set| set.contains(&one.voter));
+            votes && one.health == Health::Answering && one.prospect == Prospect::Stays
+        })?;
+        (own.prospect == Prospect::Retires).then(|| fit.voter.clone())
+    }
+
+    /// Makes a change, and logs it if it is one of the voters. Returns false if Raft has refused it.
+    async fn change(
+        &self,
+        before: &Electorate,
+        change: ChangeMembers<Voter, ()>,
+        candidates: &[Candidate],
+    ) -> bool {
+        let line = match &change {
+            ChangeMembers::ReplaceAllVoters(voters) => Some(describe(before, voters, candidates)),
+            _ => None,
+        };
+        // A voter that has lost its vote stays a learner, and so hears of that.
+        let changing = self.replica.raft.change_membership(change, true);
+        let is_done = quietly(Box::pin(changing)).await.is_ok();
+        if let Some(line) = line.filter(|_| is_done) {
+            self.router.counters().voter_changes.add();
+            tracing::info!(node = %self.router.me(), "{line}");
+        }
+        is_done
+    }
+}
+
+/// Returns the next change of the learners, or else of the voters.
+fn next_change(
+    electorate: &Electorate,
+    candidates: &[Candidate],
+    view: &View,
+    attendees: &BTreeMap<NodeId, Attendee>,
+) -> Option<ChangeMembers<Voter, ()>> {
+    let (voters, earlier) = electorate.sets.split_last()?;
+    if !earlier.is_empty() {
+        // The last coordinator has left a change half done.
+        return Some(ChangeMembers::ReplaceAllVoters(voters.clone()));
+    }
+    let is_there = |attendee: &&Attendee| {
+        let seen = view.member(&attendee.attendance.voter.node);
+        attendee.at.elapsed() < JUST || seen.is_some_and(|seen| seen.state != MemberState::Down)
+    };
+    let wanted = attendees.values().filter(is_there);
+    let wanted: BTreeSet<_> = wanted.map(|one| one.attendance.voter.clone()).collect();
+    let is_new = |voter: &&Voter| !voters.contains(voter) && !electorate.learners.contains(voter);
+    let added: Vec<_> = wanted.iter().filter(is_new).cloned().collect();
+    // A learner that comes back asks for the log again.
+    let dead = candidates.iter().filter(|one| one.health == Health::Dead);
+    let dead = dead.map(|one| one.voter.clone());
+    let is_needless = |voter: &Voter| !voters.contains(voter) && !wanted.contains(voter);
+    let dropped: BTreeSet<_> = dead.filter(is_needless).collect();
+    if added.is_empty() && dropped.is_empty() {
+        return choose_voters(voters, candidates).map(ChangeMembers::ReplaceAllVoters);
+    }
+    let both = [
+        ChangeMembers::AddNodes(added.into_iter().map(|voter| (voter, ())).collect()),
+        ChangeMembers::RemoveNodes(dropped),
+    ];
+    Some(ChangeMembers::Batch(both.into()))
+}
+
+/// Returns the line of the log for a change of the voters.
+fn describe(before: &Electorate, voters: &BTreeSet<Voter>, candidates: &[Candidate]) -> String {
+    let reasons = candidates.iter().filter_map(|one| {
+        let has_voted = before
+            .sets
+            .first()
+            .is_some_and(|set| set.contains(&one.voter));
+        let reason = match (has_voted, voters.contains(&one.voter)) {
+            (false, true) => "gets a vote",
+            (true, false) if one.health == Health::Dead => "has lost its log or is down",
+            (true, false) if one.prospect == Prospect::Retires => "leaves",
+            (true, false) => "makes room for another zone",
+            (true, true) | (false, false) => return None,
+        };
+        Some(format!("{} {reason}", one.voter.node))
+    });
+    let names: Vec<&str> = voters.iter().map(|voter| voter.node.as_str()).collect();
+    let reasons: Vec<String> = reasons.collect();
+    format!("the voters are {}: {}", names.join(" "), reasons.join(", "))
+}

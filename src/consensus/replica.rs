@@ -1,0 +1,288 @@
+//! One run of Raft: this node as one voter or learner of one generation.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::{Instant as _, Raft, RaftMetrics, ReadPolicy, ServerState, SnapshotPolicy};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tonic::Status;
+
+use super::messages::{Attendance, RaftCall, Reply};
+use super::network::{CALL_TIMEOUT, Network, RaftNetwork};
+use super::raft_types::{Payload, Types, quietly, raft_snapshot};
+use super::store::Store;
+use crate::config::millis;
+use crate::id::NodeId;
+use crate::map::voters::Voter;
+use crate::map::{Change, LEASE, MEMBERS_MAX, MapId, Reason, Record, Summary};
+use crate::util::lock::locked;
+
+/// Time between two heartbeats to a voter, in milliseconds.
+const HEARTBEAT_MS: u64 = 250;
+/// For this time after it has heard from the coordinator, a voter supports no election. The next one is elected within half
+/// a second more, and so before gossip reports the death.
+pub(super) const LOYALTY: Duration = Duration::from_millis(1100);
+/// Raft's own loyalty, which `election` ends earlier if the coordinator seems dead. It is long because a coordinator takes
+/// records only while a majority has answered a call that is younger, and on a busy machine calls take seconds.
+pub(super) const RAFT_LEASE: Duration = Duration::from_secs(5);
+/// A coordinator is in sight for this time after the last contact. A learner has one each second.
+const CONTACT_LIFE: Duration = Duration::from_millis(2500);
+/// Entries after which the log gets a new snapshot, and entries that it keeps for nodes that are a little behind.
+const SNAPSHOT_AFTER: u64 = 128;
+const ENTRIES_KEPT: u64 = 32;
+
+/// Time for which changes of entries are added up for one line of the log. Owners propose them in many records.
+const SUMMARY_TIME: Duration = Duration::from_secs(1);
+
+/// The last request of a node to this one as the coordinator.
+#[derive(Debug, Clone)]
+pub(super) struct Attendee {
+    pub attendance: Attendance,
+    pub at: Instant,
+    pub leased_at: Option<Instant>,
+}
+
+impl Attendee {
+    pub fn has_lease(&self) -> bool {
+        self.leased_at.is_some_and(|at| at.elapsed() < LEASE)
+    }
+}
+
+/// Who leads, as far as this node can tell.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Sight {
+    pub coordinator: Option<NodeId>,
+    /// This node is the coordinator, and has lately heard from a majority.
+    pub leads: bool,
+    /// Raft has ended by itself, because of the disk or of a bug.
+    pub has_failed: bool,
+}
+
+pub(super) struct Replica {
+    pub map: MapId,
+    pub voter: Voter,
+    /// Stands for the data directory, if the log is in one. A copy of the directory is another voter.
+    pub directory: Option<u64>,
+    /// See [`crate::map::Standing`].
+    pub maps_given_up: u32,
+    pub raft: Raft<Types, Store>,
+    pub store: Store,
+    /// At most one for each possible member. Receivers hear only of news, not of each renewal.
+    pub attendees: watch::Sender<BTreeMap<NodeId, Attendee>>,
+    /// The changes of entries that the log does not have yet, and the time at which it gets them.
+    pub unlogged: Mutex<Option<(Summary, Instant)>>,
+}
+
+/// Starts Raft. Returns `None` if it refuses the log.
+pub(super) async fn start_raft(
+    map: MapId,
+    voter: Voter,
+    store: &Store,
+    network: Network,
+) -> Option<Raft<Types, Store>> {
+    let config = openraft::Config {
+        heartbeat_interval: HEARTBEAT_MS,
+        election_timeout_min: millis(RAFT_LEASE / 2),
+        election_timeout_max: millis(RAFT_LEASE),
+        // See `election`.
+        enable_elect: false,
+        enable_pre_vote: Some(true),
+        install_snapshot_timeout: 10_000,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(SNAPSHOT_AFTER),
+        max_in_snapshot_log_to_keep: ENTRIES_KEPT,
+        max_payload_entries: 16,
+        api_channel_size: Some(1024),
+        notification_channel_size: Some(4096),
+        backoff: Some("20ms 40ms 80ms ...1s".to_owned()),
+        ..openraft::Config::default()
+    };
+    let config = Arc::new(
+        config
+            .validate()
+            .expect("the settings of Raft are constants"),
+    );
+    let network = RaftNetwork {
+        network,
+        map,
+        store: store.clone(),
+    };
+    let starting = Raft::new(voter, config, network, store.clone(), store.clone());
+    quietly(Box::pin(starting)).await.ok()
+}
+
+fn stopped<E>(_: E) -> Status {
+    Status::unavailable("Raft has stopped")
+}
+
+impl Replica {
+    /// Reads the present state of Raft.
+    pub fn metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
+        read(&self.raft.metrics().borrow_watched())
+    }
+
+    /// Returns the time since this node has last followed a call of a coordinator.
+    pub fn silence(&self) -> Duration {
+        let contact = self.metrics(|metrics| metrics.last_leader_contact);
+        contact.map_or(Duration::MAX, |at| at.elapsed())
+    }
+
+    pub fn sight(&self) -> Sight {
+        self.metrics(|metrics| {
+            let is_leader = metrics.state == ServerState::Leader;
+            let contact = if is_leader {
+                &metrics.last_quorum_acked
+            } else {
+                &metrics.last_leader_contact
+            };
+            // A single voter is its own majority, and hears from nobody.
+            let mut voters = metrics.membership_config.voter_ids();
+            let is_recent = (is_leader && voters.all(|voter| voter == self.voter))
+                || contact
+                    .as_ref()
+                    .is_some_and(|at| at.elapsed() < CONTACT_LIFE);
+            let leader = metrics.current_leader.as_ref().filter(|_| is_recent);
+            Sight {
+                coordinator: leader.map(|leader| leader.node.clone()),
+                leads: is_leader && is_recent,
+                has_failed: metrics.running_state.is_err(),
+            }
+        })
+    }
+
+    /// Answers a call of another node's Raft.
+    pub async fn answer(&self, call: RaftCall) -> Result<Reply, Status> {
+        let raft = &self.raft;
+        let answering = async {
+            Ok(match call {
+                RaftCall::Append(append) => {
+                    Reply::Appended(raft.append_entries(append).await.map_err(stopped)?)
+                }
+                RaftCall::Campaign(request) => {
+                    Reply::Voted(raft.vote(request).await.map_err(stopped)?)
+                }
+                // Once Raft's own loyalty was ended, the next heartbeat does not bring it back.
+                RaftCall::PreVote(_) if self.silence() < LOYALTY => {
+                    return Err(Status::unavailable("this node has a coordinator"));
+                }
+                RaftCall::PreVote(request) => {
+                    Reply::Voted(raft.pre_vote(request).await.map_err(stopped)?)
+                }
+                RaftCall::Install(vote, snapshot) => {
+                    let installed = raft.install_full_snapshot(vote, raft_snapshot(&snapshot));
+                    Reply::Installed(installed.await.map_err(stopped)?.vote)
+                }
+                RaftCall::Transfer(request) => {
+                    // If this node refuses, the voters elect a coordinator after their timeout.
+                    let _ = (raft.handle_transfer_leader(request).await).map_err(stopped)?;
+                    Reply::Taken
+                }
+            })
+        };
+        quietly(answering).await
+    }
+
+    /// As the coordinator, notes that a process is there, and confirms that a majority still follows this node.
+    pub async fn attend(&self, attendance: Attendance) -> Result<Reply, Status> {
+        let not_leader = || Status::unavailable("this node is not the coordinator");
+        if !self.raft.is_leader() {
+            return Err(not_leader());
+        }
+        let node = &attendance.voter.node;
+        if self.note(&attendance) {
+            // The process has just started, and should not wait for the log as long as a dead one.
+            let voter = [attendance.voter.clone()];
+            let _ = quietly(self.raft.trigger().reset_backoff(voter)).await;
+        }
+        // After this, the map has each record that was committed when the request came.
+        let confirming = quietly(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
+        let confirmed = timeout(CALL_TIMEOUT * 3 / 4, confirming).await;
+        confirmed.ok().and_then(Result::ok).ok_or_else(not_leader)?;
+        let map = Arc::clone(&self.store.applied().borrow().map);
+        let has_lease = map.members.get(node).is_some_and(|member| {
+            let is_same = member.token == attendance.token && member.has_joined;
+            is_same && Some(member.holder) == attendance.holder
+        });
+        self.attendees.send_if_modified(|attendees| {
+            if let Some(attendee) = attendees.get_mut(node).filter(|_| has_lease) {
+                attendee.leased_at = Some(Instant::now());
+            }
+            false
+        });
+        Ok(Reply::Attended { has_lease })
+    }
+
+    /// Returns true if the attendance says something new.
+    fn note(&self, attendance: &Attendance) -> bool {
+        self.attendees.send_if_modified(|attendees| {
+            attendees.retain(|_, attendee| attendee.at.elapsed() < LEASE);
+            let (node, is_full) = (&attendance.voter.node, attendees.len() >= MEMBERS_MAX);
+            let before = attendees.get(node);
+            // Two processes may have one id until gossip ends the older one.
+            if before.map_or(is_full, |before| {
+                before.attendance.process > attendance.process
+            }) {
+                return false;
+            }
+            let is_news = before.is_none_or(|before| before.attendance != *attendance);
+            let attendee = Attendee {
+                attendance: attendance.clone(),
+                at: Instant::now(),
+                leased_at: before.and_then(|before| before.leased_at),
+            };
+            attendees.insert(node.clone(), attendee);
+            is_news
+        })
+    }
+
+    /// Adds changes of entries to the next line of the log. A failover is logged at once.
+    fn note_entries(&self, summary: Summary) {
+        let is_failover = (summary.elected.keys()).any(|reason| matches!(reason, Reason::Down(_)));
+        {
+            let mut unlogged = locked(&self.unlogged);
+            let (sum, due) =
+                unlogged.get_or_insert_with(|| (Summary::default(), Instant::now() + SUMMARY_TIME));
+            sum.extend(summary);
+            if is_failover {
+                *due = Instant::now();
+            }
+        }
+        self.log_entries_if_due();
+    }
+
+    /// Logs the changes of entries that this node has made as the coordinator, if they have waited long enough.
+    pub fn log_entries_if_due(&self) {
+        let Some((summary, _)) = locked(&self.unlogged).take_if(|(_, due)| *due <= Instant::now())
+        else {
+            return;
+        };
+        let node = &self.voter.node;
+        if summary.losses > 0 {
+            tracing::warn!(%node, "the partition map has changed, and messages may be lost: {summary}");
+        } else {
+            tracing::info!(%node, "the partition map has changed: {summary}");
+        }
+    }
+
+    /// As the coordinator, adds records to the log, and logs what they change. Returns true when all are applied, or false
+    /// when this node has ceased to lead, or has no majority. The next coordinator may still commit them then.
+    pub async fn write(&self, records: Vec<Record>) -> bool {
+        let writes = records.into_iter().map(|record| async {
+            let written = quietly(self.raft.client_write(Payload(Arc::new(record)))).await;
+            let Ok(written) = written else { return false };
+            match written.data {
+                Some(Change::Entries(summary)) => self.note_entries(summary),
+                Some(change) => tracing::info!(node = %self.voter.node, "the partition map has changed: {change}"),
+                None => {}
+            }
+            true
+        });
+        join_all(writes)
+            .await
+            .into_iter()
+            .all(|is_applied| is_applied)
+    }
+}

@@ -1,0 +1,169 @@
+//! The decisions of the coordinator: the records that follow from the map, the live nodes and the time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::elections::elections;
+use super::{EntryChange, EntryChanges, MapMember, PartitionMap, Record, Removal};
+use crate::config::Config;
+use crate::id::NodeId;
+use crate::ring::view::{MemberState, View};
+
+/// How long a lease lasts, from the moment at which a node has asked for it.
+pub const LEASE: Duration = Duration::from_secs(10);
+/// After this time all leases from before have ended, even on a node whose clock is a third slower.
+pub const LEASES_OVER: Duration = Duration::from_secs(15);
+
+/// The default of `--max-absence` for a node without a data directory, which has nothing to come back with after a crash.
+const ABSENCE_WITHOUT_DISK: Duration = Duration::from_secs(5 * 60);
+/// An absence is recorded in so many steps, and at least once in [`STEP_MAX`]. A change of the coordinator makes it
+/// longer by at most one step.
+const STEPS: u32 = 10;
+const STEP_MAX: Duration = Duration::from_secs(6 * 3600);
+
+/// Time for which a new coordinator lets the nodes join that live, before it gives their partitions to others.
+const JOIN_PATIENCE: Duration = Duration::from_secs(2);
+
+/// What a coordinator remembers between its decisions. Each term of office begins with a new one.
+#[derive(Debug)]
+pub struct Coordinator {
+    /// `--max-absence`, if it is given.
+    max_absence: Option<Duration>,
+    absences: BTreeMap<NodeId, Absence>,
+    awaited: Option<AwaitedLeases>,
+    /// The time of its first decision.
+    since: Option<Duration>,
+    /// The members as they have joined, each with the time at which this coordinator has first seen that version.
+    joined: BTreeMap<NodeId, (u64, Duration)>,
+}
+
+/// The absence of a member, as this coordinator has seen it.
+#[derive(Debug, Clone, Copy)]
+struct Absence {
+    since: Duration,
+    /// What earlier coordinators had recorded by then.
+    before: Duration,
+}
+
+/// A value of [`PartitionMap::awaits_leases`], and when this coordinator has first seen it.
+#[derive(Debug, Clone, Copy)]
+struct AwaitedLeases {
+    index: u64,
+    since: Duration,
+}
+
+impl Coordinator {
+    /// Creates the coordinator of a node that has just been elected.
+    pub fn new(max_absence: Option<Duration>) -> Self {
+        Self {
+            max_absence,
+            absences: BTreeMap::new(),
+            awaited: None,
+            since: None,
+            joined: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the next records. Call it after each change of the map or the view, and on a tick, but not while earlier
+    /// records are neither applied nor lost. `has_lease` says whether this coordinator has given a member a lease that
+    /// still lasts. `unix_us` is the wall clock, in microseconds since the Unix epoch.
+    pub fn decide(
+        &mut self,
+        now: Duration,
+        unix_us: u64,
+        map: &PartitionMap,
+        view: &View,
+        has_lease: impl Fn(&NodeId) -> bool,
+    ) -> Vec<Record> {
+        let mut records = Vec::new();
+        (self.absences).retain(|node, _| map.members.contains_key(node));
+        for (node, member) in &map.members {
+            let is_live = view.member(node).is_some_and(|seen| {
+                seen.state != MemberState::Down && seen.generation >= member.process
+            });
+            let is_present = is_live || has_lease(node);
+            records.extend(self.judge_absence(now, node, member, is_present));
+        }
+        records.extend(self.judge_leases(now, map));
+        let all = self.elect(now, map, view, has_lease);
+        records.extend((!all.is_empty()).then_some(Record::Entries(EntryChanges { unix_us, all })));
+        records
+    }
+
+    fn elect(
+        &mut self,
+        now: Duration,
+        map: &PartitionMap,
+        view: &View,
+        has_lease: impl Fn(&NodeId) -> bool,
+    ) -> Vec<EntryChange> {
+        let since = *self.since.get_or_insert(now);
+        self.joined.retain(|node, (version, _)| {
+            map.members
+                .get(node)
+                .is_some_and(|member| member.version == *version)
+        });
+        for (node, member) in &map.members {
+            self.joined
+                .entry(node.clone())
+                .or_insert((member.version, now));
+        }
+        // A member may still have the lease of an earlier coordinator, or be about to ask for its first one.
+        let may_have_lease = |node: &NodeId| {
+            has_lease(node)
+                || self
+                    .joined
+                    .get(node)
+                    .is_some_and(|(_, seen)| now < *seen + LEASE)
+        };
+        elections(map, view, may_have_lease, now < since + JOIN_PATIENCE)
+    }
+
+    fn judge_absence(
+        &mut self,
+        now: Duration,
+        node: &NodeId,
+        member: &MapMember,
+        is_present: bool,
+    ) -> Option<Record> {
+        let version = member.version;
+        let record = |absent| Record::Absence {
+            node: node.clone(),
+            version,
+            absent,
+        };
+        if is_present {
+            self.absences.remove(node);
+            return (!member.absent.is_zero()).then(|| record(Duration::ZERO));
+        }
+        let limit = self.max_absence.unwrap_or(if member.has_disk {
+            Config::MAX_ABSENCE
+        } else {
+            ABSENCE_WITHOUT_DISK
+        });
+        let absence = self.absences.entry(node.clone()).or_insert(Absence {
+            since: now,
+            before: member.absent,
+        });
+        let absent = absence.before + now.saturating_sub(absence.since);
+        if absent >= limit {
+            return Some(Record::Remove {
+                node: node.clone(),
+                version,
+                reason: Removal::Absent,
+            });
+        }
+        let step = (limit / STEPS).clamp(Duration::from_secs(1), STEP_MAX);
+        // Whole seconds, which is all that the wire keeps.
+        (absent >= member.absent + step).then(|| record(Duration::from_secs(absent.as_secs())))
+    }
+
+    /// The map is committed, so no coordinator has given a lease to a holder that is gone since this one has seen that.
+    fn judge_leases(&mut self, now: Duration, map: &PartitionMap) -> Option<Record> {
+        let index = map.awaits_leases?;
+        let known = self.awaited.filter(|awaited| awaited.index == index);
+        let awaited = known.unwrap_or(AwaitedLeases { index, since: now });
+        self.awaited = Some(awaited);
+        (now >= awaited.since + LEASES_OVER).then_some(Record::LeasesOver { index })
+    }
+}

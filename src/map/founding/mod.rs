@@ -1,0 +1,590 @@
+//! How a node comes to a map: it takes that of another node, or founds one by a single decision of Paxos.
+//!
+//! `docs/replication.md` has the rules, and `tests/models` checks them. [`Founding`] is one node's part in them. After each
+//! call of it, its driver does this, in this order:
+//!
+//! 1. It stops Raft if the [`Pledge`] has changed. Before a question that [`Founding::will_promise`], it has done so already.
+//! 2. It takes the [`Output`]s, and writes the pledge and an adopted map to disk, in one step.
+//! 3. It starts Raft if the node [`votes`](Founding::votes).
+//! 4. It sends the answer and the questions. A node also asks itself.
+
+mod lineage;
+mod messages;
+mod quorum;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use self::lineage::succession;
+pub use self::lineage::{ANCESTORS_MAX, Lineage, Succession};
+pub use self::messages::{
+    Answer, Ballot, Head, KnownMap, LogPosition, MapSnapshot, Plan, Pledge, Promise, Proposed,
+    Question, Report,
+};
+use self::quorum::{Founder, Participant, Participants, Turnout};
+use super::MapId;
+use super::voters::Voter;
+use crate::id::{Generation, NodeId};
+
+/// How long a majority waits for the rest before it founds a map. A map without a coordinator for so long does not work.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Maximum time for the answers in one phase of a ballot. It allows for a busy machine.
+const PHASE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time after which a map is asked for again.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// An older report no longer says that its node is there. It must outlast a greeting on a busy machine.
+const REPORT_LIFE: Duration = Duration::from_secs(5);
+/// A node lets each one with a lower id begin first, by this time, so that ballots rarely meet.
+const TURN: Duration = Duration::from_millis(300);
+/// A node begins no ballot for one to two times this after it has taken part in one. That grows with the round, up to
+/// [`PAUSES_MAX`] times, so that a slow ballot can end at last.
+const BALLOT_PAUSE: Duration = Duration::from_secs(1);
+const PAUSES_MAX: u32 = 4;
+/// A node without a vote leaves the voters this time for an election. Otherwise all nodes would call them at once.
+const ELECTION: Duration = Duration::from_secs(3);
+/// Number of nodes that a searching node greets beside the seeds or the voters: the next ones by id.
+const NEIGHBOURS: usize = 2;
+/// An operator's word counts for this time. It must not lie in wait for a later failure.
+const FORCE_LIFE: Duration = Duration::from_secs(30);
+
+/// This node's log of its generation. Each method returns `None` if the node knows no map.
+pub trait Log {
+    /// Returns the last entry's position, and the voters there.
+    fn head(&self) -> Option<Head>;
+    /// Returns the state after all entries.
+    fn whole(&self) -> Option<MapSnapshot>;
+    /// Returns the state after the entries that are known to be committed.
+    fn committed(&self) -> Option<MapSnapshot>;
+}
+
+/// What a node knows at the moment of a call.
+pub struct Surroundings<'a> {
+    /// Monotonic time.
+    pub now: Duration,
+    pub unix_ms: u64,
+    pub process: Generation,
+    /// The other nodes that gossip takes for live, sorted.
+    pub live: &'a [NodeId],
+    /// For each resolved address of a seed, the node there, if that is known.
+    pub seeds: &'a [Option<NodeId>],
+    pub log: &'a dyn Log,
+    /// See [`Report`]. `leads` is what Raft says.
+    pub leads: bool,
+    pub has_coordinator: bool,
+    /// At the coordinator: the live nodes that do not ask it for leases. They may have another map, or none.
+    pub strangers: &'a [NodeId],
+}
+
+/// What the driver must do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Output {
+    Ask {
+        node: NodeId,
+        question: Question,
+    },
+    /// This replaces the node's log.
+    Adopt {
+        snapshot: MapSnapshot,
+        succession: Succession,
+    },
+    /// This node has founded its generation, and a majority runs Raft. An election need not wait for a timeout.
+    Campaign,
+}
+
+/// A ballot of this node.
+#[derive(Debug)]
+struct Attempt {
+    ballot: Ballot,
+    phase: Phase,
+    /// Those who have not answered in this phase.
+    awaited: BTreeSet<NodeId>,
+    promises: Vec<Promise>,
+    deadline: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Prepare,
+    Accept,
+    Begin,
+}
+
+#[derive(Debug)]
+struct Heard {
+    report: Report,
+    at: Duration,
+}
+
+/// One node's search for a map that works.
+#[derive(Debug)]
+pub struct Founding {
+    pledge: Pledge,
+    min_members: usize,
+    rng: StdRng,
+    outputs: Vec<Output>,
+    /// The last reports of live nodes.
+    heard: BTreeMap<NodeId, Heard>,
+    greeted_at: BTreeMap<NodeId, Duration>,
+    fetched_at: Option<Duration>,
+    /// The last time with a coordinator; at least the start of the process, and the last change of the map.
+    settled_at: Duration,
+    has_had_coordinator: bool,
+    promised_at: Duration,
+    /// Since when a majority is there for a ballot that is needed, and since when that may begin.
+    majority_since: Option<Duration>,
+    due_since: Option<Duration>,
+    paused_until: Duration,
+    attempt: Option<Attempt>,
+    forced: BTreeSet<NodeId>,
+    forced_until: Duration,
+}
+
+impl Founding {
+    /// Begins with what the data directory has, or with a new voter that knows nothing.
+    pub fn new(now: Duration, pledge: Pledge, min_members: usize, seed: u64) -> Self {
+        Self {
+            pledge,
+            min_members,
+            rng: StdRng::seed_from_u64(seed),
+            outputs: Vec::new(),
+            heard: BTreeMap::new(),
+            greeted_at: BTreeMap::new(),
+            fetched_at: None,
+            settled_at: now,
+            has_had_coordinator: false,
+            promised_at: now,
+            majority_since: None,
+            due_since: None,
+            paused_until: now,
+            attempt: None,
+            forced: BTreeSet::new(),
+            forced_until: now,
+        }
+    }
+
+    pub fn pledge(&self) -> &Pledge {
+        &self.pledge
+    }
+
+    /// Returns true if this node takes part in Raft, as a voter or a learner.
+    pub fn votes(&self) -> bool {
+        self.pledge.lineage.is_some() && self.pledge.promised.is_none()
+    }
+
+    /// Returns the node that has last said that it is the coordinator of this node's generation.
+    pub fn coordinator(&self) -> Option<&NodeId> {
+        let leaders = self.fellows().filter(|heard| heard.report.leads);
+        let last = leaders.max_by_key(|heard| heard.at);
+        last.map(|heard| &heard.report.voter.node)
+    }
+
+    pub fn take_outputs(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.outputs)
+    }
+
+    /// Makes this node a new voter, which is bound by no vote and no promise of the old one. It keeps its log.
+    pub fn become_new_voter(&mut self, unix_ms: u64) {
+        let old = &self.pledge.voter;
+        self.pledge.voter = Voter {
+            node: old.node.clone(),
+            since: Generation(unix_ms.max(old.since.0 + 1)),
+            tag: self.rng.random(),
+        };
+        (self.pledge.promised, self.pledge.accepted) = (None, None);
+        self.attempt = None;
+    }
+
+    /// Takes an operator's word that these nodes are gone for good. It stands for their successors in the next ballot,
+    /// whose map no longer has them as members.
+    pub fn force(&mut self, now: Duration, nodes: BTreeSet<NodeId>) {
+        // The operator names one node in each call, and a majority may need several.
+        if now >= self.forced_until {
+            self.forced.clear();
+        }
+        self.forced.extend(nodes);
+        self.forced_until = now + FORCE_LIFE;
+        self.forced.remove(&self.pledge.voter.node);
+    }
+
+    fn map_id(&self) -> Option<MapId> {
+        self.pledge.lineage.as_ref().map(|lineage| lineage.id)
+    }
+
+    /// Returns the reports of the other nodes that know the same generation as this one, or none like this one.
+    fn fellows(&self) -> impl Iterator<Item = &Heard> {
+        let own = self.map_id();
+        (self.heard.values()).filter(move |heard| heard.report.map_id() == own)
+    }
+
+    /// Returns true if this node is the coordinator. Raft takes a while to notice that it has lost its majority to voters
+    /// that have renounced or were replaced. Their reports tell at once.
+    fn leads(&self, around: &Surroundings) -> bool {
+        let may_vote = |voter: &Voter| {
+            let report = self.heard.get(&voter.node).map(|heard| &heard.report);
+            report.is_none_or(|report| report.voter == *voter && report.promised.is_none())
+        };
+        let head = around.leads.then(|| around.log.head()).flatten();
+        head.is_some_and(|head| head.electorate.has_majority(may_vote))
+    }
+
+    fn report(&self, around: &Surroundings) -> Report {
+        let map = self.pledge.lineage.clone().zip(around.log.head());
+        Report {
+            voter: self.pledge.voter.clone(),
+            process: around.process,
+            map: map.map(|(lineage, head)| KnownMap { lineage, head }),
+            promised: self.pledge.promised,
+            leads: self.leads(around),
+            has_coordinator: around.has_coordinator,
+            is_stalled: !around.has_coordinator && around.now >= self.settled_at + PATIENCE,
+        }
+    }
+
+    fn ask(&mut self, node: NodeId, question: Question) {
+        self.outputs.push(Output::Ask { node, question });
+    }
+
+    // ---- answering -------------------------------------------------------------------------------
+
+    /// Returns true if the answer to this question will be a promise. The log must no longer change by then.
+    pub fn will_promise(&self, around: &Surroundings, question: &Question) -> bool {
+        matches!(question, Question::Prepare { parent, ballot }
+            if *parent == self.map_id() && self.pledge.promised < Some(*ballot) && !self.leads(around))
+    }
+
+    /// Answers a question of another node, or of this one.
+    pub fn answer(&mut self, around: &Surroundings, question: Question) -> Answer {
+        let will_promise = self.will_promise(around, &question);
+        match question {
+            Question::Hello(report) => self.hear(around, report),
+            Question::Fetch => {
+                if let Some(committed) = around.log.committed() {
+                    let report = self.report(around);
+                    return Answer::Map { report, committed };
+                }
+            }
+            Question::Prepare { ballot, .. } if will_promise => {
+                (self.pledge.promised, self.promised_at) = (Some(ballot), around.now);
+                self.pause(around.now);
+                return Answer::Promise(Promise {
+                    ballot,
+                    voter: self.pledge.voter.clone(),
+                    process: around.process,
+                    log: around.log.whole(),
+                    accepted: self.pledge.accepted.clone(),
+                });
+            }
+            Question::Accept(proposed) if self.pledge.promised == Some(proposed.ballot) => {
+                let ballot = proposed.ballot;
+                self.pledge.accepted = Some(proposed);
+                self.pause(around.now);
+                return Answer::Accepted(ballot);
+            }
+            Question::Begin(ballot) => {
+                let accepted = (self.pledge.accepted).take_if(|accepted| accepted.ballot == ballot);
+                if let Some(Proposed { plan, .. }) = accepted {
+                    let succession = match self.pledge.lineage {
+                        None => Succession::First,
+                        Some(_) => Succession::Descendant,
+                    };
+                    let Plan { lineage, first } = Plan::clone(&plan);
+                    self.adopt(around, lineage, first, succession);
+                    return Answer::Begun(ballot);
+                }
+            }
+            Question::Prepare { .. } | Question::Accept(_) => {}
+        }
+        self.refusal(around)
+    }
+
+    /// Returns the answer that promises nothing.
+    pub fn refusal(&self, around: &Surroundings) -> Answer {
+        Answer::Report(self.report(around))
+    }
+
+    fn pause(&mut self, now: Duration) {
+        let round = self.pledge.promised.map_or(1, |ballot| ballot.round);
+        let pause = BALLOT_PAUSE * u32::try_from(round).unwrap_or(u32::MAX).min(PAUSES_MAX);
+        self.paused_until = now + pause.mul_f64(self.rng.random_range(1.0..2.0));
+    }
+
+    // ---- following others ------------------------------------------------------------------------
+
+    fn hear(&mut self, around: &Surroundings, report: Report) {
+        let (node, now) = (report.voter.node.clone(), around.now);
+        // Gossip decides who belongs to the cluster, and has the addresses.
+        if around.live.binary_search(&node).is_err() {
+            return;
+        }
+        let is_fetching = self.fetched_at.is_some_and(|at| now < at + FETCH_TIMEOUT);
+        if !is_fetching && succession(&self.report(around), &report, around.unix_ms).is_some() {
+            self.fetched_at = Some(now);
+            self.ask(node.clone(), Question::Fetch);
+        }
+        // Right after the promise, a coordinator may not have noticed yet that this has ended its majority.
+        let is_working = report.leads && now >= self.promised_at + ELECTION;
+        if is_working && self.pledge.promised.is_some() && report.map_id() == self.map_id() {
+            self.become_new_voter(around.unix_ms);
+        }
+        let is_outbid = |attempt: &mut Attempt| {
+            attempt.phase != Phase::Begin && report.promised > Some(attempt.ballot)
+        };
+        if report.map_id() == self.map_id() && self.attempt.take_if(is_outbid).is_some() {
+            self.pause(now);
+        }
+        self.heard.insert(node, Heard { report, at: now });
+    }
+
+    fn adopt(
+        &mut self,
+        around: &Surroundings,
+        lineage: Lineage,
+        snapshot: MapSnapshot,
+        succession: Succession,
+    ) {
+        if succession == Succession::Rival {
+            // This node may have been in that generation before, and has dropped its log since.
+            self.become_new_voter(around.unix_ms);
+        }
+        self.pledge.lineage = Some(lineage);
+        (self.pledge.promised, self.pledge.accepted) = (None, None);
+        (self.settled_at, self.has_had_coordinator) = (around.now, false);
+        (self.majority_since, self.due_since) = (None, None);
+        self.greeted_at.clear();
+        (self.attempt).take_if(|attempt| attempt.phase != Phase::Begin);
+        self.outputs.push(Output::Adopt {
+            snapshot,
+            succession,
+        });
+    }
+
+    /// Takes the answer of a node to a question of this one.
+    pub fn take_answer(&mut self, around: &Surroundings, node: &NodeId, answer: Answer) {
+        match answer {
+            Answer::Report(report) => self.hear(around, report),
+            Answer::Map { report, committed } => {
+                self.fetched_at = None;
+                // Either node may have changed since the question.
+                let succession = succession(&self.report(around), &report, around.unix_ms);
+                if let Some((succession, map)) = succession.zip(report.map.clone()) {
+                    self.adopt(around, map.lineage, committed, succession);
+                    let at = around.now;
+                    self.heard.insert(node.clone(), Heard { report, at });
+                }
+            }
+            Answer::Promise(promise) => {
+                if let Some(attempt) = &mut self.attempt
+                    && attempt.phase == Phase::Prepare
+                    && attempt.ballot == promise.ballot
+                    && attempt.awaited.remove(node)
+                {
+                    attempt.promises.push(promise);
+                }
+            }
+            Answer::Accepted(ballot) => self.note(node, ballot, Phase::Accept),
+            Answer::Begun(ballot) => self.note(node, ballot, Phase::Begin),
+        }
+    }
+
+    /// Notes that a node has answered in a phase of this node's ballot.
+    fn note(&mut self, node: &NodeId, ballot: Ballot, phase: Phase) {
+        if let Some(attempt) = &mut self.attempt
+            && (attempt.ballot, attempt.phase) == (ballot, phase)
+        {
+            attempt.awaited.remove(node);
+        }
+    }
+
+    // ---- searching and founding ------------------------------------------------------------------
+
+    /// Does what is due. Call it after each question, answer and change of the surroundings, and on a tick.
+    pub fn poll(&mut self, around: &Surroundings) {
+        let now = around.now;
+        let is_live = |node: &NodeId| around.live.binary_search(node).is_ok();
+        (self.heard).retain(|node, heard| now < heard.at + REPORT_LIFE && is_live(node));
+        self.greeted_at.retain(|node, _| is_live(node));
+        if around.has_coordinator {
+            (self.settled_at, self.has_had_coordinator) = (now, true);
+        }
+        if now >= self.forced_until {
+            self.forced.clear();
+        }
+        self.greet(around);
+        match self.attempt.take() {
+            Some(attempt) => self.attempt = self.advance(around, attempt),
+            None => self.consider_ballot(around),
+        }
+    }
+
+    fn neighbours<'a>(
+        &self,
+        around: &Surroundings<'a>,
+    ) -> impl Iterator<Item = &'a NodeId> + use<'a> {
+        let lower = (around.live).partition_point(|node| *node < self.pledge.voter.node);
+        let (lower, higher) = around.live.split_at(lower);
+        higher.iter().chain(lower).take(NEIGHBOURS)
+    }
+
+    fn greet(&mut self, around: &Surroundings) {
+        let searched = around.now.saturating_sub(self.settled_at);
+        let mut nodes = around.strangers.to_vec();
+        if !around.has_coordinator {
+            let best = self.best_head(around);
+            let voters = best.map(|head| head.electorate.voting_nodes());
+            let is_voter = |voters: &Vec<NodeId>| voters.contains(&self.pledge.voter.node);
+            let is_patient = self.has_had_coordinator && searched < ELECTION;
+            if !is_patient {
+                nodes.extend(self.neighbours(around).cloned());
+            }
+            match voters {
+                None => nodes.extend(around.seeds.iter().flatten().cloned()),
+                Some(voters) if !is_patient || is_voter(&voters) => nodes.extend(voters),
+                Some(_) => {}
+            }
+        }
+        let interval = Duration::from_millis(match searched.as_secs() {
+            _ if around.has_coordinator => 500,
+            0 => 100,
+            1..5 => 250,
+            _ => 1000,
+        });
+        for node in nodes {
+            let is_due = (self.greeted_at.get(&node)).is_none_or(|at| around.now >= *at + interval);
+            if is_due && around.live.binary_search(&node).is_ok() {
+                self.greeted_at.insert(node.clone(), around.now);
+                self.ask(node, Question::Hello(self.report(around)));
+            }
+        }
+    }
+
+    /// Returns the end of the best log of this generation that this node has heard of.
+    fn best_head(&self, around: &Surroundings) -> Option<Head> {
+        let others = self.fellows().filter_map(|heard| heard.report.map.as_ref());
+        let heads = others.map(|map| map.head.clone()).chain(around.log.head());
+        heads.max_by(|one, other| one.position.cmp(&other.position))
+    }
+
+    /// Returns who would take part in a ballot, or `TooFew` if none is needed.
+    fn turnout(&self, around: &Surroundings) -> Turnout {
+        let own = self.report(around);
+        let reports = || self.fellows().map(|heard| &heard.report).chain([&own]);
+        if reports().any(|report| report.leads) {
+            return Turnout::TooFew;
+        }
+        let all = reports().map(|report| Participant {
+            voter: &report.voter,
+            process: report.process,
+        });
+        let participants = Participants::new(all, &self.forced);
+        let Some(Head { electorate, .. }) = self.best_head(around) else {
+            let has_met = around.live.len() + 1 >= self.min_members;
+            let has_asked = (self.neighbours(around)).all(|node| self.heard.contains_key(node));
+            let knows_map = self.heard.values().any(|heard| heard.report.map.is_some());
+            if !has_met || !has_asked || knows_map {
+                return Turnout::TooFew;
+            }
+            return participants.among_seeds(around.seeds);
+        };
+        let still_votes = |voter: &Voter| {
+            reports().any(|report| report.voter == *voter && report.promised.is_none())
+        };
+        match participants.among_voters(&electorate) {
+            // Raft will elect a coordinator.
+            _ if electorate.has_majority(still_votes) => Turnout::TooFew,
+            // It has one, among the voters that this node cannot reach.
+            Turnout::Majority if reports().any(|report| report.has_coordinator) => Turnout::TooFew,
+            turnout => turnout,
+        }
+    }
+
+    fn consider_ballot(&mut self, around: &Surroundings) {
+        let (now, turnout) = (around.now, self.turnout(around));
+        if turnout == Turnout::TooFew {
+            (self.majority_since, self.due_since) = (None, None);
+            return;
+        }
+        let majority_since = *self.majority_since.get_or_insert(now);
+        if turnout == Turnout::Majority && now < majority_since + PATIENCE {
+            self.due_since = None;
+            return;
+        }
+        let me = &self.pledge.voter.node;
+        let fellows = self.fellows().map(|heard| &heard.report.voter.node);
+        let nodes: BTreeSet<NodeId> = fellows.chain([me]).cloned().collect();
+        let before_me = nodes.iter().take(5).take_while(|node| *node != me);
+        let delay: Duration = before_me.map(|_| TURN).sum();
+        if now < (*self.due_since.get_or_insert(now) + delay).max(self.paused_until) {
+            return;
+        }
+        let promised = self.fellows().map(|heard| heard.report.promised);
+        let highest = promised.chain([self.pledge.promised]).max().flatten();
+        let ballot = Ballot {
+            round: highest.map_or(1, |ballot| ballot.round + 1),
+            name: self.rng.random(),
+        };
+        let parent = self.map_id();
+        let mut attempt = Attempt {
+            ballot,
+            phase: Phase::Prepare,
+            awaited: nodes,
+            promises: Vec::new(),
+            deadline: now + PHASE_TIMEOUT,
+        };
+        self.ask_all(now, &mut attempt, &Question::Prepare { parent, ballot });
+        self.attempt = Some(attempt);
+    }
+
+    /// Begins a phase.
+    fn ask_all(&mut self, now: Duration, attempt: &mut Attempt, question: &Question) {
+        attempt.deadline = now + PHASE_TIMEOUT;
+        for node in &attempt.awaited {
+            self.ask(node.clone(), question.clone());
+        }
+    }
+
+    /// Goes on with a ballot. Returns it unless it has ended.
+    fn advance(&mut self, around: &Surroundings, mut attempt: Attempt) -> Option<Attempt> {
+        let (now, ballot) = (around.now, attempt.ballot);
+        let is_complete = attempt.awaited.is_empty();
+        if attempt.phase == Phase::Begin {
+            let has_begun = |voter: &Voter| !attempt.awaited.contains(&voter.node);
+            let electorate = around.log.head().map(|head| head.electorate);
+            if has_begun(&self.pledge.voter) && electorate?.has_majority(has_begun) {
+                self.outputs.push(Output::Campaign);
+                return None;
+            }
+        }
+        if !is_complete && now < attempt.deadline {
+            return Some(attempt);
+        }
+        self.pause(now);
+        let question = match attempt.phase {
+            Phase::Prepare => {
+                let founder = Founder {
+                    node: &self.pledge.voter.node,
+                    parent: self.pledge.lineage.as_ref(),
+                    seeds: around.seeds,
+                    forced: &self.forced,
+                    unix_ms: around.unix_ms,
+                };
+                let plan = quorum::plan(&founder, &attempt.promises)?;
+                attempt.phase = Phase::Accept;
+                Question::Accept(Proposed { ballot, plan })
+            }
+            Phase::Accept if is_complete => {
+                attempt.phase = Phase::Begin;
+                Question::Begin(ballot)
+            }
+            Phase::Accept | Phase::Begin => return None,
+        };
+        let promisers = attempt.promises.iter();
+        attempt.awaited = (promisers.map(|promise| promise.voter.node.clone())).collect();
+        self.ask_all(now, &mut attempt, &question);
+        Some(attempt)
+    }
+}

@@ -1,0 +1,182 @@
+//! The records about members, and what they do to the map. Each function returns `None` if it has changed nothing.
+
+use std::fmt;
+use std::time::Duration;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{Holder, MapMember, PartitionMap, Place, Stamp, Token};
+use crate::id::{Generation, NodeId};
+
+/// Most members of a map. A further node cannot join until one is removed.
+pub const MEMBERS_MAX: usize = 1024;
+
+/// The request of a process to be the member with its `--id`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Join {
+    pub node: NodeId,
+    pub process: Generation,
+    pub token: Token,
+    /// The earlier processes of the data directory whose copies this one has completely.
+    pub inherited: Vec<Token>,
+    pub place: Place,
+    pub has_disk: bool,
+    pub had_copies: bool,
+    /// The map that the process had when it made this record.
+    pub seen: Stamp,
+}
+
+/// Why a member is removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Removal {
+    /// It has asked for that at the end of its drain, so it has stopped serving.
+    Drained,
+    /// It has been absent for `--max-absence`.
+    Absent,
+    /// An operator has asked for that.
+    Ordered,
+}
+
+/// What a record has done to a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberChange {
+    /// The node was no member before.
+    Added,
+    /// The same process has joined again, as it must after a founding.
+    Rejoined,
+    /// A later process has joined as the same holder.
+    Restarted,
+    /// A process has joined as a new holder, so this one is gone.
+    Replaced {
+        gone: Holder,
+    },
+    Leaving,
+    Removed {
+        gone: Holder,
+        reason: Removal,
+    },
+    /// The member has been absent for so long.
+    Absent(Duration),
+    /// The member is no longer absent.
+    Back,
+}
+
+impl fmt::Display for MemberChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Added => "has joined",
+            Self::Rejoined => "has joined this generation of the map",
+            Self::Restarted => "was started again, and has all its copies",
+            Self::Replaced { .. } => "has joined as a new holder, because it may lack copies",
+            Self::Leaving => "is leaving",
+            Self::Removed { reason, .. } => match reason {
+                Removal::Drained => "has left at the end of its drain",
+                Removal::Absent => "is removed, because it was absent for --max-absence",
+                Removal::Ordered => "is removed by an operator",
+            },
+            Self::Absent(time) => return write!(f, "has been absent for {}s", time.as_secs()),
+            Self::Back => "is back",
+        })
+    }
+}
+
+pub(super) fn join(map: &mut PartitionMap, join: &Join) -> Option<MemberChange> {
+    let (before, index) = (map.members.get(&join.node), map.stamp.index);
+    // A late record would bring back a process that has since been replaced or removed.
+    let version = before.map_or(map.last_removal, |member| member.version);
+    if join.seen.map != map.stamp.map || join.seen.index < version {
+        return None;
+    }
+    // The index is a part of the number, so that a holder that is gone never returns, even if its process does.
+    let new_holder = Holder(xxh3_64_with_seed(&index.to_le_bytes(), join.token.0));
+    let (holder, change) = match before {
+        None if map.members.len() >= MEMBERS_MAX => return None,
+        None => (new_holder, MemberChange::Added),
+        Some(member) if member.token == join.token => {
+            if member.has_joined && member.process >= join.process {
+                return None;
+            }
+            (member.holder, MemberChange::Rejoined)
+        }
+        // The token proves that this process is the later one, even if the clock was set back.
+        Some(member) if join.inherited.contains(&member.token) => {
+            (member.holder, MemberChange::Restarted)
+        }
+        // So does the place, in which only one process can run.
+        Some(member) if join.process < member.process && !join.place.excludes(&member.place) => {
+            return None;
+        }
+        Some(member) => {
+            if !join.place.excludes(&member.place) {
+                map.awaits_leases = Some(index);
+            }
+            let gone = member.holder;
+            (new_holder, MemberChange::Replaced { gone })
+        }
+    };
+    let member = MapMember {
+        process: join.process,
+        holder,
+        has_disk: join.has_disk,
+        had_copies: join.had_copies,
+        is_leaving: before.is_some_and(|member| member.token == join.token && member.is_leaving),
+        has_joined: true,
+        token: join.token,
+        place: join.place.clone(),
+        absent: Duration::ZERO,
+        version: index,
+    };
+    map.members.insert(join.node.clone(), member);
+    Some(change)
+}
+
+/// Returns a member, unless it has changed since a record was made for this version.
+fn unchanged<'a>(
+    map: &'a mut PartitionMap,
+    node: &NodeId,
+    version: u64,
+) -> Option<&'a mut MapMember> {
+    let member = map.members.get_mut(node);
+    member.filter(|member| member.version == version)
+}
+
+pub(super) fn leave(map: &mut PartitionMap, node: &NodeId, version: u64) -> Option<MemberChange> {
+    let index = map.stamp.index;
+    let member = unchanged(map, node, version).filter(|member| !member.is_leaving)?;
+    (member.is_leaving, member.version) = (true, index);
+    Some(MemberChange::Leaving)
+}
+
+pub(super) fn remove(
+    map: &mut PartitionMap,
+    node: &NodeId,
+    version: u64,
+    reason: Removal,
+) -> Option<MemberChange> {
+    let gone = unchanged(map, node, version)?.holder;
+    if reason != Removal::Drained {
+        map.awaits_leases = Some(map.stamp.index);
+    } else if !map.goes_on_without(node) || map.entries.names(gone) {
+        // All nodes drain and expect each other back, or too few stay to do without the copies of this one.
+        return None;
+    }
+    map.members.remove(node);
+    map.last_removal = map.stamp.index;
+    Some(MemberChange::Removed { gone, reason })
+}
+
+pub(super) fn note_absence(
+    map: &mut PartitionMap,
+    node: &NodeId,
+    version: u64,
+    absent: Duration,
+) -> Option<MemberChange> {
+    let index = map.stamp.index;
+    let member = unchanged(map, node, version).filter(|member| member.absent != absent)?;
+    (member.absent, member.version) = (absent, index);
+    Some(if absent.is_zero() {
+        MemberChange::Back
+    } else {
+        MemberChange::Absent(absent)
+    })
+}

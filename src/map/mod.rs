@@ -1,0 +1,245 @@
+//! The partition map: what a majority of the nodes has agreed on. `docs/replication.md` has the rules.
+//!
+//! The map changes only by [`Record`]s, which all nodes apply in the same order. A node *submits* a record, and repeats that
+//! until its own map shows the result. So a record may come late, twice or never, and each one names the state that it is
+//! meant for. Who orders the records is not known here: in a node it is Raft, and in a simulation a list.
+//!
+//! | | |
+//! | --- | --- |
+//! | `members` | the records about members, and what they do to the map |
+//! | `entries` | what the map says about each partition, and how that changes |
+//! | `applicant` | which of these records a process submits about itself |
+//! | `coordinator`, `elections` | which records the coordinator submits |
+//! | `voters` | who keeps the log of the records, and which of these nodes vote |
+//! | `founding` | how a node finds a map, or founds one |
+
+mod applicant;
+mod coordinator;
+mod elections;
+mod entries;
+#[cfg(test)]
+pub(crate) mod fixture;
+pub mod founding;
+mod members;
+#[cfg(test)]
+pub(crate) mod tests;
+pub mod voters;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use self::applicant::{Applicant, Place, TOKENS_MAX};
+pub use self::coordinator::{Coordinator, LEASE, LEASES_OVER};
+pub use self::entries::{
+    Entries, Entry, EntryChange, EntryChangeKind, EntryChanges, NamedCopy, Owner, ProposedCopy,
+    Reason, Summary,
+};
+pub use self::members::{Join, MEMBERS_MAX, MemberChange, Removal};
+use crate::id::{Generation, NodeId};
+
+/// Names one generation of the map. Each founding begins one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct MapId {
+    /// 1 for a new cluster, and one more with each later founding. 0 before a node knows a map.
+    pub generation: u32,
+    /// A random number. It tells apart two clusters with one name.
+    pub name: u64,
+}
+
+/// How much of a map a node has seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub struct Stamp {
+    pub map: MapId,
+    /// Number of records that were applied, in this generation and those before it.
+    pub index: u64,
+}
+
+/// What the map names in place of a node: one process without a disk, or an intact data directory. A random number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Holder(pub u64);
+
+/// A random number by which the map knows one process. A data directory has those of its last processes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Token(pub u64);
+
+/// A node that belongs to the cluster, whether it lives or not.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
+pub struct MapMember {
+    /// The start of the last process that has joined, as gossip has it.
+    pub process: Generation,
+    pub holder: Holder,
+    pub has_disk: bool,
+    /// The process had copies of partitions when it joined.
+    pub had_copies: bool,
+    /// The process drains, and no longer counts for `--min-copies auto`.
+    pub is_leaving: bool,
+    /// The process has joined this generation of the map, and not only an earlier one.
+    pub has_joined: bool,
+    pub token: Token,
+    /// Where the process runs.
+    pub place: Place,
+    /// For how long coordinators have missed the process, as far as they have recorded it.
+    pub absent: Duration,
+    /// The index of the last record that has changed this member. A record that was made before that is late.
+    pub version: u64,
+}
+
+/// A change of the map.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Record {
+    /// A process becomes the member with its `--id`.
+    Join(Join),
+    /// A member has begun to drain.
+    Leaving { node: NodeId, version: u64 },
+    /// A member no longer belongs to the cluster, and its holder is gone.
+    Remove {
+        node: NodeId,
+        version: u64,
+        reason: Removal,
+    },
+    /// A member has been absent for so long, or is back if the time is zero. The next coordinator counts on from there.
+    Absence {
+        node: NodeId,
+        version: u64,
+        absent: Duration,
+    },
+    /// No holder that was gone at this value of [`PartitionMap::awaits_leases`] can still have a lease.
+    LeasesOver { index: u64 },
+    /// The elections of the coordinator, or the proposals of an owner.
+    Entries(EntryChanges),
+}
+
+/// What a record has changed. Its text is the line of the log.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Change {
+    Member { node: NodeId, change: MemberChange },
+    LeasesOver,
+    Entries(Summary),
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Member { node, change } => write!(f, "{node} {change}"),
+            Self::Entries(summary) => summary.fmt(f),
+            Self::LeasesOver => f.write_str("the leases of all former holders have ended"),
+        }
+    }
+}
+
+/// The agreed state of a cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct PartitionMap {
+    pub stamp: Stamp,
+    /// The name of the first generation. All generations that descend from it have the same one.
+    pub cluster: u64,
+    /// A holder that no member has is *gone*.
+    pub members: BTreeMap<NodeId, MapMember>,
+    /// The index of the last record by which a holder is gone that may still run under a lease; `None` when all such leases are over.
+    pub awaits_leases: Option<u64>,
+    /// The index of the last record that has removed a member. It stands for the version of each node that is no member.
+    pub last_removal: u64,
+    pub entries: Entries,
+}
+
+impl PartitionMap {
+    /// Returns the first map of a new cluster. It has no members: each process joins by a record.
+    pub fn founded(name: u64) -> Self {
+        let map = MapId {
+            generation: 1,
+            name,
+        };
+        Self {
+            stamp: Stamp { map, index: 0 },
+            cluster: name,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the first map of the generation `id`, which is founded from this map. Without `is_exact`, this map may lack
+    /// records that its generation has committed.
+    #[must_use]
+    pub fn refounded(&self, id: MapId, is_exact: bool) -> Self {
+        let mut map = self.clone();
+        let index = self.stamp.index + 1;
+        map.stamp = Stamp { map: id, index };
+        for member in map.members.values_mut() {
+            (member.has_joined, member.version) = (false, index);
+        }
+        map.entries = self.entries.refounded(map.stamp, is_exact);
+        if !is_exact && self.members.len() > 1 {
+            // The forgotten records may have named holders that this map does not know. A node that was alone takes no part in
+            // this founding unless its last process has ended.
+            map.awaits_leases = Some(index);
+        }
+        map
+    }
+
+    /// Applies the next record. Returns `None` if it is late or repeated, and so has changed nothing but the index.
+    pub fn apply(&mut self, record: &Record) -> Option<Change> {
+        self.stamp.index += 1;
+        let (node, change) = match record {
+            Record::Join(join) => (&join.node, members::join(self, join)),
+            Record::Leaving { node, version } => (node, members::leave(self, node, *version)),
+            Record::Remove {
+                node,
+                version,
+                reason,
+            } => (node, members::remove(self, node, *version, *reason)),
+            Record::Absence {
+                node,
+                version,
+                absent,
+            } => (node, members::note_absence(self, node, *version, *absent)),
+            Record::Entries(changes) => {
+                let circumstances = entries::Circumstances {
+                    stamp: self.stamp,
+                    members: &self.members,
+                    awaits_leases: self.awaits_leases.is_some(),
+                };
+                let summary = self.entries.apply(circumstances, changes);
+                return (summary != Summary::default()).then_some(Change::Entries(summary));
+            }
+            Record::LeasesOver { index } => {
+                let awaited = self.awaits_leases.take_if(|awaited| awaited == index);
+                return awaited.map(|_| Change::LeasesOver);
+            }
+        };
+        let node = node.clone();
+        change.map(|change| Change::Member { node, change })
+    }
+
+    /// Returns the record that removes a member of this map.
+    pub fn removal(&self, node: &NodeId, reason: Removal) -> Option<Record> {
+        self.members.get(node).map(|member| Record::Remove {
+            node: node.clone(),
+            version: member.version,
+            reason,
+        })
+    }
+
+    /// Returns true if the cluster goes on without `node`: another member has joined, and does not drain.
+    pub fn goes_on_without(&self, node: &NodeId) -> bool {
+        let mut others = self.members.iter().filter(|(id, _)| *id != node);
+        others.any(|(_, member)| member.has_joined && !member.is_leaving)
+    }
+}
+
+/// What one node knows of the map, and of its own place in it.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Standing {
+    pub map: Arc<PartitionMap>,
+    /// This node's holder, once this process has joined this generation of the map.
+    pub holder: Option<Holder>,
+    /// The end of this node's lease, as time since the start of the node. Until then it counts as having a majority.
+    pub lease_until: Duration,
+    pub coordinator: Option<NodeId>,
+    /// Sorted.
+    pub voters: Vec<NodeId>,
+    /// How often this process has given up its map for one that does not descend from it. Its copies from before belong
+    /// to another history. [`PartitionMap::cluster`] does not always show that: two rivals may have a common ancestor.
+    pub maps_given_up: u32,
+}

@@ -1,0 +1,196 @@
+//! The nodes that keep the log of the map, and the choice of those that vote.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use crate::id::{Generation, NodeId, ZoneName};
+use crate::ring::zones::spread;
+
+/// Five voters survive the loss of two. More would make each decision slower.
+pub const VOTERS_MAX: usize = 5;
+
+/// One that may vote: a data directory, or a process without one. It never forgets how it has voted. A node that has
+/// forgotten that, or has renounced it, is a new voter.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Voter {
+    pub node: NodeId,
+    /// When it began, on the clock by which gossip orders processes.
+    pub since: Generation,
+    /// A random number, in case the clock repeats itself.
+    pub tag: u64,
+}
+
+impl fmt::Display for Voter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.node, self.since)
+    }
+}
+
+/// Who gets the log: Raft's membership.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Electorate {
+    /// One set of voters, or several during a change. A decision needs a majority of each.
+    pub sets: Vec<BTreeSet<Voter>>,
+    /// Those that get the log without a vote.
+    pub learners: BTreeSet<Voter>,
+}
+
+impl Electorate {
+    /// Returns the voters of all sets. One may come twice.
+    pub fn voters(&self) -> impl Iterator<Item = &Voter> {
+        self.sets.iter().flatten()
+    }
+
+    /// Returns the nodes of the voters, sorted.
+    pub fn voting_nodes(&self) -> Vec<NodeId> {
+        let nodes: BTreeSet<_> = self.voters().map(|voter| &voter.node).collect();
+        nodes.into_iter().cloned().collect()
+    }
+
+    /// Returns the nodes of the voters and the learners.
+    pub fn nodes(&self) -> BTreeSet<&NodeId> {
+        let all = self.voters().chain(&self.learners);
+        all.map(|voter| &voter.node).collect()
+    }
+
+    /// Returns true if the voters that meet a condition are a majority of each set.
+    pub fn has_majority(&self, counts: impl Fn(&Voter) -> bool) -> bool {
+        self.sets.iter().all(|set| is_majority(set, &counts))
+    }
+
+    /// Returns true if they are a majority of any set.
+    pub fn has_majority_of_a_set(&self, counts: impl Fn(&Voter) -> bool) -> bool {
+        self.sets.iter().any(|set| is_majority(set, &counts))
+    }
+}
+
+fn is_majority(set: &BTreeSet<Voter>, counts: impl Fn(&Voter) -> bool) -> bool {
+    2 * set.iter().filter(|voter| counts(voter)).count() > set.len()
+}
+
+/// A voter or a learner, as the coordinator sees it.
+#[derive(Debug, Clone)]
+pub struct Candidate {
+    pub voter: Voter,
+    pub zone: Option<ZoneName>,
+    pub health: Health,
+    pub prospect: Prospect,
+}
+
+/// Whether a candidate answers the coordinator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Health {
+    /// It has just answered, and has the log.
+    Answering,
+    /// It has not, but may only be slow.
+    Late,
+    Dead,
+}
+
+/// Whether a candidate stays in the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Prospect {
+    /// It has joined the map, and does not drain.
+    Stays,
+    /// It drains, or has not joined yet. It keeps a vote, but gets none.
+    Uncertain,
+    /// It has asked to give up its vote, or is dead and no member.
+    Retires,
+}
+
+/// Returns the next voters, or `None` if the `present` ones should stay. `candidates` has all of these, too.
+///
+/// A new set has only nodes that have just answered, because a change cannot be taken back until its set has committed it.
+pub fn choose_voters(
+    present: &BTreeSet<Voter>,
+    candidates: &[Candidate],
+) -> Option<BTreeSet<Voter>> {
+    let (voters, learners): (Vec<_>, Vec<_>) =
+        (candidates.iter()).partition(|candidate| present.contains(&candidate.voter));
+    let (retiring, mut order): (Vec<_>, Vec<_>) =
+        (voters.into_iter()).partition(|voter| voter.prospect == Prospect::Retires);
+    // On a busy machine, votes would otherwise go back and forth.
+    if order.iter().any(|voter| voter.health == Health::Late) {
+        return None;
+    }
+    // The voters come first, so that a learner replaces one only if that is better for the zones.
+    order.extend((learners.iter()).filter(|learner| learner.prospect == Prospect::Stays));
+    order.retain(|candidate| candidate.health == Health::Answering);
+    let mut in_zone = Vec::new();
+    // `spread` takes cubic time, and no zone can get more than all votes.
+    order.retain(|candidate| {
+        in_zone.push(&candidate.zone);
+        let same = in_zone.iter().filter(|zone| ***zone == candidate.zone);
+        same.count() <= VOTERS_MAX
+    });
+    spread(&mut order, 0, |candidate| candidate.zone.as_ref());
+    order.truncate(VOTERS_MAX);
+    let is_new = |candidate: &&Candidate| !present.contains(&candidate.voter);
+    // A dead voter does no harm until another node can take its place, and it may come back.
+    let is_needed = !retiring.is_empty() || order.iter().any(is_new);
+    // If all nodes drain, they expect each other back.
+    let has_future = (order.iter()).any(|candidate| candidate.prospect == Prospect::Stays);
+    let chosen = order.iter().map(|candidate| candidate.voter.clone());
+    (is_needed && has_future).then(|| chosen.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A name begins with its zone, or with `n`. After it, `?` is late, `+` dead, `~` uncertain and `!` retires.
+    fn candidate(text: &str) -> Candidate {
+        Candidate {
+            voter: Voter {
+                node: NodeId::new(&text[..2]).unwrap(),
+                since: Generation(1),
+                tag: 0,
+            },
+            zone: (!text.starts_with('n')).then(|| ZoneName::new(&text[..1]).unwrap()),
+            health: match text {
+                _ if text.contains('?') => Health::Late,
+                _ if text.contains('+') => Health::Dead,
+                _ => Health::Answering,
+            },
+            prospect: match text {
+                _ if text.contains('~') => Prospect::Uncertain,
+                _ if text.contains('!') => Prospect::Retires,
+                _ => Prospect::Stays,
+            },
+        }
+    }
+
+    fn next(voters: &str, learners: &str) -> String {
+        let read = |text: &str| text.split_whitespace().map(candidate).collect::<Vec<_>>();
+        let present = read(voters).into_iter().map(|candidate| candidate.voter);
+        let chosen = choose_voters(&present.collect(), &[read(learners), read(voters)].concat());
+        let names = chosen.iter().flatten().map(|voter| voter.node.as_str());
+        names.collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn up_to_five_members_that_answer_become_voters() {
+        assert_eq!(next("n7", "n1? n2+ n3~ n4"), "n4 n7");
+        assert_eq!(next("n7", "n1 n2 n3 n4 n5"), "n1 n2 n3 n4 n7");
+        assert_eq!(next("n2 n3 n4 n5 n6~", "n1"), "");
+    }
+
+    #[test]
+    fn a_dead_voter_goes_only_for_another_node_and_a_late_one_holds_up_changes() {
+        assert_eq!(next("n1 n2 n3+", ""), "");
+        assert_eq!(next("n1 n2 n3+", "n4"), "n1 n2 n4");
+        assert_eq!(next("n1 n2 n3?", "n4"), "");
+    }
+
+    #[test]
+    fn a_voter_retires_unless_all_drain() {
+        assert_eq!(next("n1! n2", ""), "n2");
+        assert_eq!(next("n1! n2~", ""), "");
+    }
+
+    #[test]
+    fn voters_are_spread_over_zones_and_then_stay() {
+        assert_eq!(next("a1 a2 a3 a4 a5", "a6 b1 b2 b3 c1"), "a1 a2 b1 b2 c1");
+        assert_eq!(next("a1 a2 b1 b2 c1", "a3 b3 c2"), "");
+    }
+}

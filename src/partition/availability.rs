@@ -1,0 +1,72 @@
+//! What one node can tell an operator about all partitions, from its map and its view alone.
+
+use std::collections::BTreeMap;
+
+use super::placement::Placement;
+use super::step::Holding;
+use crate::id::NodeId;
+use crate::map::{Entries, Entry};
+use crate::ring::view::View;
+
+/// Numbers of partitions.
+#[derive(Debug, Default)]
+pub struct Availability {
+    pub total: usize,
+    /// Those without a live owner that is in sync.
+    pub unavailable: usize,
+    /// For each member that does not take part, the unavailable ones that cannot go on without it or another such member.
+    pub waiting_for: BTreeMap<NodeId, usize>,
+    /// For each live member, the available ones that the ring gives it and in which it is not in sync yet.
+    pub copying: BTreeMap<NodeId, usize>,
+}
+
+impl Availability {
+    /// Counts the partitions. `placement` must be that of this view and of the map with these entries.
+    pub fn new(view: &View, placement: &Placement, entries: &Entries) -> Self {
+        let mut counts = Self::default();
+        let members = &placement.holders;
+        for partition in view.partitions.all() {
+            let entry = entries.of(partition);
+            counts.total += 1;
+            if !is_served(entry, members) {
+                counts.unavailable += 1;
+                for member in awaited(entry, members) {
+                    *counts.waiting_for.entry(member.node.clone()).or_default() += 1;
+                }
+                continue;
+            }
+            let wanted = placement.preference(view, partition);
+            for process in wanted.iter().take(placement.replicas) {
+                let member = members.iter().find(|member| member.process == *process);
+                if let Some(member) = member.filter(|member| !entry.is_in_sync(member.holder)) {
+                    *counts.copying.entry(member.node.clone()).or_default() += 1;
+                }
+            }
+        }
+        counts
+    }
+}
+
+fn is_served(entry: &Entry, members: &[Holding]) -> bool {
+    entry.owner.is_some_and(|owner| {
+        let is_owner = |member: &Holding| member.is_live && member.process == owner.process;
+        entry.is_in_sync(owner.holder) && members.iter().any(is_owner)
+    })
+}
+
+/// Returns the members for which an unavailable partition waits. There are none if it only waits for an election.
+fn awaited<'a>(entry: &Entry, members: &'a [Holding]) -> Vec<&'a Holding> {
+    let (live, away): (Vec<&Holding>, Vec<&Holding>) = (members.iter())
+        .filter(|member| entry.is_in_sync(member.holder))
+        .partition(|member| member.is_live);
+    if !live.is_empty() {
+        return Vec::new();
+    }
+    if !away.is_empty() {
+        return away;
+    }
+    // All in-sync copies are gone. The partition begins again once each node that may have a part of it has answered.
+    (members.iter())
+        .filter(|member| !member.is_live && entry.mentions(&member.node))
+        .collect()
+}

@@ -1,0 +1,312 @@
+//! The work of an owner that is not in sync: it finds out what is left of the partition, by rules 9 and 10 of `docs/replication.md`.
+//!
+//! Its epoch fences all copies that report to it. Then it does one of three things. It hands the partition to a node with a better
+//! copy. Or it completes its own copy from the operations of others, and proposes that as the only in-sync one. Or it waits.
+
+use std::collections::BTreeMap;
+
+use super::message::{Attempt, ReplicaMessage, Report};
+use super::orders::Orders;
+use super::replica::Replica;
+use super::step::{Holding, Members, Output, Step};
+use crate::map::{Entry, EntryChangeKind, Holder};
+use crate::store::{Branch, Millis, Offset, PartitionLog, Position, Process};
+
+/// Interval at which a member is asked again. A new connection triggers it at once.
+const REPEAT_MS: Millis = 1000;
+/// Time for which a member is waited for that the entry does not mention.
+const PATIENCE_MS: Millis = 4000;
+
+/// The question to one member.
+#[derive(Debug)]
+struct Question {
+    /// The first attempt whose answer counts. Later ones only repeat the question.
+    attempt: Attempt,
+    since: Millis,
+    asked: Option<Millis>,
+    report: Option<Report>,
+}
+
+impl Question {
+    fn new(now: Millis, attempt: Attempt) -> Self {
+        Self {
+            attempt,
+            since: now,
+            asked: None,
+            report: None,
+        }
+    }
+}
+
+/// One copy that is left.
+#[derive(Debug, Clone, Copy)]
+struct Found<'a> {
+    at: &'a Holding,
+    branch: &'a Branch,
+    is_former: bool,
+}
+
+/// What the reports allow.
+#[derive(Debug)]
+enum Verdict {
+    Wait,
+    /// This member has a better copy than this node.
+    HandOver(Holder),
+    /// This node goes on, from its present copy or from its former one.
+    GoOn {
+        from_former: bool,
+        is_loss: bool,
+    },
+}
+
+/// How far this node's disk has the rebuilt copy. That matters only under `--sync always`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum OnDisk {
+    No,
+    Awaited(Position),
+    Yes(Position),
+}
+
+/// The state of one attempt to rebuild a partition, for one epoch.
+#[derive(Debug)]
+pub(super) struct Rebuild {
+    questions: BTreeMap<Process, Question>,
+    on_disk: OnDisk,
+    /// The operations of others go to this node's former copy, which replaces the present one once the loss is decided.
+    extends_former: bool,
+}
+
+impl Rebuild {
+    /// Begins without a report. [`Self::advance`] has to follow.
+    pub(super) fn new() -> Self {
+        Self {
+            questions: BTreeMap::new(),
+            on_disk: OnDisk::No,
+            extends_former: false,
+        }
+    }
+
+    /// Asks a member again soon, unless it has answered.
+    pub(super) fn connected(&mut self, node: Process) {
+        if let Some(question) = self.questions.get_mut(&node) {
+            question.asked = None;
+        }
+    }
+
+    /// Takes a member's answer.
+    pub(super) fn handle_report(&mut self, from: Process, report: Report) {
+        let question = self.questions.get_mut(&from);
+        if let Some(question) = question.filter(|question| report.attempt >= question.attempt) {
+            question.report = Some(report);
+        }
+    }
+
+    /// See [`super::Partition::written`].
+    pub(super) fn written(&mut self, through: Position) {
+        if self.on_disk == OnDisk::Awaited(through) {
+            self.on_disk = OnDisk::Yes(through);
+        }
+    }
+
+    /// Does what has become possible. Returns what this node proposes, once it knows.
+    pub(super) fn advance<T>(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        replica: &mut Replica,
+    ) -> Option<EntryChangeKind> {
+        self.ask(step, entry, orders, replica);
+        let own = replica.report(0, Offset::MAX);
+        let (from_former, is_loss) = match self.judge(step, entry, &own) {
+            Verdict::Wait => return None,
+            Verdict::HandOver(to) => return Some(EntryChangeKind::HandOver(to)),
+            Verdict::GoOn {
+                from_former,
+                is_loss,
+            } => (from_former, is_loss),
+        };
+        // Without a loss only a stand-in's operations may be taken. Those of another copy could contradict them.
+        let is_source = |holder| is_loss || entry.names(holder);
+        if let Some(former) = replica.former.as_mut().filter(|_| from_former) {
+            // The present copy goes only together with the operations that it gives to the former one.
+            let is_taken = step.me.is_some_and(is_source) && is_continued(former, &own);
+            if let Some(copy) = replica.copy.as_ref().filter(|_| is_taken) {
+                let kept: Vec<_> = copy.kept_after(former.end()).cloned().collect();
+                former.continue_with(step.now, copy.history(), &kept);
+            }
+            // Until the map has the loss, the present copy may be a stand-in. A former one in its place would pass for that
+            // stand-in by rule 9, and the loss would go unmarked.
+            if !is_loss {
+                replica.copy = replica.former.take();
+            }
+        }
+        self.extends_former = from_former && is_loss;
+        let sources = step.others().filter(|member| is_source(member.holder));
+        let sources: Vec<Process> = sources.map(|member| member.process).collect();
+        if let Some(copy) = self.chosen(replica)
+            && !self.take_operations(step.now, copy, &sources)
+        {
+            self.ask(step, entry, orders, replica);
+            return None;
+        }
+        let end = Position {
+            epoch: entry.epoch,
+            offset: self.chosen(replica).map_or(0, |copy| copy.end()),
+        };
+        // After a crash this node would be the same holder, and the only one in sync.
+        let is_strict = replica
+            .journal
+            .as_ref()
+            .is_some_and(|(journal, _)| journal.is_strict);
+        if is_strict && end.offset > 0 && self.on_disk != OnDisk::Yes(end) {
+            if std::mem::replace(&mut self.on_disk, OnDisk::Awaited(end)) != OnDisk::Awaited(end) {
+                step.out.push(Output::AwaitDisk(end));
+            }
+            return None;
+        }
+        Some(EntryChangeKind::Rebuilt { is_loss })
+    }
+
+    /// Returns the copy from which this node would go on.
+    fn chosen<'a>(&self, replica: &'a mut Replica) -> Option<&'a mut PartitionLog> {
+        if self.extends_former {
+            replica.former.as_deref_mut()
+        } else {
+            replica.copy.as_deref_mut()
+        }
+    }
+
+    /// Asks the live members that may have a copy and have not answered.
+    fn ask<T>(
+        &mut self,
+        step: &mut Step<'_, T>,
+        entry: &Entry,
+        orders: &mut Orders,
+        replica: &mut Replica,
+    ) {
+        let (now, after) = (step.now, self.chosen(replica).map_or(0, |copy| copy.end()));
+        self.questions.retain(|node, _| step.is_live(*node));
+        for member in step.others().filter(|member| may_have_copy(entry, member)) {
+            let question = self
+                .questions
+                .entry(member.process)
+                .or_insert(Question::new(now, orders.upcoming()));
+            if question.report.is_none()
+                && question.asked.is_none_or(|asked| now >= asked + REPEAT_MS)
+            {
+                question.asked = Some(now);
+                let order = orders.next(step, entry.epoch);
+                step.send(member.process, ReplicaMessage::Query { order, after });
+            }
+        }
+    }
+
+    /// Applies the operations of the source that continues a copy furthest. Returns false if it has more, and has to be asked again.
+    fn take_operations(
+        &mut self,
+        now: Millis,
+        copy: &mut PartitionLog,
+        sources: &[Process],
+    ) -> bool {
+        let continuing = sources.iter().filter_map(|node| {
+            let report = self.questions.get(node)?.report.as_ref()?;
+            let history = &report.copy.as_ref()?.history;
+            is_continued(copy, report).then_some((*node, report, history))
+        });
+        let best = continuing.max_by_key(|(.., history)| history.position(history.end()));
+        let Some((node, report, history)) = best else {
+            return true;
+        };
+        copy.continue_with(now, history, &report.operations);
+        let has_all = copy.end() == history.end();
+        if !has_all {
+            self.questions
+                .insert(node, Question::new(now, report.attempt + 1));
+        }
+        has_all
+    }
+
+    /// Decides from the reports so far. `own` describes the copies of this node.
+    fn judge(&self, members: &Members<'_>, entry: &Entry, own: &Report) -> Verdict {
+        let report_of = |member: &Holding| match self.questions.get(&member.process) {
+            _ if Some(member.holder) == members.me => Some(own),
+            question => question?.report.as_ref(),
+        };
+        let reports = members
+            .holders
+            .iter()
+            .filter_map(|member| Some((member, report_of(member)?)));
+        let found = reports.clone().flat_map(|(at, report)| {
+            let both = [(&report.copy, false), (&report.former, true)].into_iter();
+            both.filter_map(move |(branch, is_former)| {
+                let branch = branch.as_ref()?;
+                Some(Found {
+                    at,
+                    branch,
+                    is_former,
+                })
+            })
+        });
+        let is_own = |found: &Found<'_>| Some(found.at.holder) == members.me;
+        let verdict = |best: Option<Found<'_>>, is_loss| match best {
+            Some(found) if !is_own(&found) => Verdict::HandOver(found.at.holder),
+            _ => Verdict::GoOn {
+                from_former: best.is_some_and(|found| found.is_former),
+                is_loss,
+            },
+        };
+
+        // Rule 9: a whole copy and the operations of a stand-in are the whole partition.
+        let stand_ins = reports.filter(|(member, _)| entry.names(member.holder));
+        let is_enough = |found: &Found<'_>| {
+            // A former copy replaces the present one of its node. If that is a stand-in, it must lose nothing by that.
+            let is_witness = |member: &Holding| {
+                !entry.names(found.at.holder) || member.holder == found.at.holder
+            };
+            let mut stand_ins = stand_ins.clone().filter(|(member, _)| is_witness(member));
+            !found.branch.has_gap() && stand_ins.any(|(_, report)| reaches(found.branch, report))
+        };
+        let whole = found.clone().filter(is_enough);
+        if let Some(best) = whole.max_by_key(|found| (is_own(found), !found.is_former)) {
+            return verdict(Some(best), false);
+        }
+
+        // Rule 10: only a decision loses data.
+        let is_awaited = |member: &Holding| match self.questions.get(&member.process) {
+            _ if report_of(member).is_some() => false,
+            _ if entry.mentions(&member.node) => true,
+            Some(question) => !members.is_silent(member.process, question.since, PATIENCE_MS),
+            None => false,
+        };
+        let may_return = |member: &Holding| entry.is_in_sync(member.holder) || is_awaited(member);
+        let best = found.max_by_key(|found| (found.branch.rank(), is_own(found), !found.is_former));
+        let is_loss = entry.has_past || best.is_some();
+        if members.holders.iter().any(may_return) || (is_loss && members.awaits_leases) {
+            return Verdict::Wait;
+        }
+        verdict(best, is_loss)
+    }
+}
+
+/// Returns false for a member that is known to have nothing of a partition. So a new cluster begins without questions.
+fn may_have_copy(entry: &Entry, member: &Holding) -> bool {
+    entry.has_past || member.had_copies
+}
+
+/// Returns true if a copy has all operations of the reported one, or can take them from it.
+fn reaches(branch: &Branch, report: &Report) -> bool {
+    let Some(other) = &report.copy else {
+        return false;
+    };
+    let can_take =
+        branch.history.is_prefix_of(&other.history) && report.kept_from <= branch.history.end();
+    can_take || other.history.is_prefix_of(&branch.history)
+}
+
+/// Returns true if the operations that the reported copy keeps continue this one.
+fn is_continued(copy: &PartitionLog, report: &Report) -> bool {
+    let other = report.copy.as_ref();
+    report.kept_from <= copy.end()
+        && other.is_some_and(|other| copy.history().is_prefix_of(&other.history))
+}

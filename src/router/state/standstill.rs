@@ -1,0 +1,86 @@
+//! Notices that this node has stood still: a stopped process, a paused machine, or control threads that did not get to run.
+//!
+//! A backend that gets no answer repeats its call at another node, and goes on. If this node carried out the first try when it
+//! wakes, it could undo what the backend has done since. The node cannot tell how long a call has waited in the kernel, so it
+//! refuses every call that may have.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use crate::runtime::clock::NodeClock;
+use crate::util::lock::locked;
+
+/// Time between two calls of [`Standstills::beat`].
+pub const BEAT: Duration = Duration::from_millis(50);
+/// A change must not begin so long after it was last known to be wanted, because its caller may have given up. It is the
+/// shortest standstill, and the time for which a change is valid on its way to the owner. Callers time out after seconds,
+/// and a busy machine delays a timer for much less.
+pub const DELAY_MAX: Duration = Duration::from_secs(2);
+/// Number of beats after a standstill, at least a second, in which the node reads the calls that have waited in the kernel.
+/// These are beats and not a time, because threads that are slow to read the calls are slow to beat as well.
+const BACKLOG_BEATS: u32 = 20;
+
+/// Both clocks of a node at one moment.
+#[derive(Debug, Clone, Copy)]
+struct Reading {
+    since_start: Duration,
+    unix_ms: u64,
+}
+
+impl Reading {
+    fn of(clock: &NodeClock) -> Self {
+        Self {
+            since_start: clock.since_start(),
+            unix_ms: clock.unix_ms(),
+        }
+    }
+
+    /// The monotonic clock may stop while a machine is suspended, so the wall clock counts too. If somebody sets that one
+    /// forward, the node refuses calls for a second without need.
+    fn since(self, earlier: Self) -> Duration {
+        let wall = Duration::from_millis(self.unix_ms.saturating_sub(earlier.unix_ms));
+        wall.max(self.since_start.saturating_sub(earlier.since_start))
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// `None` before the first beat. A router that nobody beats never stands still.
+    last_beat: Option<Reading>,
+    /// What is left of [`BACKLOG_BEATS`].
+    backlog_beats: u32,
+    /// The calls that were read up to this time may have waited through a standstill.
+    stale_until: Duration,
+}
+
+/// The standstills of a node. No other lock is taken under this one.
+#[derive(Debug, Default)]
+pub struct Standstills(Mutex<State>);
+
+impl Standstills {
+    /// Records that the node runs. Returns the length of the standstill that has just ended, if there was one.
+    pub fn beat(&self, clock: &NodeClock) -> Option<Duration> {
+        let mut state = locked(&self.0);
+        let now = Reading::of(clock);
+        let gap = now.since(state.last_beat.replace(now)?);
+        if gap >= DELAY_MAX {
+            state.backlog_beats = BACKLOG_BEATS;
+            return Some(gap);
+        }
+        if state.backlog_beats > 0 {
+            state.backlog_beats -= 1;
+            state.stale_until = now.since_start;
+        }
+        None
+    }
+
+    /// Returns whether a call that the node has read at `read_at` may have waited through a standstill, then or since.
+    pub fn is_stale(&self, clock: &NodeClock, read_at: Duration) -> bool {
+        let state = locked(&self.0);
+        // After a standstill the threads may get to a call before they get to the beat that is overdue.
+        let is_overdue = |beat| Reading::of(clock).since(beat) >= DELAY_MAX;
+        state.backlog_beats > 0
+            || read_at <= state.stale_until
+            || state.last_beat.is_some_and(is_overdue)
+    }
+}

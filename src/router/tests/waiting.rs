@@ -1,0 +1,160 @@
+//! Sessions, rooms and lists while their partitions wait. Here they do because the node has lost its majority.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use super::counting::message;
+use super::slow_readers::read;
+use super::{ManualClock, found, later, map_of, publish, session, starting_with};
+use crate::auth::login::Principal;
+use crate::error::{CloseCode, ErrorCode};
+use crate::id::{RoomName, StreamKey, UserId};
+use crate::map::Standing;
+use crate::protocol::conversation::RoomsQuery;
+use crate::protocol::{Join, JoinRoom, Qos, Recipient};
+use crate::router::{Recovery, Router, Session, SessionConfig};
+use crate::store::{Resume, SendCondition};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Node {
+    router: Router,
+    clock: Arc<ManualClock>,
+}
+
+impl Node {
+    fn new() -> Self {
+        let (router, clock) = starting_with(1 << 20);
+        found(&router);
+        later(&router, &clock, SECOND);
+        Self { router, clock }
+    }
+
+    fn run(&self, time: Duration) {
+        later(&self.router, &self.clock, time);
+    }
+
+    fn lose_majority(&self) {
+        let standing = self.router.topology().standing.clone();
+        self.router.apply_standing(Standing {
+            lease_until: Duration::ZERO,
+            ..standing
+        });
+        self.run(4 * SECOND);
+        assert!(self.router.is_cut_off());
+    }
+
+    fn regain_majority(&self) {
+        publish(map_of(&self.router), &[&self.router]);
+        self.run(4 * SECOND);
+    }
+
+    fn session(&self, name: &str) -> Arc<Session> {
+        session(&self.router, &user(name))
+    }
+
+    /// Returns the number of the last registration of a session.
+    fn nonce(&self, session: &Session) -> u64 {
+        let shard = self.router.shard(&session.inbox);
+        shard.directory.readers(&session.inbox)[0].nonce
+    }
+}
+
+fn user(name: &str) -> UserId {
+    UserId::new(name).unwrap()
+}
+
+fn to_bob() -> Recipient {
+    Recipient::Stream(StreamKey::Inbox(user("bob")))
+}
+
+/// Takes what was written to a session, and returns one field of each frame.
+fn fields(session: &Session, pointer: &str) -> Vec<Value> {
+    let field = |frame: &Value| frame.pointer(pointer).cloned().unwrap_or_default();
+    read(session).iter().map(field).collect()
+}
+
+#[test]
+fn a_node_that_loses_its_majority_closes_its_sessions_once() {
+    let node = Node::new();
+    let before = node.session("alice");
+    node.lose_majority();
+    let try_later = CloseCode::TryLater.number();
+    assert_eq!(before.outbox().close_code(), Some(try_later));
+    node.router.close(&before);
+    let after = node.session("alice");
+    node.run(5 * SECOND);
+    assert!(!after.outbox().is_held() && !after.outbox().is_closing());
+    assert_eq!(node.router.counters().sessions_cut_off.get(), 1);
+}
+
+#[test]
+fn a_session_whose_inbox_waits_gets_transient_messages_at_once_and_stored_ones_later() {
+    let node = Node::new();
+    let stored = message("stored", to_bob(), Qos::AtLeastOnce);
+    node.router.send(&node.session("alice"), &stored);
+    node.lose_majority();
+    let bob = node.session("bob");
+    assert_eq!(fields(&bob, "/epoch"), [Value::Null]);
+    let transient = message("transient", to_bob(), Qos::AtMostOnce);
+    node.router.send(&node.session("carol"), &transient);
+    let nonce = node.nonce(&bob);
+    node.run(5 * SECOND);
+    assert_eq!(node.nonce(&bob), nonce);
+    assert_eq!(fields(&bob, "/id"), ["transient"]);
+    node.regain_majority();
+    assert_eq!(fields(&bob, "/id"), ["stored"]);
+}
+
+#[test]
+fn a_session_that_has_waited_with_an_unknown_position_has_to_connect_again() {
+    for recovery in [Recovery::Partial, Recovery::AllOrNothing] {
+        let node = Node::new();
+        node.lose_majority();
+        let bob = node.router.open(SessionConfig {
+            principal: Principal::believed(user("bob")),
+            onward: Box::default(),
+            is_raw: false,
+            sees_clients: false,
+            needs_subscriptions: false,
+            resume: Resume::Unknown,
+            may_move: false,
+            room_positions: Vec::new(),
+            recovery,
+        });
+        assert_eq!(fields(&bob, "/recovered"), [Value::Null]);
+        node.regain_majority();
+        assert_eq!(bob.outbox().close_code(), Some(CloseCode::Restart.number()));
+    }
+}
+
+#[test]
+fn joins_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait() {
+    let node = Node::new();
+    node.lose_majority();
+    let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
+    assert_eq!(fields(&bob, "/type"), ["welcome"]);
+
+    let join = Join {
+        id: "j".into(),
+        rooms: vec![JoinRoom::new(room.clone(), None)],
+        single: true,
+        expires_at: None,
+        token_data: None,
+    };
+    let mut joining = node.router.begin_join(&bob, join).unwrap();
+    while node.router.join_next(&mut joining) {}
+    let mut send = message("m", Recipient::from(&room), Qos::AtMostOnce);
+    send.meta.condition = SendCondition::Writer;
+    node.router.send(&bob, &send);
+    let (done, mut listed) = oneshot::channel();
+    (node.router).list_rooms(user("bob"), RoomsQuery::default(), |page| {
+        _ = done.send(page.err().map(|refusal| refusal.code));
+    });
+    node.router.tick();
+    assert_eq!(fields(&bob, "/error/code"), ["unreachable"; 2]);
+    assert_eq!(listed.try_recv(), Ok(Some(ErrorCode::Unreachable)));
+}

@@ -1,0 +1,61 @@
+//! The last operations of a copy, which another copy may still need.
+//!
+//! A copy is a state, and cannot give up an operation. So a new owner makes copies equal by passing on what they lack, and for
+//! that each copy keeps the operations that it does not know to be committed. A copy with a gap also keeps the committed ones:
+//! together with a whole copy that reaches up to them, they are the whole partition.
+
+use std::collections::VecDeque;
+
+use super::history::Offset;
+use super::operation::Operation;
+
+/// Size up to which a copy with a gap keeps committed operations, in bytes. Beyond it the oldest go. Most of these bytes are
+/// texts, which the operations share with the copy's messages.
+const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Number of places that an empty list keeps. One call can change 1,000 members, and a node has thousands of copies.
+const IDLE_PLACES_MAX: usize = 8;
+
+/// An operation with its place in a history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KeptOperation {
+    /// Offset of the operation before this one.
+    pub before: Offset,
+    pub operation: Operation,
+}
+
+/// The operations at the end of a copy, without a gap between them. The windows of senders bound the uncommitted ones.
+#[derive(Debug, Default)]
+pub(super) struct Kept {
+    operations: VecDeque<KeptOperation>,
+    bytes: usize,
+    /// The last operation that is known to be committed.
+    pub committed: Offset,
+}
+
+impl Kept {
+    /// Adds the copy's newest operation.
+    pub fn push(&mut self, kept: KeptOperation) {
+        self.bytes += kept.operation.size();
+        self.operations.push_back(kept);
+    }
+
+    /// Returns the operations after an offset, as far as they are kept.
+    pub fn after(&self, offset: Offset) -> impl Iterator<Item = &KeptOperation> {
+        let first = self.operations.partition_point(|kept| kept.before < offset);
+        self.operations.range(first..)
+    }
+
+    /// Drops the committed operations that a copy with or without a gap does not keep.
+    pub fn trim(&mut self, has_gap: bool) {
+        while let Some(oldest) = self.operations.front()
+            && oldest.before < self.committed
+            && (!has_gap || self.bytes > COMMITTED_BYTES_MAX)
+        {
+            self.bytes -= oldest.operation.size();
+            self.operations.pop_front();
+        }
+        if self.operations.is_empty() {
+            self.operations.shrink_to(IDLE_PLACES_MAX);
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! A partition map, and each kind of its records.
+
+use std::time::Duration;
+
+use crate::id::{Generation, NodeId};
+use crate::map::{
+    Entry, EntryChange, EntryChangeKind, EntryChanges, Holder, Join, NamedCopy, Owner,
+    PartitionMap, Place, ProposedCopy, Record, Removal, Token,
+};
+use crate::ring::PartitionId;
+use crate::store::{EpochId, Process};
+
+fn node() -> NodeId {
+    NodeId::new("n1").unwrap()
+}
+
+fn join() -> Record {
+    Record::Join(Join {
+        node: node(),
+        process: Generation(1_798_000_000_000),
+        token: Token(u64::MAX),
+        inherited: vec![Token(5), Token(6)],
+        place: Place {
+            peer: "host:7101".into(),
+            directory: Some(9),
+        },
+        has_disk: true,
+        had_copies: true,
+        seen: PartitionMap::founded(7).stamp,
+    })
+}
+
+fn entry() -> Entry {
+    let holder = Holder(u64::MAX);
+    Entry {
+        version: 300,
+        epoch: EpochId::numbered(4),
+        elected: 200,
+        owner: Some(Owner {
+            holder,
+            process: Process::new(&node(), Generation(9)),
+        }),
+        named: vec![NamedCopy {
+            node: node(),
+            holder,
+            first: 513,
+        }],
+        former: vec![node()],
+        has_past: true,
+        loss: Some(EpochId::numbered(2)),
+    }
+}
+
+fn entry_changes() -> Vec<EntryChange> {
+    let holder = Holder(7);
+    let kinds = [
+        EntryChangeKind::Elect(holder),
+        EntryChangeKind::HandOver(holder),
+        EntryChangeKind::Name(vec![ProposedCopy { holder, first: 513 }]),
+        EntryChangeKind::Rebuilt { is_loss: true },
+    ];
+    kinds
+        .map(|kind| entry().change(PartitionId(3), kind))
+        .into()
+}
+
+pub(crate) fn map_records() -> Vec<Record> {
+    let removals = [Removal::Drained, Removal::Absent, Removal::Ordered];
+    let removals = removals.map(|reason| Record::Remove {
+        node: node(),
+        version: 300,
+        reason,
+    });
+    let others = [
+        join(),
+        Record::Leaving {
+            node: node(),
+            version: 1,
+        },
+        Record::Absence {
+            node: node(),
+            version: 2,
+            absent: Duration::from_secs(30),
+        },
+        Record::LeasesOver { index: 301 },
+        Record::Entries(EntryChanges {
+            unix_us: 1_798_000_000_000_000,
+            all: entry_changes(),
+        }),
+    ];
+    others.into_iter().chain(removals).collect()
+}
+
+pub(crate) fn partition_map() -> PartitionMap {
+    let mut map = PartitionMap::founded(7);
+    for record in map_records() {
+        map.apply(&record);
+    }
+    (map.awaits_leases, map.last_removal) = (Some(4), 5);
+    (map.entries.all, map.entries.last_election) = (vec![entry().into()], 200);
+    map
+}

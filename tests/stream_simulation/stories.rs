@@ -1,0 +1,81 @@
+//! Orders of events that random scenarios reach too rarely.
+
+use rand::SeedableRng as _;
+use rand::rngs::StdRng;
+use ringpost::config::MinCopies;
+
+use super::gossip::machine_of;
+use super::ledger::Target;
+use super::removals::Scope;
+use super::scenario::{DiskFate, Fault, MEMORY_AMPLE, SECOND, Scenario, Workload};
+use super::trace::Trace;
+use super::world::World;
+
+/// Returns three nodes with disks, whose clients have sent some messages and send no more.
+fn quiet_cluster(workload: Workload, replicas: usize) -> World {
+    let scenario = Scenario {
+        nodes: 3,
+        machines: 3,
+        replicas,
+        min_copies: MinCopies::Fixed(1),
+        zones: 0,
+        users: 8,
+        rooms: 0,
+        memory: MEMORY_AMPLE,
+        careful: false,
+        has_disks: true,
+        has_unreliable_log: false,
+        max_absence: None,
+        faults: Vec::new(),
+        ..Scenario::random(workload, &mut StdRng::seed_from_u64(1))
+    };
+    let mut world = World::new(scenario, 1, Trace::new(false));
+    world.run_until(7 * SECOND);
+    world.quiet = true;
+    world.run_until(8 * SECOND);
+    world
+}
+
+#[test]
+fn a_node_that_writes_nothing_else_rebuilds_partitions_from_its_disk() {
+    let mut world = quiet_cluster(Workload::Conversations, 1);
+    world.strike(Fault::Crash {
+        machine: 0,
+        silent: false,
+        disk: DiskFate::Intact,
+        restart: Some(0),
+    });
+    // The node returns as another holder, with all its copies.
+    world.machines[0].disk.tokens.clear();
+    world.run_until(world.now + 5 * SECOND);
+    assert_eq!(world.ledger.wrong, None);
+    assert!(world.has_recovered());
+}
+
+#[test]
+fn a_removal_is_not_confirmed_without_an_owner_that_its_node_takes_for_dead() {
+    let mut world = quiet_cluster(Workload::Messages, 2);
+    let owner_of = |stream: Target| world.served(&stream.key(), |owner, _, _| owner.pid);
+    let coordinator = world.agreement.log.coordinator().map(machine_of);
+    let mut accepted = world
+        .ledger
+        .messages
+        .iter()
+        .filter(|message| message.accepted);
+    let found = accepted.find_map(|message| {
+        let (via, owner) = (owner_of(Target::User(message.from))?, owner_of(message.to)?);
+        (via != owner && Some(via.machine) != coordinator).then_some((message.from, via, owner))
+    });
+    let (sender, via, owner) = found.expect("some message has gone to another node");
+    // Only this node hears the report, so the owner keeps its partitions.
+    let mut record = world.process(owner).expect("it runs").me();
+    record.down = true;
+    world
+        .late
+        .extend((0..3).map(|machine| (machine, 5 * SECOND)));
+    world.hear(via, owner.machine, record);
+    world.run_until(world.now + 3 * SECOND);
+    world.remove(via, Scope::SentBy(sender));
+    world.run_until(world.now + 2 * SECOND);
+    assert_eq!(world.ledger.wrong, None);
+}
