@@ -47,7 +47,7 @@ readings! {
         gauge streams_held: usize,
         /// Streams that this node owns.
         gauge streams_owned: usize,
-        /// Marks of removal on this node, copies included. Each is kept for --max-absence.
+        /// Marks of removal on this node, copies included. Each is kept for --max-absence, that of a delete for --dedupe-window.
         gauge removal_marks: usize,
         /// Bytes of stored messages on this node, copies included, as of seconds ago.
         gauge inbox_bytes: usize,

@@ -82,7 +82,7 @@ impl<T> Partition<T> {
     pub fn attach_journal(&mut self, journal: &Arc<Journal>, mut copies: Vec<PartitionLog>) {
         self.replica.journal = Some((Arc::clone(journal), self.id));
         self.replica.copy = copies.pop().map(Box::new);
-        let former = copies.into_iter().max_by_key(|copy| copy.branch.rank());
+        let former = copies.into_iter().max_by_key(|copy| copy.extent.rank());
         self.replica.former = former.map(Box::new);
     }
 
@@ -170,10 +170,14 @@ impl<T> Partition<T> {
             .entry
             .in_sync()
             .filter(|copy| members.is_holder_live(copy.holder));
-        let has_owner = (self.entry.owner).is_some_and(|owner| {
+        !self.has_owner(members) || (self.is_owner() && live.count() < members.wanted().len())
+    }
+
+    /// Returns true if the map gives an owner that lives and is in sync.
+    pub fn has_owner(&self, members: &Members<'_>) -> bool {
+        (self.entry.owner).is_some_and(|owner| {
             members.is_live(owner.process) && self.entry.is_in_sync(owner.holder)
-        });
-        !has_owner || (self.is_owner() && live.count() < members.wanted().len())
+        })
     }
 
     /// Returns true if nothing is due until a message, a connection, or a change of the members or the map arrives.
@@ -184,7 +188,7 @@ impl<T> Partition<T> {
             Role::Replica => {
                 !self.replica.is_filling()
                     && self.is_at_home(members)
-                    && !self.lacks_copies(members)
+                    && (self.copy().is_none() || self.has_owner(members))
             }
         }
     }
@@ -350,12 +354,10 @@ impl<T> Partition<T> {
     ) -> Option<(Offset, Version)> {
         let (copy, committed) = self.served()?;
         let version = copy.next_version(step.clock);
-        let new = Versioned { version, value };
-        let before = copy.keyed(stream, &key);
         let operation = Operation::Put {
             stream: stream.clone(),
             key,
-            state: before.unwrap_or(&new).merge(&new),
+            state: Versioned { version, value },
             through: committed,
         };
         Some((self.append(step, &operation)?, version))

@@ -32,7 +32,7 @@ pub enum MemberChangeKind {
     Rights(Membership),
     /// The membership has ended at this version.
     Removed(Version),
-    /// A request or a merge has moved the read position to this offset.
+    /// A request or a restore has moved the read position to this offset.
     Read(Offset),
 }
 

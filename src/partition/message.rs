@@ -1,7 +1,7 @@
 //! The messages that nodes exchange about one partition.
 
 use crate::store::{
-    Branch, Chunk, EpochId, History, KeptOperation, Offset, Operation, ResumePoint,
+    Chunk, CopyExtent, EpochId, History, KeptOperation, Offset, Operation, ResumePoint,
 };
 
 /// Numbers an owner's [`Order`]s. All that follows from an order carries its number, so late messages are recognised.
@@ -47,13 +47,13 @@ pub struct Follow {
 pub struct Report {
     pub attempt: Attempt,
     /// `None` if the node has no copy.
-    pub copy: Option<Branch>,
+    pub copy: Option<CopyExtent>,
     /// The copy keeps all its operations after this offset.
     pub kept_from: Offset,
     /// The first of those that the owner lacks: about 256 KiB at most.
     pub operations: Vec<KeptOperation>,
     /// An earlier copy, which the node keeps until `copy` is whole.
-    pub former: Option<Branch>,
+    pub former: Option<CopyExtent>,
 }
 
 /// Messages between nodes about one partition.

@@ -10,7 +10,7 @@ use super::orders::Orders;
 use super::replica::Replica;
 use super::step::{Holding, Members, Output, Step};
 use crate::map::{Entry, EntryChangeKind, Holder};
-use crate::store::{Branch, Millis, Offset, PartitionLog, Position, Process};
+use crate::store::{CopyExtent, Millis, Offset, PartitionLog, Position, Process};
 
 /// Interval at which a member is asked again. A new connection triggers it at once.
 const REPEAT_MS: Millis = 1000;
@@ -42,7 +42,7 @@ impl Question {
 #[derive(Debug, Clone, Copy)]
 struct Found<'a> {
     at: &'a Holding,
-    branch: &'a Branch,
+    extent: &'a CopyExtent,
     is_former: bool,
 }
 
@@ -239,11 +239,11 @@ impl Rebuild {
             .filter_map(|member| Some((member, report_of(member)?)));
         let found = reports.clone().flat_map(|(at, report)| {
             let both = [(&report.copy, false), (&report.former, true)].into_iter();
-            both.filter_map(move |(branch, is_former)| {
-                let branch = branch.as_ref()?;
+            both.filter_map(move |(extent, is_former)| {
+                let extent = extent.as_ref()?;
                 Some(Found {
                     at,
-                    branch,
+                    extent,
                     is_former,
                 })
             })
@@ -265,7 +265,7 @@ impl Rebuild {
                 !entry.names(found.at.holder) || member.holder == found.at.holder
             };
             let mut stand_ins = stand_ins.clone().filter(|(member, _)| is_witness(member));
-            !found.branch.has_gap() && stand_ins.any(|(_, report)| reaches(found.branch, report))
+            !found.extent.has_gap() && stand_ins.any(|(_, report)| reaches(found.extent, report))
         };
         let whole = found.clone().filter(is_enough);
         if let Some(best) = whole.max_by_key(|found| (is_own(found), !found.is_former)) {
@@ -280,7 +280,7 @@ impl Rebuild {
             None => false,
         };
         let may_return = |member: &Holding| entry.is_in_sync(member.holder) || is_awaited(member);
-        let best = found.max_by_key(|found| (found.branch.rank(), is_own(found), !found.is_former));
+        let best = found.max_by_key(|found| (found.extent.rank(), is_own(found), !found.is_former));
         let is_loss = entry.has_past || best.is_some();
         if members.holders.iter().any(may_return) || (is_loss && members.awaits_leases) {
             return Verdict::Wait;
@@ -295,13 +295,13 @@ fn may_have_copy(entry: &Entry, member: &Holding) -> bool {
 }
 
 /// Returns true if a copy has all operations of the reported one, or can take them from it.
-fn reaches(branch: &Branch, report: &Report) -> bool {
+fn reaches(extent: &CopyExtent, report: &Report) -> bool {
     let Some(other) = &report.copy else {
         return false;
     };
     let can_take =
-        branch.history.is_prefix_of(&other.history) && report.kept_from <= branch.history.end();
-    can_take || other.history.is_prefix_of(&branch.history)
+        extent.history.is_prefix_of(&other.history) && report.kept_from <= extent.history.end();
+    can_take || other.history.is_prefix_of(&extent.history)
 }
 
 /// Returns true if the operations that the reported copy keeps continue this one.

@@ -74,7 +74,7 @@ impl Replica {
         let (copy, former) = (self.copy.take(), self.former.take());
         let has_choice = is_loss || copy.as_ref().is_some_and(|copy| !copy.is_complete());
         let choices = former.filter(|_| has_choice).into_iter().chain(copy);
-        let best = choices.max_by_key(|copy| copy.branch.rank());
+        let best = choices.max_by_key(|copy| copy.extent.rank());
         best.unwrap_or_else(|| self.new_copy(now))
     }
 
@@ -95,7 +95,7 @@ impl Replica {
 
     /// Describes the copies to an owner that has the operations up to `after`.
     pub(super) fn report(&self, attempt: Attempt, after: Offset) -> Report {
-        let former = self.former.as_ref().map(|former| former.branch.clone());
+        let former = self.former.as_ref().map(|former| former.extent.clone());
         let Some(copy) = &self.copy else {
             return Report {
                 attempt,
@@ -111,7 +111,7 @@ impl Replica {
         };
         Report {
             attempt,
-            copy: Some(copy.branch.clone()),
+            copy: Some(copy.extent.clone()),
             kept_from: copy.kept_from(),
             operations: copy.kept_after(after).take_while(fits).cloned().collect(),
             former,
@@ -171,7 +171,7 @@ impl Replica {
         // It gets nothing that the forgotten marks have removed.
         new.forgotten.offset = forgotten;
         let old = self.copy.replace(new).into_iter().chain(self.former.take());
-        self.former = old.max_by_key(|copy| copy.branch.rank());
+        self.former = old.max_by_key(|copy| copy.extent.rank());
     }
 
     /// Handles [`ReplicaMessage::Append`]. Returns false if the operations do not fit.
@@ -224,7 +224,7 @@ impl Replica {
             message: ReplicaMessage::Acked {
                 attempt,
                 offset: copy.end(),
-                tail: copy.branch.tail,
+                tail: copy.extent.tail,
             },
             is_just_filled,
         });
@@ -274,7 +274,7 @@ impl Replica {
         let id = self.last_fetch;
         let begin = (!transfer.has_begun).then(|| {
             Box::new(TransferStart {
-                whole: copy.branch.whole,
+                whole: copy.extent.whole,
                 resume: copy.resume_point.clone(),
             })
         });
@@ -314,7 +314,7 @@ impl Replica {
 
 /// Returns true if the operations and the chunks of an owner can make a copy equal to the owner's.
 fn is_usable(copy: &PartitionLog, follow: &Follow) -> bool {
-    let whole = copy.branch.whole;
+    let whole = copy.extent.whole;
     // Chunks bring marks in place of what was removed, and the owner has forgotten some that the copy lacks.
     let is_outdated = whole.max(copy.forgotten.offset) < follow.forgotten;
     // The owner may have begun again from a copy with a gap, and lack data from before `whole`.

@@ -135,6 +135,8 @@ pub struct PartitionSet<T> {
     all: Vec<Partition<T>>,
     /// Partitions that are not settled. Only these get ticks.
     active: BTreeSet<PartitionId>,
+    /// Partitions without an owner that can serve them. They need no ticks here unless this node has a part in them.
+    ownerless: BTreeSet<PartitionId>,
     /// The partitions that this node serves and that have something which can expire.
     retention: BTreeMap<PartitionId, Retention>,
     /// The partitions whose owner remembers changes of members.
@@ -186,6 +188,7 @@ impl<T> PartitionSet<T> {
             step,
             all: all.collect(),
             active: BTreeSet::new(),
+            ownerless: BTreeSet::new(),
             retention: BTreeMap::new(),
             member_logs: BTreeSet::new(),
             changing: BTreeMap::new(),
@@ -426,7 +429,11 @@ impl<T> PartitionSet<T> {
             self.has_moved = true;
             self.changing.remove(&id);
         }
-        self.change(ctx, id, |machine, step| machine.update(step, new));
+        let has_owner = self.change(ctx, id, |machine, step| {
+            machine.update(step, new);
+            machine.has_owner(step)
+        });
+        include_if(&mut self.ownerless, id, !has_owner);
     }
 
     /// Records that this node has refused a reader, because its map has another owner. The reader's node may have a newer map, and
@@ -516,17 +523,19 @@ impl<T> PartitionSet<T> {
 
     /// Returns the number of streams with too few copies, and true if all partitions have their owner and copies.
     pub fn lacking(&self, ctx: &Context<'_>) -> (usize, bool) {
-        let (mut lacking, mut is_settled) = (0, self.unready.is_empty());
+        // A partition that waits for absent nodes is no work that this node could finish.
+        let is_waiting = |id| ctx.has_majority && ctx.is_waiting(id);
+        let has_owners = self.ownerless.iter().copied().all(is_waiting);
+        let (mut lacking, mut is_settled) = (0, has_owners && self.unready.is_empty());
         for &id in &self.active {
             let (partition, preference) = (self.of(id), ctx.placement.preference(ctx.view, id));
             let members = members(ctx, &preference, &self.delays);
-            let is_waiting = ctx.has_majority && ctx.is_waiting(id);
-            // A partition that waits for absent nodes is no work that this node could finish.
-            is_settled &= is_waiting || partition.is_at_home(&members);
-            if partition.lacks_copies(&members) {
+            let lacks_copies = partition.lacks_copies(&members);
+            if lacks_copies {
                 lacking += partition.copy().map_or(0, |copy| copy.streams().len());
-                is_settled &= is_waiting;
             }
+            is_settled =
+                is_settled && (!lacks_copies && partition.is_at_home(&members) || is_waiting(id));
         }
         (lacking, is_settled)
     }

@@ -40,6 +40,8 @@ pub(super) struct OutgoingSnapshot {
     end: Offset,
     /// The last event that was sent.
     event: Option<FeedEntry>,
+    /// No event is left. Finding that out takes a walk through the whole feed, which must not happen for each chunk.
+    are_events_sent: bool,
     /// The last keyed entry that was sent.
     keyed: Option<(StreamKey, Key)>,
     /// The remaining streams in their order, each with the offset after which its messages are still to be sent.
@@ -64,6 +66,7 @@ impl OutgoingSnapshot {
             since,
             end: copy.end(),
             event: None,
+            are_events_sent: false,
             keyed: None,
             streams: lacking.collect(),
             id: None,
@@ -108,6 +111,9 @@ impl OutgoingSnapshot {
     }
 
     fn next_events(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<FeedEntry> {
+        if self.are_events_sent {
+            return Vec::new();
+        }
         let events = copy.feed_entries(self.since, self.event.as_ref());
         let events = events.filter(|entry| entry.offset <= self.end);
         let taken: Vec<_> = events
@@ -116,6 +122,7 @@ impl OutgoingSnapshot {
         if let Some(last) = taken.last() {
             self.event = Some(last.clone());
         }
+        self.are_events_sent = !space.is_full;
         taken
     }
 

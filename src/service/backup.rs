@@ -212,14 +212,14 @@ impl BackupService {
         let blocks = match (step, progress) {
             (RestoreStep::Begin, Progress::NotBegun) => {
                 self.check_empty().await?;
-                self.record(backup, Value::Maximum(0)).await?;
+                self.record(backup, Value::Number(0)).await?;
                 0
             }
             (RestoreStep::Begin, Progress::Blocks(done)) => done,
             (RestoreStep::Block { number, .. }, Progress::Blocks(done)) if number < done => done,
             (RestoreStep::Block { number, block }, Progress::Blocks(done)) if number == done => {
                 skipped = self.restore_block(block).await?;
-                self.record(backup, Value::Maximum(done + 1)).await?;
+                self.record(backup, Value::Number(done + 1)).await?;
                 done + 1
             }
             (RestoreStep::Finish { blocks }, Progress::Blocks(done)) if blocks == done => {
@@ -263,9 +263,9 @@ impl BackupService {
             let part = self.part(&cursor).await?;
             for entry in part.streams.iter().flat_map(progress_in) {
                 progress = match (entry.key == own, &entry.state.value) {
-                    (true, Value::Maximum(blocks)) => Progress::Blocks(*blocks),
+                    (true, Value::Number(blocks)) => Progress::Blocks(*blocks),
                     (true, _) => Progress::Finished,
-                    (false, Value::Maximum(_)) => return Err(BackupError::OtherRestore),
+                    (false, Value::Number(_)) => return Err(BackupError::OtherRestore),
                     (false, _) => progress,
                 };
             }

@@ -8,7 +8,7 @@ use indexmap::IndexMap;
 use super::feed::Lane;
 use super::feed_event::{Consumer, EventKind, FeedEvent, FeedFilter, MessageRecord};
 use super::history::Offset;
-use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned};
+use super::keyed::{Key, KeyedEntry, MessageName, Versioned};
 use super::limits::{USER_MESSAGES_MIN, share};
 use super::log::PartitionLog;
 use super::message::{Message, MessageKey};
@@ -106,8 +106,7 @@ impl PartitionLog {
         let old = &target.message;
         let (mut message, operation) = if change.deletes() {
             let name = Key::Message(MessageName::new(old.from(), old.id()));
-            let value = Value::Deleted;
-            let mark = Self::putting(stream, name, Versioned { version, value });
+            let mark = Self::putting(stream, name, Versioned::removed(version));
             (old.deleted(), mark)
         } else {
             let edited = old.in_state(Some(MessageState::Edited), change.body());

@@ -365,7 +365,7 @@ impl PartitionLog {
             }
             // The message may have been saved before it was deleted.
             operations.extend(self.deleting(&stream, &key, state.version));
-            let mut put = self.merging(stream.clone(), key, &state);
+            let mut put = self.advancing(stream.clone(), key, &state);
             if let Some(Operation::Put { through, .. }) = &mut put {
                 *through = end;
             }

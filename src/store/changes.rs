@@ -484,7 +484,7 @@ impl PartitionLog {
         delete: &Message,
     ) -> Result<(), Outcome> {
         let key = Key::Message(MessageName::new(target.from(), target.id()));
-        let bytes = size_of_entry(stream, &key, &Value::Deleted);
+        let bytes = size_of_entry(stream, &key, &Value::Removed);
         self.budget.takes_mark(delete.author, bytes)
     }
 
@@ -528,11 +528,8 @@ impl PartitionLog {
         {
             let version = entry.map_or(step.version, |entry| entry.version.max(step.version));
             let name = Key::Message(MessageName::new(author, id));
-            let mark = Versioned {
-                version,
-                value: Value::Deleted,
-            };
-            let state = self.keyed(key, &name).unwrap_or(&mark).merge(&mark);
+            let before = self.keyed(key, &name).map(|mark| mark.version);
+            let state = Versioned::removed(version.max(before.unwrap_or_default()));
             self.set_keyed(KeyedEntry {
                 stream: key.clone(),
                 key: name,

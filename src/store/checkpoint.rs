@@ -60,7 +60,7 @@ impl PartitionLog {
         let kept: Vec<_> = (kept.chunks(KEPT_PART_MAX))
             .map(|part| Change::Kept(part.to_vec()))
             .collect();
-        let head = Change::Head(self.branch.clone());
+        let head = Change::Head(self.extent.clone());
         begin.chain(parts).chain([head]).chain(kept)
     }
 

@@ -109,10 +109,9 @@ impl Feed {
         own.map(|(_, stream, offset)| (stream, *offset))
     }
 
-    /// Returns the events that were added after `since`, by consumer, stream and offset: all, or those that follow `after`.
+    /// Returns the events by consumer, stream and offset: all, or those that follow `after`.
     pub(super) fn entries(
         &self,
-        since: Offset,
         after: Option<&FeedEntry>,
     ) -> impl Iterator<Item = FeedEntry> + use<'_> {
         let lanes = Consumer::ALL.map(|consumer| {
@@ -125,7 +124,7 @@ impl Feed {
         (lanes.into_iter().skip(first).flatten()).flat_map(move |(consumer, stream, lane)| {
             let done =
                 (after.as_ref()).filter(|it| (it.consumer, &it.event.stream) == (consumer, stream));
-            let done = done.map_or(since, |it| since.max(it.offset));
+            let done = done.map_or(0, |entry| entry.offset);
             lane.range(done + 1..)
                 .map(move |(offset, event)| FeedEntry {
                     consumer,
@@ -194,7 +193,7 @@ impl Feed {
                 .binary_search(&it.offset)
                 .is_err()
         };
-        for it in self.entries(0, None).filter(goes).collect::<Vec<_>>() {
+        for it in self.entries(None).filter(goes).collect::<Vec<_>>() {
             self.remove(it.consumer, &it.event.stream, &[it.offset]);
         }
     }
@@ -202,7 +201,7 @@ impl Feed {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        for entry in self.entries(0, None) {
+        for entry in self.entries(None) {
             replace(&self.budget, entry.consumer, Some(&entry.event), None);
         }
     }

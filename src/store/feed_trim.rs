@@ -120,7 +120,7 @@ impl FeedSurvey {
     /// Returns the requests that bring the events below `bytes_max`.
     pub fn finish(mut self, bytes_max: usize) -> Vec<FeedTrim> {
         let mut bytes: usize = self.candidates.iter().map(|event| event.bytes).sum();
-        // Copies that are set aside count in the budget but are in no survey.
+        // Former copies count in the budget but are in no survey.
         if bytes <= bytes_max {
             return Vec::new();
         }

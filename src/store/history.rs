@@ -312,7 +312,7 @@ impl History {
 
 /// A history, and the part of it that a copy has. An incomplete copy has a gap between `whole` and `tail`.
 #[derive(Clone, PartialEq, Eq, Default)]
-pub struct Branch {
+pub struct CopyExtent {
     /// The epochs that led to the copy.
     pub history: History,
     /// The copy has every operation up to here.
@@ -321,7 +321,7 @@ pub struct Branch {
     pub tail: Offset,
 }
 
-impl fmt::Debug for Branch {
+impl fmt::Debug for CopyExtent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}", self.history.0)?;
         if self.has_gap() {
@@ -331,7 +331,7 @@ impl fmt::Debug for Branch {
     }
 }
 
-impl Branch {
+impl CopyExtent {
     /// Returns true if the copy lacks operations of its history.
     pub fn has_gap(&self) -> bool {
         self.tail > 0
@@ -444,13 +444,13 @@ mod tests {
 
     #[test]
     fn copies_rank_by_the_position_up_to_which_they_are_whole_and_then_by_their_end() {
-        let copy = |epochs, whole, tail| Branch {
+        let copy = |epochs, whole, tail| CopyExtent {
             history: history(epochs),
             whole,
             tail,
         };
         let rising = [
-            Branch::default(),
+            CopyExtent::default(),
             // Stand-ins that have nothing of the past.
             copy(&[(1, 5), (3, 8)], 0, 7),
             copy(&[(1, 5), (3, 9)], 0, 7),

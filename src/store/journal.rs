@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::history::{Branch, Offset};
+use super::history::{CopyExtent, Offset};
 use super::kept::KeptOperation;
 use super::keyed::Value;
 use super::limits::Millis;
@@ -23,7 +23,7 @@ pub enum Change {
     /// The copy begins. It is empty.
     Begin,
     /// The copy has another history, or another gap.
-    Head(Branch),
+    Head(CopyExtent),
     /// The copy has applied an operation.
     Apply {
         now: Millis,
@@ -82,7 +82,7 @@ impl Change {
             Self::Apply { operation, .. } => operation.size(),
             Self::Kept(all) => all.iter().map(|kept| kept.operation.size()).sum(),
             Self::Add { chunk, .. } | Self::Part { chunk, .. } => chunk.size(),
-            Self::Head(branch) => size_of_val(&*branch.history.0),
+            Self::Head(extent) => size_of_val(&*extent.history.0),
             Self::Begin | Self::End => 0,
         };
         size_of::<Queued>() + content

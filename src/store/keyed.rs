@@ -1,7 +1,8 @@
 //! Keyed entries: what a stream stores beside its messages, such as the marks that removals leave.
 //!
-//! An entry has a [`Version`], so a restore can merge a saved state with the present one. Removing an entry or
-//! messages leaves a *mark* (a tombstone), which is an entry like any other. Marks are forgotten after `--max-absence`.
+//! An entry has a [`Version`], so a write that is late or repeated cannot undo a newer one. Removing an entry or
+//! messages leaves a *mark* (a tombstone), which is an entry like any other. Marks are forgotten after `--max-absence`,
+//! and that of a deleted message together with the id of its delete.
 
 use std::sync::Arc;
 
@@ -34,8 +35,8 @@ pub enum Key {
     Rooms,
     /// In an inbox: an entry of the user's index.
     Room(RoomName),
-    /// A mark that says that this message is deleted, if it was accepted up to the mark's version. It outlives the
-    /// message, so that no restore brings the text back. A later mark that removes the message replaces it.
+    /// A mark that says that this message is deleted, if it was accepted up to the mark's version. It hides the text in
+    /// waiting events, and in rows of the archive that are being read. A later mark that removes the message replaces it.
     Message(MessageName),
 }
 
@@ -90,36 +91,32 @@ impl Key {
     }
 }
 
-/// The content of an entry. Its kind says how it is merged. Of two values with the same version the greater one wins, so
-/// the order of the kinds matters: a mark wins a tie.
+/// The content of an entry. Of two values with the same version the greater one wins, so the order of the kinds matters:
+/// a mark wins a tie.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
-    /// The value with the higher version wins.
-    Data(Arc<[u8]>),
-    /// The greater of two numbers wins, whatever their versions are.
-    Maximum(u64),
-    /// The value of [`Key::Tally`]. A restore has its own rules for it.
+    /// The value of [`Key::Named`].
+    Number(u64),
+    /// The value of [`Key::Tally`].
     Tally(Arc<Tally>),
-    /// A value of [`Key::Member`]. A restore has its own rules for it.
+    /// A value of [`Key::Member`].
     Member(MembershipRecord),
     /// A value of [`Key::Member`]: a removal that the user's index is not known to have. It becomes a mark afterwards.
     Leaving,
-    /// The value of [`Key::Room`]. The higher version wins.
+    /// The value of [`Key::Room`].
     Indexed,
     /// A mark. A value with a higher version replaces it.
     Removed,
-    /// A mark that no value replaces while it is kept.
-    Deleted,
 }
 
 impl Value {
     /// Returns true for a mark of removal.
     pub fn is_mark(&self) -> bool {
-        matches!(self, Self::Removed | Self::Deleted)
+        matches!(self, Self::Removed)
     }
 }
 
-/// A value with the version of its last change.
+/// A value with the version of its last change. The greater of two states is the later one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Versioned {
     pub version: Version,
@@ -136,21 +133,6 @@ impl Versioned {
     /// Returns the pending removal of a member.
     pub fn leaving(version: Version) -> Self {
         let value = Value::Leaving;
-        Self { version, value }
-    }
-
-    /// Merges two states of an entry. The order of the two does not matter, and a repeat changes nothing.
-    ///
-    /// Among three states the order matters in one case: a maximum from before a removal survives it if it first meets a
-    /// maximum from after it. Copies agree all the same, because only the owner merges.
-    #[must_use]
-    pub fn merge(&self, other: &Self) -> Self {
-        let value = match (&self.value, &other.value) {
-            (Value::Deleted, _) | (_, Value::Deleted) => Value::Deleted,
-            (Value::Maximum(one), Value::Maximum(other)) => Value::Maximum(*one.max(other)),
-            _ => self.max(other).value.clone(),
-        };
-        let version = self.version.max(other.version);
         Self { version, value }
     }
 }
@@ -179,7 +161,6 @@ pub(crate) fn size_of_entry(stream: &StreamKey, key: &Key, value: &Value) -> usi
     }
     let data = match value {
         Value::Tally(tally) => tally.size(),
-        Value::Data(data) => data.len(),
         _ => 0,
     };
     KEYED_BYTES + stream.as_str().len() + key.name().len() + data
@@ -190,7 +171,7 @@ pub(crate) fn size_of_member(name: &str) -> usize {
     MEMBER_BYTES + usize::from(name.len() > INLINE_NAME_BYTES) * (NAME_BYTES + name.len())
 }
 
-/// The last marks that a copy has forgotten. It cannot tell any more whether older data was removed.
+/// What a copy has forgotten. A copy that catches up by chunks has missed the operations that did so, and learns it from this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Forgotten {
     /// The copy has no mark that was set up to this offset.
@@ -198,56 +179,6 @@ pub struct Forgotten {
     /// A copy that has the operations up to here has received all forgotten marks, or what they did. 0 if
     /// none was forgotten.
     pub offset: Offset,
-    /// The highest of their versions.
-    pub version: Version,
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn state(version: u64, value: Value) -> Versioned {
-        let version = Version(version);
-        Versioned { version, value }
-    }
-
-    fn data(byte: u8) -> Value {
-        Value::Data([byte].into())
-    }
-
-    #[test]
-    fn each_kind_of_value_is_merged_by_its_rule() {
-        use Value::{Deleted, Maximum, Removed};
-        for (one, other, merged) in [
-            (state(1, data(9)), state(2, data(1)), state(2, data(1))),
-            (state(1, Removed), state(2, data(1)), state(2, data(1))),
-            (state(2, Removed), state(2, data(1)), state(2, Removed)),
-            (state(1, Deleted), state(2, data(1)), state(2, Deleted)),
-            (
-                state(1, Maximum(9)),
-                state(2, Maximum(3)),
-                state(2, Maximum(9)),
-            ),
-            (state(1, Maximum(9)), state(2, Removed), state(2, Removed)),
-        ] {
-            assert_eq!(one.merge(&other), merged);
-            assert_eq!(other.merge(&one), merged);
-        }
-    }
-
-    fn any_state() -> impl Strategy<Value = Versioned> {
-        let marks = prop_oneof![Just(Value::Removed), Just(Value::Deleted)];
-        let value = prop_oneof![(0..3u8).prop_map(data), marks];
-        (0..4u64, value).prop_map(|(version, value)| state(version, value))
-    }
-
-    proptest! {
-        #[test]
-        fn the_order_of_merges_does_not_matter(a in any_state(), b in any_state(), c in any_state()) {
-            prop_assert_eq!(a.merge(&b).merge(&c), c.merge(&b).merge(&a));
-            prop_assert_eq!(a.merge(&b).merge(&b), a.merge(&b));
-        }
-    }
+    /// The copy has no id and no mark of a deleted message from up to this offset.
+    pub ids: Offset,
 }

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::history::Offset;
-use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
+use super::keyed::{Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::limits::{GROUP_BYTES, UNSETTLED_BYTES};
 use super::message::Message;
 use super::tally::{Number, Tally};
@@ -334,95 +334,63 @@ impl KeyedEntries {
         offsets.next_back().map(|(offset, _)| *offset)
     }
 
-    /// Returns the marks of a stream's deleted messages.
+    /// Returns the marks of a stream's deleted messages, each with its version and offset.
     pub fn deleted(
         &self,
         stream: &StreamKey,
-    ) -> impl Iterator<Item = (&MessageName, Version)> + use<'_> {
+    ) -> impl Iterator<Item = (&MessageName, Version, Offset)> + use<'_> {
         let group = self.groups.get(stream).filter(|group| group.marks > 0);
         // They are the last keys, so the members are not read.
         let entries =
             group.map(|group| (group.entries).after(Some(&Key::Message(MessageName::new("", "")))));
-        (entries.into_iter().flatten()).filter_map(|(key, (state, _))| match key {
-            Key::Message(name) => Some((name, state.version)),
+        (entries.into_iter().flatten()).filter_map(|(key, (state, offset))| match key {
+            Key::Message(name) => Some((name, state.version, *offset)),
             _ => None,
         })
     }
 
-    /// Removes the marks of those deleted messages that the stream's mark with the key `removal` covers, because that does
-    /// their work. `gone` gets the key of each.
-    pub fn remove_deleted(
+    /// Returns the streams that have the mark of a message which was deleted up to an offset.
+    pub fn with_deletes(&self, through: Offset) -> impl Iterator<Item = &StreamKey> {
+        self.with_marks()
+            .filter(move |stream| self.deleted(stream).any(|(.., offset)| offset <= through))
+    }
+
+    /// Returns the streams that have marks.
+    pub fn with_marks(&self) -> impl Iterator<Item = &StreamKey> {
+        let marked = self.groups.iter().filter(|(_, group)| group.marks > 0);
+        marked.map(|(stream, _)| stream)
+    }
+
+    /// Removes those marks of a stream for which `goes` is true. It gets the key, the version and the offset of each.
+    pub fn remove_marks(
         &mut self,
         stream: &StreamKey,
-        removal: &Key,
-        mut gone: impl FnMut(&Key),
+        mut goes: impl FnMut(&Key, Version, Offset) -> bool,
     ) {
-        let mark = self
-            .get(stream, removal)
-            .filter(|mark| mark.value.is_mark());
-        let through = mark.map(|mark| mark.version);
-        let is_covered = |name: &MessageName, version| {
-            Some(version) <= through && removal.is_about_sender(name.sender())
-        };
-        let has_any = (self.deleted(stream)).any(|(name, version)| is_covered(name, version));
-        let Some(group) = self.groups.get_mut(stream).filter(|_| has_any) else {
+        let Some(group) = self.groups.get_mut(stream) else {
             return;
         };
+        let (erased, overhead) = (group.erased(stream), group.overhead());
         group.entries.retain(|key, (state, offset)| {
-            let goes = state.value.is_mark()
-                && matches!(key, Key::Message(name) if is_covered(name, state.version));
+            let goes = state.value.is_mark() && goes(key, state.version, *offset);
             if goes {
                 self.bytes -= size_of_entry(stream, key, &state.value);
                 self.marks -= 1;
                 group.marks -= 1;
+                group.named -= usize::from(key.is_named());
                 uncount(&mut self.mark_offsets, *offset);
-                gone(key);
             }
             !goes
         });
-    }
-
-    /// Removes the marks that were set up to an offset, and gives `gone` the place of each. Returns what is forgotten with
-    /// them, or `None` if there are none.
-    pub fn forget_marks(
-        &mut self,
-        through: Offset,
-        mut gone: impl FnMut(&StreamKey, &Key),
-    ) -> Option<Forgotten> {
-        let offset = self.last_mark(through)?;
-        self.mark_offsets.retain(|offset, _| *offset > through);
-        let (mut version, mut changed) = (Version::default(), Vec::new());
-        for (stream, group) in self.groups.iter_mut().filter(|(_, it)| it.marks > 0) {
-            let (marks, erased, overhead) = (group.marks, group.erased(stream), group.overhead());
-            group.entries.retain(|key, (state, offset)| {
-                let goes = state.value.is_mark() && *offset <= through;
-                if goes {
-                    version = version.max(state.version);
-                    self.bytes -= size_of_entry(stream, key, &state.value);
-                    self.marks -= 1;
-                    group.marks -= 1;
-                    group.named -= usize::from(key.is_named());
-                    gone(stream, key);
-                }
-                !goes
-            });
-            self.bytes -= overhead - group.overhead();
-            if group.marks < marks {
-                changed.push((stream.clone(), erased != group.erased(stream)));
-            }
+        self.bytes -= overhead - group.overhead();
+        let is_uncovered = erased != group.erased(stream);
+        if group.entries.is_empty() {
+            self.groups.remove(stream);
         }
-        self.groups.retain(|_, group| !group.entries.is_empty());
-        for (stream, is_uncovered) in changed {
-            if is_uncovered {
-                self.recount(&stream);
-            }
-            self.update_idle(&stream);
+        if is_uncovered {
+            self.recount(stream);
         }
-        Some(Forgotten {
-            through,
-            offset,
-            version,
-        })
+        self.update_idle(stream);
     }
 
     /// Returns true if a mark of its stream removes a message with this version.

@@ -22,8 +22,8 @@ pub const REVISION_BYTES: usize = 200;
 pub const ID_BYTES: usize = 60;
 /// Memory of a keyed entry without its names and its data, in bytes.
 pub const KEYED_BYTES: usize = 220;
-/// Memory of a membership or of an entry of a user's index, in bytes: 88, and a tenth for empty places.
-pub const MEMBER_BYTES: usize = 98;
+/// Memory of a membership or of an entry of a user's index, in bytes: 80, and a tenth for empty places.
+pub const MEMBER_BYTES: usize = 88;
 /// Memory of a room with memberships, or of a user's index, without these entries, in bytes.
 pub const GROUP_BYTES: usize = 220;
 /// Memory that a membership takes in addition while it is pending, in bytes.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use super::budget::{Budget, Usage};
 use super::feed::{Feed, FeedEntry};
 use super::feed_event::Consumer;
-use super::history::{Branch, EpochId, History, Offset};
+use super::history::{CopyExtent, EpochId, History, Offset};
 use super::journal::{Change, Recorder};
 use super::kept::{Kept, KeptOperation};
-use super::keyed::{Forgotten, Key, KeyedEntry, Value, Versioned, size_of_entry};
+use super::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned, size_of_entry};
 use super::keyed_entries::KeyedEntries;
 use super::limits::{Author, FLOOR_BYTES, ID_BYTES, Millis, shrink};
 use super::message::{MessageKey, StreamHash, stream_hash};
@@ -43,7 +43,7 @@ fn charge_of_mark(stream: &StreamKey, key: &Key) -> Option<(Author, Usage)> {
     let Key::Message(name) = key else {
         return None;
     };
-    let bytes = size_of_entry(stream, key, &Value::Deleted);
+    let bytes = size_of_entry(stream, key, &Value::Removed);
     Some((Author::user(name.sender()), Usage::promised(bytes)))
 }
 
@@ -62,14 +62,14 @@ pub(super) struct Accepted {
     author: Author,
 }
 
-/// One node's copy of a partition: the state that the operations of its branch have led to.
+/// One node's copy of a partition: the state that the operations of its history have led to.
 ///
 /// Only the last operations themselves are kept, so a copy that is further behind catches up from a snapshot. All memory of a copy
 /// counts in the node's [`Budget`] until the copy is dropped.
 #[derive(Debug)]
 pub struct PartitionLog {
     /// The history of this copy, and the part of it that the copy has.
-    pub branch: Branch,
+    pub extent: CopyExtent,
     pub(super) kept: Kept,
     /// The streams that have messages.
     pub(super) streams: Streams,
@@ -86,7 +86,7 @@ pub struct PartitionLog {
     pub(super) keyed: KeyedEntries,
     /// The events that wait for the backend.
     pub feed: Feed,
-    /// The marks that are no longer in `keyed`.
+    /// The marks and ids that are no longer in `keyed` and `ids`.
     pub(crate) forgotten: Forgotten,
     /// The highest version of all messages and keyed entries so far.
     pub(super) clock: Version,
@@ -103,7 +103,7 @@ impl PartitionLog {
     /// Creates an empty copy without an epoch. It takes operations once it is opened or follows an owner.
     pub fn new(budget: &Arc<Budget>) -> Self {
         Self {
-            branch: Branch::default(),
+            extent: CopyExtent::default(),
             kept: Kept::default(),
             streams: Streams::default(),
             changing: BTreeSet::new(),
@@ -123,12 +123,12 @@ impl PartitionLog {
 
     /// Returns the offset of the last operation.
     pub fn end(&self) -> Offset {
-        self.branch.history.end()
+        self.extent.history.end()
     }
 
     /// Returns the epochs that led to this copy.
     pub fn history(&self) -> &History {
-        &self.branch.history
+        &self.extent.history
     }
 
     /// Returns the operations after an offset, as far as the copy keeps them; see [`Self::kept_from`].
@@ -162,7 +162,7 @@ impl PartitionLog {
 
     /// Returns true if the copy has everything that its owner has.
     pub fn is_complete(&self) -> bool {
-        !self.branch.has_gap()
+        !self.extent.has_gap()
     }
 
     /// Returns a stream, or `None` if it has no messages.
@@ -197,14 +197,14 @@ impl PartitionLog {
             (event.record()).map(|record| (&event.stream, record.message.from(), record.version))
         });
         let deleted = self.keyed.streams().flat_map(|key| {
-            (self.keyed.deleted(key)).map(move |(name, version)| (key, name.sender(), version))
+            (self.keyed.deleted(key)).map(move |(name, version, _)| (key, name.sender(), version))
         });
         stored.chain(reported).chain(deleted)
     }
 
     /// Returns true if a new mark of removal with this key would replace the mark of a deleted message.
     pub(crate) fn replaces_marks(&self, stream: &StreamKey, removal: &Key) -> bool {
-        (self.keyed.deleted(stream)).any(|(name, _)| removal.is_about_sender(name.sender()))
+        (self.keyed.deleted(stream)).any(|(name, ..)| removal.is_about_sender(name.sender()))
     }
 
     /// Returns the state of a keyed entry, which may be a mark.
@@ -254,14 +254,12 @@ impl PartitionLog {
         self.clock.next().max(clock)
     }
 
-    /// Returns the operation that merges `state` into a keyed entry, or `None` if that would change nothing.
-    pub fn merging(&self, stream: StreamKey, key: Key, state: &Versioned) -> Option<Operation> {
-        let before = self.keyed(&stream, &key);
-        let state = before.map_or_else(|| state.clone(), |before| before.merge(state));
-        (before != Some(&state)).then(|| Operation::Put {
+    /// Returns the operation that gives a keyed entry this state, or `None` if it has that or a later one.
+    pub fn advancing(&self, stream: StreamKey, key: Key, state: &Versioned) -> Option<Operation> {
+        (self.keyed(&stream, &key) < Some(state)).then(|| Operation::Put {
             stream,
             key,
-            state,
+            state: state.clone(),
             through: self.end(),
         })
     }
@@ -319,43 +317,43 @@ impl PartitionLog {
     }
 
     /// Gives the copy another history, or another gap. The kept operations go if the copy no longer ends with them.
-    pub(super) fn set_branch(&mut self, branch: Branch) {
-        if branch.history.end() != self.end() {
+    pub(super) fn set_extent(&mut self, extent: CopyExtent) {
+        if extent.history.end() != self.end() {
             self.kept = Kept::default();
         }
-        self.resume_point.take_if(|_| !branch.has_gap());
-        self.kept.trim(branch.has_gap());
-        self.branch = branch;
-        self.record_change(|| Change::Head(self.branch.clone()));
+        self.resume_point.take_if(|_| !extent.has_gap());
+        self.kept.trim(extent.has_gap());
+        self.extent = extent;
+        self.record_change(|| Change::Head(self.extent.clone()));
     }
 
     /// Begins an epoch as its owner, unless the copy is in it. `lossy` marks it as *after a loss*. What is in a gap stays lost.
     pub(crate) fn open(&mut self, epoch: EpochId, lossy: bool) {
-        let mut branch = self.branch.clone();
-        if branch.history.position(0).epoch != epoch {
-            branch.history.open(epoch, lossy);
-            if branch.has_gap() {
+        let mut extent = self.extent.clone();
+        if extent.history.position(0).epoch != epoch {
+            extent.history.open(epoch, lossy);
+            if extent.has_gap() {
                 // A whole copy with the same end has other data. Now it is behind the loss, and so it is reset.
-                branch.history.skip_offset();
+                extent.history.skip_offset();
             }
         }
-        branch.fill();
-        self.set_branch(branch);
+        extent.fill();
+        self.set_extent(extent);
     }
 
     /// Records that the copy has everything that was in its gap.
     pub(crate) fn fill(&mut self) {
-        let mut branch = self.branch.clone();
-        branch.fill();
-        self.set_branch(branch);
+        let mut extent = self.extent.clone();
+        extent.fill();
+        self.set_extent(extent);
     }
 
     /// Moves the end of the copy forward to `start` in a history that continues its own. The operations up to there are its gap.
     pub(crate) fn skip_to(&mut self, history: &History, start: Offset) {
         debug_assert!(self.end() < start && self.history().is_prefix_of(history));
-        self.set_branch(Branch {
+        self.set_extent(CopyExtent {
             history: history.through(start),
-            whole: self.branch.whole,
+            whole: self.extent.whole,
             tail: start + 1,
         });
     }
@@ -378,9 +376,9 @@ impl PartitionLog {
         let end = self.end();
         let next = history.0.iter().rfind(|epoch| epoch.first <= end + 1);
         if next.is_some_and(|next| next.id != self.history().position(end).epoch) {
-            self.set_branch(Branch {
+            self.set_extent(CopyExtent {
                 history: history.through(end),
-                ..self.branch
+                ..self.extent
             });
         }
     }
@@ -388,7 +386,7 @@ impl PartitionLog {
     /// Records that the operations up to this offset are committed, so that the copy need not keep them.
     pub(crate) fn commit(&mut self, through: Offset) {
         self.kept.committed = self.kept.committed.max(through.min(self.end()));
-        self.kept.trim(self.branch.has_gap());
+        self.kept.trim(self.extent.has_gap());
     }
 
     /// Applies the next operation of the last epoch, and returns its offset. The copy must have an epoch.
@@ -404,12 +402,12 @@ impl PartitionLog {
             before,
             operation: operation.clone(),
         });
-        let epoch = self.branch.history.0.last_mut();
+        let epoch = self.extent.history.0.last_mut();
         let epoch = epoch.expect("an open copy has an epoch");
         epoch.last = operation.offset_after(before);
         let at = epoch.last;
         if is_complete {
-            self.branch.whole = at;
+            self.extent.whole = at;
         } else if let Some(point) = (self.resume_point.as_mut()).filter(|point| point.end == before)
         {
             // What the chunks have brought stays right for as long as no operation is missed.
@@ -489,6 +487,7 @@ impl PartitionLog {
             Operation::RememberId(id) => self.remember(*id, at, Author::BACKEND),
             Operation::ForgetIds(through) => {
                 self.forget_ids(*through);
+                self.forget_deletes(*through);
                 let streams = self.streams.iter_mut();
                 let recent = streams.filter_map(|(_, stream)| stream.recent.as_mut());
                 recent.for_each(|recent| recent.next_period());
@@ -501,11 +500,12 @@ impl PartitionLog {
                 self.horizon = self.horizon.max(*through);
             }
             Operation::ForgetMarks(through) => {
-                if let Some(marks) = self.forget_marks(*through) {
-                    self.adopt_forgotten(marks);
+                if let Some(last) = self.keyed.last_mark(*through) {
+                    self.forget_marks(*through);
+                    self.forgotten.offset = self.forgotten.offset.max(last);
                 }
             }
-            Operation::ForgetEpochs(through) => self.branch.history.forget(*through),
+            Operation::ForgetEpochs(through) => self.extent.history.forget(*through),
             Operation::Age { by_ms, longest_ms } => self.timeline.advance(*by_ms, *longest_ms, at),
             Operation::Settle {
                 consumer,
@@ -610,7 +610,8 @@ impl PartitionLog {
             self.budget.charge(author, Usage::NONE, usage);
         }
         let is_removal = matches!(entry.key, Key::Messages | Key::MessagesFrom(_));
-        let removal = is_removal.then(|| (entry.stream.clone(), entry.key.clone()));
+        let removal = (is_removal && entry.state.value.is_mark())
+            .then(|| (entry.stream.clone(), entry.key.clone(), entry.state.version));
         let is_about_members = matches!(entry.key, Key::Tally | Key::Members | Key::Member(_));
         let room = is_about_members.then(|| entry.stream.clone());
         self.change_keyed(|keyed| keyed.set(entry));
@@ -618,10 +619,16 @@ impl PartitionLog {
             self.update_keeps_last(&room);
         }
         // Here and not in `remove_covered`, so that a copy which gets the removal in a chunk frees the same memory.
-        if let Some((stream, key)) = removal {
-            let budget = Arc::clone(&self.budget);
-            let refund = |mark: &Key| refund_mark(&budget, &stream, mark);
-            self.change_keyed(|keyed| keyed.remove_deleted(&stream, &key, refund));
+        if let Some((stream, removal, through)) = removal {
+            let is_covered = |name: &MessageName, version| {
+                version <= through && removal.is_about_sender(name.sender())
+            };
+            if (self.keyed.deleted(&stream)).any(|(name, version, _)| is_covered(name, version)) {
+                self.remove_marks(
+                    &stream,
+                    |key, version, _| matches!(key, Key::Message(name) if is_covered(name, version)),
+                );
+            }
         }
     }
 
@@ -634,18 +641,44 @@ impl PartitionLog {
         }
     }
 
-    /// Removes the marks that were set up to an offset. Returns what is forgotten with them, or `None` if there are none.
-    fn forget_marks(&mut self, through: Offset) -> Option<Forgotten> {
-        self.redact_feed();
+    /// Removes marks of a stream, and frees their memory; see [`KeyedEntries::remove_marks`].
+    fn remove_marks(&mut self, stream: &StreamKey, goes: impl Fn(&Key, Version, Offset) -> bool) {
         let budget = Arc::clone(&self.budget);
-        let refund = |stream: &StreamKey, mark: &Key| refund_mark(&budget, stream, mark);
-        let forgotten = self.change_keyed(|keyed| keyed.forget_marks(through, refund))?;
-        // A copy with a gap may have members that only one of these marks has covered.
-        let rooms = self.keyed.streams().filter(|it| it.is_room());
-        for room in rooms.cloned().collect::<Vec<_>>() {
-            self.update_keeps_last(&room);
+        self.change_keyed(|keyed| {
+            keyed.remove_marks(stream, |key, version, offset| {
+                let goes = goes(key, version, offset);
+                if goes {
+                    refund_mark(&budget, stream, key);
+                }
+                goes
+            });
+        });
+    }
+
+    /// Removes the marks that were set up to an offset.
+    fn forget_marks(&mut self, through: Offset) {
+        self.redact_feed();
+        for stream in self.keyed.with_marks().cloned().collect::<Vec<_>>() {
+            self.remove_marks(&stream, |_, _, offset| offset <= through);
+            // A copy with a gap may have members that only one of these marks has covered.
+            self.update_keeps_last(&stream);
         }
-        Some(forgotten)
+        self.forgotten.through = self.forgotten.through.max(through);
+    }
+
+    /// Removes the marks of the messages that were deleted up to an offset. A copy that has missed such a delete needs no mark:
+    /// it gets the message again, and the events that have lost their text.
+    fn forget_deletes(&mut self, through: Offset) {
+        let streams: Vec<_> = self.keyed.with_deletes(through).cloned().collect();
+        if !streams.is_empty() {
+            self.redact_feed();
+        }
+        for stream in streams {
+            self.remove_marks(&stream, |key, _, offset| {
+                matches!(key, Key::Message(_)) && offset <= through
+            });
+        }
+        self.forgotten.ids = self.forgotten.ids.max(through);
     }
 
     /// Changes the keyed entries, and updates the node's memory count.
@@ -655,13 +688,6 @@ impl PartitionLog {
         self.budget
             .replace(before, Usage::promised(self.keyed.bytes()));
         result
-    }
-
-    fn adopt_forgotten(&mut self, marks: Forgotten) {
-        self.forgotten.through = self.forgotten.through.max(marks.through);
-        self.forgotten.offset = self.forgotten.offset.max(marks.offset);
-        self.forgotten.version = self.forgotten.version.max(marks.version);
-        self.clock = self.clock.max(marks.version);
     }
 
     fn take_floor(&mut self, key: &StreamKey) -> Option<Offset> {
@@ -883,6 +909,8 @@ impl PartitionLog {
         self.timeline = meta.timeline;
         if meta.forgotten != self.forgotten {
             self.forget_marks(meta.forgotten.through);
+            self.forget_ids(meta.forgotten.ids);
+            self.forget_deletes(meta.forgotten.ids);
             self.forgotten = meta.forgotten;
         }
     }

@@ -60,8 +60,6 @@ pub struct MembershipRecord {
     pub rights: Rights,
     pub hides_history: bool,
     pub since: Version,
-    /// The last removal of this user that the owner knew of when it added the member, or 0.
-    pub after_removal: Version,
     pub read: Offset,
     /// The messages up to this number are read, or older than `since`.
     pub count: Number,

@@ -16,9 +16,6 @@ use super::tally::{self, Count, Milestone, Number, Recount, Run, Tally};
 use super::version::Version;
 use crate::id::{RoomName, StreamKey, UserId};
 
-/// The clocks of a backup's owner and of the present one cannot order changes that are closer than this, in microseconds.
-const UNCLEAR_US: u64 = 250_000;
-
 impl Milestone {
     /// Returns what a stored message shows of those before it. `newest` is at least the version of all of them.
     pub(super) fn before(entry: &Entry, newest: Version) -> Self {
@@ -43,7 +40,7 @@ impl MembershipRecord {
         }
     }
 
-    fn at(self, version: Version) -> Versioned {
+    pub(super) fn at(self, version: Version) -> Versioned {
         let value = Value::Member(self);
         Versioned { version, value }
     }
@@ -63,62 +60,6 @@ pub(crate) fn record(
     match state.value {
         Value::Member(record) => Some((record, state.version)),
         _ => None,
-    }
-}
-
-/// Merges a saved state of a membership into the own one, by rule 6 of "Members". A membership keeps the read position of `own` if that is
-/// one, and else has read nothing: the numbers of `other` mean nothing here. A result that is new is pending.
-pub(super) fn merged(own: Option<&Versioned>, other: &Versioned) -> Versioned {
-    let version = own.map_or(other.version, |own| own.version.max(other.version));
-    let outlasts = |(record, added): (MembershipRecord, Version), removal: &Versioned| {
-        let is_later = added.0 > removal.version.0 + UNCLEAR_US;
-        added > removal.version && (is_later || record.after_removal >= removal.version)
-    };
-    let unread = |theirs| MembershipRecord {
-        read: 0,
-        count: 0,
-        has_read: false,
-        is_pending: true,
-        ..theirs
-    };
-    match (own, record(own, None), record(Some(other), None)) {
-        (None, _, Some((theirs, _))) => unread(theirs).at(version),
-        (_, Some(ours), Some(theirs)) => both_added(ours, theirs).at(version),
-        (Some(own), Some(ours), None) if outlasts(ours, other) => own.clone(),
-        (Some(own), None, Some(theirs)) if outlasts(theirs, own) => unread(theirs.0).at(version),
-        (Some(own), None, _) if own.version == version => own.clone(),
-        _ => Versioned::leaving(version),
-    }
-}
-
-fn both_added(
-    (ours, our_version): (MembershipRecord, Version),
-    (theirs, their_version): (MembershipRecord, Version),
-) -> MembershipRecord {
-    let winner = if their_version > our_version {
-        theirs
-    } else {
-        ours
-    };
-    let after_removal = ours.after_removal.max(theirs.after_removal);
-    let (earlier, later) = (ours.since.min(theirs.since), ours.since.max(theirs.since));
-    let since = if after_removal >= earlier {
-        later
-    } else {
-        earlier
-    };
-    // Otherwise `count` covers messages that nobody has read, and that are no longer older than the membership.
-    let keeps_count = ours.has_read || ours.since <= since;
-    MembershipRecord {
-        rights: winner.rights,
-        hides_history: winner.hides_history,
-        since,
-        after_removal,
-        read: if keeps_count { ours.read } else { 0 },
-        count: if keeps_count { ours.count } else { 0 },
-        has_read: ours.has_read,
-        is_notified: ours.is_notified || theirs.is_notified,
-        is_pending: ours.is_pending || their_version > our_version || since != ours.since,
     }
 }
 
@@ -377,19 +318,15 @@ impl PartitionLog {
         version: Version,
     ) -> Operation {
         let key = Key::Member(user.clone());
-        let new = || {
-            let removal = self.keyed(room, &key).map(|state| state.version);
-            MembershipRecord {
-                rights: Rights::default(),
-                hides_history: false,
-                since: version,
-                after_removal: removal.max(self.erased(room)).unwrap_or_default(),
-                read: self.last_offset(room),
-                count: self.last_number(room),
-                has_read: false,
-                is_pending: true,
-                is_notified: false,
-            }
+        let new = || MembershipRecord {
+            rights: Rights::default(),
+            hides_history: false,
+            since: version,
+            read: self.last_offset(room),
+            count: self.last_number(room),
+            has_read: false,
+            is_pending: true,
+            is_notified: false,
         };
         let before = self.member_record(room, &key).map_or_else(new, |it| it.0);
         let record = MembershipRecord {
@@ -520,7 +457,7 @@ impl PartitionLog {
             Value::Removed
         };
         let (key, version) = (Key::Room(change.room.clone()), change.version);
-        self.merging((&change.user).into(), key, &Versioned { version, value })
+        self.advancing((&change.user).into(), key, &Versioned { version, value })
     }
 
     /// Returns the rooms in a user's index by name, each with the version of the membership.

@@ -73,7 +73,7 @@ pub use self::feed_event::{
 };
 pub use self::feed_trim::FeedTrim;
 pub(crate) use self::feed_trim::{FeedSurvey, Loss};
-pub use self::history::{Branch, Epoch, EpochId, History, Offset, Position, Process};
+pub use self::history::{CopyExtent, Epoch, EpochId, History, Offset, Position, Process};
 pub use self::journal::{Change, Changes, CopyId, Journal, Place, Taken};
 pub use self::kept::KeptOperation;
 pub use self::keyed::{Forgotten, Key, KeyedEntry, MessageName, Value, Versioned};

@@ -70,7 +70,7 @@ pub enum Operation {
     Recount { stream: StreamKey, recount: Recount },
     /// Remembers the id of a removal like that of a message, so that its repeats are recognised. It follows the marks.
     RememberId(MessageKey),
-    /// Forgets the ids of messages up to this offset. Their repeats are not recognised any more.
+    /// Forgets the ids of messages up to this offset, and the marks of deletes. Their repeats are not recognised any more.
     ForgetIds(Offset),
     /// Replaces the floors of empty streams up to this offset by one common floor.
     ForgetFloors(Offset),

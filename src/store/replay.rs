@@ -161,7 +161,7 @@ fn apply(
         return;
     };
     match change {
-        Change::Head(branch) => copy.set_branch(branch),
+        Change::Head(extent) => copy.set_extent(extent),
         Change::Apply {
             now: at,
             operation,

@@ -212,23 +212,26 @@ impl PartitionLog {
         }
     }
 
-    /// Returns the events that were added after `since`, redacted: all, or those that follow `after`.
+    /// Returns the events that a copy may lack if it is whole up to `since`, redacted: all, or those that follow `after`.
+    /// Among them are older events that have lost their text, because the mark of that delete may be forgotten.
     pub fn feed_entries(
         &self,
         since: Offset,
         after: Option<&FeedEntry>,
     ) -> impl Iterator<Item = FeedEntry> + use<'_> {
-        self.feed.entries(since, after).map(|it| FeedEntry {
-            event: self.redacted(&it.event),
-            ..it
+        let redacted = self.feed.entries(after).map(|entry| FeedEntry {
+            event: self.redacted(&entry.event),
+            ..entry
+        });
+        redacted.filter(move |entry| {
+            let record = entry.event.record();
+            entry.offset > since || record.is_some_and(|record| record.message.is_deleted())
         })
     }
 
     /// Redacts the stored events themselves, because marks are about to be forgotten.
     pub(super) fn redact_feed(&mut self) {
-        let is_deleted =
-            |it: &FeedEntry| it.event.record().is_some_and(|it| it.message.is_deleted());
-        let redacted: Vec<_> = self.feed_entries(0, None).filter(is_deleted).collect();
+        let redacted = self.feed_entries(Offset::MAX, None).collect();
         self.feed.extend(redacted);
     }
 

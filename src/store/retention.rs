@@ -87,7 +87,11 @@ impl Retention {
         operations.sort_unstable_by(|one, next| one.stream().cmp(&next.stream()));
         let ids = self.ids.older_than(policy.ids_ms, now, committed);
         // The operation also ends a period in which streams count their recent messages.
-        let ids = ids.filter(|_| !copy.ids.is_empty() || copy.streams().len() > 0);
+        let ids = ids.filter(|through| {
+            !copy.ids.is_empty()
+                || copy.streams().len() > 0
+                || copy.keyed.with_deletes(*through).next().is_some()
+        });
         operations.extend(ids.map(Operation::ForgetIds));
         operations.extend(old_floors(copy, committed, policy).map(Operation::ForgetFloors));
         let marks = old_marks(copy, policy).filter(|_| may_forget_marks);

@@ -34,7 +34,7 @@ use crate::protocol::room::RosterPage;
 use crate::protocol::{Recipient, Shared, TransientMessages};
 use crate::ring::{Digest, PartitionId};
 use crate::store::{
-    Bookmark, Branch, Change, ChangeKind, Changes, Chunk, Count, Cursor, Entry, Epoch, EpochId,
+    Bookmark, Change, ChangeKind, Changes, Chunk, CopyExtent, Count, Cursor, Entry, Epoch, EpochId,
     Eviction, FeedOffsets, Folded, Forgotten, History, KeptOperation, Key, KeyedEntry,
     MembershipRecord, Message, MessageChange, MessageKey, MessageName, MessageState, Meta,
     Milestone, Offset, Operation, Part, Place, Point, Position, Recount, Resume, Rights, Run,
@@ -936,9 +936,7 @@ fn keyed() -> Vec<KeyedEntry> {
         (Key::Messages, Value::Removed),
         (Key::MessagesFrom(user("alice")), Value::Removed),
         (Key::Sent, Value::Removed),
-        (name(), Value::Data([1, 2].into())),
-        (name(), Value::Maximum(u64::MAX)),
-        (name(), Value::Deleted),
+        (name(), Value::Number(u64::MAX)),
     ];
     let entry = |(key, value)| KeyedEntry {
         stream: inbox("bob"),
@@ -963,14 +961,14 @@ fn chunk() -> Chunk {
     }
 }
 
-pub fn branch() -> Branch {
+pub fn extent() -> CopyExtent {
     let epoch = |number, first, last| Epoch {
         id: epoch_id(number),
         first,
         last,
         lossy: number == 4,
     };
-    Branch {
+    CopyExtent {
         // The second epoch has no operations, and the third starts after a gap.
         history: History(vec![epoch(1, 1, 9), epoch(4, 10, 9), epoch(7, 300, 301)]),
         whole: 8,
@@ -994,7 +992,7 @@ fn kept() -> Vec<KeptOperation> {
 pub fn follow() -> Follow {
     Follow {
         order: order(),
-        history: branch().history,
+        history: extent().history,
         start: 8,
         earlier: kept(),
         forgotten: 5,
@@ -1028,7 +1026,7 @@ pub fn meta() -> SnapshotMeta {
         forgotten: Forgotten {
             through: 3,
             offset: 5,
-            version: VERSION,
+            ids: 7,
         },
         timeline: Timeline(vec![
             Point {
@@ -1045,7 +1043,7 @@ pub fn meta() -> SnapshotMeta {
 
 /// Returns an entry of the journal with every kind of change.
 pub fn changes() -> Changes {
-    let (head, kept) = (Change::Head(branch()), Change::Kept(kept()));
+    let (head, kept) = (Change::Head(extent()), Change::Kept(kept()));
     let add = Change::Add {
         now: 2000,
         chunk: chunk(),
@@ -1161,7 +1159,6 @@ fn of_members() -> Vec<Operation> {
         rights: Rights::Read,
         hides_history: true,
         since: VERSION,
-        after_removal: Version(5),
         read: 12,
         count: 6,
         has_read: true,
@@ -1242,7 +1239,7 @@ fn operations_of_changes() -> [Operation; 3] {
             key: Key::Message(MessageName::new("alice", "m\n1")),
             state: Versioned {
                 version: VERSION,
-                value: Value::Deleted,
+                value: Value::Removed,
             },
             through: 20,
         },
@@ -1288,10 +1285,10 @@ fn control() -> Vec<ReplicaMessage> {
     };
     let report = Report {
         attempt,
-        copy: Some(branch()),
+        copy: Some(extent()),
         kept_from: 8,
         operations: kept(),
-        former: Some(Branch::default()),
+        former: Some(CopyExtent::default()),
     };
     let chunk = SnapshotChunk {
         id: 3,

@@ -59,7 +59,7 @@ impl Wire for Change {
     fn into_proto(self) -> Self::Proto {
         match self {
             Self::Begin => Kind::Begin(proto::Empty {}),
-            Self::Head(branch) => Kind::Head(branch.into_proto()),
+            Self::Head(extent) => Kind::Head(extent.into_proto()),
             Self::Apply {
                 now,
                 operation,
@@ -87,7 +87,7 @@ impl Wire for Change {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         Ok(match proto {
             Kind::Begin(_) => Self::Begin,
-            Kind::Head(branch) => Self::Head(Wire::from_proto(branch)?),
+            Kind::Head(extent) => Self::Head(Wire::from_proto(extent)?),
             Kind::Apply(apply) => Self::Apply {
                 now: number(apply.now_ms)?,
                 operation: required(apply.operation)?,

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-
 use super::field::{ensure, number, required};
 use super::proto::{key, tally, versioned};
 use super::{Wire, WireError, proto};
@@ -89,8 +87,7 @@ impl Wire for Versioned {
 
     fn into_proto(self) -> Self::Proto {
         let value = match self.value {
-            Value::Data(data) => versioned::Value::Data(Bytes::from_owner(data)),
-            Value::Maximum(number) => versioned::Value::Maximum(number),
+            Value::Number(number) => versioned::Value::Number(number),
             Value::Tally(tally) => {
                 versioned::Value::Tally(Arc::unwrap_or_clone(tally).into_proto())
             }
@@ -98,7 +95,6 @@ impl Wire for Versioned {
             Value::Leaving => versioned::Value::Leaving(proto::Empty {}),
             Value::Indexed => versioned::Value::Indexed(proto::Empty {}),
             Value::Removed => versioned::Value::Removed(proto::Empty {}),
-            Value::Deleted => versioned::Value::Deleted(proto::Empty {}),
         };
         proto::Versioned {
             version: self.version.into_proto(),
@@ -108,14 +104,12 @@ impl Wire for Versioned {
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let value = match proto.value.ok_or(WireError::UnknownKind("value"))? {
-            versioned::Value::Data(data) => Value::Data(data[..].into()),
-            versioned::Value::Maximum(number) => Value::Maximum(number),
+            versioned::Value::Number(number) => Value::Number(number),
             versioned::Value::Tally(tally) => Value::Tally(Arc::new(Wire::from_proto(tally)?)),
             versioned::Value::Member(record) => Value::Member(Wire::from_proto(record)?),
             versioned::Value::Leaving(_) => Value::Leaving,
             versioned::Value::Indexed(_) => Value::Indexed,
-            versioned::Value::Removed(_) => Value::Removed,
-            versioned::Value::Deleted(_) => Value::Deleted,
+            versioned::Value::Removed(_) | versioned::Value::Deleted(_) => Value::Removed,
         };
         let version = Version::from_proto(proto.version)?;
         Ok(Self { version, value })
@@ -152,7 +146,6 @@ impl Wire for MembershipRecord {
             is_read_only: self.rights == Rights::Read,
             hides_history: self.hides_history,
             since: self.since.into_proto(),
-            after_removal: self.after_removal.into_proto(),
             read: self.read,
             count: self.count,
             has_read: self.has_read,
@@ -170,7 +163,6 @@ impl Wire for MembershipRecord {
             },
             hides_history: proto.hides_history,
             since: Wire::from_proto(proto.since)?,
-            after_removal: Wire::from_proto(proto.after_removal)?,
             read: number(proto.read)?,
             count: number(proto.count)?,
             has_read: proto.has_read,

@@ -14,7 +14,7 @@ use super::{Wire, WireError, proto};
 use crate::id::{RoomName, SessionId, StreamKey, UserId};
 use crate::protocol::is_request_id;
 use crate::store::{
-    Branch, Chunk, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation, Message,
+    Chunk, CopyExtent, Count, Entry, Epoch, EpochId, Forgotten, History, KeptOperation, Message,
     MessageKey, Meta, Offset, Operation, Point, Position, Process, Recount, ResumePoint,
     SnapshotMeta, StreamHash, StreamState, Timeline,
 };
@@ -252,11 +252,11 @@ impl Wire for History {
     }
 }
 
-impl Wire for Branch {
-    type Proto = proto::Branch;
+impl Wire for CopyExtent {
+    type Proto = proto::CopyExtent;
 
     fn into_proto(self) -> Self::Proto {
-        proto::Branch {
+        proto::CopyExtent {
             epochs: self.history.into_proto(),
             whole: self.whole,
             tail: self.tail,
@@ -624,7 +624,7 @@ impl Wire for Forgotten {
         snapshot_meta::Forgotten {
             through: self.through,
             offset: self.offset,
-            version: self.version.into_proto(),
+            ids: self.ids,
         }
     }
 
@@ -632,7 +632,7 @@ impl Wire for Forgotten {
         Ok(Self {
             through: number(proto.through)?,
             offset: number(proto.offset)?,
-            version: Wire::from_proto(proto.version)?,
+            ids: number(proto.ids)?,
         })
     }
 }

@@ -7,7 +7,7 @@ use prost::Message as _;
 
 use super::examples::map::{map_records, partition_map};
 use super::examples::{
-    branch, changes, delivery, envelope, follow, inbox, message, meta, order, position, replicas,
+    changes, delivery, envelope, extent, follow, inbox, message, meta, order, position, replicas,
     replies, requests, saved_stream, stream, user,
 };
 use super::{GossipCodec, Replies, Requests, Wire, WireError, proto};
@@ -24,7 +24,7 @@ use crate::protocol::presence::{ClientChanges, Profile};
 use crate::ring::view::{Disk, DiskState, Member, MemberState};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
-    Branch, Change, Changes, Count, Entry, EpochId, Message, MessageKey, Meta, Operation,
+    Change, Changes, CopyExtent, Count, Entry, EpochId, Message, MessageKey, Meta, Operation,
     SendCondition, SnapshotMeta, StreamHash, StreamState, Version,
 };
 
@@ -443,7 +443,7 @@ fn invalid_copies_are_refused() {
     assert!(with(|follow| follow.start = follow.history.end() + 1).is_err());
     assert!(forged(follow(), |follow| follow.if_behind = 0).is_err());
 
-    let with = |change: fn(&mut Branch)| changed(branch(), change);
+    let with = |change: fn(&mut CopyExtent)| changed(extent(), change);
     assert!(with(|_| {}).is_ok());
     assert!(with(|it| it.tail = 1 << 53).is_err());
     assert!(with(|it| it.history.0[1].first = 9).is_err());

@@ -33,18 +33,18 @@ impl World {
                 continue;
             };
             let copy = node.of(partition).copy();
-            let (history, branch) = (
+            let (history, extent) = (
                 copy.map_or(&nothing, PartitionLog::history),
-                copy.map(|copy| &copy.branch),
+                copy.map(|copy| &copy.extent),
             );
             assert!(
                 ledger.history.is_prefix_of(history),
-                "a named copy lacks committed operations: {partition:?} {named:?} {branch:?} of {:?}",
+                "a named copy lacks committed operations: {partition:?} {named:?} {extent:?} of {:?}",
                 ledger.history
             );
             assert!(
-                branch.is_none_or(|branch| branch.tail <= named.first),
-                "a named copy has a gap: {partition:?} {named:?} {branch:?}"
+                extent.is_none_or(|extent| extent.tail <= named.first),
+                "a named copy has a gap: {partition:?} {named:?} {extent:?}"
             );
             for other in &histories {
                 assert!(

@@ -161,7 +161,7 @@ impl World {
         let request = match self.rng.below(24) {
             0..4 => Request::Confirm,
             4..7 => Request::Refuse,
-            7 | 8 => Request::Set(Value::Data(self.tickets.to_le_bytes().into())),
+            7 | 8 => Request::Set(Value::Number(self.tickets)),
             9 => Request::Set(Value::Removed),
             10 => Request::Remove(stream),
             11 | 12 => Request::Trim(stream),

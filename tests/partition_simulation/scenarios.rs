@@ -277,6 +277,18 @@ fn a_former_copy_and_a_stand_in_are_the_whole_partition() {
 }
 
 #[test]
+fn a_partition_waits_for_an_absent_former_copy_before_it_begins_again() {
+    let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Strict);
+    world.replace(replica);
+    world.store_at(owner, 2);
+    world.stop(owner, Ending::Wipe);
+    world.start(owner);
+    world.expect_waiting();
+    world.start(replica);
+    assert_eq!(world.finish(), (vec![1, 2], false));
+}
+
+#[test]
 fn a_partition_begins_again_when_its_copies_are_gone_and_its_readers_are_told() {
     let (mut world, [owner, replica, ..]) = cluster::<5>(2, Storage::Memory);
     world.read(owner, PARTITION, 0).unwrap();
@@ -445,7 +457,7 @@ fn an_owner_whose_proposal_is_refused_makes_another_one() {
 #[test]
 fn a_write_that_waits_for_disks_survives_a_power_cut() {
     let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Timed);
-    let ticket = world.ask(owner, PARTITION, Request::Set(Value::Data([7].into())));
+    let ticket = world.ask(owner, PARTITION, Request::Set(Value::Number(7)));
     assert_eq!(world.expect_answer(ticket).outcome, Outcome::Done);
     let end = world.copy(owner).end();
     (0..3).for_each(|machine| world.stop(machine, Ending::Crash));

@@ -4,7 +4,7 @@ use ringpost::store::{PartitionLog, StreamState};
 
 /// Returns the first difference between two copies. Times are ignored.
 pub fn difference(one: &PartitionLog, other: &PartitionLog) -> Option<String> {
-    let meta = |copy: &PartitionLog| (copy.branch.clone(), copy.snapshot_meta());
+    let meta = |copy: &PartitionLog| (copy.extent.clone(), copy.snapshot_meta());
     let (mine, theirs) = (meta(one), meta(other));
     if mine != theirs {
         return Some(format!("{mine:?} {theirs:?}"));

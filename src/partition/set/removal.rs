@@ -117,7 +117,7 @@ impl<T> PartitionSet<T> {
                     (version, mark)
                 }
                 MarkScope::UpTo(version) => {
-                    let mark = copy.merging(stream, key, &Versioned::removed(version));
+                    let mark = copy.advancing(stream, key, &Versioned::removed(version));
                     // If the stream has the mark already, that may not be on enough disks yet.
                     (version, mark.unwrap_or(Operation::Barrier))
                 }
@@ -150,7 +150,7 @@ impl<T> PartitionSet<T> {
         };
         let needed = ctx.sent.needed_by(copy).into_iter();
         let mark =
-            |((stream, key), version)| copy.merging(stream, key, &Versioned::removed(version));
+            |((stream, key), version)| copy.advancing(stream, key, &Versioned::removed(version));
         let operations = needed.filter_map(mark).collect();
         self.apply(ctx, partition, operations);
     }

@@ -56,9 +56,8 @@ fn operations() -> Vec<Operation> {
         append(room(), 5),
         put(Key::Messages, Value::Removed),
         put(Key::MessagesFrom(alice.clone()), Value::Removed),
-        put(Key::Sent, Value::Deleted),
-        put(Key::Named("data".into()), Value::Data([1, 2].into())),
-        put(Key::Named("maximum".into()), Value::Maximum(9)),
+        put(Key::Sent, Value::Removed),
+        put(Key::Named("number".into()), Value::Number(9)),
         Operation::Read {
             stream: inbox(),
             through: 3,
@@ -135,7 +134,7 @@ fn a_data_directory_is_read_as_it_was_written() {
     assert!(read.keys().eq(expected.keys()));
     let state = |copy: &PartitionLog| {
         let kept: Vec<_> = copy.kept_after(0).cloned().collect();
-        (copy.branch.clone(), kept, content(copy))
+        (copy.extent.clone(), kept, content(copy))
     };
     for (partition, copies) in &read {
         let states: Vec<_> = copies.iter().map(state).collect();

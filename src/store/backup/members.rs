@@ -12,7 +12,8 @@ use crate::id::StreamKey;
 use crate::store::history::Offset;
 use crate::store::keyed::{Key, KeyedEntry, Value, Versioned};
 use crate::store::log::PartitionLog;
-use crate::store::members::{merged, record};
+use crate::store::member::MembershipRecord;
+use crate::store::members::record;
 use crate::store::operation::Operation;
 use crate::store::tally::{Recount, Tally};
 use crate::store::version::Version;
@@ -20,6 +21,25 @@ use crate::store::version::Version;
 fn state_of(version: Version, tally: Tally) -> Versioned {
     let value = Value::Tally(Arc::new(tally));
     Versioned { version, value }
+}
+
+/// Returns the state of a membership after a restore: the one with the higher version. A saved one is pending, and has read
+/// nothing yet, because its offsets mean nothing here.
+fn restored(own: Option<&Versioned>, saved: &Versioned) -> Versioned {
+    if let Some(own) = own.filter(|own| own.version >= saved.version) {
+        return own.clone();
+    }
+    let Some((member, version)) = record(Some(saved), None) else {
+        return Versioned::leaving(saved.version);
+    };
+    let unread = MembershipRecord {
+        read: 0,
+        count: 0,
+        has_read: false,
+        is_pending: true,
+        ..member
+    };
+    unread.at(version)
 }
 
 impl PartitionLog {
@@ -103,7 +123,7 @@ impl PartitionLog {
         saved: &Versioned,
     ) -> Vec<Operation> {
         let own = self.keyed(room, &key);
-        let (mut state, mut operations) = (merged(own, saved), Vec::new());
+        let (mut state, mut operations) = (restored(own, saved), Vec::new());
         if let (Value::Member(member), Some((saved, _))) =
             (&mut state.value, record(Some(saved), None))
         {

@@ -50,7 +50,7 @@ fn ack(copy: &mut PartitionLog, stream: &StreamKey, through: Offset) {
 
 fn remove(copy: &mut PartitionLog, stream: &StreamKey) {
     let mark = Versioned::removed(copy.next_version(Version(0)));
-    let put = copy.merging(stream.clone(), Key::Messages, &mark);
+    let put = copy.advancing(stream.clone(), Key::Messages, &mark);
     copy.apply(0, &put.unwrap());
 }
 

@@ -44,7 +44,7 @@ fn opened(journal: &Arc<Journal>) -> PartitionLog {
 /// Everything that a copy has and claims.
 #[derive(Debug, PartialEq)]
 struct State {
-    branch: Branch,
+    extent: CopyExtent,
     streams: Vec<StreamState>,
     keyed: Vec<KeyedEntry>,
     ids: Vec<(crate::store::MessageKey, crate::store::Offset)>,
@@ -54,7 +54,7 @@ struct State {
 fn state(copy: &PartitionLog) -> State {
     let keys = copy.changed_after(0);
     State {
-        branch: copy.branch.clone(),
+        extent: copy.extent.clone(),
         streams: keys.iter().filter_map(|it| copy.state_of(0, it)).collect(),
         keyed: copy.keyed_entries(None).collect(),
         ids: copy.first_ids(usize::MAX, |_| true),

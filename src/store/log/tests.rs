@@ -1,9 +1,10 @@
 use super::*;
+use crate::config::WebhookEvent;
 use crate::id::{RoomName, UserId};
-use crate::store::Count;
 use crate::store::history::Position;
 use crate::store::message::Message;
 use crate::store::resume::Resume;
+use crate::store::{Count, FeedFilter};
 
 impl PartitionLog {
     /// Returns a second copy with the same state, which counts in the same budget.
@@ -11,7 +12,7 @@ impl PartitionLog {
         // No message is younger than this, so each one keeps its time.
         let now = Millis::MAX;
         let mut copy = Self::new(&self.budget);
-        copy.set_branch(self.branch.clone());
+        copy.set_extent(self.extent.clone());
         let states = self.streams().map(|(key, _)| self.state_of(now, key));
         let chunk = Chunk {
             streams: states.flatten().collect(),
@@ -219,7 +220,40 @@ fn a_copy_continues_with_the_kept_operations_of_another_one_each_in_its_epoch() 
     assert_eq!(behind.end(), 2, "the next operation is missing");
     for _ in 0..2 {
         behind.continue_with(0, ahead.history(), &kept);
-        assert_eq!(behind.branch, ahead.branch);
+        assert_eq!(behind.extent, ahead.extent);
         assert!(behind.messages(&room("a")).eq(ahead.messages(&room("a"))));
+    }
+}
+
+#[test]
+fn the_mark_of_a_delete_goes_with_its_id_and_no_copy_keeps_the_text_in_an_event() {
+    let filter = FeedFilter::new(&[WebhookEvent::Message], false);
+    let mut owner = PartitionLog::new(&Arc::default());
+    owner.open(EpochId::numbered(1), false);
+    let reported = owner.reporting(&appending(message("1")), filter, Version(1));
+    owner.apply(0, &reported.unwrap());
+    let mut behind = owner.duplicate();
+    let entry = owner.messages(&room("a")).next().unwrap();
+    let delete = entry.deleting(&room("a"), Version(2));
+    let at = owner.apply(0, &delete);
+    let promised = owner.budget.usage().promised;
+    assert_eq!(owner.marks(), 1);
+
+    owner.apply(0, &Operation::ForgetIds(at));
+    assert_eq!(owner.marks(), 0);
+    assert!(owner.budget.usage().promised + 2 * ID_BYTES < promised);
+
+    behind.skip_to(owner.history(), owner.end());
+    let chunk = Chunk {
+        streams: owner.state_of(0, &room("a")).into_iter().collect(),
+        feed: owner.feed_entries(behind.extent.whole, None).collect(),
+        meta: Some(owner.snapshot_meta()),
+        ..Chunk::default()
+    };
+    behind.add(0, chunk);
+    for copy in [&owner, &behind] {
+        let records = copy.feed.events().filter_map(|event| event.record());
+        let bodies: Vec<_> = records.map(|record| record.message.body()).collect();
+        assert_eq!((bodies, copy.ids.len()), (vec!["null"], 0));
     }
 }

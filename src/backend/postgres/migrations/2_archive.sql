@@ -12,7 +12,7 @@ CREATE TABLE ringpost_messages (
     version bigint NOT NULL,
     revision bigint NOT NULL,
     meta text,
-    -- The position after a merge or a restore. Clients may come with either one.
+    -- The position after a restore. Clients may come with either one.
     moved_epoch text,
     moved_offset bigint,
     -- A hash of stream, sender and id. An id names a new message after the dedupe window, so a version is in the key, too.
@@ -62,7 +62,7 @@ BEGIN
 
     INSERT INTO ringpost_messages AS known (stream, sender, id, body, state, ts, epoch, "offset", version, revision, meta, key, first_version)
     SELECT stream, sender, id, body, state, to_timestamp(ts / 1000.0), epoch, "offset", version, revision, meta, key,
-        -- Both sides of a split may have accepted the message, each with a version of its own.
+        -- After a loss, the repeat of a message is accepted anew, with a version of its own.
         coalesce((SELECT m.first_version FROM ringpost_messages m
                   WHERE m.sender = e.sender AND m.key = e.key AND abs(m.version - e.version) < dedupe_us
                   ORDER BY abs(m.version - e.version) LIMIT 1), version)

@@ -159,7 +159,7 @@ fn an_unread_message_grows_only_within_the_limits_of_its_inbox() {
 }
 
 #[test]
-fn a_deleted_text_leaves_the_memory_at_once_and_its_mark_counts_for_its_sender() {
+fn a_deleted_text_leaves_the_memory_at_once_and_its_mark_with_its_id() {
     let mut node = Node::new();
     node.send(
         &room(),
@@ -170,11 +170,11 @@ fn a_deleted_text_leaves_the_memory_at_once_and_its_mark_counts_for_its_sender()
         node.send(&room(), &[change("2", Edit, "m", "1")]),
         [Outcome::NotFound]
     );
-    node.pass(1100);
     let (author, _) = open("m", "1").charge();
-    assert!(node.copy().stream(&room()).is_none() && node.copy().marks() == 1);
+    assert_eq!(node.copy().marks(), 1);
     assert!(node.world.budget.usage_of(author).promised > 0);
-    drop(node.partitions);
+    node.pass(2200);
+    assert!(node.copy().stream(&room()).is_none() && node.copy().marks() == 0);
     assert_eq!(node.world.budget.usage_of(author).total(), 0);
 }
 
@@ -195,8 +195,8 @@ fn a_mark_deletes_the_text_of_a_backup_in_any_order() {
     };
     let text = save(&mut node);
     node.send(&room(), &[change("1", Delete, "m", "null")]);
-    node.pass(1100);
-    let mark = save(&mut node);
+    let mut mark = save(&mut node);
+    mark.retain(|part| part.messages.is_empty());
     for parts in [[text.clone(), mark.clone()], [mark, text]] {
         let mut restored = Node::new();
         for part in parts {
