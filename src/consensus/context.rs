@@ -19,6 +19,9 @@ use crate::router::Router;
 use crate::wire::Wire as _;
 use crate::wire::proto::map as proto;
 
+/// Most records that wait for the coordinator, or at it.
+pub(super) const SUBMISSIONS_MAX: usize = 1024;
+
 /// A message to the task that drives the founding.
 pub(super) enum Command {
     Question {

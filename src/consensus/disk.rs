@@ -61,7 +61,7 @@ impl Disk {
     }
 
     /// Queues a write that nobody waits for, unless the queue is full.
-    pub fn write_if_idle(&self, write: Write) {
+    pub fn try_write(&self, write: Write) {
         let done = Box::new(drop);
         drop(self.jobs.try_send(Job { write, done }));
     }

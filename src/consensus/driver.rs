@@ -25,6 +25,7 @@ use crate::map::voters::Voter;
 use crate::peer::SeedAddresses;
 use crate::ring::view::{MemberState, View};
 use crate::runtime::tasks::Tasks;
+use crate::storage::Keeper;
 use crate::storage::map_files::Condition;
 use crate::util::lock::locked;
 
@@ -94,6 +95,7 @@ pub(super) struct Driver {
     custody: Custody,
     /// `None` without a data directory, and after the log on it has failed.
     disk: Option<Disk>,
+    keeper: Option<Keeper>,
     /// The pledge that the disk has, and under which Raft runs.
     saved: Option<Pledge>,
     maps_given_up: u32,
@@ -108,6 +110,7 @@ impl Driver {
         tasks: Tasks,
         seeds: watch::Receiver<SeedAddresses>,
         found: Recovered,
+        keeper: Option<Keeper>,
     ) -> Self {
         let router = &context.router;
         if found.condition == Condition::Damaged {
@@ -132,6 +135,7 @@ impl Driver {
         }
         Self {
             disk: context.disk.clone(),
+            keeper,
             context,
             tasks,
             seeds,
@@ -338,7 +342,11 @@ impl Driver {
                 let line = "this node has met another cluster with the same name, and joins it";
                 match router.count_streams_with_data() {
                     0 => tracing::info!(%node, generation, ?voters, "{line}"),
-                    streams => tracing::warn!(%node, generation, ?voters, streams, "{line}"),
+                    streams => {
+                        tracing::warn!(%node, generation, ?voters, streams,
+                            "{line}: it gives up the inboxes and rooms that it has stored");
+                        self.keep_files_aside().await;
+                    }
                 }
                 self.maps_given_up += 1;
                 // First, so that no crash leaves the new map beside the tokens of the old one.
@@ -348,6 +356,18 @@ impl Driver {
             }
         }
         self.custody = Custody::Resting(RaftLog::from_snapshot(snapshot).into());
+    }
+
+    async fn keep_files_aside(&self) {
+        let (Some(keeper), node) = (&self.keeper, self.context.router.me()) else {
+            return;
+        };
+        match keeper.keep_aside().await {
+            Ok(path) => tracing::warn!(%node, path = %path.display(),
+                "the files of the cluster that this node has given up are kept aside, until you delete them"),
+            Err(error) => tracing::error!(%node, %error,
+                "the files of the cluster that this node has given up could not be kept aside"),
+        }
     }
 
     async fn stop_raft(&mut self) {

@@ -63,6 +63,20 @@ impl RaftLog {
         self.entries.truncate(kept);
     }
 
+    fn apply_through(&mut self, index: u64) {
+        let mut state = self.applied.clone();
+        for entry in (self.after(&self.applied)).take_while(|entry| entry.log_id.index <= index) {
+            apply(&mut state, entry);
+        }
+        self.applied = state;
+    }
+
+    /// Returns the record that says how far the log is committed. Raft does not need it. But a node that starts without a majority
+    /// would know only the members of its snapshot, and an operator could not remove the others.
+    pub fn committed_record(&self) -> Saved {
+        saved(Kind::Committed(self.applied.head.position.index))
+    }
+
     /// Returns the last position, and the voters there.
     pub fn head(&self) -> Head {
         let mut head = self.applied.head.clone();
@@ -114,7 +128,10 @@ pub(super) fn to_file(pledge: &Pledge, log: Option<&RaftLog>) -> Vec<Saved> {
     });
     let entries = log.into_iter().flat_map(|log| log.after(&log.snapshot));
     let entries = entries.map(|entry| Kind::Entry(entry.clone().into_proto()));
-    [start].into_iter().chain(entries).map(saved).collect()
+    let has_applied = |log: &&RaftLog| log.applied.head.position > log.snapshot.head.position;
+    let committed = log.filter(has_applied).map(RaftLog::committed_record);
+    let records = [start].into_iter().chain(entries).map(saved);
+    records.chain(committed).collect()
 }
 
 /// What a node has found in its file.
@@ -170,6 +187,7 @@ impl Recovered {
             }
             (Kind::Vote(vote), Some(log)) => log.vote = Vote::from_proto(vote)?,
             (Kind::Truncate(index), Some(log)) => log.truncate(index),
+            (Kind::Committed(index), Some(log)) => log.apply_through(index),
             (Kind::Start(_), Some(_)) | (_, None) => return Err(WireError::Invalid("log")),
         }
         Ok(())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::context::{Context, Departure, Submission};
+use super::context::{Context, Departure, SUBMISSIONS_MAX, Submission};
 use super::disk::Write;
 use super::messages::{Attendance, RECORDS_MAX, Reply, Request};
 use super::replica::Replica;
@@ -21,6 +21,10 @@ const RENEWAL: Duration = Duration::from_secs(2);
 /// Pause after a renewal has failed. It doubles from the first to the second.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(500);
+/// The coordinator gathers submitted records for this time between two writes, for each member. All members submit, and all
+/// get each write. So the work of a start or a failover would otherwise grow with the square of their number.
+const GATHER_PER_MEMBER: Duration = Duration::from_millis(5);
+const GATHER_MAX: Duration = Duration::from_millis(250);
 
 /// Changes the standing, and tells its receivers if that has made a difference.
 fn publish(context: &Context, change: impl FnOnce(&mut Standing)) {
@@ -162,7 +166,7 @@ impl Member {
         {
             let tokens = Write::Tokens(applicant.tokens());
             // The earlier tokens do no harm if they stay, so this need not wait for the disk.
-            disk.write_if_idle(tokens);
+            disk.try_write(tokens);
         }
     }
 }
@@ -230,7 +234,7 @@ async fn ask(
 pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Submission>) {
     let mut coordinators: watch::Receiver<Option<NodeId>> = context.coordinator.subscribe();
     let mut batch = Vec::new();
-    while queue.recv_many(&mut batch, RECORDS_MAX).await > 0 {
+    while queue.recv_many(&mut batch, SUBMISSIONS_MAX).await > 0 {
         let batch = std::mem::take(&mut batch).into_iter();
         let coordinator = coordinators.borrow_and_update().clone();
         let Some((replica, coordinator)) = context.replica.borrow().clone().zip(coordinator) else {
@@ -238,11 +242,16 @@ pub(super) async fn pass_on(context: Arc<Context>, mut queue: mpsc::Receiver<Sub
         };
         let is_here = coordinator == *context.router.me();
         let batch = batch.filter(|one| one.map == replica.map && (is_here || !one.is_forwarded));
-        let records: Vec<_> = batch.map(|submission| submission.record).collect();
+        let map = Arc::clone(&replica.store.applied().borrow().map);
+        let mut records = map.condense(batch.map(|submission| submission.record));
         let passing = async {
             if is_here {
-                replica.write(records).await;
+                let members = u32::try_from(context.network.view().members.len());
+                let pause = GATHER_PER_MEMBER * members.unwrap_or(u32::MAX);
+                tokio::join!(replica.write(records), sleep(pause.min(GATHER_MAX)));
             } else if !records.is_empty() {
+                // Whoever has submitted a record submits it again, until the map has it.
+                records.truncate(RECORDS_MAX);
                 let request = Request::Submit(replica.map, records);
                 drop(context.call(&coordinator, request).await);
             }

@@ -38,7 +38,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use self::context::{Command, Context, Departure};
+use self::context::{Command, Context, Departure, SUBMISSIONS_MAX};
 use self::disk::Disk;
 use self::driver::Driver;
 use self::log::Recovered;
@@ -50,12 +50,11 @@ use crate::peer::{Gate, MapCalls, MapService, SeedAddresses};
 use crate::ring::view::View;
 use crate::router::Router;
 use crate::runtime::tasks::Tasks;
+use crate::storage::Keeper;
 use crate::storage::map_files::MapFiles;
 
 /// Most questions and answers of the founding that wait.
 const COMMANDS_MAX: usize = 256;
-/// Most records that wait for the coordinator, or at it.
-const SUBMISSIONS_MAX: usize = 1024;
 /// A node leaves the map no sooner after the start of its drain. By then it knows whether the others were stopped with it.
 const DRAIN_MIN: Duration = Duration::from_millis(250);
 /// Longest time for leaving the map. One election fits into it.
@@ -72,11 +71,11 @@ pub(crate) struct Setup {
 }
 
 /// What the journal has found in the data directory.
-#[derive(Debug, Clone, Copy)]
 pub(crate) struct Directory {
     /// It has all that the last process has confirmed.
     pub is_intact: bool,
     pub had_copies: bool,
+    pub keeper: Keeper,
 }
 
 /// The way to the partition map. Cheap to clone.
@@ -96,7 +95,9 @@ impl MapHandle {
         let config = &router.config.node;
         let files = (config.data_dir.as_ref()).map(|path| MapFiles::new(path, config));
         let found = files.as_ref().map(MapFiles::read_log).unwrap_or_default();
-        let is_intact = directory.is_some_and(|directory| directory.is_intact);
+        let is_intact = directory
+            .as_ref()
+            .is_some_and(|directory| directory.is_intact);
         let inherited = files
             .as_ref()
             .filter(|_| is_intact)
@@ -113,7 +114,9 @@ impl MapHandle {
                 directory: None,
             },
             has_disk: directory.is_some(),
-            had_copies: directory.is_some_and(|directory| directory.had_copies),
+            had_copies: directory
+                .as_ref()
+                .is_some_and(|directory| directory.had_copies),
             is_leaving: false,
             has_drained: false,
         };
@@ -145,6 +148,7 @@ impl MapHandle {
             tasks.clone(),
             setup.seeds,
             Recovered::from_file(found),
+            directory.map(|directory| directory.keeper),
         );
         tasks.spawn_essential("founding", driver.run(command_queue));
         tasks.spawn_essential("map member", Member::new(shared(), applicant).run());

@@ -218,7 +218,11 @@ impl RaftStateMachine<Types> for Store {
         let entries: Vec<_> = entries.try_collect().await?;
         let changes: Vec<_> = self.with(|log| {
             let entries = entries.iter();
-            (entries.map(|(entry, _)| log::apply(&mut log.applied, entry))).collect()
+            let changes = (entries.map(|(entry, _)| log::apply(&mut log.applied, entry))).collect();
+            if let Some(disk) = &self.0.disk {
+                disk.try_write(Write::Append(vec![log.committed_record()]));
+            }
+            changes
         })?;
         let count = changes.iter().flatten().count();
         self.0.counters.map_changes.add_many(count as u64);

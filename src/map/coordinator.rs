@@ -21,8 +21,10 @@ const ABSENCE_WITHOUT_DISK: Duration = Duration::from_secs(5 * 60);
 const STEPS: u32 = 10;
 const STEP_MAX: Duration = Duration::from_secs(6 * 3600);
 
-/// Time for which a new coordinator lets the nodes join that live, before it gives their partitions to others.
+/// Time for which a new coordinator lets the nodes join that live, before it gives their partitions to others. It begins anew with
+/// each node that joins, up to [`JOINS_MAX`] in all.
 const JOIN_PATIENCE: Duration = Duration::from_secs(2);
+const JOINS_MAX: Duration = Duration::from_secs(20);
 
 /// What a coordinator remembers between its decisions. Each term of office begins with a new one.
 #[derive(Debug)]
@@ -116,7 +118,10 @@ impl Coordinator {
                     .get(node)
                     .is_some_and(|(_, seen)| now < *seen + LEASE)
         };
-        elections(map, view, may_have_lease, now < since + JOIN_PATIENCE)
+        let last_join = self.joined.values().map(|(_, seen)| *seen).max();
+        let awaits_joins =
+            now < (last_join.unwrap_or(since) + JOIN_PATIENCE).min(since + JOINS_MAX);
+        elections(map, view, may_have_lease, awaits_joins)
     }
 
     fn judge_absence(

@@ -212,6 +212,30 @@ impl PartitionMap {
         change.map(|change| Change::Member { node, change })
     }
 
+    /// Returns fewer records: all changes of entries are in the last one, without those that are late or repeated. Submitted
+    /// records have no order that could be broken. Each costs every node of the cluster some work, however small it is.
+    pub fn condense(&self, records: impl IntoIterator<Item = Record>) -> Vec<Record> {
+        let (mut others, mut unix_us) = (Vec::new(), 0);
+        let mut by_partition = BTreeMap::<_, EntryChange>::new();
+        for record in records {
+            let Record::Entries(changes) = record else {
+                others.push(record);
+                continue;
+            };
+            unix_us = changes.unix_us.max(unix_us);
+            for change in changes.all {
+                let is_late = change.version < self.entries.of(change.partition).version;
+                let earlier = by_partition.get(&change.partition);
+                if !is_late && earlier.is_none_or(|earlier| earlier.version < change.version) {
+                    by_partition.insert(change.partition, change);
+                }
+            }
+        }
+        let all: Vec<_> = by_partition.into_values().collect();
+        others.extend((!all.is_empty()).then_some(Record::Entries(EntryChanges { unix_us, all })));
+        others
+    }
+
     /// Returns the record that removes a member of this map.
     pub fn removal(&self, node: &NodeId, reason: Removal) -> Option<Record> {
         self.members.get(node).map(|member| Record::Remove {

@@ -229,3 +229,26 @@ fn a_member_that_is_live_or_has_a_lease_is_not_absent() {
         assert_eq!(map.members["b"].absent, Duration::ZERO);
     }
 }
+
+#[test]
+fn condensed_records_have_each_change_once_and_no_late_one() {
+    let view = view(&["a", "b"]);
+    let mut map = fixture::elected(&view);
+    let begin = |map: &PartitionMap, number| {
+        let (partition, is_loss) = (crate::ring::PartitionId(number), false);
+        (map.entries.of(partition)).change(partition, EntryChangeKind::Rebuilt { is_loss })
+    };
+    let [late, first, second] = [0, 1, 2].map(|number| begin(&map, number));
+    fixture::submit(&mut map, vec![late.clone()]).unwrap();
+    let record = |all| Record::Entries(EntryChanges { unix_us: 1, all });
+    let other = Record::LeasesOver { index: 1 };
+    let submitted = [
+        record(vec![late, first.clone()]),
+        other.clone(),
+        record(vec![first.clone(), second.clone()]),
+    ];
+    assert_eq!(
+        map.condense(submitted),
+        [other, record(vec![first, second])]
+    );
+}

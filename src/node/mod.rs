@@ -15,7 +15,7 @@ mod threads;
 mod watchdog;
 
 use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, Mutex, Once, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex, Once, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{FutureExt as _, OptionFuture};
@@ -469,6 +469,9 @@ impl Node {
                     }
                     Ok(()) = views.changed() => {
                         let view = Arc::clone(&views.borrow_and_update());
+                        // Compiles the ring here: no message has to wait for it, gossip does not, and of many views in a row
+                        // only the last one needs it.
+                        LazyLock::force(&view.ring);
                         let before = router.topology().clone();
                         let now = router.apply_view(view);
                         let _inside = network.enter();
@@ -701,6 +704,7 @@ fn start_map(
         directory: journal.map(|journal| Directory {
             is_intact: journal.is_intact,
             had_copies: journal.had_copies,
+            keeper: journal.keeper(),
         }),
     };
     let _inside = thread.handle.enter();

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -198,8 +198,6 @@ impl Driver {
                 Output::Send(to, packet) => self.pool.send(&to, packet),
                 Output::Exchange(target, exchange) => self.exchange(target, exchange),
                 Output::ViewChanged(view) => {
-                    // Compiles the ring now, so that the first message does not have to wait for it.
-                    LazyLock::force(&view.ring);
                     let before = self.views.send_replace(Arc::clone(&view));
                     log_changes(&before, &view);
                     self.zone_log.note(view.uneven_zones());

@@ -35,7 +35,7 @@ use self::disk::{Disk, Settings};
 pub(crate) use self::error::OpenError;
 use self::error::{FORMAT, Unusable, is_fault_of_disk};
 use self::recovery::Recovered;
-pub(crate) use self::writer::JournalWriter;
+pub(crate) use self::writer::{JournalWriter, Keeper};
 use crate::config::{Config, DiskSync};
 use crate::ring::Partitions;
 use crate::router::{JournalHandle, Router};

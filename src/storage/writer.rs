@@ -1,6 +1,7 @@
 //! The task that drives the disk: it writes when that is due, reports what is written, and notices a disk that fails.
 
 use std::io;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -51,7 +52,30 @@ pub(crate) struct JournalWriter {
     pub had_copies: bool,
 }
 
+/// Keeps the copies of a node aside, before it gives up its cluster for another one.
+#[derive(Clone)]
+pub(crate) struct Keeper {
+    router: Arc<Router>,
+    disk: Arc<Mutex<Disk>>,
+}
+
+impl Keeper {
+    /// Returns the path of a data directory that has the present copies.
+    pub async fn keep_aside(&self) -> io::Result<PathBuf> {
+        let Self { router, disk } = self.clone();
+        let done = tokio::task::spawn_blocking(move || locked(&disk).keep_aside(&*router));
+        propagate_panic(timeout(SLOW, done).await?).map_err(io::Error::other)?
+    }
+}
+
 impl JournalWriter {
+    pub fn keeper(&self) -> Keeper {
+        Keeper {
+            router: Arc::clone(&self.router),
+            disk: Arc::clone(&self.disk),
+        }
+    }
+
     /// Ends after the last write, when the node has stopped.
     pub async fn run(self, stop: CancellationToken) {
         let config = &self.router.config.node;

@@ -388,12 +388,15 @@ fn a_node_without_seeds_that_has_forgotten_its_cluster_returns_to_it() {
 }
 
 #[test]
-fn a_forced_removal_gives_the_last_node_a_map_again() {
-    let mut nodes = Nodes::new(2);
+fn a_forced_removal_gives_the_last_node_a_map_again_also_after_its_restart() {
+    let mut nodes = Nodes::new(2).with_disks();
     nodes.start(0..2);
     nodes.settled();
-    nodes.crash([1]);
+    nodes.crash([1, 0]);
+    nodes.start([0]);
     let last = nodes.running[0].as_ref().unwrap();
+    let knows_both = || last.standing().map.members.len() == 2;
+    wait_until(PATIENCE, "n1 knows its members", knows_both);
     wait_until(promised(PATIENCE), "n2 is removed", || {
         if last.standing().coordinator.is_none() {
             last.force_removal([nodes.configs[1].id.clone()]);

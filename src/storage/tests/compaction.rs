@@ -207,3 +207,33 @@ fn a_deleted_file_is_noticed_in_time_and_by_a_compaction_and_at_the_end() {
         }
     }
 }
+
+#[test]
+fn copies_that_are_kept_aside_outlast_their_end_until_an_erasure() {
+    let (directory, mut node) = started();
+    node.send(1, "in a checkpoint");
+    node.compact();
+    node.send(2, "not written yet");
+    let before = node.bodies();
+    let aside = Scratch(node.disk.keep_aside(&node.copies).unwrap());
+    node.copies.all.clear();
+    node.settle();
+    assert_eq!(Node::start(&aside.copy()).bodies(), before);
+    node.compact();
+    assert!(!aside.0.exists() && !directory.has_text("in a checkpoint"));
+}
+
+#[test]
+fn keeping_aside_in_the_middle_of_a_compaction_loses_nothing() {
+    let (directory, mut node) = started();
+    let large = "1".repeat(50_000);
+    (0..70).for_each(|_| node.send(1, &large));
+    node.settle();
+    node.request_compaction();
+    assert!(node.step(), "the compaction is under way");
+    node.send(2, "in the journal of that compaction");
+    node.disk.keep_aside(&node.copies).unwrap();
+    node.send(2, "in the next journal");
+    node.settle();
+    assert_nothing_is_lost(node, &directory, drop);
+}
