@@ -321,11 +321,19 @@ impl Recipient {
 /// The reply to a join.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Joined {
-    /// Position of the room at the join. All later messages will arrive.
+    /// Position of the room at the join. All later messages will arrive. To resume, use [`Self::beginning`].
     #[serde(flatten)]
     pub position: Position,
     /// Set only if the join named a position: `false` if some of the messages after it are gone.
     pub recovered: Option<bool>,
+}
+
+impl Joined {
+    /// Returns where the join has begun. That is unknown if it named no position, and its room was unavailable.
+    pub fn beginning(&self) -> Option<Position> {
+        let is_known = self.recovered.is_some() || &*self.position.epoch != "0";
+        is_known.then(|| self.position.clone())
+    }
 }
 
 /// A page of the users in a room.

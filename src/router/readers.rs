@@ -361,7 +361,11 @@ impl Router {
             listeners_moved(&mut shard.rooms, key, before, position);
         }
         let before = before.and_then(Resume::position);
-        if recovered == Some(false) {
+        // Listeners that are live before this node has a position have joined while the room waited. Others may have stored
+        // messages since then, and nobody can tell which.
+        let has_late_start = before.is_none()
+            && room_at(&mut shard.rooms, key).is_some_and(|room| room.live().next().is_some());
+        if recovered == Some(false) || has_late_start {
             self.room_has_gap(&shard.rooms, key);
         } else if let Some(room) = room_at(&mut shard.rooms, key).filter(|it| it.is_quiet()) {
             let sessions = room.live().map(|(session, _)| session);

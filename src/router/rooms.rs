@@ -367,14 +367,20 @@ impl Router {
             let readers = shard.directory.readers(&StreamKey::Room(room.clone()));
             let is_waiting = readers.iter().any(|reader| reader.is_waiting);
             let known = shard.rooms.by_name.get(&room);
-            let late = known.map(|known| known.late(|ticket| ticket.give_up(now, is_waiting)));
+            let give_up =
+                |ticket: &JoinTicket, needs_past| ticket.give_up(now, is_waiting && needs_past);
+            let late = known.map(|known| known.late(give_up));
             for session in late.into_iter().flatten() {
                 let who = (&*session, Standing::Gone);
                 self.remove_listener_in(shard, ctx, who, &room);
             }
-            // A room that waits is settled by the next answer to its registration.
+            // The other listeners of a room that waits are settled by the next answer to its registration.
             if !is_waiting {
                 self.settle_room(shard, ctx, &room, None);
+            } else if (shard.rooms.by_name.get_mut(&room))
+                .is_some_and(|known| known.let_in_without_past(JoinTicket::let_in))
+            {
+                shard.rooms.settled(&room);
             }
         }
         shard.repeats.expire(ctx.now);

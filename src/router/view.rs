@@ -137,19 +137,27 @@ impl Router {
             }
             _ => {}
         }
-        // A node that drains gives up its vote, and moves its sessions at its own pace.
-        if !was_cut_off && self.is_cut_off() && self.majority.has_had_one() && !self.is_draining() {
-            self.close_cut_off_sessions();
-        }
+        self.close_cut_off_sessions(was_cut_off);
         has_changed
     }
 
-    /// Closes all sessions, so that their clients try other nodes. Those that come back are admitted.
-    fn close_cut_off_sessions(&self) {
-        let reason = "this node has lost the majority of its cluster: try another";
-        for session in self.sessions_by_shard().flatten() {
-            if session.outbox().finish(CloseCode::TryLater, reason) {
-                self.counters.sessions_cut_off.add();
+    /// Closes the sessions that this node had when it was cut off, if that lasts, so that their clients try other nodes. Those that
+    /// come later are admitted, and stay.
+    fn close_cut_off_sessions(&self, was_cut_off: bool) {
+        // A node that drains gives up its vote, and moves its sessions at its own pace.
+        if !self.is_cut_off() || !self.majority.has_had_one() || self.is_draining() {
+            return locked(&self.cut_off_sessions).clear();
+        }
+        if !was_cut_off {
+            *locked(&self.cut_off_sessions) = self.sessions_by_shard().flatten().collect();
+        }
+        if self.majority.is_lost(self.clock.since_start()) {
+            let reason = "this node has lost the majority of its cluster: try another";
+            let sessions = std::mem::take(&mut *locked(&self.cut_off_sessions));
+            for session in sessions.iter().filter(|session| !session.is_gone()) {
+                if session.outbox().finish(CloseCode::TryLater, reason) {
+                    self.counters.sessions_cut_off.add();
+                }
             }
         }
     }

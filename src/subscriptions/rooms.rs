@@ -592,12 +592,34 @@ impl<H: Clone, J, R> Room<H, J, R> {
         }
     }
 
-    /// The listeners whose `join` has waited too long, as `give_up` decides.
-    pub fn late(&self, give_up: impl Fn(&J) -> bool) -> Vec<H> {
+    /// The listeners whose `join` has waited too long, as `give_up` decides. That is also told whether the `join` needs stored data.
+    pub fn late(&self, give_up: impl Fn(&J, bool) -> bool) -> Vec<H> {
         let waiting = self.waiting.iter().filter_map(|id| self.listeners.get(id));
         let joining = waiting.filter(|listener| matches!(listener.stage, Stage::Joining { .. }));
-        let late = joining.filter(|listener| listener.join.as_ref().is_some_and(&give_up));
+        let late = joining.filter(|listener| {
+            (listener.join.as_ref()).is_some_and(|join| give_up(join, listener.needs_past()))
+        });
         late.map(|listener| listener.handle.clone()).collect()
+    }
+
+    /// Lets in the subscribers that need no stored data, because the room's is unavailable. Nobody knows its position, so they
+    /// get [`Position::START`]. Returns true if some of them still wait: for the holders, or for other rooms of their `join`.
+    pub fn let_in_without_past(&mut self, let_in: impl Fn(&J, Option<Start>) -> bool) -> bool {
+        let (listeners, next) = (&mut self.listeners, self.fan_out.next);
+        let mut are_some_left = false;
+        self.waiting.retain(|id| {
+            let Some(listener) = listeners.get_mut(id).filter(|one| !one.needs_past()) else {
+                return true;
+            };
+            let is_in = listener.standing == Standing::There
+                && listener.is_answered(Some((Position::START, None)), &let_in);
+            if is_in {
+                listener.stage = Stage::Live { after: None, next };
+            }
+            are_some_left |= !is_in;
+            !is_in
+        });
+        are_some_left
     }
 
     /// Returns whether all listeners are live and have all messages.
@@ -998,6 +1020,11 @@ impl<H, J> Listener<H, J> {
             fetch: 0,
             replay_until: None,
         }
+    }
+
+    /// Returns false for a subscriber that joins by a right of its own, and wants only new messages.
+    fn needs_past(&self) -> bool {
+        self.member.is_some() || !matches!(self.stage, Stage::Joining { since: None })
     }
 
     /// The listener has all messages up to `after`, and gets the others from the queue, from the number `next` on.

@@ -104,7 +104,7 @@ fn a_node_that_is_cut_off_accepts_nothing_and_is_not_ready_until_the_others_are_
     }
     cluster.nodes[0].wait_cut_off();
     assert_eq!(cluster.nodes[0].metric("ringpost_members_absent"), 2);
-    assert_eq!(bob.read_to_close(PATIENCE).1, Some(1013));
+    assert_eq!(bob.read_to_close(2 * PATIENCE).1, Some(1013));
     let (mut bob, welcome) = Client::welcomed(&url);
     assert!(welcome["recovered"].is_null(), "{welcome}");
     assert_eq!(outcome(&bob.store(&user, "alone", "2")), "unreachable");

@@ -106,6 +106,8 @@ pub struct Connection {
     /// Rooms of each `join` without a reply, with the positions from which to resume.
     pub joins: BTreeMap<String, Vec<Wanted>>,
     pub leaves: BTreeMap<String, usize>,
+    /// The rooms that it has joined while they waited, until it hears of the gap.
+    pub joined_while_waiting: BTreeSet<usize>,
     pub places: BTreeMap<usize, Place>,
 }
 
@@ -292,6 +294,7 @@ impl World {
             requests: 0,
             joins: BTreeMap::new(),
             leaves: BTreeMap::new(),
+            joined_while_waiting: BTreeSet::new(),
             places: BTreeMap::new(),
         });
         self.clients[client].connection = Some(id);

@@ -27,6 +27,8 @@ pub enum Excuse {
 
     /// `recovered:false`: the stream has dropped messages behind the position: for its limits, for lack of memory, or by a removal.
     GapAfterDrop,
+    /// News of a gap: the client has joined a room without a position while that waited, and begins where it is served again.
+    JoinedWhileWaiting,
     /// A repeat: the client was told `recovered:false`, or came without a position, since it got the message.
     RepeatAfterGap,
     /// Another order: the sender has repeated a message that had failed, whether it has heard of the failure or not.

@@ -196,9 +196,14 @@ impl World {
         else {
             return self.wrong(id, "an invalid receipt of a join", value);
         };
+        // Nobody knows the position of a room that waits.
+        let has_start = since.is_some() || position != Position::START;
+        if !has_start {
+            self.connections[id].joined_while_waiting.insert(room);
+        }
         let place = Place::In {
             since: self.now,
-            last: Some(position),
+            last: has_start.then_some(position),
         };
         self.connections[id].places.insert(room, place);
         let next = self.ledger.messages.len();
@@ -248,7 +253,13 @@ impl World {
             return self.wrong(id, "an unexpected error", value);
         };
         // The gap is behind the position of the node, which may be older than that of the client.
-        if !self.may_have_gap(Target::Room(room), Position::START) {
+        let began_late = self.connections[id].joined_while_waiting.remove(&room);
+        if self.excuse(Excuse::JoinedWhileWaiting, began_late) {
+            let (client, next) = (self.connections[id].client, self.ledger.messages.len());
+            if let Some(membership) = self.clients[client].rooms.get_mut(&room) {
+                membership.from = membership.from.max(next);
+            }
+        } else if !self.may_have_gap(Target::Room(room), Position::START) {
             self.wrong(id, "needless news of a gap in a room", value);
         }
         self.misses(id, room);

@@ -1,10 +1,13 @@
 //! Checks after the last fault.
 
+use std::collections::BTreeSet;
+
 use ringpost::store::PartitionLog;
 
 use super::excuses::Excuse;
 use super::gossip::node_id;
 use super::ledger::{Sent, Target};
+use super::node::Process;
 use super::server::user_id;
 use super::world::World;
 
@@ -21,7 +24,7 @@ impl World {
         if !self.all_see_all() {
             return Some("not all nodes see each other".to_owned());
         }
-        if let Some(wrong) = self.wrong_copies() {
+        if let Some(wrong) = self.wrong_copies().or_else(|| self.wrong_zones()) {
             return Some(wrong);
         }
         let mut digests = Vec::new();
@@ -134,6 +137,19 @@ impl World {
             }
         }
         wrong
+    }
+
+    /// Describes a partition whose copies are in fewer zones than they could be.
+    fn wrong_zones(&self) -> Option<String> {
+        let zone = |process: &Process| process.pid.machine % self.scenario.zones.max(1);
+        let all: BTreeSet<_> = self.processes().map(zone).collect();
+        let mut partitions = self.processes().next()?.router.partitions();
+        partitions.find_map(|id| {
+            let has_copy = |it: &&Process| it.router.look_at(id, |it| it.copy().is_some());
+            let zones: BTreeSet<_> = self.processes().filter(has_copy).map(zone).collect();
+            let is_narrow = zones.len() < all.len().min(self.scenario.replicas);
+            is_narrow.then(|| format!("{id:?} has copies only in the zones {zones:?}"))
+        })
     }
 
     /// Checks that every client has its accepted messages, and that no sender waits for a receipt.

@@ -225,7 +225,7 @@ impl Node {
         });
     }
 
-    /// Waits until the node is not ready because it has no majority. It has closed its sessions then.
+    /// Waits until the node is not ready because it has no majority.
     #[track_caller]
     pub fn wait_cut_off(&self) {
         let what = format!("{} has no majority", self.id);

@@ -101,7 +101,7 @@ export function createCatchUp(host, joined, deliver) {
       if (!start) continue;
       const room = known.get(name) ?? add(name);
       const first = (room.start ??= start);
-      // A room that is new after a break begins with what is unread. Offsets grow across epochs, except by a merge. Either
+      // A room that is new after a break begins with what is unread. Offsets grow across epochs, except after a loss. Either
       // position is valid then.
       room.at ??= room.behind && read.offset < first.offset ? read : first;
       if (!room.behind || room.wanted) continue;

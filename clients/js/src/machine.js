@@ -7,7 +7,7 @@ import { createCatchUp } from "./catchup.js";
 import { createConnections } from "./connections.js";
 import { outcomeUnknown, refusal, RingpostError } from "./errors.js";
 import { Inbox } from "./inbox.js";
-import { isReached, positionOf } from "./position.js";
+import { beginningOf, isReached, positionOf } from "./position.js";
 import { Rooms } from "./rooms.js";
 import { Seen } from "./seen.js";
 import { createSubscriptions } from "./subscriptions.js";
@@ -293,7 +293,7 @@ export function createMachine(settings, host) {
     if (!leavesAfter(number, room)) {
       // A plain join replays nothing, so a member stays at its position and goes on catching up from there.
       const member = !rewinds && !rooms.has(room) && catchUp.memberOf(room);
-      rooms.join(room, (member && (member.at ??= member.start)) || position, settings.seenMax, rewinds);
+      rooms.join(room, (member && (member.at ??= member.start)) || beginningOf(said), settings.seenMax, rewinds);
       if (rewinds) {
         inbox.forget(`room:${room}`);
         catchUp.restart(room, position);

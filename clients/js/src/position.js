@@ -11,6 +11,12 @@ export const positionOf = ({ epoch, offset }) =>
   typeof epoch === "string" && typeof offset === "number" ? { epoch, offset } : undefined;
 
 /**
+ * Returns where a join has begun. That is unknown if it had no `since`, and its room was unavailable.
+ * @param {any} said the outcome of the join
+ */
+export const beginningOf = (said) => (said.epoch === "0" && said.recovered === undefined ? undefined : positionOf(said));
+
+/**
  * Returns the later position within an epoch, and the new one if the epochs differ.
  * @param {Position | undefined} old
  * @param {Position} now

@@ -7,7 +7,7 @@ import { Standing } from "./standing.js";
 /** @typedef {import("../index.d.ts").Position} Position */
 /**
  * `waiting`: number of stored messages that wait for the program.
- * @typedef {import("./standing.js").Stage & {seen: Seen, arrived: Position, handed: Position, waiting: number}} Room
+ * @typedef {import("./standing.js").Stage & {seen: Seen, arrived: Position | undefined, handed: Position | undefined, waiting: number}} Room
  */
 
 /**
@@ -26,13 +26,13 @@ export class Rooms extends Standing {
   /** @param {string} name */
   delete(name) {
     const room = this.get(name);
-    if (room) this.#ended(name, room.arrived);
+    if (room?.arrived) this.#ended(name, room.arrived);
     return super.delete(name);
   }
 
   /**
    * Records a joined room. A room that was joined before keeps its state, unless the program `rewinds` it.
-   * @param {string} name @param {Position} position @param {number} seenMax @param {boolean} [rewinds]
+   * @param {string} name @param {Position | undefined} position @param {number} seenMax @param {boolean} [rewinds]
    */
   join(name, position, seenMax, rewinds) {
     const before = rewinds ? undefined : this.get(name);
@@ -59,7 +59,7 @@ export class Rooms extends Standing {
 
   /**
    * Records that a room was joined again. Returns `false` if no request for it was pending.
-   * @param {string} name @param {Position} position
+   * @param {string} name @param {Position | undefined} position
    */
   rejoined(name, position) {
     const room = this.asked(name);
@@ -70,8 +70,8 @@ export class Rooms extends Standing {
   }
 }
 
-/** Records that everything up to this position has arrived. @param {Room} room @param {Position} position */
+/** Records that everything up to this position has arrived. @param {Room} room @param {Position | undefined} position */
 function reach(room, position) {
-  room.arrived = further(room.arrived, position);
+  if (position) room.arrived = further(room.arrived, position);
   if (!room.waiting) room.handed = room.arrived;
 }

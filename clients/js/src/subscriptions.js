@@ -3,7 +3,7 @@
 
 import { createBackoff } from "./backoff.js";
 import { refusal } from "./errors.js";
-import { positionOf } from "./position.js";
+import { beginningOf, positionOf } from "./position.js";
 import { keyOf, Watches } from "./watches.js";
 import { byteLength, newId, take, textOf } from "./wire.js";
 
@@ -101,8 +101,9 @@ export function createSubscriptions(host, rooms) {
       const { of, keys } = list;
       for (const key of keys) {
         const outcome = said.rooms?.find((/** @type {any} */ { room }) => room === key) ?? said;
-        const position = positionOf(outcome);
-        if (outcome.error || !position) {
+        const position = beginningOf(outcome);
+        const beginsLate = position && !rooms.get(key)?.arrived;
+        if (outcome.error || !positionOf(outcome)) {
           const error = refusal(outcome.error);
           const isTooLong = error.code === "too_large";
           // A shorter list may be accepted.
@@ -120,7 +121,7 @@ export function createSubscriptions(host, rooms) {
           }
         } else if (rooms.rejoined(key, position)) {
           retry.reset();
-          if (outcome.recovered === false) host.tell("gap", { stream: `room:${key}` });
+          if (outcome.recovered === false || beginsLate) host.tell("gap", { stream: `room:${key}` });
         }
       }
       return true;

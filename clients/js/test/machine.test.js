@@ -371,6 +371,21 @@ describe("messages", () => {
     assert.deepEqual(script.written()[0].rooms, [{ room: "a", since: { epoch: "r", offset: 4 } }]);
   });
 
+  it("a room that was unavailable at its join is not replayed after a reconnect, and its gap is told", () => {
+    const script = scripted();
+    const first = script.connect();
+    void outcomeOf(script.machine.join("a"));
+    script.said(first, { type: "receipt", id: script.written()[0].id, status: "joined", epoch: "0", offset: 0 });
+    script.closed(first, 1006);
+    script.at(script.machine.deadline());
+    const { link } = script.located();
+    script.welcome(link, { epoch: "e", offset: 0, recovered: true });
+    const [{ id, rooms }] = script.written();
+    assert.deepEqual(rooms, [{ room: "a" }]);
+    script.said(link, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch: "r", offset: 9 }] });
+    assert.deepEqual(script.done("tell"), [["tell", "gap", { stream: "room:a" }]]);
+  });
+
   it("a call whose connection is lost must not be repeated", async () => {
     const script = scripted();
     const link = script.connect();

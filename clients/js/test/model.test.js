@@ -140,7 +140,6 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
     const model = listsIn(world);
     const chats = new Map();
     const hasFaults = world.chance(0.7);
-    const hasMerges = world.chance(0.3);
     for (let step = 1; step <= 1500; step += 1) {
       const room = world.pick(world.rooms);
       const chat = chats.get(room);
@@ -152,9 +151,8 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
       if (hasFaults && world.chance(0.02)) {
         const user = world.pick(USERS);
         const add = () => room.add(user, world.chance(0.5));
-        const merges = hasMerges ? [() => room.mergeInto(user), () => room.send(user, { isMerged: true })] : [];
         const members = [() => room.remove(user), () => room.changeRights("alice"), add, add];
-        world.pick([() => world.disconnect(), () => room.failOver(), () => room.lose(), ...members, ...merges])();
+        world.pick([() => world.disconnect(), () => room.failOver(), () => room.lose(), ...members])();
       }
       world.transport();
       for (const room of world.rooms) {
@@ -162,8 +160,7 @@ it("the live lists never show a wrong text, and agree with the cluster when it i
         for (const message of shown) assert.ok(!message || room.bodies.get(message.id).has(message.body), `a wrong text: ${message?.body}`);
       }
       if (step % 100) continue;
-      // Only after a merge may the lists need their periodic comparison.
-      world.settle(hasMerges ? VERIFY_MS : 5_000);
+      world.settle(5_000);
       assertAgree(world, model, chats);
     }
   });
@@ -205,7 +202,7 @@ it("the members of a room do not compare their lists at the same time, however m
       for (const { type } of world.requests.splice(0)) seconds.set(`${type} ${second}`, (seconds.get(`${type} ${second}`) ?? 0) + 1);
     }
   }
-  assert.equal([...seconds.values()].reduce((sum, count) => sum + count), 2 * 200);
+  assert.equal([...seconds.values()].reduce((sum, count) => sum + count), 200);
   assert.ok(Math.max(...seconds.values()) <= 20, String([...seconds]));
 });
 

@@ -792,7 +792,7 @@ impl Machine {
                 }
                 None | Some(_) => {}
             }
-            self.joined(room, joined.position.clone(), *rewinds);
+            self.joined(room, joined.beginning(), *rewinds);
         }
         request.settle(Ok(reply));
     }
@@ -1075,7 +1075,7 @@ impl Machine {
     }
 
     /// Records a join. A room that was joined before keeps its position, unless the join `rewinds`.
-    fn joined(&mut self, name: &str, position: Position, rewinds: bool) {
+    fn joined(&mut self, name: &str, position: Option<Position>, rewinds: bool) {
         if rewinds {
             self.forget(name);
         }
@@ -1088,7 +1088,9 @@ impl Machine {
             }
         });
         room.stage = Stage::In;
-        room.stream.reach(position);
+        if let Some(position) = position {
+            room.stream.reach(position);
+        }
     }
 
     /// Handles the refusal of a join. The node may have removed the client from a room that it was in before.
@@ -1144,8 +1146,10 @@ impl Machine {
             // The refusal of a whole request names no rooms.
             let outcome = outcomes.get(&*room).copied().unwrap_or(reply);
             if let Some(joined) = &outcome.joined {
-                self.joined(&room, joined.position.clone(), false);
-                if joined.recovered == Some(false) {
+                let position = joined.beginning();
+                let begins_late = position.is_some() && self.position_in(&room).is_none();
+                self.joined(&room, position, false);
+                if joined.recovered == Some(false) || begins_late {
                     self.events.push_back(Event::RoomGap { room });
                 }
                 continue;

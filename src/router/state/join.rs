@@ -222,10 +222,12 @@ pub struct JoinTicket {
 }
 
 impl JoinTicket {
-    /// Gives up the join if its deadline has passed or its room `is_waiting`, and returns whether it has. The session leaves the room before
-    /// the client is told, because the client may join again at once.
-    pub fn give_up(&self, now: Instant, is_waiting: bool) -> bool {
-        let late = is_waiting || self.earlier.first().unwrap_or(self).request.deadline <= now;
+    /// Gives up the join if its deadline has passed or if it `is_hopeless`, and returns whether it has. The session leaves the room before
+    /// the client is told, because the client may join again at once. A room that has its outcome only waits for the others of
+    /// its request, and stays.
+    pub fn give_up(&self, now: Instant, is_hopeless: bool) -> bool {
+        let is_over = is_hopeless || self.earlier.first().unwrap_or(self).request.deadline <= now;
+        let late = is_over && locked(&self.request.outcomes).by_room[self.index].is_none();
         if late {
             self.request.session.leave(&self.request.rooms[self.index]);
             self.settle(Err(ErrorCode::Unreachable.into()));

@@ -11,6 +11,9 @@ use crate::util::lock::locked;
 const PATIENCE: Duration = Duration::from_secs(3);
 /// The same for a node that has just started.
 const FIRST_PATIENCE: Duration = Duration::from_secs(5);
+/// A node that is cut off keeps its sessions for this time. If other nodes only restart or stand still, no node is better, and all
+/// clients would connect anew for nothing.
+const GRACE: Duration = Duration::from_secs(7);
 
 /// The lease of this node, and what its ticks have seen of the majority.
 #[derive(Debug)]
@@ -56,6 +59,11 @@ impl Majority {
     /// Returns whether the node has had a majority at any time.
     pub fn has_had_one(&self) -> bool {
         self.has_had_one.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the node has been cut off for so long that its clients should try other nodes.
+    pub fn is_lost(&self, now: Duration) -> bool {
+        locked(&self.cut_off_at).is_some_and(|at| now >= at + GRACE)
     }
 
     /// Returns whether the node has been without a majority for a while.

@@ -59,6 +59,7 @@ use self::topology::Topology;
 use self::user_work::UserWork;
 use super::config::RouterConfig;
 use super::observer::Observer;
+use super::session::Session;
 use crate::events::LostNodes;
 use crate::id::{Generation, NodeId, StreamKey};
 use crate::limits::anonymous::AnonymousSessions;
@@ -110,6 +111,8 @@ pub struct Router {
     /// Number of changes of the members, the ring or the map that not all shards have applied yet.
     pub(super) views_in_progress: AtomicUsize,
     pub(super) majority: Majority,
+    /// The sessions that were open when this node was cut off. They are closed if that lasts.
+    pub(super) cut_off_sessions: Mutex<Vec<Arc<Session>>>,
     pub(super) proposals: Proposals,
     pub(super) takeover: Takeover,
     pub(super) reports: ReplicationReports,
@@ -204,6 +207,7 @@ impl Router {
             topology: ArcSwap::from_pointee(Topology::alone(view, Standing::default(), &owners)),
             views_in_progress: AtomicUsize::new(0),
             majority: Majority::new(clock.since_start()),
+            cut_off_sessions: Mutex::default(),
             proposals: Proposals::default(),
             takeover: Takeover::default(),
             reports: ReplicationReports::default(),

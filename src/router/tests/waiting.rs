@@ -16,7 +16,8 @@ use crate::map::Standing;
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{Join, JoinRoom, Qos, Recipient};
 use crate::router::{Recovery, Router, Session, SessionConfig};
-use crate::store::{Resume, SendCondition};
+use crate::store::{Position, Resume, SendCondition};
+use crate::util::lock::locked;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -56,6 +57,19 @@ impl Node {
         session(&self.router, &user(name))
     }
 
+    fn join(&self, session: &Arc<Session>, rooms: &[&RoomName], since: Option<Resume>) {
+        let wanted = |room: &&RoomName| JoinRoom::new((*room).clone(), since);
+        let join = Join {
+            id: "j".into(),
+            rooms: rooms.iter().map(wanted).collect(),
+            single: rooms.len() == 1,
+            expires_at: None,
+            token_data: None,
+        };
+        let mut joining = self.router.begin_join(session, join).unwrap();
+        while self.router.join_next(&mut joining) {}
+    }
+
     /// Returns the number of the last registration of a session.
     fn nonce(&self, session: &Session) -> u64 {
         let shard = self.router.shard(&session.inbox);
@@ -82,11 +96,12 @@ fn a_node_that_loses_its_majority_closes_its_sessions_once() {
     let node = Node::new();
     let before = node.session("alice");
     node.lose_majority();
+    let after = node.session("bob");
+    assert!(!before.outbox().is_closing());
+    node.run(7 * SECOND);
     let try_later = CloseCode::TryLater.number();
     assert_eq!(before.outbox().close_code(), Some(try_later));
-    node.router.close(&before);
-    let after = node.session("alice");
-    node.run(5 * SECOND);
+    node.run(20 * SECOND);
     assert!(!after.outbox().is_held() && !after.outbox().is_closing());
     assert_eq!(node.router.counters().sessions_cut_off.get(), 1);
 }
@@ -132,21 +147,13 @@ fn a_session_that_has_waited_with_an_unknown_position_has_to_connect_again() {
 }
 
 #[test]
-fn joins_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait() {
+fn replays_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait() {
     let node = Node::new();
     node.lose_majority();
     let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
     assert_eq!(fields(&bob, "/type"), ["welcome"]);
 
-    let join = Join {
-        id: "j".into(),
-        rooms: vec![JoinRoom::new(room.clone(), None)],
-        single: true,
-        expires_at: None,
-        token_data: None,
-    };
-    let mut joining = node.router.begin_join(&bob, join).unwrap();
-    while node.router.join_next(&mut joining) {}
+    node.join(&bob, &[&room], Some(Resume::After(Position::START)));
     let mut send = message("m", Recipient::from(&room), Qos::AtMostOnce);
     send.meta.condition = SendCondition::Writer;
     node.router.send(&bob, &send);
@@ -157,4 +164,42 @@ fn joins_lists_and_sends_of_members_fail_at_once_while_their_partitions_wait() {
     node.router.tick();
     assert_eq!(fields(&bob, "/error/code"), ["unreachable"; 2]);
     assert_eq!(listed.try_recv(), Ok(Some(ErrorCode::Unreachable)));
+}
+
+#[test]
+fn a_new_subscriber_of_a_room_that_waits_gets_transient_messages_and_later_hears_of_a_gap() {
+    let node = Node::new();
+    node.lose_majority();
+    let (bob, room) = (node.session("bob"), RoomName::new("lobby").unwrap());
+    assert_eq!(fields(&bob, "/type"), ["welcome"]);
+    node.join(&bob, &[&room], None);
+    node.run(SECOND);
+    assert_eq!(fields(&bob, "/status"), ["joined"]);
+
+    let send = |id, qos| {
+        let message = message(id, Recipient::from(&room), qos);
+        node.router.send(&node.session("carol"), &message);
+        node.run(SECOND);
+    };
+    send("transient", Qos::AtMostOnce);
+    assert_eq!(fields(&bob, "/id"), ["transient"]);
+    node.regain_majority();
+    assert_eq!(fields(&bob, "/code"), ["unknown"]);
+    send("stored", Qos::AtLeastOnce);
+    assert_eq!(fields(&bob, "/id"), ["stored"]);
+}
+
+#[test]
+fn a_room_that_waits_stays_joined_if_the_rest_of_its_list_takes_until_the_deadline() {
+    let node = Node::new();
+    node.lose_majority();
+    let bob = node.session("bob");
+    let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
+    node.join(&bob, &rooms.each_ref(), None);
+    node.router.tick();
+    *locked(&node.clock.1) += node.router.config.node.limits.request_timeout;
+    node.run(SECOND);
+    assert_eq!(fields(&bob, "/rooms/1/epoch").pop(), Some("0".into()));
+    let reports = node.router.room_reports();
+    assert!(rooms.iter().all(|room| reports[room].members == [bob.id()]));
 }

@@ -516,8 +516,8 @@ fn a_holder_gets_one_chain_of_reports_at_a_time() {
 fn a_join_that_waits_too_long_is_returned_as_late() {
     let mut rooms = TestRooms::default();
     join(&mut rooms, 1, "a", None);
-    assert!(room(&mut rooms).late(|_| false).is_empty());
-    assert_eq!(room(&mut rooms).late(|_| true), ['1']);
+    assert!(room(&mut rooms).late(|_, _| false).is_empty());
+    assert_eq!(room(&mut rooms).late(|_, _| true), ['1']);
 }
 
 #[test]

@@ -172,7 +172,7 @@ fn change_members_while_away(
     away(cluster);
     if sessions == Sessions::Return {
         for (client, user) in clients.iter_mut().zip(&users) {
-            assert_eq!(client.read_to_close(PATIENCE).1, Some(1013));
+            assert_eq!(client.read_to_close(2 * PATIENCE).1, Some(1013));
             *client = session_at(&cluster.nodes[2], user);
         }
     }

@@ -114,7 +114,7 @@ export class List extends View {
   /** @param {Row} row @param {Frame} entry */
   #entry(row, entry) {
     if (entry.epoch !== row.top?.epoch) {
-      // The room has another owner, perhaps after a merge.
+      // The room has another owner, perhaps after a loss.
       row.top = undefined;
       return this.invalidate();
     }
@@ -133,10 +133,8 @@ export class List extends View {
 
   /** @param {Row} row @param {import("../../index.d.ts").StoredMessage} message */
   #message(row, message) {
-    let { read, last } = row.shown;
-    // Only a merge brings a message that is older than the last one. It may have been read on the other side.
-    if (message.ts < (last?.ts ?? 0)) this.invalidate();
-    else this.verify();
+    let { read } = row.shown;
+    this.verify();
     if (message.offset <= read.offset) row.older = row.counted.length = 0;
     else if (message.from === this.host.user()) {
       row.older = row.counted.length = 0;

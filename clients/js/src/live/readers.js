@@ -1,7 +1,7 @@
 // The read positions in one conversation: those of its members, and the user's requests to move its own.
 
 import { isReached, positionOf } from "../position.js";
-import { isEntry, isLoss } from "./entries.js";
+import { isLoss } from "./entries.js";
 import { View } from "./view.js";
 
 /** @typedef {import("../../index.d.ts").Position} Position */
@@ -18,8 +18,6 @@ export class Readers extends View {
   members = [];
   count = 0;
   #room;
-  /** The epoch and the time of the last entry. @type {{epoch?: string, ts: number}} */
-  #last = { ts: 0 };
 
   /** @param {Host} host @param {string} room */
   constructor(host, room) {
@@ -41,21 +39,14 @@ export class Readers extends View {
 
   /** @param {Frame} frame */
   apply(frame) {
-    const { type, epoch, ts = this.#last.ts } = frame;
+    const { type } = frame;
     if (isLoss(frame) || type === "member") return this.invalidate();
-    if (isEntry(frame)) {
-      // Another epoch or an older message may come from a merge, which moves all read positions.
-      if (ts < this.#last.ts || epoch !== (this.#last.epoch ?? epoch)) this.invalidate();
-      else this.verify();
-      this.#last = { epoch, ts };
-    }
     const read = positionOf(frame);
     // A member's own message moves its read position without an event.
     const user = type === "message" ? frame.from : type === "read" && frame.user;
     const member = this.members.find((member) => member.user === user);
-    if (!read || !member || isReached(member.read, read)) return;
-    if (read.epoch !== member.read.epoch) this.invalidate();
-    if (read.offset <= member.read.offset) return;
+    // Offsets grow across epochs. After a loss they may not, but then the view is loaded again.
+    if (!read || !member || read.offset <= member.read.offset) return;
     this.members = this.members.map((other) => (other === member ? { ...member, read } : other));
     this.version += 1;
   }

@@ -120,8 +120,6 @@ export class Timeline extends View {
   apply(frame) {
     const { type, epoch, offset } = frame;
     if (isLoss(frame)) return this.lose();
-    // After a merge the messages have other positions, with which read positions are compared.
-    if (type === "read" && epoch !== this.top?.epoch && !this.all().some((message) => message.epoch === epoch)) this.invalidate();
     if (!isEntry(frame)) return;
     if (epoch !== this.top?.epoch) return this.lose();
     if (type === "message") return this.#add(untyped(frame));

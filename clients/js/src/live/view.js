@@ -26,8 +26,8 @@ const RETRY_MAX_MS = 5_000;
 const LOG_MAX = 10_000;
 
 /**
- * Read positions can also change without an event: by a merge after a network split, or when a backend removes messages. So
- * what was counted here is compared with the node's count within this time.
+ * Unread counts also change without an event, when a backend removes messages. So what was counted here is
+ * compared with the node's count within this time.
  */
 export const VERIFY_MS = 60_000;
 

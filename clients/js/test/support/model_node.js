@@ -85,14 +85,13 @@ export class Room {
     this.#next();
   }
 
-  /** A merged message is older than the others, and moves no read position. */
-  send(from, { open = false, isMerged = false } = {}) {
+  send(from, { open = false } = {}) {
     const ts = this.#clock();
-    const now = { stream: this.stream, ...this.#next(), id: `m${ts}`, from, body: `${ts}`, ts: isMerged ? ts / 1e6 : ts };
+    const now = { stream: this.stream, ...this.#next(), id: `m${ts}`, from, body: `${ts}`, ts };
     if (open) now.state = "open";
     this.stored.push({ now });
     this.bodies.set(now.id, new Set([now.body]));
-    if (!isMerged && this.members.has(from)) this.members.get(from).read = at(now);
+    if (this.members.has(from)) this.members.get(from).read = at(now);
     this.#emit({ type: "message", ...now });
   }
 
@@ -150,20 +149,6 @@ export class Room {
   failOver() {
     this.epoch = `e${this.#clock()}`;
     this.#epochs.add(this.epoch);
-  }
-
-  /** Merges the room into another branch: all positions change, mostly downwards, and a message of that branch follows. */
-  mergeInto(from) {
-    this.#epochs = new Set(["0"]);
-    this.failOver();
-    this.offset = 0;
-    const moved = new Map(this.stored.map(({ now }) => [now.offset, this.#next()]));
-    const translate = (offset) => [...moved].findLast(([old]) => old <= offset)?.[1] ?? { epoch: this.epoch, offset: 0 };
-    for (const member of this.members.values()) {
-      Object.assign(member, { read: translate(member.read.offset), hiddenUpTo: translate(member.hiddenUpTo).offset });
-    }
-    this.stored = this.stored.map(({ now }) => ({ now: { ...now, ...moved.get(now.offset) } }));
-    this.send(from, { isMerged: true });
   }
 
   /** Drops the waiting messages and changes, and says so. */
