@@ -175,12 +175,15 @@ pub struct StatusArgs {
 /// command first says what would be lost. It shows the progress, and ends when the member is gone. A node that is started
 /// again joins as a new member.
 #[derive(Debug, Args)]
-#[command(after_help = "\
+#[command(
+    args_override_self = true,
+    after_help = "\
 Example:
   ringpost remove --node http://127.0.0.1:7201 n3
   ringpost remove --node http://127.0.0.1:7201 --force n2 n3
 
-Exit codes: 0 removed, 1 refused or not finished (a sentence says why).")]
+Exit codes: 0 removed, 1 refused or not finished (a sentence says why)."
+)]
 pub struct RemoveArgs {
     #[command(flatten)]
     pub query: AdminQuery,

@@ -66,7 +66,8 @@ pub async fn locate(args: LocateArgs) -> Outcome {
 
 /// `ringpost status`: prints the cluster as one node sees it.
 pub async fn status(args: StatusArgs) -> Outcome {
-    show(&args.query, "/v1/cluster", shown).await
+    let node = args.query.server.node().to_string();
+    show(&args.query, "/v1/cluster", |cluster| shown(cluster, &node)).await
 }
 
 /// Asks an admin address, and prints the answer as it is, or as `for_people` writes it.
@@ -130,8 +131,9 @@ fn members_table<const N: usize>(columns: [&str; N], members: &[Value]) -> Strin
     table(columns, &members.iter().map(row).collect::<Vec<_>>())
 }
 
-/// Returns the lines about the majority and the partitions. A healthy cluster of three or more has none.
-fn availability(cluster: &Value) -> Vec<String> {
+/// Returns the lines about the majority and the partitions. A healthy cluster of three or more has none. The commands in them
+/// name the admin address `asked`, since the default may be another cluster.
+fn availability(cluster: &Value, asked: &str) -> Vec<String> {
     let names = |field: &str| -> Vec<String> {
         let all = cluster[field].as_array().into_iter().flatten();
         all.map(text).collect()
@@ -161,10 +163,15 @@ fn availability(cluster: &Value) -> Vec<String> {
     let advice =
         "help      start the absent nodes; only if they are gone for good: ringpost remove";
     if absent_voters > 0 && 2 * absent_voters >= voters.len() {
-        lines.push(format!("{advice} --force {}", absent.join(" ")));
+        lines.push(format!(
+            "{advice} --force {} --node {asked}",
+            absent.join(" ")
+        ));
     } else {
         let awaited = counts("waiting_for").filter(|(node, _)| absent.contains(node));
-        lines.extend(awaited.map(|(node, _)| format!("{advice} --accept-loss {node}")));
+        lines.extend(
+            awaited.map(|(node, _)| format!("{advice} --accept-loss {node} --node {asked}")),
+        );
     }
     if voters.len() == 2 {
         let note = "note      a cluster of two stops storing when one node dies, until that is back or removed";
@@ -173,7 +180,7 @@ fn availability(cluster: &Value) -> Vec<String> {
     lines.iter().map(String::as_str).map(printable).collect()
 }
 
-fn shown(cluster: &Value) -> String {
+fn shown(cluster: &Value, asked: &str) -> String {
     const COLUMNS: [&str; 9] = [
         "id",
         "state",
@@ -203,7 +210,7 @@ fn shown(cluster: &Value) -> String {
         None => format!("no coordinator, voters {}", voters.join(" ")),
     };
     let mut parts = vec![table, summary, format!("map       {}", printable(&map))];
-    parts.extend(availability(cluster));
+    parts.extend(availability(cluster, asked));
     for failed in &failed_seeds {
         let [seed, reason] = ["seed", "reason"].map(|field| printable(&text(&failed[field])));
         parts.push(format!("no answer {seed}: {reason}"));
@@ -298,7 +305,7 @@ mod tests {
                 "warnings":["the zones are uneven"]}"#,
         )
         .unwrap();
-        let text = shown(&cluster);
+        let text = shown(&cluster, "a:1");
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(
             lines[0],
@@ -334,7 +341,7 @@ mod tests {
                 "failed_seeds":[{"seed":"b:1","reason":"refused"}]}"#,
         )
         .unwrap();
-        let text = shown(&cluster);
+        let text = shown(&cluster, "a:1");
         assert!(text.contains("\nno answer b:1: refused\n"), "{text}");
         assert!(text.ends_with("n1 is alone, although its seeds name other nodes"));
     }

@@ -73,6 +73,11 @@ pub async fn run(args: RemoveArgs) -> Outcome {
         show(&args, member, &report);
         pending.push((member, report));
     }
+    if args.force && cluster["majority"] == false && !args.query.json {
+        print(
+            "without a majority the map may lack its last changes: then all clients hear recovered:false once",
+        );
+    }
     let mut progress_at = Instant::now();
     // In rounds, because a majority may need the operator's word about several members together.
     while !pending.is_empty() {

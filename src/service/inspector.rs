@@ -123,7 +123,12 @@ impl Inspector {
         let nodes = self.router.live_nodes();
         let rankings = join_all(nodes.iter().map(|it| self.rooms_of(it, prefix, limit))).await;
         let survey: Survey<BTreeMap<_, _>> = nodes.into_iter().zip(rankings).collect();
-        let (mut found, missing) = (RoomRanking::default(), survey.missing);
+        let (mut found, mut missing) = (RoomRanking::default(), survey.missing);
+        // No live node lists the rooms that wait for these.
+        let topology = self.router.topology();
+        missing.extend((topology.availability().waiting_for.keys()).map(NodeId::to_string));
+        missing.sort();
+        missing.dedup();
         (survey.found.into_values()).for_each(|it| found.merge(it, limit));
         Survey { found, missing }
     }

@@ -14,6 +14,7 @@ const TIME_END_MS: u64 = 253_402_300_800_000;
 pub fn user(user: &Value) -> String {
     let is_online = user["online"] == true;
     let inbox = match user["inbox"]["waiting"].as_u64().unwrap_or_default() {
+        0 if user["inbox"].is_null() && !missing(user).is_empty() => "none is known".to_owned(),
         0 => "nothing waits".to_owned(),
         count if is_online => format!("{count} waiting: no client has acknowledged them yet"),
         count => format!("{count} waiting until the user connects"),
