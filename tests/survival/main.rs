@@ -1,9 +1,11 @@
 //! Crashes, restarts, joins and partitions of real processes, under the load of a fleet of clients. No accepted message
-//! may be lost, repeated or reordered.
+//! may be lost, repeated or reordered, and conversations must have one history.
 //!
 //! `RINGPOST_CHAOS_ROUNDS=N` sets the number of rounds of every scenario. `RINGPOST_CHAOS_SEED=N` repeats the random
 //! choices of an earlier run.
 
+mod desks;
+mod faults;
 mod fleet;
 mod ledger;
 mod partition;

@@ -8,6 +8,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::desks::Desks;
 use crate::fleet::Fleet;
 use crate::ledger::Sends;
 use crate::random::Random;
@@ -92,6 +93,25 @@ fn messages_go_through_the_third_node_while_the_frames_between_two_are_dropped()
     });
 }
 
+#[test]
+fn a_node_that_only_hears_or_only_speaks_leaves_one_history() {
+    under_load(Network::new, &[], |network| {
+        let mut random = Random::seeded();
+        for round in 0..2 * rounds(1) {
+            let node = random.below(NODES);
+            let others = (0..NODES).filter(|other| *other != node);
+            let way = |other| [(node, other), (other, node)][round % 2];
+            let ways: Vec<Way> = others.map(way).collect();
+            network.cut(&ways);
+            let time = Duration::from_secs(1) + random.up_to(NOTICED);
+            thread::sleep(time);
+            network.heal();
+            let settled = wait_settled(network, promised(HEALED + COPIED));
+            println!("round {round}: {ways:?} cut for {time:?}, settled after {settled:?}");
+        }
+    });
+}
+
 /// Starts three nodes with these flags and a fleet of clients, lets `faults` act on the network, and has the fleet check
 /// what it has received.
 fn under_load(network: fn() -> Network, flags: &[&str], faults: impl FnOnce(&Network)) {
@@ -105,6 +125,8 @@ fn under_load(network: fn() -> Network, flags: &[&str], faults: impl FnOnce(&Net
     let mut nodes = network.nodes(&directory);
     for node in &mut nodes {
         node.args.extend(flags.iter().map(ToString::to_string));
+        // The backend of the desks calls from the bridge's namespace.
+        node.admin.set_ip([0, 0, 0, 0].into());
         node.start();
     }
     wait_settled(&network, 3 * PATIENCE);
@@ -190,10 +212,14 @@ fn fleet() {
     let nodes = nodes
         .split(',')
         .map(|node| node.parse::<SocketAddr>().expect("an address of a node"));
-    let fleet = Fleet::start(nodes.collect(), &Random::seeded());
+    let (nodes, random): (Vec<_>, _) = (nodes.collect(), Random::seeded());
+    let admin = |listen: &SocketAddr| (*listen, SocketAddr::new(listen.ip(), 7201));
+    let desks = Desks::start(nodes.iter().map(admin), &random);
+    let fleet = Fleet::start(nodes, &random);
     println!("{READY}");
     let mut line = String::new();
     let read = std::io::stdin().read_line(&mut line);
     assert_eq!(read.ok().zip(Some(line.as_str())), Some((7, "finish\n")));
+    desks.finish();
     fleet.finish(Sends::MayFail);
 }
