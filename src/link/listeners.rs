@@ -45,7 +45,7 @@ pub enum MemberCheck {
         grant: MemberGrant,
         /// The position before the first message whose version is after the membership's start and after the asked one.
         start: Position,
-        /// The membership is newer than the session, and the room may have dropped some of its messages before this check.
+        /// The room may have dropped messages that were meant for the session, before this check.
         has_gap: bool,
         /// The position of the answer.
         now: Position,

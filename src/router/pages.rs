@@ -78,12 +78,15 @@ pub(super) fn check_member(
 ) -> Result<Answer, Outcome> {
     let conversation = shard.streams.conversation(ctx, room)?;
     let check = match conversation.member(user) {
-        Some(member) => MemberCheck::Member {
-            grant: member.into(),
-            start: conversation.start_after(member.since.max(not_before)),
-            has_gap: member.since > not_before && conversation.may_have_dropped_after(member.since),
-            now: conversation.position(conversation.committed),
-        },
+        Some(member) => {
+            let from = member.since.max(not_before);
+            MemberCheck::Member {
+                grant: member.into(),
+                start: conversation.start_after(from),
+                has_gap: conversation.may_have_dropped_after(from),
+                now: conversation.position(conversation.committed),
+            }
+        }
         None if conversation.is_removed(user) => MemberCheck::Removed,
         None => MemberCheck::Unknown,
     };

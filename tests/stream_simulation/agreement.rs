@@ -36,8 +36,8 @@ pub struct Agreement {
     was_in_doubt: bool,
     /// The copies that owners have proposed, by the partition and the version of its entry.
     proposed: BTreeMap<(PartitionId, u64), Vec<ProposedCopy>>,
-    /// Last time when the map of some node had fewer than three members that stay.
-    pub small_at: Option<u64>,
+    /// Until this time the map of some node had fewer than three members that stay. `u64::MAX` while that lasts.
+    pub small_until: u64,
     /// The coordinator crashes at its next decision, and starts again after this time.
     pub crash_at_decision: Option<u64>,
 }
@@ -53,7 +53,7 @@ impl Agreement {
             losses: BTreeMap::new(),
             was_in_doubt: false,
             proposed: BTreeMap::new(),
-            small_at: None,
+            small_until: 0,
             crash_at_decision: None,
         }
     }
@@ -100,6 +100,16 @@ impl World {
         for pid in self.pids() {
             self.apply_standing(pid);
         }
+        let is_small = self.processes().any(|process| {
+            let members = process.standing.map.members.values();
+            process.standing.holder.is_some() && members.filter(|it| !it.is_leaving).count() < 3
+        });
+        let small_until = &mut self.agreement.small_until;
+        *small_until = if is_small {
+            u64::MAX
+        } else {
+            (*small_until).min(self.now)
+        };
         let after = self.rng.random_range(10 * MS..50 * MS);
         self.after(after, Event::Agree);
     }
@@ -110,12 +120,6 @@ impl World {
         else {
             return;
         };
-        let members = process.standing.map.members.values();
-        if process.standing.holder.is_some()
-            && members.filter(|member| !member.is_leaving).count() < 3
-        {
-            self.agreement.small_at = Some(self.now);
-        }
         if process.paused || process.standing == *standing {
             return;
         }

@@ -241,7 +241,7 @@ impl World {
                 self.clients[client].pending.retain(|sent| *sent != number);
                 if copies == 1 && self.scenario.min_copies == MinCopies::Auto {
                     let is_small =
-                        self.agreement.small_at >= Some(self.ledger.messages[number].made_at);
+                        self.agreement.small_until > self.ledger.messages[number].made_at;
                     if !self.excuse(Excuse::AloneInSmallCluster, is_small) {
                         self.wrong(id, "too few copies", value);
                     }

@@ -78,6 +78,7 @@ type Step = fn(&mut World);
 fn recover(world: &mut World) {
     world.calm_down();
     let start = world.now;
+    world.scenario.end = start + RECOVERY;
     while world.ledger.wrong.is_none() {
         world.run_until(world.now + SECOND);
         if world.has_recovered() {

@@ -295,13 +295,14 @@ fn an_open_session_is_told_of_an_older_membership_that_its_index_gets_late() {
 }
 
 #[test]
-fn a_session_that_learns_late_of_an_addition_is_told_if_messages_were_dropped_since() {
-    for (since_addition, has_gap) in [(0, false), (5, false), (60, true)] {
+fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_since() {
+    let cases = [(0, false), (5, false), (60, true)].map(|it| [(it, false), (it, true)]);
+    for ((since_addition, has_gap), is_session_newer) in cases.concat() {
         let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
             node.config.streams.conversations.read_max = 50;
             node
         }));
-        let session = chat.connect();
+        let mut session = chat.connect();
         let add = |chat: &Chat, user: &UserId| {
             chat.write(&MemberUpdate {
                 add: vec![user.clone()],
@@ -316,6 +317,11 @@ fn a_session_that_learns_late_of_an_addition_is_told_if_messages_were_dropped_si
         chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
             (shard.streams).clear_pending(ctx, std::slice::from_ref(&change));
         });
+        if is_session_newer {
+            chat.pair.clock.advance_wall_clock(5000);
+            session = chat.connect();
+            chat.pair.clock.advance_wall_clock(5000);
+        }
         chat.talk(since_addition);
         chat.index_and_announce(&change);
         chat.pair.run(SECOND);
