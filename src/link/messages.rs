@@ -339,7 +339,7 @@ pub enum Request {
     Replace(UserId, SessionId),
     Remove {
         remove: Remove,
-        /// The receiver removes nothing once its own wall clock is past this time; see [`Steps::not_after_ms`].
+        /// The receiver removes nothing once its own wall clock is past this time; see `Steps::not_after_ms`.
         not_after_ms: u64,
     },
     Announce(Box<Announcement>),
