@@ -416,7 +416,7 @@ impl Driver {
             let (router, views) = (&context.router, context.network.views.clone());
             tokio::join!(
                 office::run(&leader, router, views),
-                election::run(&leader, router)
+                election::run(&leader, &context)
             );
         };
         (self.tasks).spawn_essential(

@@ -1,5 +1,6 @@
 //! Decides when a voter calls an election. Raft's own timer knows only silence, and on a busy machine a coordinator that
-//! works is often silent. This one also asks gossip and the link, and waits longer after each election that has failed.
+//! works is often silent. This one also asks gossip, the link and the last renewal of the lease, and waits longer after each
+//! election that has failed.
 
 use std::time::Duration;
 
@@ -7,9 +8,10 @@ use openraft::ServerState;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, sleep};
 
+use super::context::Context;
 use super::raft_types::quietly;
 use super::replica::{LOYALTY, RAFT_LEASE, Replica};
-use crate::id::{Generation, NodeId};
+use crate::id::NodeId;
 use crate::ring::view::MemberState;
 use crate::router::Router;
 
@@ -23,10 +25,8 @@ const ELECTION: Duration = Duration::from_millis(400);
 const DOUBLINGS_MAX: u32 = 2;
 
 /// Never returns.
-pub(super) async fn run(replica: &Replica, router: &Router) {
+pub(super) async fn run(replica: &Replica, context: &Context) {
     let (mut attempts, mut due, mut last_vote) = (0_u32, None, None);
-    // The process from which this node has last heard as the coordinator.
-    let mut heard_from = None;
     loop {
         let (is_leader, vote, leader) = replica.metrics(|metrics| {
             let leader = metrics.current_leader.as_ref();
@@ -38,13 +38,9 @@ pub(super) async fn run(replica: &Replica, router: &Router) {
         });
         // A leader needs Raft's timer to recover from a hand-over that has failed.
         replica.raft.runtime_config().elect(is_leader);
-        let process = leader.and_then(|leader| healthy_process(router, &leader));
         let silence = replica.silence();
         if is_leader || silence < LOYALTY {
             (attempts, due) = (0, None);
-            if silence < LOYALTY / 2 {
-                heard_from = process;
-            }
             sleep(LOYALTY / 4).await;
             continue;
         }
@@ -62,7 +58,9 @@ pub(super) async fn run(replica: &Replica, router: &Router) {
             };
             Instant::now() + pause
         });
-        let seems_well = process.is_some() && process == heard_from;
+        // A node that was deposed, or started again, is healthy. But it refuses the renewal.
+        let seems_well = context.confirmed_at.borrow().is_some()
+            && leader.is_some_and(|leader| is_healthy(&context.router, &leader));
         if seems_well && silence < RAFT_LEASE {
             // The voters notice a failure at about the same time, so the spread begins then.
             due = None;
@@ -84,10 +82,9 @@ pub(super) async fn run(replica: &Replica, router: &Router) {
     }
 }
 
-/// Returns the process of another node, if gossip does not suspect it and the link to it is up.
-fn healthy_process(router: &Router, node: &NodeId) -> Option<Generation> {
+/// Returns true if gossip does not suspect another node, and the link to it is up.
+fn is_healthy(router: &Router, node: &NodeId) -> bool {
     let topology = router.topology();
-    let member = topology.view.member(node)?;
-    let is_healthy = member.state == MemberState::Alive && topology.link(node)?.is_connected();
-    is_healthy.then_some(member.generation)
+    (topology.view.member(node)).is_some_and(|member| member.state == MemberState::Alive)
+        && topology.link(node).is_some_and(|link| link.is_connected())
 }

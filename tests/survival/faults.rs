@@ -9,7 +9,7 @@ use crate::desks::Desks;
 use crate::ledger::Sends;
 use crate::random::Random;
 use crate::support::{Cluster, Signal, promised};
-use crate::{COPIED, DRAINED, cluster_flags, fleet_of, rounds};
+use crate::{COPIED, DRAINED, cluster_flags, coordinator_of, fleet_of, rounds};
 
 const NODES: usize = 5;
 /// Longest time for which nodes stand still. Their leases end within it.
@@ -49,13 +49,6 @@ struct Scene {
 }
 
 impl Scene {
-    fn coordinator(&self) -> usize {
-        let view = self.cluster.nodes[0].view().expect("the node answers");
-        let mut nodes = self.cluster.nodes.iter();
-        let place = nodes.position(|node| view.0["coordinator"] == node.id.as_str());
-        place.unwrap_or_else(|| panic!("no coordinator: {}", view.0))
-    }
-
     fn directory(&self, index: usize) -> PathBuf {
         self.cluster.directory.join(&self.cluster.nodes[index].id)
     }
@@ -78,7 +71,7 @@ impl Scene {
     }
 
     fn cause(&mut self, fault: Fault) {
-        let (node, coordinator) = (self.random.below(NODES), self.coordinator());
+        let (node, coordinator) = (self.random.below(NODES), coordinator_of(&self.cluster));
         match fault {
             Fault::PauseCoordinator => self.pause(&[coordinator]),
             Fault::Pause(count) => {

@@ -82,6 +82,31 @@ impl Probe {
     }
 }
 
+/// Returns the index of the node that the first one takes for the coordinator.
+fn coordinator_of(cluster: &Cluster) -> usize {
+    let view = cluster.nodes[0].view().expect("the node answers");
+    let mut nodes = cluster.nodes.iter();
+    let place = nodes.position(|node| view.0["coordinator"] == node.id.as_str());
+    place.unwrap_or_else(|| panic!("no coordinator: {}", view.0))
+}
+
+#[test]
+fn a_coordinator_that_is_started_again_at_once_is_not_taken_for_a_busy_one() {
+    /// A busy coordinator gets 5 s.
+    const LIMIT: Duration = Duration::from_millis(4700);
+    let mut cluster = cluster_of(3);
+    for _ in 0..rounds(1) {
+        let index = coordinator_of(&cluster);
+        let probe = Probe::beside(&cluster, index);
+        cluster.nodes[index].signal(Signal::Kill);
+        cluster.nodes[index].start();
+        let taken_over = probe.taken_over();
+        println!("its users were taken over in {taken_over:?}");
+        assert!(taken_over < LIMIT);
+        cluster.wait_settled(promised(COPIED));
+    }
+}
+
 fn survives_kills(nodes: usize, usual: usize) {
     let mut random = Random::seeded();
     let mut cluster = cluster_of(nodes);
