@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -67,6 +68,8 @@ pub(super) struct Context {
     pub coordinator: watch::Sender<Option<NodeId>>,
     /// When a coordinator has last confirmed its majority to this node. `None` once it has failed to.
     pub confirmed_at: watch::Sender<Option<Duration>>,
+    /// The last node that has answered the renewal of the lease was the coordinator. No answer changes nothing: it may be busy.
+    pub has_found_coordinator: AtomicBool,
     pub departure: watch::Sender<Departure>,
     pub standing: watch::Sender<Standing>,
 }
@@ -96,7 +99,9 @@ impl Context {
     fn replica_of(&self, map: MapId) -> Result<Arc<Replica>, Status> {
         let replica = self.replica.borrow().clone();
         let replica = replica.filter(|replica| replica.map == map);
-        replica.ok_or_else(|| Status::unavailable("this node takes no part in that generation"))
+        replica.ok_or_else(|| {
+            Status::failed_precondition("this node takes no part in that generation")
+        })
     }
 
     async fn serve(&self, request: Request) -> Result<Reply, Status> {

@@ -2,6 +2,7 @@
 //! works is often silent. This one also asks gossip, the link and the last renewal of the lease, and waits longer after each
 //! election that has failed.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -59,7 +60,7 @@ pub(super) async fn run(replica: &Replica, context: &Context) {
             Instant::now() + pause
         });
         // A node that was deposed, or started again, is healthy. But it refuses the renewal.
-        let seems_well = context.confirmed_at.borrow().is_some()
+        let seems_well = context.has_found_coordinator.load(Ordering::Relaxed)
             && leader.is_some_and(|leader| is_healthy(&context.router, &leader));
         if seems_well && silence < RAFT_LEASE {
             // The voters notice a failure at about the same time, so the spread begins then.

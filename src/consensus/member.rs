@@ -2,10 +2,12 @@
 //! [`Standing`].
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
+use tonic::{Code, Status};
 
 use super::context::{Context, Departure, SUBMISSIONS_MAX, Submission};
 use super::disk::Write;
@@ -176,6 +178,7 @@ async fn keep_lease(context: &Context, replica: &Replica, token: Token) {
     let mut standings = context.standing.subscribe();
     let mut departures = context.departure.subscribe();
     let mut retry = RETRY_MIN;
+    (context.has_found_coordinator).store(false, Ordering::Relaxed);
     loop {
         let (holder, coordinator) = {
             let standing = standings.borrow_and_update();
@@ -224,7 +227,12 @@ async fn ask(
     attendance: Attendance,
 ) -> Option<bool> {
     let request = Request::Attend(replica.map, attendance);
-    match context.call(coordinator?, request).await {
+    let answer = context.call(coordinator?, request).await;
+    let is_refusal = |status: &Status| status.code() == Code::FailedPrecondition;
+    if answer.as_ref().err().is_none_or(is_refusal) {
+        (context.has_found_coordinator).store(answer.is_ok(), Ordering::Relaxed);
+    }
+    match answer {
         Ok(Reply::Attended { has_lease }) => Some(has_lease),
         Ok(_) | Err(_) => None,
     }

@@ -139,6 +139,7 @@ impl MapHandle {
             replica: watch::Sender::default(),
             coordinator: watch::Sender::default(),
             confirmed_at: watch::Sender::default(),
+            has_found_coordinator: false.into(),
             departure: watch::Sender::new(Departure::Stays),
             standing: watch::Sender::default(),
         });

@@ -187,9 +187,10 @@ impl Replica {
 
     /// As the coordinator, notes that a process is there, and confirms that a majority still follows this node.
     pub async fn attend(&self, attendance: Attendance) -> Result<Reply, Status> {
-        let not_leader = || Status::unavailable("this node is not the coordinator");
         if !self.raft.is_leader() {
-            return Err(not_leader());
+            return Err(Status::failed_precondition(
+                "this node is not the coordinator",
+            ));
         }
         let node = &attendance.voter.node;
         if self.note(&attendance) {
@@ -200,7 +201,11 @@ impl Replica {
         // After this, the map has each record that was committed when the request came.
         let confirming = quietly(self.raft.ensure_linearizable(ReadPolicy::ReadIndex));
         let confirmed = timeout(CALL_TIMEOUT * 3 / 4, confirming).await;
-        confirmed.ok().and_then(Result::ok).ok_or_else(not_leader)?;
+        let unconfirmed = || Status::unavailable("no majority has confirmed this coordinator");
+        confirmed
+            .ok()
+            .and_then(Result::ok)
+            .ok_or_else(unconfirmed)?;
         let map = Arc::clone(&self.store.applied().borrow().map);
         let has_lease = map.members.get(node).is_some_and(|member| {
             let is_same = member.token == attendance.token && member.has_joined;
