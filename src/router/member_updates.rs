@@ -195,7 +195,8 @@ impl Router {
             tell(true);
         }
         // A protocol that knows only subscriptions cannot say this before the subscription has begun.
-        if checked.news.is_some()
+        if is_welcomed
+            && checked.start.is_some()
             && !session.needs_subscriptions
             && matches!(answer, Some(MemberCheck::Member { has_gap: true, .. }))
         {

@@ -18,7 +18,7 @@ use crate::auth::access::{Access, Basis, Lease, Leased, Rules};
 use crate::auth::login::Principal;
 use crate::config::Config;
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::link::{Announcement, Request};
+use crate::link::{Announcement, Question, Request};
 use crate::partition::MemberUpdate;
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
@@ -325,6 +325,31 @@ fn a_session_that_learns_late_of_a_membership_is_told_if_messages_were_dropped_s
         chat.talk(since_addition);
         chat.index_and_announce(&change);
         chat.pair.run(SECOND);
+        let frames = read(&session);
+        let is_told = frames.iter().any(|frame| frame["code"] == "unknown");
+        assert_eq!(is_told, has_gap, "{frames:?}");
+        assert!(frames.iter().any(|frame| frame["type"] == "message"));
+    }
+}
+
+#[test]
+fn a_session_that_has_waited_for_its_room_is_told_if_messages_were_dropped_meanwhile() {
+    for (meanwhile, has_gap) in [(5, false), (60, true)] {
+        let mut chat = Chat::of(Pair::of(1 << 20, |mut node| {
+            node.config.streams.conversations.read_max = 50;
+            node
+        }));
+        chat.add(false);
+        chat.pair.clock.advance_wall_clock(5000);
+        chat.pair.drops = |request| matches!(request, Request::Ask(Question::Membership { .. }));
+        let session = chat.connect();
+        while session.outbox().is_held() {
+            chat.pair.run(MOMENT);
+        }
+        chat.pair.clock.advance_wall_clock(5000);
+        chat.talk(meanwhile);
+        chat.pair.drops = |_| false;
+        chat.pair.run(15 * SECOND);
         let frames = read(&session);
         let is_told = frames.iter().any(|frame| frame["code"] == "unknown");
         assert_eq!(is_told, has_gap, "{frames:?}");
