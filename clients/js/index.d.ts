@@ -189,7 +189,10 @@ export interface Receipt {
   duplicate?: boolean;
 }
 
-/** The room's position. All later messages will arrive. */
+/**
+ * The room's position. All later messages will arrive. It is `0:0` if the room was unavailable: do not resume from that, because it
+ * replays all that the room has.
+ */
 export interface Joined extends Position {
   /** Set if the join had a position to resume from. `false`: some later messages are lost. */
   recovered?: boolean;

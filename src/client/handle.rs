@@ -292,7 +292,7 @@ impl Client {
     }
 
     /// Joins a room and asks for the messages after `position`, as far as the cluster still has them
-    /// ([`Joined::recovered`]). A position comes from a message of the room, from an earlier [`Joined`] or from
+    /// ([`Joined::recovered`]). A position comes from a message of the room, from [`Joined::beginning`] or from
     /// [`Client::room_position`]. A client that is already in the room continues from `position`.
     ///
     /// # Errors
@@ -321,7 +321,7 @@ impl Client {
     }
 
     /// Returns the position of the last message of a room that the program has taken, or of the join, for
-    /// [`Client::join_since`]. `None` if the client is not in the room.
+    /// [`Client::join_since`]. `None` if the client is not in the room, or has had no position since it joined one that was unavailable.
     pub fn room_position(&self, room: &str) -> Option<Position> {
         self.shared
             .with(|machine| machine.room_position(room).cloned())

@@ -77,7 +77,7 @@ export function createMachine(settings, host) {
   const requests = new Map();
   let requestNumber = 0;
   // A member goes on getting the messages, also those that the replay of a join was to bring.
-  const rooms = new Rooms((name, arrived) => catchUp.restart(name, arrived, true));
+  const rooms = new Rooms((name, arrived) => catchUp.restart(name, arrived, true), (name) => host.tell("gap", { stream: `room:${name}` }));
   const subscriptions = createSubscriptions(host, rooms);
   const { watches } = subscriptions;
   const catchUp = createCatchUp(host, rooms, deliver);

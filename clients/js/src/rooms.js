@@ -16,11 +16,16 @@ import { Standing } from "./standing.js";
  */
 export class Rooms extends Standing {
   #ended;
+  #skipped;
 
-  /** @param {(name: string, arrived: Position) => void} ended called when a room is left, or lost for good */
-  constructor(ended) {
+  /**
+   * @param {(name: string, arrived: Position) => void} ended called when a room is left, or lost for good
+   * @param {(name: string) => void} skipped called when a room is joined again without a position to resume from
+   */
+  constructor(ended, skipped) {
     super();
     this.#ended = ended;
+    this.#skipped = skipped;
   }
 
   /** @param {string} name */
@@ -37,8 +42,15 @@ export class Rooms extends Standing {
   join(name, position, seenMax, rewinds) {
     const before = rewinds ? undefined : this.get(name);
     const room = before ?? { seen: new Seen(seenMax), arrived: position, handed: position, waiting: 0, stage: "in" };
-    room.stage = "in";
     this.set(name, room);
+    this.#enter(name, room, position);
+  }
+
+  /** @param {string} name @param {Room} room @param {Position | undefined} position */
+  #enter(name, room, position) {
+    // The room was unavailable at its first join.
+    if (room.stage !== "in" && !room.arrived) this.#skipped(name);
+    room.stage = "in";
     reach(room, position);
   }
 
@@ -63,10 +75,8 @@ export class Rooms extends Standing {
    */
   rejoined(name, position) {
     const room = this.asked(name);
-    if (!room) return false;
-    room.stage = "in";
-    reach(room, position);
-    return true;
+    if (room) this.#enter(name, room, position);
+    return !!room;
   }
 }
 

@@ -101,8 +101,6 @@ export function createSubscriptions(host, rooms) {
       const { of, keys } = list;
       for (const key of keys) {
         const outcome = said.rooms?.find((/** @type {any} */ { room }) => room === key) ?? said;
-        const position = beginningOf(outcome);
-        const beginsLate = position && !rooms.get(key)?.arrived;
         if (outcome.error || !positionOf(outcome)) {
           const error = refusal(outcome.error);
           const isTooLong = error.code === "too_large";
@@ -119,9 +117,9 @@ export function createSubscriptions(host, rooms) {
             error.message = `${nameOf(key)}: ${error.message}`;
             host.tell("error", error);
           }
-        } else if (rooms.rejoined(key, position)) {
+        } else if (rooms.rejoined(key, beginningOf(outcome))) {
           retry.reset();
-          if (outcome.recovered === false || beginsLate) host.tell("gap", { stream: `room:${key}` });
+          if (outcome.recovered === false) host.tell("gap", { stream: `room:${key}` });
         }
       }
       return true;

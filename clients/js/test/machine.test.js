@@ -371,7 +371,7 @@ describe("messages", () => {
     assert.deepEqual(script.written()[0].rooms, [{ room: "a", since: { epoch: "r", offset: 4 } }]);
   });
 
-  it("a room that was unavailable at its join is not replayed after a reconnect, and its gap is told", () => {
+  for (const epoch of ["r", "0"]) it(`a room that was unavailable at its join is not replayed after a reconnect in epoch ${epoch}, and its gap is told`, () => {
     const script = scripted();
     const first = script.connect();
     void outcomeOf(script.machine.join("a"));
@@ -382,7 +382,7 @@ describe("messages", () => {
     script.welcome(link, { epoch: "e", offset: 0, recovered: true });
     const [{ id, rooms }] = script.written();
     assert.deepEqual(rooms, [{ room: "a" }]);
-    script.said(link, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch: "r", offset: 9 }] });
+    script.said(link, { type: "receipt", id, status: "joined", rooms: [{ room: "a", epoch, offset: 0 }] });
     assert.deepEqual(script.done("tell"), [["tell", "gap", { stream: "room:a" }]]);
   });
 

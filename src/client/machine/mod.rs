@@ -1079,6 +1079,15 @@ impl Machine {
         if rewinds {
             self.forget(name);
         }
+        // The room was unavailable at its join, so there was no position from which to resume.
+        let was_out = self
+            .rooms
+            .get(name)
+            .is_some_and(|room| room.stage != Stage::In);
+        if was_out && self.position_in(name).is_none() {
+            let room = name.to_owned();
+            self.events.push_back(Event::RoomGap { room });
+        }
         let room = self.rooms.entry(name.to_owned()).or_insert_with(|| {
             let mut stream = self.catch_up.take(name).unwrap_or_default();
             stream.remember(self.options.seen_max);
@@ -1146,10 +1155,8 @@ impl Machine {
             // The refusal of a whole request names no rooms.
             let outcome = outcomes.get(&*room).copied().unwrap_or(reply);
             if let Some(joined) = &outcome.joined {
-                let position = joined.beginning();
-                let begins_late = position.is_some() && self.position_in(&room).is_none();
-                self.joined(&room, position, false);
-                if joined.recovered == Some(false) || begins_late {
+                self.joined(&room, joined.beginning(), false);
+                if joined.recovered == Some(false) {
                     self.events.push_back(Event::RoomGap { room });
                 }
                 continue;

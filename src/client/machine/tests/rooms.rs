@@ -395,17 +395,20 @@ fn after_a_refused_rejoin_a_room_is_retried_or_dropped() {
 
 #[test]
 fn a_room_that_was_unavailable_at_its_join_is_not_replayed_and_its_gap_is_told() {
-    let (mut script, first) = Script::welcomed(|_| {});
-    script.join("j", "r", None);
-    let waits = r#"{"type":"receipt","id":"j","status":"joined","epoch":"0","offset":0}"#;
-    script.text(first, waits);
-    let second = script.reconnect(first);
-    let asked = script.one_write(second);
-    assert!(asked.contains(r#"[{"room":"r"}]"#), "{asked}");
-    script.events();
-    script.rejoined(second, &asked, r#"{"room":"r","epoch":"e","offset":9}"#);
-    let events = script.events();
-    assert!(matches!(&events[..], [Event::RoomGap { .. }]), "{events:?}");
+    // The room is back, or it still waits.
+    for now in [r#""epoch":"e","offset":9"#, r#""epoch":"0","offset":0"#] {
+        let (mut script, first) = Script::welcomed(|_| {});
+        script.join("j", "r", None);
+        let waits = r#"{"type":"receipt","id":"j","status":"joined","epoch":"0","offset":0}"#;
+        script.text(first, waits);
+        let second = script.reconnect(first);
+        let asked = script.one_write(second);
+        assert!(asked.contains(r#"[{"room":"r"}]"#), "{asked}");
+        script.events();
+        script.rejoined(second, &asked, &format!(r#"{{"room":"r",{now}}}"#));
+        let events = script.events();
+        assert!(matches!(&events[..], [Event::RoomGap { .. }]), "{events:?}");
+    }
 }
 
 #[test]
