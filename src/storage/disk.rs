@@ -288,6 +288,11 @@ impl Disk {
 
     /// Writes all that waits, and goes on in a new journal, so that no file with the present copies grows any more.
     fn cut_journal(&mut self, source: &impl Source) -> io::Result<()> {
+        self.commit(source)?;
+        // After a failure the journal has a gap, and only the checkpoints of the repair make up for it.
+        while self.needs_repair && self.compaction.is_some() {
+            self.compact(source)?;
+        }
         let count = self.settings.journal.count();
         let is_short = |it: Commit| it.has_more && it.written.is_some_and(|end| end < count);
         while is_short(self.commit(source)?) {}

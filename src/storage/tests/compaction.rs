@@ -237,3 +237,14 @@ fn keeping_aside_in_the_middle_of_a_compaction_loses_nothing() {
     node.settle();
     assert_nothing_is_lost(node, &directory, drop);
 }
+
+#[test]
+fn keeping_aside_after_a_failure_has_the_changes_that_the_journal_has_dropped() {
+    let (_directory, mut node) = started();
+    node.send(1, "before");
+    node.settle();
+    node.disk.fail();
+    node.send(1, "dropped");
+    let aside = Scratch(node.disk.keep_aside(&node.copies).unwrap());
+    assert_eq!(Node::start(&aside.copy()).bodies(), node.bodies());
+}
