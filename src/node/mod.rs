@@ -638,12 +638,19 @@ impl Node {
         let sessions_until = deadline.checked_sub(last).unwrap_or(deadline);
         drain.move_sessions(sessions_until).await;
         tell(Input::Drain { is_leaving: true }).await;
-        drain.give_copies_away(sessions_until).await;
-        if drain.cluster_goes_on() {
-            // A drain that has used up its time still leaves the map, or the others would miss its vote.
+        loop {
+            drain.give_copies_away(sessions_until).await;
+            if !drain.cluster_goes_on() {
+                break;
+            }
+            // A drain that has used up its time still gives up its vote, or the others would miss it.
             let until = sessions_until.max(Instant::now() + farewell);
-            self.map.leave(began, until).await;
+            tokio::select! {
+                () = self.map.leave(began, until) => break,
+                () = drain.needed_again(sessions_until) => {}
+            }
         }
+        drain.report_left_behind();
         self.send_last_events(Instant::now() + events_farewell)
             .await;
         router.abandon();

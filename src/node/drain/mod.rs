@@ -151,6 +151,19 @@ impl Drain {
     pub async fn give_copies_away(&self, deadline: Instant) {
         self.wait(deadline, || self.why_needed(), || self.may_stop())
             .await;
+    }
+
+    /// Returns if the map gives this node a partition again before `deadline`, and otherwise never. An election or a proposal
+    /// may have been under way when the drain began.
+    pub async fn needed_again(&self, deadline: Instant) {
+        wait_until(deadline, || !self.may_stop()).await;
+        if Instant::now() >= deadline {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Counts and logs what is lost when this node stops now.
+    pub fn report_left_behind(&self) {
         let left = self.router.count_streams_with_data();
         // With a data directory, the next process of this node has them again.
         if left > 0 && self.router.config.node.data_dir.is_none() {
