@@ -119,7 +119,7 @@ impl Router {
                     }
                 }
                 // The session has had this news from a check. It would have heard of a removal in between.
-                (UpdateKind::Added, ..) if is_member && !known.needs_check(id) => {}
+                (UpdateKind::Added, ..) if known.is_confirmed(id) => {}
                 (kind, ..) => {
                     let ends = matches!(kind, UpdateKind::Removed | UpdateKind::RemovedLater);
                     let meanwhile = ends.then_some(MemberStatus::Changing);

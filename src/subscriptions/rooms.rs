@@ -135,6 +135,8 @@ struct Member {
     grant: Option<MemberGrant>,
     /// The membership is in doubt. The listener is not live.
     needs_check: bool,
+    /// The owner has known the membership at the last check. Otherwise `grant` is from before the room began again.
+    is_known: bool,
     /// The membership brings the session no messages, although it gives rights and events.
     is_muted: bool,
     found: Found,

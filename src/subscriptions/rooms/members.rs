@@ -63,6 +63,7 @@ impl<H: Clone, J, R> Rooms<H, J, R> {
         listener.member = Some(Box::new(Member {
             grant: None,
             needs_check: false,
+            is_known: false,
             is_muted: terms.is_muted,
             found: terms.found,
             not_before: terms.not_before,
@@ -93,6 +94,11 @@ impl<H: Clone, J, R> Room<H, J, R> {
     /// Returns whether a listener waits for a check.
     pub fn needs_check(&self, id: SessionId) -> bool {
         self.member(id).is_some_and(|member| member.needs_check)
+    }
+
+    /// Returns whether the last check has found the listener's membership, and nothing has put it in doubt since.
+    pub fn is_confirmed(&self, id: SessionId) -> bool {
+        (self.member(id)).is_some_and(|member| member.is_known && !member.needs_check)
     }
 
     /// Returns [`Terms::not_before`] of a member.
@@ -190,6 +196,7 @@ impl<H: Clone, J, R> Room<H, J, R> {
         listener.fetch = 0;
         let (answer, member) = (answer?, listener.member.as_mut()?);
         member.needs_check = false;
+        member.is_known = matches!(answer, MemberCheck::Member { .. });
         let before = member.grant;
         let mut checked = Checked {
             grant: before,
