@@ -296,7 +296,11 @@ impl<T> PartitionSet<T> {
         let served = self.of(partition).served().into_iter();
         served.flat_map(move |(copy, committed)| {
             let entries = copy.keyed_entries(after.as_ref());
-            let entries = entries.filter(move |entry| entry.offset <= committed);
+            // An entry also changes with each read. Only a pending one may be a membership that is not committed.
+            let entries = entries.filter(move |entry| {
+                entry.offset <= committed
+                    || matches!(entry.state.value, Value::Member(record) if !record.is_pending)
+            });
             entries.filter_map(|entry| match (&entry.stream, &entry.key) {
                 (StreamKey::Room(room), Key::Member(user)) => {
                     copy.index_change(room, user).filter(|it| it.is_member)

@@ -18,7 +18,10 @@ use crate::auth::access::{Access, Basis, Lease, Leased, Rules};
 use crate::auth::login::Principal;
 use crate::config::Config;
 use crate::id::{RoomName, StreamKey, UserId};
-use crate::link::{Announcement, Question, Request};
+use crate::link::{
+    Announcement, Delivery, MemberCheck, MemberEvent, MemberGrant, MemberNews, Question, Request,
+    UpdateKind,
+};
 use crate::partition::MemberUpdate;
 use crate::protocol::conversation::RoomsQuery;
 use crate::protocol::{
@@ -30,7 +33,8 @@ use crate::router::state::replies::ReplyTo;
 use crate::router::state::shard::LISTENERS;
 use crate::router::{MemberStatus, Recovery, Router, Session, SessionConfig};
 use crate::session::{self, ClientSession, SessionContext};
-use crate::store::{Grant, IndexChange, Position, Resume, Rights};
+use crate::store::{Grant, IndexChange, Offset, Position, Resume, Rights, Version};
+use crate::subscriptions::rooms::{Fetch, Purpose};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MOMENT: Duration = Duration::from_millis(10);
@@ -525,6 +529,82 @@ fn a_quiet_room_tells_of_new_members_after_the_owner_has_forgotten_the_changes_o
     chat.pair.run(6 * SECOND);
     chat.write(&update);
     assert_eq!(chat.heard(&session).1, [true]);
+}
+
+#[test]
+fn the_repair_of_indexes_has_a_member_whose_read_is_not_committed_yet() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    chat.pair.run(SECOND);
+    let repaired = chat.pair.nodes[0].with_shard(&chat.key(), |shard, ctx, _| {
+        let conversation = shard.streams.conversation(ctx, &chat.room).unwrap();
+        let end = conversation.position(conversation.committed);
+        (shard.streams)
+            .mark_read(ctx, &chat.room, &chat.user, end, |_| nobody())
+            .unwrap();
+        shard
+            .streams
+            .memberships(ctx.partition(&chat.key()), None)
+            .count()
+    });
+    assert_eq!(repaired, 1);
+}
+
+#[test]
+fn a_session_takes_a_new_membership_after_its_room_has_lost_the_old_one() {
+    let mut chat = Chat::new();
+    chat.add(false);
+    let session = chat.connect();
+    let node = Arc::clone(&chat.pair.nodes[1]);
+    let real = node.shard(&chat.key()).rooms.by_name[&chat.room].grant(session.id());
+    // The session has an older membership, of which the owner knows nothing since a loss.
+    let older = MemberCheck::Member {
+        grant: MemberGrant {
+            since: Version(1),
+            ..real.unwrap()
+        },
+        start: Position::START,
+        has_gap: false,
+        now: Position::START,
+    };
+    let fetch = Fetch {
+        session: session.id(),
+        number: 0,
+        from: Resume::After(Position::START),
+        live: Position::START,
+        purpose: Purpose::Check,
+    };
+    let added = MemberNews {
+        changes: vec![MemberEvent {
+            offset: Offset::MAX,
+            user: chat.user.clone(),
+            kind: UpdateKind::Added,
+        }],
+        is_for_all: false,
+        versions: Vec::new(),
+    };
+    node.with_shard(&chat.key(), |shard, ctx, _| {
+        for answer in [older, MemberCheck::Unknown] {
+            assert!(node.take_check(shard, ctx, (&session, &chat.room), &fetch, Some(answer)));
+        }
+        let position = shard.directory.position(&chat.key()).unwrap();
+        let (key, messages) = (chat.key(), Vec::new());
+        let delivery = Delivery {
+            key,
+            session: LISTENERS,
+            nonce: 0,
+            after: position,
+            position,
+            messages,
+            members: None,
+        };
+        node.post_with_members(shard, ctx, (&chat.room, 0), (&delivery, &added));
+    });
+    chat.pair.run(SECOND);
+    assert_eq!(
+        node.shard(&chat.key()).rooms.by_name[&chat.room].grant(session.id()),
+        real
+    );
 }
 
 /// What a session whose protocol knows only subscriptions has got.
