@@ -363,8 +363,12 @@ impl Router {
         let before = before.and_then(Resume::position);
         // Listeners that are live before this node has a position have joined while the room waited. Others may have stored
         // messages since then, and nobody can tell which.
-        let has_late_start = before.is_none()
-            && room_at(&mut shard.rooms, key).is_some_and(|room| room.live().next().is_some());
+        let without_position = room_at(&mut shard.rooms, key).filter(|_| before.is_none());
+        let has_late_start = without_position.is_some_and(|room| {
+            // The last room of a list may have ended a `join` since this room was looked at.
+            room.let_in_without_past(|ticket, _| ticket.let_in(None));
+            room.live().next().is_some()
+        });
         if recovered == Some(false) || has_late_start {
             self.room_has_gap(&shard.rooms, key);
         } else if let Some(room) = room_at(&mut shard.rooms, key).filter(|it| it.is_quiet()) {

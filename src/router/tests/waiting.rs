@@ -203,3 +203,19 @@ fn a_room_that_waits_stays_joined_if_the_rest_of_its_list_takes_until_the_deadli
     let reports = node.router.room_reports();
     assert!(rooms.iter().all(|room| reports[room].members == [bob.id()]));
 }
+
+#[test]
+fn each_room_of_a_list_tells_of_its_gap_if_it_is_back_right_after_the_receipt() {
+    let node = Node::new();
+    node.lose_majority();
+    let bob = node.session("bob");
+    let rooms = ["a", "b"].map(|name| RoomName::new(name).unwrap());
+    node.join(&bob, &rooms.each_ref(), None);
+    let is_answered = |_: &u8| {
+        node.router.tick();
+        fields(&bob, "/status").contains(&"joined".into())
+    };
+    assert!((0..100).find(is_answered).is_some());
+    node.regain_majority();
+    assert_eq!(fields(&bob, "/code"), ["unknown"; 2]);
+}
