@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::state::Router;
 use super::state::origin::Waiter;
@@ -95,6 +96,9 @@ impl Router {
             }
         }
         self.replicate(peer, &mut copies);
+        if self.topology.load().link(&peer.node).is_none() {
+            self.has_heard_down_node.store(true, Ordering::Relaxed);
+        }
         self.request_chunks();
         self.run_jobs();
     }

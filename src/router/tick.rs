@@ -13,6 +13,9 @@ use crate::link::Answer;
 pub const TICK: Duration = Duration::from_millis(50);
 /// Number of ticks between two counts of under-replicated streams.
 const REPORT_TICKS: u32 = 4;
+/// Number of ticks after which the readers and listeners are removed that a node has registered while it counts as down. If it
+/// turns out to live, the new connection makes it register them again.
+const DOWN_NODE_TICKS: u32 = 40;
 
 impl Router {
     /// Applies timeouts, retries what has failed, and tells the next few sessions to move.
@@ -24,7 +27,10 @@ impl Router {
                 self.settle(Some(origin), outcome, Some(link.node()));
             }
         }
-        if self.observe_majority() {
+        let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
+        let has_heard_down_node = ticks.is_multiple_of(DOWN_NODE_TICKS)
+            && self.has_heard_down_node.swap(false, Ordering::Relaxed);
+        if self.observe_majority() || has_heard_down_node {
             self.update_shards(true);
         }
         self.update_shards(false);
@@ -38,7 +44,6 @@ impl Router {
         self.tick_sent_marks();
         self.observer.tick();
         // The count takes longer than the rest while many partitions move.
-        let ticks = self.ticks.fetch_add(1, Ordering::Relaxed);
         if ticks.is_multiple_of(REPORT_TICKS) {
             self.report_replication();
         }

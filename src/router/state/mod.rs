@@ -130,6 +130,8 @@ pub struct Router {
 
     // Work that waits
     pub(super) ticks: AtomicU32,
+    /// A node that counts as down has sent requests. What it has registered has to go, although no new view may come.
+    pub(super) has_heard_down_node: AtomicBool,
     pub(super) fan_out_queue: FanOutQueue,
     pub(super) catch_ups: Mutex<CatchUps>,
     pub(super) conversations: ConversationWork<Self>,
@@ -222,6 +224,7 @@ impl Router {
             member_listeners: MemberListeners::default(),
             rights: OnceLock::new(),
             ticks: AtomicU32::new(0),
+            has_heard_down_node: AtomicBool::new(false),
             fan_out_queue: FanOutQueue::default(),
             catch_ups: Mutex::default(),
             conversations: ConversationWork::default(),

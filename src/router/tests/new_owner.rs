@@ -113,6 +113,30 @@ fn a_new_owner_knows_all_sessions_once_the_other_nodes_have_registered_theirs_af
 }
 
 #[test]
+fn a_session_that_a_node_registers_while_it_counts_as_down_is_forgotten() {
+    let (router, _) = doubtful();
+    let (user, peer) = (user_of(&router), link(&router).member.clone());
+    router.apply_view(view(&["n1"]));
+    let registration = Registration {
+        key: StreamKey::from(&user),
+        session: SessionId(1),
+        nonce: 1,
+        since_ms: 7,
+        resume: None,
+        new: false,
+        leaving_ms: 0,
+    };
+    router.peer_requests(
+        &peer,
+        [(1, Request::Register(registration))],
+        &Arc::default(),
+    );
+    assert_eq!(router.guest_count(), 1);
+    (0..40).for_each(|_| router.tick());
+    assert_eq!(router.guest_count(), 0);
+}
+
+#[test]
 fn a_node_reports_that_it_has_registered_its_readers_only_behind_their_registrations() {
     let (router, _) = doubtful();
     let _guest = session(&router, &user_elsewhere(&router));
