@@ -57,6 +57,7 @@ fn view(last: MemberState) -> Arc<View> {
         replicas: 1,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: if number + 1 == NODES {
             last

@@ -33,6 +33,7 @@ fn view() -> View {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     });

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use ringpost::id::{NodeId, RoomName, StreamKey, UserId};
 use ringpost::map::{Entry, Holder, NamedCopy, Owner};
-use ringpost::partition::{Holding, LocalDisk, Members, Partition, Step};
+use ringpost::partition::{Holding, Members, Partition, Step};
 use ringpost::ring::PartitionId;
 use ringpost::store::{Budget, EpochId, Grant, Operation, PartitionLog, Process, Version};
 use ringpost::{Config, Node};
@@ -176,7 +176,8 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         holder: Holder(1),
         process: live[0],
         is_live: true,
-        has_working_disk: false,
+        intent: ringpost::ring::view::Intent::Stay,
+        has_disk: false,
         had_copies: false,
     }];
     let members = Members {
@@ -191,7 +192,7 @@ fn a_membership_and_its_index_entry_take_at_most_250_bytes_and_about_what_the_bu
         zones: &[],
         replicas: 1,
         min_copies: 1,
-        disk: LocalDisk::Usual,
+        repair_after_ms: None,
         chunk_bytes: 1,
         delays: &[],
     };

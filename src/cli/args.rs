@@ -171,7 +171,7 @@ pub struct StatusArgs {
 
 /// Take a node out of its cluster.
 ///
-/// A live member moves its clients and its copies to the others, and stops, as after SIGTERM. For an absent member the
+/// A live member moves its clients and its copies to the others, and stops. For an absent member the
 /// command first says what would be lost. It shows the progress, and ends when the member is gone. A node that is started
 /// again joins as a new member.
 #[derive(Debug, Args)]

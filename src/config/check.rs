@@ -94,6 +94,7 @@ impl Config {
             ("peer-window", limits.peer_window, 1),
             ("webhook-events", self.webhook.events.len(), events_min),
             ("rebalance-rate", self.rebalance_rate as usize, 1),
+            ("repair-rate", self.repair_rate, 64 * 1024),
             ("locate-rate", limits.locate_rate as usize, 1),
             ("message-rate", limits.message_rate as usize, 1),
             ("message-burst", limits.message_burst as usize, 1),
@@ -148,6 +149,8 @@ impl Config {
         let absences = Duration::from_secs(1)..=365 * DAY;
         let absence = self.max_absence.unwrap_or(Self::MAX_ABSENCE);
         bounded_time("max-absence", absence, absences, "1s to 365d")?;
+        let repair_after = self.repair_after.unwrap_or_default();
+        bounded_time("repair-after", repair_after, ..=DAY, "at most 1d")?;
         let (interval, range) = (self.compact_interval, Duration::from_secs(10)..=30 * DAY);
         bounded_time("compact-interval", interval, range, "10s to 30d")?;
         let leeway_max = Duration::from_secs(300);

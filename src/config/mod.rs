@@ -241,6 +241,18 @@ pub struct Config {
     #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = "Stored messages")]
     pub max_absence: Option<Duration>,
 
+    /// How long the others wait for an absent node before they copy its data. Default: 1m, or 10s if it has no data directory
+    ///
+    /// At most 1d. New messages get all their copies at once. Older ones have one copy fewer on live nodes for this time,
+    /// so make it a little longer than a restart takes. The data of a node that is known to be gone is copied at once.
+    #[arg(value_name = "TIME", value_parser = parse_duration, help_heading = "Stored messages")]
+    pub repair_after: Option<Duration>,
+
+    /// Bytes a second with which this node fetches copies, at least 65536. Default: 67108864
+    #[arg(value_name = "BYTES", value_parser = number::<usize>, default_value_t = 64 * 1024 * 1024,
+          help_heading = "Stored messages")]
+    pub repair_rate: usize,
+
     /// A directory where this node also keeps its messages. Default: none, messages are in memory only
     ///
     /// Then they survive a restart of all nodes. Each node needs a directory of its own, and keeps it. A node that has

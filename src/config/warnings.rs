@@ -219,7 +219,7 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn the_memory_limit_of_this_process_can_be_read() {
-        assert!(memory_max().is_some_and(|bytes| bytes > 1 << 20));
+        assert!(memory::usable().is_some_and(|bytes| bytes > 1 << 20));
     }
 
     #[cfg(unix)]

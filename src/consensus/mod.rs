@@ -191,9 +191,14 @@ impl MapHandle {
         self.depart(Departure::Drains);
     }
 
-    /// At the end of a drain that has begun at `since`, gives up this node's vote and removes it from the map. Does neither
-    /// if no other member stays, or if there is no majority.
-    pub async fn leave(&self, since: std::time::Instant, deadline: std::time::Instant) {
+    /// At the end of a drain that has begun at `since`, gives up this node's vote, and removes it from the map unless it
+    /// `restarts`. Does neither if no other member stays, or if there is no majority.
+    pub async fn leave(
+        &self,
+        since: std::time::Instant,
+        deadline: std::time::Instant,
+        restarts: bool,
+    ) {
         let (me, mut standings) = (self.0.router.me(), self.standings());
         let deadline = Instant::from_std(deadline).min(Instant::now() + LEAVE_MAX);
         let is_futile = |standing: &Standing| {
@@ -214,6 +219,9 @@ impl MapHandle {
                     .wait_for(|now| has_no_vote(now) || is_futile(now))
                     .await,
             );
+            if restarts {
+                return;
+            }
             self.depart(Departure::RemovesItself);
             drop(
                 standings

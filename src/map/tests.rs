@@ -55,6 +55,7 @@ pub(super) fn view(live: &[&str]) -> View {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     };

@@ -372,8 +372,10 @@ pub enum Input {
     ExchangeAnswered(Exchange),
     /// Leave the ring, and stay a member.
     Drain {
-        /// The clients have moved, so this node gives its copies away, too.
+        /// The clients have moved, so this node gives up its places in the partition map, too.
         is_leaving: bool,
+        /// This node is expected back with its data directory.
+        restarts: bool,
     },
     /// This node's disk is in this state.
     Disk(DiskState),
@@ -561,9 +563,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                     self.accepted |= from.id != self.foca.identity().id;
                 }
             }
-            Input::Drain { is_leaving } => {
+            Input::Drain {
+                is_leaving,
+                restarts,
+            } => {
                 let own = self.foca.identity().revised(|own| {
-                    (own.draining, own.leaving) = (true, is_leaving);
+                    (own.draining, own.leaving, own.restarts) = (true, is_leaving, restarts);
                 });
                 self.change_identity(own);
                 self.gossip();

@@ -20,6 +20,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     })
@@ -145,7 +146,10 @@ fn a_member_learns_that_another_one_has_left_although_its_packets_are_lost() {
     let (mut leaving, mut other) = (membership("n1", 1), membership("n2", 1));
     exchange(&mut leaving, &mut other);
     exchange(&mut other, &mut leaving);
-    let draining = || Input::Drain { is_leaving: true };
+    let draining = || Input::Drain {
+        is_leaving: true,
+        restarts: false,
+    };
     leaving.handle(NOW, draining());
     other.handle(NOW, draining());
     while leaving.poll_output().is_some() {}

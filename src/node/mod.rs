@@ -591,7 +591,8 @@ impl Node {
     }
 
     /// Stops the node gracefully: leaves the ring, redirects the clients to their new owners, and ends when they are
-    /// gone or after the configured time. Ends at once if the node fails; [`Node::wait`] then returns the reason.
+    /// gone or after the configured time. A node with a working data directory stays a member, and the others wait for it
+    /// with their repairs, unless it was [dismissed](Node::dismissed). Ends at once if the node fails; [`Node::wait`] then returns the reason.
     pub async fn drain(&self) {
         let draining = AssertUnwindSafe(self.hand_over_and_stop()).catch_unwind();
         if let Some(Err(panic)) = self.supervisor.halt.run_until_cancelled(draining).await {
@@ -620,13 +621,18 @@ impl Node {
         let events_farewell = EVENTS_FAREWELL.min(timeout / 4) * u32::from(has_events);
         let began = Instant::now();
         let deadline = began + timeout;
-        tracing::info!(node = %self.ready.id, ?timeout, "draining");
         let router = &self.parts.router;
         let drain = self.drain.get_or_init(|| Drain::begin(Arc::clone(router)));
+        let restarts = drain.restarts;
+        tracing::info!(node = %self.ready.id, ?timeout, expected_back = restarts, "draining");
         self.map.begin_drain();
         let tell = async |input| drop(self.commands.send(Command::Input(input)).await);
         let left_the_ring = async {
-            tell(Input::Drain { is_leaving: false }).await;
+            tell(Input::Drain {
+                is_leaving: false,
+                restarts,
+            })
+            .await;
             let is_on_ring = || (router.topology().view.me()).is_some_and(|me| !me.draining);
             while is_on_ring() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -637,7 +643,11 @@ impl Node {
         let last = farewell * 2 + events_farewell;
         let sessions_until = deadline.checked_sub(last).unwrap_or(deadline);
         drain.move_sessions(sessions_until).await;
-        tell(Input::Drain { is_leaving: true }).await;
+        tell(Input::Drain {
+            is_leaving: true,
+            restarts,
+        })
+        .await;
         loop {
             drain.give_copies_away(sessions_until).await;
             if !drain.cluster_goes_on() {
@@ -646,7 +656,7 @@ impl Node {
             // A drain that has used up its time still gives up its vote, or the others would miss it.
             let until = sessions_until.max(Instant::now() + farewell);
             tokio::select! {
-                () = self.map.leave(began, until) => break,
+                () = self.map.leave(began, until, restarts) => break,
                 () = drain.needed_again(sessions_until) => {}
             }
         }
@@ -731,6 +741,7 @@ fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member 
         replicas: config.replicas,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: config.data_dir.is_some().then_some(Disk {
             state: DiskState::Working,
         }),

@@ -30,6 +30,8 @@ pub struct PartitionConfig {
     pub ids_ms: Millis,
     /// Time for which a node may be absent and still count as a part of the cluster.
     pub absence_ms: Millis,
+    /// `--repair-after`, if it is given.
+    pub repair_after_ms: Option<Millis>,
     /// Memory for all partitions of the node, in bytes. See [`crate::store::Budget`].
     pub node_bytes_max: usize,
     /// Size up to which changes may make a message grow, in bytes.

@@ -8,7 +8,7 @@ use super::orders::Orders;
 use super::owner::Owner;
 use super::rebuild::Rebuild;
 use super::replica::Replica;
-use super::step::{LocalDisk, Members, Output, Step};
+use super::step::{Members, Output, Step};
 use super::waiters::Waiter;
 use crate::error::Outcome;
 use crate::id::StreamKey;
@@ -56,8 +56,6 @@ pub struct Partition<T> {
     role: Role<T>,
     proposal: Option<Proposal>,
     replica: Replica,
-    /// The owner no longer needs the copies. They stay only for the disk of this node, which drains.
-    is_released: bool,
     /// When this node has last told the owner of its leftover copy.
     reminded_ms: Option<Millis>,
 }
@@ -73,7 +71,6 @@ impl<T> Partition<T> {
             role: Role::Replica,
             proposal: None,
             replica: Replica::new(budget),
-            is_released: false,
             reminded_ms: None,
         }
     }
@@ -193,14 +190,26 @@ impl<T> Partition<T> {
         }
     }
 
-    /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no copy.
+    /// Returns true if this node has the role that the ring gives it: owner, in-sync replica, or no copy. A node that restarts
+    /// keeps its copies.
     pub fn is_at_home(&self, members: &Members<'_>) -> bool {
         let is_in_sync = members.me.is_some_and(|me| self.entry.is_in_sync(me));
         match members.wanted().iter().position(|node| *node == self.me) {
-            None => self.all_copies().next().is_none() || self.is_released,
+            None if members.is_restarting() => !self.is_owner(),
+            None => self.all_copies().next().is_none(),
             Some(0) => self.served().is_some(),
             Some(_) => is_in_sync,
         }
+    }
+
+    /// Returns true if the partition is served with a stand-in, and this node has nothing to catch up on now.
+    pub fn awaits_repair(&self, members: &Members<'_>) -> bool {
+        let has_done_its_part = if members.me.is_some_and(|me| self.entry.is_in_sync(me)) {
+            !self.is_owner() || self.served().is_some()
+        } else {
+            self.replica.is_put_off() || !members.wanted().contains(&self.me)
+        };
+        has_done_its_part && self.has_owner(members) && self.entry.stand_ins().next().is_some()
     }
 
     /// Returns true if this node owns the partition, or has a copy that others still take over.
@@ -209,7 +218,7 @@ impl<T> Partition<T> {
         // Too few nodes stay for `--min-copies`, so the map keeps naming this copy.
         let stays_named =
             members.is_at_home(&self.entry) && members.wanted().len() < members.min_copies.min(2);
-        let has_data = !self.is_released && self.all_copies().any(|copy| !copy.is_empty());
+        let has_data = !members.is_restarting() && self.all_copies().any(|copy| !copy.is_empty());
         self.is_owner() || if is_named { !stays_named } else { has_data }
     }
 
@@ -368,6 +377,7 @@ impl<T> Partition<T> {
     pub fn wait_for_disks(&mut self, step: &mut Step<'_, T>, to: T, offset: Offset) {
         if let Some(owner) = self.opened_mut() {
             owner.flushes.add(step.now, to, offset);
+            owner.demand_copies(step, offset);
             owner.commit(step);
         } else {
             self.wait(step, to, vec![(offset, Outcome::Unknown)]);
@@ -418,7 +428,6 @@ impl<T> Partition<T> {
                     .iter()
                     .any(|(journal, _)| journal.is_strict);
                 self.role = Role::Owner(Box::new(Owner::new(me, entry, copy, is_strict)));
-                self.is_released = false;
             }
             Role::Replica => self.role = Role::Rebuilding(Box::new(Rebuild::new())),
             Role::Rebuilding(_) | Role::Owner(_) => {}
@@ -432,7 +441,7 @@ impl<T> Partition<T> {
     /// Does the work that is due. Call it every 250 ms, unless the partition [is settled](Self::is_settled).
     pub fn tick(&mut self, step: &mut Step<'_, T>) {
         if matches!(self.role, Role::Replica) {
-            self.replica.fetch_missing(step);
+            self.replica.fetch_missing(step, &self.entry);
             self.report_leftover(step);
         }
         self.advance(step);
@@ -441,14 +450,14 @@ impl<T> Partition<T> {
     /// Handles a new connection to a node. Messages on the old connection may be lost.
     pub fn connected(&mut self, step: &mut Step<'_, T>, node: Process) {
         match &mut self.role {
-            Role::Replica => self.replica.give_up_transfer(node),
+            Role::Replica => _ = self.replica.end_transfer(node),
             Role::Rebuilding(rebuild) => rebuild.connected(node),
             Role::Owner(owner) => owner.connected(step.now, node),
         }
         self.advance(step);
     }
 
-    /// Requests the next chunk of the owner's copy. Returns false if none is wanted from this node any more.
+    /// Requests the next chunk of what the copy lacks. Returns false if none is wanted from this node any more.
     pub fn next_chunk(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
         self.replica.next_chunk(step, from)
     }
@@ -522,8 +531,8 @@ impl<T> Partition<T> {
         match message {
             ReplicaMessage::Follow(follow) => {
                 if self.obey(step, from, follow.order) {
-                    self.is_released = false;
                     self.replica.follow(step, from, &follow);
+                    self.replica.fetch_missing(step, &self.entry);
                 }
             }
             ReplicaMessage::Query { order, after } => {
@@ -533,8 +542,9 @@ impl<T> Partition<T> {
                 }
             }
             ReplicaMessage::Drop(order) => {
-                if self.obey(step, from, order) {
-                    self.drop_copies(step);
+                // The ring wants the copies again when a node that restarts is back.
+                if self.obey(step, from, order) && !step.is_restarting() {
+                    (self.replica.copy, self.replica.former) = (None, None);
                 }
             }
             ReplicaMessage::Append {
@@ -565,7 +575,23 @@ impl<T> Partition<T> {
                 }
             }
             ReplicaMessage::Snapshot(Some(chunk)) => self.replica.add_chunk(step, from, *chunk),
-            ReplicaMessage::Snapshot(None) => self.replica.give_up_transfer(from),
+            ReplicaMessage::Snapshot(None) => _ = self.replica.end_transfer(from),
+            ReplicaMessage::FillNow { attempt } => {
+                self.replica.fill_now(from, attempt);
+                self.replica.fetch_missing(step, &self.entry);
+            }
+            ReplicaMessage::Recall {
+                id,
+                after,
+                is_first,
+            } => {
+                let report = self.replica.recall(step, id, after, is_first);
+                step.send(from, ReplicaMessage::Recalled(Box::new(report)));
+            }
+            ReplicaMessage::Recalled(report) => {
+                self.replica.add_recalled(step, from, &report);
+                self.replica.fetch_missing(step, &self.entry);
+            }
             ReplicaMessage::Fetch { attempt, id, begin } => match self.as_owner_mut() {
                 Some(owner) => owner.send_chunk(step, (from, attempt), id, begin),
                 None => step.send(from, ReplicaMessage::Snapshot(None)),
@@ -634,19 +660,5 @@ impl<T> Partition<T> {
             step.send(from, ReplicaMessage::Refused { attempt });
         }
         obeys
-    }
-
-    /// Deletes the copies, unless this node drains and fewer other disks than wanted have the partition.
-    fn drop_copies(&mut self, members: &Members<'_>) {
-        let on_disk = |holder| {
-            members
-                .others()
-                .any(|member| member.holder == holder && member.has_working_disk)
-        };
-        let disks = self.entry.in_sync().filter(|copy| on_disk(copy.holder));
-        self.is_released = members.disk == LocalDisk::Draining && disks.count() < members.replicas;
-        if !self.is_released {
-            (self.replica.copy, self.replica.former) = (None, None);
-        }
     }
 }

@@ -1,5 +1,6 @@
 //! The messages that nodes exchange about one partition.
 
+use crate::id::StreamKey;
 use crate::store::{
     Chunk, CopyExtent, EpochId, History, KeptOperation, Offset, Operation, ResumePoint,
 };
@@ -24,7 +25,8 @@ pub enum IfBehind {
     Refuse,
     /// It may leave a gap in the copy, and fetch what has changed.
     Fill,
-    /// It begins a new copy, and keeps the old one whole. That may have all that the partition's stand-in lacks.
+    /// It begins a new copy, and keeps the old one whole. That may have all that the partition's stand-in lacks, and then
+    /// catches up by the operations of the stand-in.
     KeepFormer,
 }
 
@@ -98,6 +100,18 @@ pub enum ReplicaMessage {
     },
     /// Answers `Fetch`. `None` if the sender has no such transfer.
     Snapshot(Option<Box<SnapshotChunk>>),
+    /// Tells a stand-in not to put off its `Fetch`, because a sender waits for the old data.
+    FillNow { attempt: Attempt },
+    /// Asks a stand-in for the committed operations that it keeps after an offset. A node sends it that was away, and has all before.
+    Recall {
+        /// Distinguishes the requests of the sender, like that of `Fetch`.
+        id: u32,
+        after: Offset,
+        /// The answer has the size of a transfer's first chunk.
+        is_first: bool,
+    },
+    /// Answers `Recall`, with its id in place of the attempt.
+    Recalled(Box<Report>),
     /// Asks for a `Report`, with the operations after an offset. An owner sends it that has to rebuild the partition.
     Query { order: Order, after: Offset },
     /// Answers `Query`, and a `Follow` that a copy cannot obey.
@@ -109,9 +123,9 @@ pub enum ReplicaMessage {
 }
 
 impl ReplicaMessage {
-    /// Returns true if the receiver no longer waits for the answer to its `Fetch`.
+    /// Returns true if the receiver no longer waits for the answer to its `Fetch` or `Recall`.
     pub fn answers_fetch(&self) -> bool {
-        matches!(self, Self::Snapshot(_))
+        matches!(self, Self::Snapshot(_) | Self::Recalled(_))
     }
 
     /// Returns the approximate size in memory and on the wire, in bytes.
@@ -122,7 +136,7 @@ impl ReplicaMessage {
             Self::Append { operations, .. } => operations.iter().map(Operation::size).sum(),
             Self::Snapshot(Some(chunk)) => chunk.content.size(),
             Self::Follow(follow) => of_kept(&follow.earlier),
-            Self::Report(report) => of_kept(&report.operations),
+            Self::Report(report) | Self::Recalled(report) => of_kept(&report.operations),
             _ => 0,
         };
         FIXED + content
@@ -136,6 +150,15 @@ pub struct TransferStart {
     pub whole: Offset,
     /// What its copy has kept from an earlier transfer.
     pub resume: Option<ResumePoint>,
+}
+
+impl TransferStart {
+    /// Returns the operation after which the replica's copy was last right about the message of a stream at `offset`.
+    pub(super) fn right_at(&self, stream: &StreamKey, offset: Offset) -> Offset {
+        let has_passed = |point: &&ResumePoint| (stream, offset) <= (&point.stream, point.through);
+        let resume = self.resume.as_ref().filter(has_passed);
+        resume.map_or(self.whole, |point| point.end)
+    }
 }
 
 /// A chunk of the owner's copy.

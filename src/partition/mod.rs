@@ -12,7 +12,7 @@
 //! | `owner`, `follower`, `naming` | the owner's work; its replicas; which of them the map should name |
 //! | `waiters`, `flush` | the owner's wait for commits and confirmations; for disks |
 //! | `rebuild` | how a partition goes on when no in-sync copy lives |
-//! | `snapshot`, `transfers` | how a copy is cut into chunks; when a node asks for the next one |
+//! | `repair`, `snapshot`, `transfers` | when a copy begins to fetch old data; how that is cut into chunks; when a node asks for the next one |
 //! | `conversation`, `member_log` | the committed state of a room's members; their recent changes |
 //! | `set`, `backups` | the partitions of one shard, as the router uses them; what they remember of backups |
 //! | `placement`, `context` | which node owns which partition; the settings and the state of the node |
@@ -32,6 +32,7 @@ mod orders;
 mod owner;
 mod placement;
 mod rebuild;
+mod repair;
 mod replica;
 mod set;
 mod snapshot;
@@ -53,6 +54,6 @@ pub use self::set::StreamCounts;
 pub use self::set::members::{MemberUpdate, ReadError, UserIndex};
 pub use self::set::removal::MarkScope;
 pub use self::set::targets::Lookup;
-pub(crate) use self::set::{Effect, PartitionSet, Registered};
+pub(crate) use self::set::{Effect, PartitionSet, Registered, Shortfall};
 pub use self::step::{Holding, LocalDisk, Members, Output, Step};
 pub use self::transfers::{ChunkRequest, ChunkWish, Transfers};

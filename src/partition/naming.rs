@@ -3,6 +3,7 @@
 use super::follower::Follower;
 use super::step::Members;
 use crate::map::{Entry, Holder, ProposedCopy};
+use crate::ring::view::Intent;
 use crate::store::{Offset, Process};
 
 /// What an owner knows when it chooses.
@@ -34,9 +35,9 @@ pub(super) fn next_named(
         // All nodes drain, and expect each other back.
         return None;
     }
-    let working = followers
-        .iter()
-        .filter(|follower| !follower.is_failing(members));
+    let working = followers.iter().filter(|follower| {
+        !follower.is_failing(members) && members.intent_of(follower.holder) != Intent::RestartNow
+    });
     let is_home = |follower: &&Follower| home.contains(&follower.process);
     let has_all = |follower: &&Follower| follower.acked() >= Some(committed);
     let is_whole = |follower: &&Follower| has_all(follower) && follower.tail() == Some(0);

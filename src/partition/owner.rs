@@ -13,6 +13,7 @@ use super::step::{Members, Output, Step};
 use super::waiters::Waiter;
 use crate::id::StreamKey;
 use crate::map::{Entry, EntryChangeKind, Holder};
+use crate::ring::view::Intent;
 use crate::store::{
     EpochId, KeptOperation, Millis, Offset, Operation, PartitionLog, Position, Process,
 };
@@ -75,7 +76,7 @@ pub(super) struct Owner<T> {
     wanted: usize,
     /// Time since which fewer are.
     short_since: Option<Millis>,
-    /// Time since which another node could take over as the ring's first one, with all wanted copies in sync.
+    /// Time since which another node could take over: the ring's first one with all wanted copies in sync, or any heir in a drain.
     ready_since: Option<Millis>,
     /// The owner accepts nothing new, so that no sender has to repeat its message.
     is_handing_over: bool,
@@ -354,16 +355,38 @@ impl<T> Owner<T> {
         let is_done = |waiter: &Waiter<T>| waiter.last <= committed && waiter.question <= confirmed;
         while self.waiters.front().is_some_and(is_done) {
             let waiter = self.waiters.pop_front().expect("there is one");
-            let replicas = |offset| {
-                self.named_followers()
-                    .filter(move |follower| follower.gets(offset))
-            };
-            let holders = |offset| 1 + replicas(offset).count();
+            let offsets = waiter.outcomes.iter().map(|(offset, _)| *offset);
+            if let Some(oldest) = offsets.filter(|offset| *offset > 0).min() {
+                self.demand_copies(step, oldest);
+            }
+            let holders = |offset| self.holders(offset);
             let positions = waiter.positions(&self.copy);
             (step.out).push(waiter.settle(step.min_copies, step.replicas, holders, positions));
         }
         if self.waiters.is_empty() {
             self.waiters = VecDeque::new();
+        }
+    }
+
+    /// Returns the number of named copies that have the operation at this offset, or get it before any later one.
+    fn holders(&self, offset: Offset) -> usize {
+        1 + self
+            .named_followers()
+            .filter(|follower| follower.gets(offset))
+            .count()
+    }
+
+    /// Tells the stand-ins to fetch the old data now, if too few copies have an operation for which a sender waits.
+    pub(super) fn demand_copies(&self, step: &mut Step<'_, T>, offset: Offset) {
+        if self.holders(offset) >= step.min_copies {
+            return;
+        }
+        for follower in self
+            .named_followers()
+            .filter(|follower| follower.tail() > Some(offset))
+        {
+            let attempt = follower.attempt;
+            step.send(follower.process, ReplicaMessage::FillNow { attempt });
         }
     }
 
@@ -484,7 +507,7 @@ impl<T> Owner<T> {
             followers.find(|follower| follower.process == to && follower.attempt == attempt);
         let chunk = follower.and_then(|follower| {
             if let Some(begin) = begin {
-                follower.transfer = Some(Box::new(OutgoingSnapshot::new(&self.copy, &begin)));
+                follower.transfer = Some(Box::new(OutgoingSnapshot::new(&self.copy, *begin)));
             }
             let chunk = follower.transfer.as_mut()?.next_chunk(step, id, &self.copy);
             follower.transfer.take_if(|_| chunk.is_last);
@@ -561,9 +584,16 @@ impl<T> Owner<T> {
         };
         let named = next_named(step, situation).filter(|_| !self.has_unwritten_loss());
         let named = named.map(EntryChangeKind::Name);
-        let is_ready =
-            named.is_none() && out.is_empty() && self.is_answering() && step.is_at_home(entry);
-        let successor = step.first().filter(|first| is_ready && *first != self.me);
+        let successor = if step.intent_of(self.me) == Intent::Stay {
+            let is_ready = out.is_empty() && step.is_at_home(entry);
+            step.first().filter(|first| is_ready && *first != self.me)
+        } else {
+            // A node that drains does not wait for new copies, which may never be filled if it restarts.
+            let mut heirs = step.heirs(entry);
+            let heir = heirs.find(|heir| !out.contains(&heir.process));
+            heir.map(|heir| heir.holder)
+        };
+        let successor = successor.filter(|_| named.is_none() && self.is_answering());
         let successor = self.hand_over(step.now, successor);
         named.or(successor.map(EntryChangeKind::HandOver))
     }
@@ -576,7 +606,7 @@ impl<T> Owner<T> {
             && self.disk.as_ref().is_some_and(is_unwritten)
     }
 
-    /// Forgets the replicas that are dead, and those that fail and are not awaited.
+    /// Forgets the replicas that are dead, and those that are not awaited and fail or are about to stop.
     fn pass_over_failing(&mut self, step: &mut Step<'_, T>) {
         let (now, end) = (step.now, self.copy.end());
         self.passed_over
@@ -589,13 +619,13 @@ impl<T> Owner<T> {
                 return false;
             }
             follower.excuse(now, end, self.question);
+            let is_awaited = self.awaited.contains(&follower.holder);
             if !follower.is_failing(step) {
-                return true;
+                return is_awaited || step.intent_of(follower.holder) != Intent::RestartNow;
             }
             if !std::mem::replace(&mut follower.is_reported, true) {
                 step.out.push(Output::Silent(follower.process));
             }
-            let is_awaited = self.awaited.contains(&follower.holder);
             if !is_awaited {
                 self.passed_over.push((follower.process, now + RETRY_MS));
             }

@@ -6,7 +6,7 @@ use super::step::Holding;
 use crate::config::MinCopies;
 use crate::id::ZoneName;
 use crate::map::{Holder, Standing};
-use crate::ring::view::{DiskState, Member, MemberState, View};
+use crate::ring::view::{Intent, Member, MemberState, View};
 use crate::ring::{PartitionId, Partitions};
 use crate::store::Process;
 
@@ -101,14 +101,14 @@ impl Placement {
         for (node, joined) in &map.members {
             let member = live(node)
                 .filter(|member| joined.has_joined && member.generation == joined.process);
-            let disk = member.and_then(|member| member.disk);
             all.absent += usize::from(live(node).is_none());
             all.holders.push(Holding {
                 node: node.clone(),
                 holder: joined.holder,
                 process: Process::new(node, joined.process),
                 is_live: member.is_some(),
-                has_working_disk: disk.is_some_and(|disk| disk.state == DiskState::Working),
+                intent: member.map_or(Intent::Stay, Member::intent),
+                has_disk: joined.has_disk,
                 had_copies: joined.had_copies,
             });
         }

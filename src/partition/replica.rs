@@ -5,8 +5,10 @@ use std::sync::Arc;
 use super::message::{
     Attempt, Follow, IfBehind, ReplicaMessage, Report, SnapshotChunk, TransferStart,
 };
-use super::step::{Output, Step};
-use super::transfers::ChunkWish;
+use super::repair::Wait;
+use super::step::{Members, Output, Step};
+use super::transfers::{ChunkWish, first_chunk_bytes};
+use crate::map::Entry;
 use crate::ring::PartitionId;
 use crate::store::{
     Budget, Journal, KeptOperation, Millis, Offset, Operation, PartitionLog, Process,
@@ -23,10 +25,11 @@ struct Following {
 }
 
 /// The transfer of what is in the gap of a copy.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Transfer {
-    /// True once the first request is sent.
-    has_begun: bool,
+    /// The owner, or a stand-in whose operations continue the former copy.
+    from: Process,
+    wish: ChunkWish,
     /// Id of the request that has no answer yet.
     asked: Option<u32>,
 }
@@ -41,6 +44,9 @@ pub(super) struct Replica {
     /// What the node had before `copy` began empty. It goes when that is whole.
     pub(super) former: Option<Box<PartitionLog>>,
     following: Option<Following>,
+    /// The former copy fits the owner's last order, and no stand-in has failed to continue it since.
+    may_recall: bool,
+    wait: Wait,
     transfer: Option<Transfer>,
     last_fetch: u32,
 }
@@ -54,6 +60,8 @@ impl Replica {
             copy: None,
             former: None,
             following: None,
+            may_recall: false,
+            wait: Wait::NotBegun,
             transfer: None,
             last_fetch: 0,
         }
@@ -89,12 +97,41 @@ impl Replica {
         owner: Process,
         attempt: Attempt,
     ) -> Option<&mut PartitionLog> {
-        let obeys = self.following == Some(Following { owner, attempt });
+        let obeys = self.follows(owner, attempt);
         self.copy.as_deref_mut().filter(|_| obeys)
+    }
+
+    fn follows(&self, owner: Process, attempt: Attempt) -> bool {
+        self.following == Some(Following { owner, attempt })
     }
 
     /// Describes the copies to an owner that has the operations up to `after`.
     pub(super) fn report(&self, attempt: Attempt, after: Offset) -> Report {
+        self.report_within(attempt, after, REPORT_BYTES)
+    }
+
+    /// Answers [`ReplicaMessage::Recall`].
+    pub(super) fn recall(
+        &self,
+        members: &Members<'_>,
+        id: u32,
+        after: Offset,
+        is_first: bool,
+    ) -> Report {
+        let bytes = members.chunk_bytes;
+        self.report_within(
+            id,
+            after,
+            if is_first {
+                first_chunk_bytes(bytes)
+            } else {
+                bytes
+            },
+        )
+    }
+
+    /// Like [`Self::report`]. It takes no further operation once it has `bytes_max` bytes.
+    fn report_within(&self, attempt: Attempt, after: Offset, bytes_max: usize) -> Report {
         let former = self.former.as_ref().map(|former| former.extent.clone());
         let Some(copy) = &self.copy else {
             return Report {
@@ -105,7 +142,7 @@ impl Replica {
         };
         let mut bytes = 0;
         let fits = |kept: &&KeptOperation| {
-            let has_space = bytes < REPORT_BYTES;
+            let has_space = bytes <= bytes_max;
             bytes += kept.operation.size();
             has_space && copy.kept_from() <= after
         };
@@ -134,8 +171,10 @@ impl Replica {
             return step.send(owner, ReplicaMessage::Refused { attempt });
         }
         self.following = Some(Following { owner, attempt });
+        self.may_recall = (self.former.as_ref()).is_some_and(|former| {
+            is_usable(former, follow) && follow.if_behind == IfBehind::KeepFormer
+        });
         self.acknowledge(step, false);
-        self.fetch_missing(step);
     }
 
     /// Returns a copy that can take the operations after the order's start, unless the order forbids what that takes.
@@ -170,6 +209,7 @@ impl Replica {
         let mut new = self.new_copy(now);
         // It gets nothing that the forgotten marks have removed.
         new.forgotten.offset = forgotten;
+        self.wait = Wait::NotBegun;
         let old = self.copy.replace(new).into_iter().chain(self.former.take());
         self.former = old.max_by_key(|copy| copy.extent.rank());
     }
@@ -195,6 +235,15 @@ impl Replica {
             }
             offset = operation.offset_after(offset);
         }
+        // The list of a copy with a gap has the text until the copy is whole, also on disk.
+        let tail = copy.extent.tail;
+        if tail > 0
+            && operations
+                .iter()
+                .any(|operation| operation.erases_from(tail))
+        {
+            self.wait = Wait::Over;
+        }
         if !operations.is_empty() {
             self.acknowledge(step, false);
         }
@@ -207,7 +256,7 @@ impl Replica {
             return;
         };
         if copy.is_complete() {
-            self.former = None;
+            (self.former, self.wait) = (None, Wait::NotBegun);
         }
         // This acknowledgement covers the one before, if this step has several operations.
         step.out.pop_if(|last| {
@@ -237,50 +286,120 @@ impl Replica {
         self.following.is_some() && self.copy.as_ref().is_some_and(|copy| !copy.is_complete())
     }
 
-    /// Queues the transfer of what the copy lacks, unless it is under way.
-    pub(super) fn fetch_missing<T>(&mut self, step: &mut Step<'_, T>) {
-        if let Some(Following { owner, .. }) = self.following
-            && self.is_filling()
-            && self.transfer.is_none()
-        {
-            self.transfer = Some(Transfer::default());
-            step.out.push(Output::WantsChunk(owner, ChunkWish::First));
+    /// Returns true if the copy lacks old data, and leaves that to a node that is expected back.
+    pub(super) fn is_put_off(&self) -> bool {
+        self.is_filling() && self.wait != Wait::Over
+    }
+
+    /// Handles [`ReplicaMessage::FillNow`]. [`Self::fetch_missing`] has to follow.
+    pub(super) fn fill_now(&mut self, owner: Process, attempt: Attempt) {
+        if self.follows(owner, attempt) && self.is_filling() {
+            self.wait = Wait::Over;
         }
     }
 
-    /// Ends the transfer from a node. The next tick begins another one if it is still needed.
+    /// Queues the transfer of what the copy lacks, if that is due and not under way.
+    pub(super) fn fetch_missing<T>(&mut self, step: &mut Step<'_, T>, entry: &Entry) {
+        let copy = self.copy.as_deref().filter(|copy| !copy.is_complete());
+        let (Some(Following { owner, .. }), Some(copy)) = (self.following, copy) else {
+            return;
+        };
+        if !self.wait.is_over(step, entry, copy) {
+            return;
+        }
+        let copies = entry
+            .in_sync()
+            .filter(|copy| step.is_holder_live(copy.holder))
+            .count();
+        if let Some(transfer) = &mut self.transfer {
+            if std::mem::replace(&mut transfer.wish.copies, copies) != copies {
+                step.out
+                    .push(Output::WantsChunk(transfer.from, transfer.wish));
+            }
+            return;
+        }
+        let mut from = owner;
+        if let Some((former, copy)) = self.continuable() {
+            // The stand-in with the longest list. Only a copy that reaches up to that one is of use for rule 9.
+            let stand_in = entry.stand_ins().min_by_key(|stand_in| stand_in.first);
+            let me = step.me.and_then(|me| step.of_holder(me));
+            if stand_in.is_none() && me.is_some_and(|me| entry.mentions(&me.node)) {
+                // This node's map is older than the owner's.
+                return;
+            }
+            if former.end() >= copy.kept_from()
+                || (stand_in.is_none() && copy.keeps_all_after_gap())
+            {
+                return self.go_on_from_former(step);
+            }
+            let live = step
+                .others()
+                .find(|member| stand_in.is_some_and(|stand_in| stand_in.holder == member.holder));
+            from = live.map_or(owner, |member| member.process);
+        }
+        let has_begun = false;
+        self.want(step, from, ChunkWish { copies, has_begun });
+    }
+
+    fn want<T>(&mut self, step: &mut Step<'_, T>, from: Process, wish: ChunkWish) {
+        let asked = None;
+        self.transfer = Some(Transfer { from, wish, asked });
+        step.out.push(Output::WantsChunk(from, wish));
+    }
+
+    /// Ends the transfer from a node, and returns true if there was one. The next tick begins another one if it is still needed.
+    pub(super) fn end_transfer(&mut self, from: Process) -> bool {
+        (self.transfer.take_if(|transfer| transfer.from == from)).is_some()
+    }
+
+    /// Like [`Self::end_transfer`], for a node that sends nothing. If that is a stand-in, the owner takes its place.
     pub(super) fn give_up_transfer(&mut self, from: Process) {
-        if self
-            .following
-            .is_some_and(|following| following.owner == from)
-        {
-            self.transfer = None;
+        if self.end_transfer(from) {
+            self.may_recall = false;
         }
     }
 
     /// Requests the next chunk. Returns false if none is wanted from this node any more.
     pub(super) fn next_chunk<T>(&mut self, step: &mut Step<'_, T>, from: Process) -> bool {
-        let following = self.following.filter(|following| following.owner == from);
-        let transfer = self
-            .transfer
-            .as_mut()
-            .filter(|transfer| transfer.asked.is_none());
-        let (Some(Following { attempt, .. }), Some(transfer), Some(copy)) =
-            (following, transfer, &self.copy)
+        let transfer = self.transfer.as_mut();
+        let transfer =
+            transfer.filter(|transfer| transfer.from == from && transfer.asked.is_none());
+        let (Some(Following { owner, attempt }), Some(transfer), Some(copy)) =
+            (self.following, transfer, &self.copy)
         else {
             return false;
         };
         self.last_fetch = self.last_fetch.wrapping_add(1);
-        let id = self.last_fetch;
-        let begin = (!transfer.has_begun).then(|| {
-            Box::new(TransferStart {
-                whole: copy.extent.whole,
-                resume: copy.resume_point.clone(),
-            })
-        });
-        (transfer.has_begun, transfer.asked) = (true, Some(id));
-        step.send(from, ReplicaMessage::Fetch { attempt, id, begin });
+        let (id, is_first) = (self.last_fetch, !transfer.wish.has_begun);
+        (transfer.wish.has_begun, transfer.asked) = (true, Some(id));
+        let message = if from == owner {
+            let (whole, resume) = (copy.extent.whole, &copy.resume_point);
+            let begin = is_first.then(|| {
+                Box::new(TransferStart {
+                    whole,
+                    resume: resume.clone(),
+                })
+            });
+            ReplicaMessage::Fetch { attempt, id, begin }
+        } else {
+            let after = self.former.as_ref().map_or(0, |former| former.end());
+            ReplicaMessage::Recall {
+                id,
+                after,
+                is_first,
+            }
+        };
+        step.send(from, message);
         true
+    }
+
+    /// Ends the transfer if it waits for this answer, and returns its wish for the next chunk.
+    fn take_answered(&mut self, from: Process, id: u32) -> Option<ChunkWish> {
+        let is_asked =
+            |transfer: &mut Transfer| transfer.from == from && transfer.asked == Some(id);
+        self.transfer
+            .take_if(is_asked)
+            .map(|transfer| transfer.wish)
     }
 
     /// Adds a chunk to the copy, if it answers the last request.
@@ -290,11 +409,7 @@ impl Replica {
         from: Process,
         chunk: SnapshotChunk,
     ) {
-        let is_owner = self
-            .following
-            .is_some_and(|following| following.owner == from);
-        let is_asked = |transfer: &mut Transfer| is_owner && transfer.asked == Some(chunk.id);
-        let Some(mut transfer) = self.transfer.take_if(is_asked) else {
+        let Some(wish) = self.take_answered(from, chunk.id) else {
             return;
         };
         // A chunk is the owner's state between two operations. This copy has missed some if it ends elsewhere.
@@ -306,9 +421,57 @@ impl Replica {
             copy.fill();
             return self.acknowledge(step, true);
         }
-        transfer.asked = None;
-        self.transfer = Some(transfer);
-        step.out.push(Output::WantsChunk(from, ChunkWish::Next));
+        self.want(step, from, wish);
+    }
+
+    // ---- a former copy that catches up -----------------------------------------------------------
+
+    /// Returns the former copy and the present one, if the operations between them would make the former one whole and up to date.
+    fn continuable(&self) -> Option<(&PartitionLog, &PartitionLog)> {
+        let (former, copy) = (self.former.as_deref()?, self.copy.as_deref()?);
+        let fits = former.is_complete() && former.history().is_prefix_of(copy.history());
+        (self.may_recall && fits).then_some((former, copy))
+    }
+
+    /// Applies a stand-in's operations to the former copy, which stays whole by that. [`Self::fetch_missing`] has to follow.
+    pub(super) fn add_recalled<T>(
+        &mut self,
+        step: &mut Step<'_, T>,
+        from: Process,
+        report: &Report,
+    ) {
+        let wish = self.take_answered(from, report.attempt);
+        let (Some(wish), Some((former, copy))) = (wish, self.continuable()) else {
+            return;
+        };
+        // The copy has the later operations itself, and all up to these are committed.
+        let (before, needed) = (former.end(), copy.history().through(copy.kept_from()));
+        let other = report.copy.as_ref().map(|other| &other.history);
+        let is_same =
+            other.is_some_and(|other| other.common(&needed) >= other.end().min(needed.end()));
+        if is_same && report.kept_from > before && copy.keeps_all_after_gap() {
+            // The stand-in cannot continue the former copy, so that need not stay whole. It still saves most of the transfer.
+            return self.go_on_from_former(step);
+        }
+        if let Some(former) = self.former.as_mut().filter(|_| is_same) {
+            former.continue_with(step.now, &needed, &report.operations);
+            former.commit(former.end());
+            if former.end() >= needed.end() {
+                return;
+            } else if former.end() > before {
+                return self.want(step, from, wish);
+            }
+        }
+        self.may_recall = false;
+    }
+
+    /// Gives the former copy the operations of the present one, which it then replaces.
+    fn go_on_from_former<T>(&mut self, step: &mut Step<'_, T>) {
+        if let Some((copy, mut former)) = self.copy.as_mut().zip(self.former.take()) {
+            former.catch_up_with(step.now, copy);
+            *copy = former;
+            self.acknowledge(step, true);
+        }
     }
 }
 

@@ -71,6 +71,40 @@ pub struct StreamCounts {
     pub marks: usize,
 }
 
+/// How far the partitions of a node are from where the ring wants them.
+#[derive(Debug, Clone, Copy)]
+pub struct Shortfall {
+    /// Number of streams with too few copies.
+    pub streams: usize,
+    /// No partition is on its way to this node or from it, and all have their owner and copies.
+    pub is_settled: bool,
+    /// The same, apart from partitions that are served with a stand-in. Their repair may be put off for long.
+    pub has_taken_over: bool,
+}
+
+impl Shortfall {
+    /// Returns the shortfall of a node without a stream that lacks copies.
+    pub fn new(is_settled: bool) -> Self {
+        Self {
+            streams: 0,
+            is_settled,
+            has_taken_over: is_settled,
+        }
+    }
+
+    /// Adds that of further partitions.
+    pub fn add(&mut self, other: Self) {
+        self.streams += other.streams;
+        self.is_settled &= other.is_settled;
+        self.has_taken_over &= other.has_taken_over;
+    }
+
+    /// Returns the number of streams, plus one unless everything is settled.
+    pub fn under_replicated(self) -> u64 {
+        self.streams as u64 + u64::from(!self.is_settled)
+    }
+}
+
 /// An action for the caller; see also [`Output`]. `T` identifies a sender that waits for the outcome of its message.
 #[derive(Debug)]
 pub enum Effect<T> {
@@ -521,23 +555,25 @@ impl<T> PartitionSet<T> {
         all.filter_map(|(id, partition)| Some((id, partition.copy()?)))
     }
 
-    /// Returns the number of streams with too few copies, and true if all partitions have their owner and copies.
-    pub fn lacking(&self, ctx: &Context<'_>) -> (usize, bool) {
+    /// Returns what these partitions lack.
+    pub fn shortfall(&self, ctx: &Context<'_>) -> Shortfall {
         // A partition that waits for absent nodes is no work that this node could finish.
         let is_waiting = |id| ctx.has_majority && ctx.is_waiting(id);
         let has_owners = self.ownerless.iter().copied().all(is_waiting);
-        let (mut lacking, mut is_settled) = (0, has_owners && self.unready.is_empty());
+        let mut all = Shortfall::new(has_owners && self.unready.is_empty());
         for &id in &self.active {
             let (partition, preference) = (self.of(id), ctx.placement.preference(ctx.view, id));
             let members = members(ctx, &preference, &self.delays);
             let lacks_copies = partition.lacks_copies(&members);
-            if lacks_copies {
-                lacking += partition.copy().map_or(0, |copy| copy.streams().len());
-            }
-            is_settled =
-                is_settled && (!lacks_copies && partition.is_at_home(&members) || is_waiting(id));
+            let is_settled = !lacks_copies && partition.is_at_home(&members) || is_waiting(id);
+            let copy = partition.copy().filter(|_| lacks_copies);
+            all.add(Shortfall {
+                streams: copy.map_or(0, |copy| copy.streams().len()),
+                is_settled,
+                has_taken_over: is_settled || partition.awaits_repair(&members),
+            });
         }
-        (lacking, is_settled)
+        all
     }
 
     /// Returns true if this node owns a partition or has a copy that others may need.
@@ -567,7 +603,7 @@ fn members<'a>(
         zones: &ctx.placement.zones,
         replicas: ctx.placement.replicas,
         min_copies: ctx.min_copies(),
-        disk: ctx.disk,
+        repair_after_ms: ctx.config.repair_after_ms,
         chunk_bytes: CHUNK_BYTES,
         delays,
     }

@@ -7,7 +7,7 @@ use super::step::Members;
 use super::transfers::first_chunk_bytes;
 use crate::id::StreamKey;
 use crate::store::{
-    Chunk, Entry, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog, StreamState,
+    Chunk, FeedEntry, Key, KeyedEntry, MessageKey, Millis, Offset, PartitionLog, StreamState,
 };
 
 /// What is left of the size of a chunk.
@@ -34,8 +34,8 @@ impl Space {
 pub(super) struct OutgoingSnapshot {
     /// True once a chunk is sent.
     has_begun: bool,
-    /// The receiver has all that has not changed after this offset.
-    since: Offset,
+    /// What the receiver has.
+    start: TransferStart,
     /// The end of the copy at its first chunk. Later events and messages are not sent: a transfer that followed them might never end.
     end: Offset,
     /// The last event that was sent.
@@ -54,21 +54,23 @@ pub(super) struct OutgoingSnapshot {
 
 impl OutgoingSnapshot {
     /// Begins the transfer of what a replica lacks of this copy.
-    pub(super) fn new(copy: &PartitionLog, start: &TransferStart) -> Self {
-        let (since, resume) = (start.whole, start.resume.as_ref());
-        let lacking = copy.changed_after(since).into_iter().filter_map(|key| {
-            let last = copy.stream(&key)?.last;
-            let after = resume.map_or(Some(0), |point| point.lacks_after(&key, last))?;
-            Some((key, after.min(copy.end())))
-        });
+    pub(super) fn new(copy: &PartitionLog, start: TransferStart) -> Self {
+        let is_lacking = |key: &StreamKey| {
+            let stream = copy.stream(key);
+            stream.is_some_and(|stream| stream.last > start.right_at(key, Offset::MAX))
+        };
+        let lacking = copy
+            .changed_after(start.whole)
+            .into_iter()
+            .filter(is_lacking);
         Self {
             has_begun: false,
-            since,
+            streams: lacking.map(|key| (key, 0)).collect(),
+            start,
             end: copy.end(),
             event: None,
             are_events_sent: false,
             keyed: None,
-            streams: lacking.collect(),
             id: None,
             ids_end: None,
         }
@@ -114,7 +116,7 @@ impl OutgoingSnapshot {
         if self.are_events_sent {
             return Vec::new();
         }
-        let events = copy.feed_entries(self.since, self.event.as_ref());
+        let events = copy.feed_entries(self.start.whole, self.event.as_ref());
         let events = events.filter(|entry| entry.offset <= self.end);
         let taken: Vec<_> = events
             .take_while(|entry| space.take(entry.event.size()))
@@ -128,7 +130,7 @@ impl OutgoingSnapshot {
 
     fn next_keyed(&mut self, copy: &PartitionLog, space: &mut Space) -> Vec<KeyedEntry> {
         let entries = copy.keyed_entries(self.keyed.as_ref());
-        let entries = entries.filter(|entry| entry.offset > self.since);
+        let entries = entries.filter(|entry| entry.offset > self.start.whole);
         let taken: Vec<_> = entries
             .take_while(|entry| space.take(entry.size()))
             .collect();
@@ -151,17 +153,35 @@ impl OutgoingSnapshot {
             // A stream that has become empty is sent, too: the receiver may have older messages of it.
             let stream = copy.stream(key).into_iter();
             let entries = stream.flat_map(|stream| stream.after(*after));
-            let fits = |entry: &&Entry| {
-                entry.offset <= self.end && space.take(StreamState::ENTRY_BYTES + entry.size())
-            };
-            let entries: Vec<Entry> = entries.take_while(fits).cloned().collect();
-            if !space.is_full {
-                parts.push(copy.part_of(now, key, *after, self.end, entries));
+            let (mut changed, mut unchanged, mut last) = (Vec::new(), Vec::new(), None);
+            for entry in entries.take_while(|entry| entry.offset <= self.end) {
+                let is_changed = entry.is_touched_after(self.start.right_at(key, entry.offset));
+                let bytes = if is_changed {
+                    StreamState::ENTRY_BYTES + entry.size()
+                } else {
+                    StreamState::UNCHANGED_BYTES
+                };
+                if !space.take(bytes) {
+                    break;
+                }
+                last = Some(entry.offset);
+                if is_changed {
+                    changed.push(entry.clone());
+                } else {
+                    unchanged.push(entry.offset);
+                }
+            }
+            let through = if space.is_full { last } else { Some(self.end) };
+            let Some(through) = through else { break };
+            parts.push(StreamState {
+                unchanged,
+                ..copy.part_of(now, key, *after, through, changed)
+            });
+            if space.is_full {
+                *after = through;
+            } else {
                 space.take(StreamState::header_bytes(key));
                 self.streams.pop_front();
-            } else if let Some(through) = entries.last().map(|entry| entry.offset) {
-                parts.push(copy.part_of(now, key, *after, through, entries));
-                *after = through;
             }
         }
         parts
@@ -175,7 +195,7 @@ impl OutgoingSnapshot {
         let count = space.bytes / Chunk::ID_BYTES + 2;
         let end = *self.ids_end.get_or_insert(copy.end());
         let is_lacking = |&(offset, key): &(Offset, MessageKey)| {
-            offset > self.since && Some((offset, key)) > self.id && offset <= end
+            offset > self.start.whole && Some((offset, key)) > self.id && offset <= end
         };
         let ids = copy.first_ids(count, is_lacking).into_iter();
         let taken: Vec<_> = ids.take_while(|_| space.take(Chunk::ID_BYTES)).collect();

@@ -5,6 +5,7 @@ use super::transfers::ChunkWish;
 use crate::error::Outcome;
 use crate::id::{NodeId, StreamKey, ZoneName};
 use crate::map::{Entry, EntryChange, Holder};
+use crate::ring::view::Intent;
 use crate::ring::zones::spread;
 use crate::store::{FeedFilter, Millis, Offset, Position, Process, Version};
 
@@ -19,8 +20,6 @@ pub enum LocalDisk {
     Usual,
     /// The disk has failed under `--sync always`, so this node acknowledges and commits nothing.
     Refusing,
-    /// The node drains, and its disk outlasts it. It keeps a copy unless enough other disks have the partition.
-    Draining,
 }
 
 /// A member of the partition map, with what gossip says about it.
@@ -32,7 +31,9 @@ pub struct Holding {
     pub process: Process,
     /// That process lives, and has joined this generation of the map.
     pub is_live: bool,
-    pub has_working_disk: bool,
+    /// [`Intent::Stay`] unless that process lives.
+    pub intent: Intent,
+    pub has_disk: bool,
     /// It had copies of partitions when it joined.
     pub had_copies: bool,
 }
@@ -63,8 +64,8 @@ pub struct Members<'a> {
     pub replicas: usize,
     /// Number of copies that a message needs before its sender gets a receipt.
     pub min_copies: usize,
-    /// The state of this node's disk.
-    pub disk: LocalDisk,
+    /// `--repair-after`, if it is given.
+    pub repair_after_ms: Option<Millis>,
     /// Size of one chunk of a copy, in bytes. Only a chunk with a single message, or with [`crate::store::SnapshotMeta`], is larger.
     pub chunk_bytes: usize,
     /// Time that each node has taken for its latest answer.
@@ -90,6 +91,27 @@ impl<'a> Members<'a> {
     /// Like [`Self::is_live`], for the process of a holder.
     pub(super) fn is_holder_live(&self, holder: Holder) -> bool {
         (self.holders.iter()).any(|member| member.holder == holder && member.is_live)
+    }
+
+    /// Returns the member that has this holder, unless the holder is gone.
+    pub(super) fn of_holder(&self, holder: Holder) -> Option<&'a Holding> {
+        (self.holders.iter()).find(|member| member.holder == holder)
+    }
+
+    /// Returns what the node of a holder is about to do.
+    pub(super) fn intent_of(&self, holder: Holder) -> Intent {
+        (self.of_holder(holder)).map_or(Intent::Stay, |member| member.intent)
+    }
+
+    /// Returns true if this node drains, and is expected back.
+    pub(super) fn is_restarting(&self) -> bool {
+        self.me.is_some_and(|me| self.intent_of(me).is_restart())
+    }
+
+    /// Returns the members that could own the partition for long, in the ring's order: they live, stay, and are in sync.
+    pub(super) fn heirs(&self, entry: &Entry) -> impl Iterator<Item = &'a Holding> {
+        let members = self.preference.iter().filter_map(|node| self.live(*node));
+        members.filter(|member| member.intent == Intent::Stay && entry.is_in_sync(member.holder))
     }
 
     /// Returns the holder that should own the partition.

@@ -4,6 +4,8 @@
 //! node: the bytes that are asked for and have not arrived. The window is what that node has delivered in its last round trip
 //! and [`QUEUE_MS`] more. It grows while the network has capacity to spare, and a new message finds at most about [`QUEUE_MS`] of
 //! old data before it, however many nodes send. LEDBAT (RFC 6817) gives way to other traffic by the same measure.
+//!
+//! All windows together stay within `--repair-rate`, because old data also costs processor time and writes to the disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -21,6 +23,8 @@ const ROUND_TRIP_MAX_MS: Millis = 250;
 const WINDOW_BYTES_MIN: usize = 2 * CHUNK_BYTES;
 /// The largest window, in bytes. Flow control lets no more than this be under way on a link.
 const WINDOW_BYTES_MAX: usize = 1024 * 1024;
+/// After a pause, what `--repair-rate` allows in this time may arrive at once. Two ticks, because these end a wait for the rate.
+const BURST_MS: Millis = 100;
 /// The transfers from a node are given up when it has owed a chunk, and has sent none at all, for this long.
 const STALLED_MS: Millis = 10_000;
 
@@ -31,18 +35,20 @@ pub(super) const fn first_chunk_bytes(chunk_bytes: usize) -> usize {
 
 /// A partition's wish for a chunk. Lesser wishes are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum ChunkWish {
-    /// The first chunk of a transfer. It is small, so a copy that lacks little does not wait for large ones.
-    First,
-    Next,
+pub struct ChunkWish {
+    /// Number of live copies that are in sync. The partition that is closest to a loss goes first.
+    pub copies: usize,
+    /// False for the first chunk of a transfer. That is small, so a copy that lacks little does not wait for large ones.
+    pub has_begun: bool,
 }
 
 impl ChunkWish {
     /// Returns the size of the chunk, in bytes. A single large message may exceed it.
     fn bytes(self) -> usize {
-        match self {
-            Self::First => first_chunk_bytes(CHUNK_BYTES),
-            Self::Next => CHUNK_BYTES,
+        if self.has_begun {
+            CHUNK_BYTES
+        } else {
+            first_chunk_bytes(CHUNK_BYTES)
         }
     }
 }
@@ -60,7 +66,7 @@ pub struct ChunkRequest {
 /// The transfers from one node.
 #[derive(Debug)]
 struct Window {
-    /// At most two wishes for each partition. Among equal wishes the lowest partition goes first, so that one copy after the
+    /// Few wishes for each partition. Among equal wishes the lowest partition goes first, so that one copy after the
     /// other becomes complete.
     waiting: BTreeSet<(ChunkWish, PartitionId)>,
     /// The requests without an answer, the oldest first.
@@ -101,13 +107,26 @@ impl Window {
 }
 
 /// The transfers of copies to this node, for all its partitions. Times are those of the node's own clock.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Transfers {
+    /// `--repair-rate`, in bytes a second.
+    rate: u64,
+    /// The time until which the chunks so far use up that rate, in microseconds.
+    used_until_us: u64,
     /// Only for the nodes from which something is wanted.
     windows: BTreeMap<Process, Window>,
 }
 
 impl Transfers {
+    /// Begins without a transfer. All of them together fetch at most `rate` bytes a second.
+    pub fn new(rate: usize) -> Self {
+        Self {
+            rate: rate.max(1) as u64,
+            used_until_us: 0,
+            windows: BTreeMap::new(),
+        }
+    }
+
     /// Handles [`super::Output::WantsChunk`].
     pub fn want(&mut self, from: Process, partition: PartitionId, wish: ChunkWish) {
         let window = self.windows.entry(from).or_insert_with(Window::new);
@@ -117,21 +136,24 @@ impl Transfers {
     /// Takes a request that may be sent now. The caller calls
     /// [`super::Partition::next_chunk`], and [`Self::withdraw`] if the partition no longer wants the chunk.
     pub fn next_request(&mut self, now: Millis) -> Option<ChunkRequest> {
-        self.windows.iter_mut().find_map(|(&from, window)| {
+        if self.used_until_us > (now + BURST_MS) * 1000 {
+            return None;
+        }
+        let possible = self.windows.iter_mut().filter_map(|(&from, window)| {
             let &(wish, partition) = window.waiting.first()?;
-            if wish.bytes() > window.free_bytes(now) {
-                return None;
-            }
-            window.waiting.pop_first();
-            let request = ChunkRequest {
-                from,
-                partition,
-                bytes: wish.bytes(),
-                asked_ms: now,
-            };
-            window.asked.push_back(request);
-            Some(request)
-        })
+            (wish.bytes() <= window.free_bytes(now)).then_some((wish, partition, from, window))
+        });
+        let (wish, partition, from, window) =
+            possible.min_by_key(|(wish, partition, ..)| (*wish, *partition))?;
+        window.waiting.pop_first();
+        let request = ChunkRequest {
+            from,
+            partition,
+            bytes: wish.bytes(),
+            asked_ms: now,
+        };
+        window.asked.push_back(request);
+        Some(request)
     }
 
     /// Frees the place of a request that was not sent.
@@ -151,6 +173,8 @@ impl Transfers {
         partition: PartitionId,
         answer: &ReplicaMessage,
     ) {
+        let cost_us = answer.size() as u64 * 1_000_000 / self.rate;
+        self.used_until_us = self.used_until_us.max(now * 1000) + cost_us;
         let Some(window) = self.windows.get_mut(&from) else {
             return;
         };
@@ -194,6 +218,15 @@ mod tests {
     use crate::partition::SnapshotChunk;
     use crate::store::{SnapshotMeta, StreamHash};
 
+    const FIRST: ChunkWish = ChunkWish {
+        copies: 1,
+        has_begun: false,
+    };
+    const NEXT: ChunkWish = ChunkWish {
+        copies: 1,
+        has_begun: true,
+    };
+
     fn node(id: u32) -> Process {
         Process { started_ms: 0, id }
     }
@@ -216,10 +249,10 @@ mod tests {
     /// of the time in which the network was used, and the longest time for which a chunk has waited in it.
     fn fetch_through(chunk_ms: Millis, round_trip_ms: Millis) -> (Millis, Millis) {
         const END_MS: Millis = 60_000;
-        let (mut transfers, chunk) = (Transfers::default(), full_chunk());
+        let (mut transfers, chunk) = (Transfers::new(usize::MAX), full_chunk());
         for partition in 0..300 {
             let from = node(u32::from(partition % 3));
-            transfers.want(from, PartitionId(partition), ChunkWish::Next);
+            transfers.want(from, PartitionId(partition), NEXT);
         }
         let mut under_way: VecDeque<(Millis, ChunkRequest)> = VecDeque::new();
         let (mut free_at, mut used_ms, mut longest_ms) = (0, 0, 0);
@@ -227,7 +260,7 @@ mod tests {
             while let Some(&(_, request)) = under_way.front().filter(|(at, _)| *at <= now) {
                 under_way.pop_front();
                 transfers.answered(now, request.from, request.partition, &chunk);
-                transfers.want(request.from, request.partition, ChunkWish::Next);
+                transfers.want(request.from, request.partition, NEXT);
                 used_ms += chunk_ms;
             }
             while let Some(request) = transfers.next_request(now) {
@@ -257,24 +290,50 @@ mod tests {
 
     #[test]
     fn small_chunks_go_first_and_one_copy_ends_before_the_next_goes_on() {
-        let mut transfers = Transfers::default();
+        let mut transfers = Transfers::new(usize::MAX);
         for partition in 1..=3 {
-            transfers.want(node(1), PartitionId(partition), ChunkWish::Next);
+            transfers.want(node(1), PartitionId(partition), NEXT);
         }
-        transfers.want(node(1), PartitionId(8), ChunkWish::First);
+        transfers.want(node(1), PartitionId(8), FIRST);
         assert_eq!(requested(&mut transfers, 0), [8, 1]);
         transfers.answered(1000, node(1), PartitionId(8), &full_chunk());
         assert_eq!(requested(&mut transfers, 2000), [2]);
         transfers.answered(3000, node(1), PartitionId(1), &full_chunk());
-        transfers.want(node(1), PartitionId(1), ChunkWish::Next);
+        transfers.want(node(1), PartitionId(1), NEXT);
         assert_eq!(requested(&mut transfers, 3000), [1]);
     }
 
     #[test]
+    fn the_partition_with_the_fewest_copies_goes_first_whichever_node_has_it() {
+        let mut transfers = Transfers::new(usize::MAX);
+        transfers.want(node(1), PartitionId(1), ChunkWish { copies: 2, ..FIRST });
+        transfers.want(node(2), PartitionId(2), NEXT);
+        assert_eq!(requested(&mut transfers, 0), [2, 1]);
+    }
+
+    #[test]
+    fn all_transfers_together_keep_to_the_rate() {
+        const RATE: usize = 10 * CHUNK_BYTES;
+        let (mut transfers, chunk) = (Transfers::new(RATE), full_chunk());
+        for partition in 0..3 {
+            transfers.want(node(partition.into()), PartitionId(partition), NEXT);
+        }
+        let mut fetched = 0;
+        for now in (0..20_000).step_by(50) {
+            while let Some(request) = transfers.next_request(now) {
+                transfers.answered(now, request.from, request.partition, &chunk);
+                transfers.want(request.from, request.partition, NEXT);
+                fetched += chunk.size();
+            }
+        }
+        assert!((19 * RATE..21 * RATE).contains(&fetched), "{fetched}");
+    }
+
+    #[test]
     fn only_a_node_that_sends_nothing_is_given_up() {
-        let mut transfers = Transfers::default();
+        let mut transfers = Transfers::new(usize::MAX);
         for partition in 1..=3 {
-            transfers.want(node(1), PartitionId(partition), ChunkWish::Next);
+            transfers.want(node(1), PartitionId(partition), NEXT);
         }
         assert_eq!(requested(&mut transfers, 0), [1, 2]);
         let answered_ms = STALLED_MS - 1;

@@ -282,6 +282,9 @@ fn log_changes(before: &View, now: &View) {
         let is_new = was.is_none_or(|was| was.generation != member.generation);
         let (node, id, peer) = (&now.me, &member.id, &*member.peer);
         match (was, member.state == MemberState::Down) {
+            (Some(_), true) if member.restarts => {
+                info!(%node, peer, "{id} has stopped, and is expected back");
+            }
             (Some(_), true) if member.draining => info!(%node, peer, "{id} has left the cluster"),
             (Some(_), true) => warn!(%node, peer, "{id} is down"),
             (Some(_), false) if is_new => info!(%node, peer, "{id} was started again"),

@@ -29,14 +29,45 @@ pub struct Member {
     pub replicas: u8,
     /// The node is about to stop: alive, but not on the ring.
     pub draining: bool,
-    /// The node's clients have moved, so it gives its copies away.
+    /// The node's clients have moved, so it gives up its places in the partition map.
     pub leaving: bool,
+    /// The node drains, and is expected back with its data directory.
+    pub restarts: bool,
     /// The node's data directory, if it has one.
     pub disk: Option<Disk>,
     pub state: MemberState,
 }
 
+/// What a member is about to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    Stay,
+    /// It drains, and is expected back with its copies. They stay in sync while its clients move.
+    RestartSoon,
+    /// Its clients have moved, so stand-ins take the places of its copies.
+    RestartNow,
+    /// It drains, and others take its copies for good.
+    Leave,
+}
+
+impl Intent {
+    /// Returns true if the member drains, and is expected back.
+    pub fn is_restart(self) -> bool {
+        matches!(self, Self::RestartSoon | Self::RestartNow)
+    }
+}
+
 impl Member {
+    /// Returns what the node is about to do, or was when it went down.
+    pub fn intent(&self) -> Intent {
+        match (self.draining, self.restarts, self.leaving) {
+            (false, ..) => Intent::Stay,
+            (true, true, false) => Intent::RestartSoon,
+            (true, true, true) => Intent::RestartNow,
+            (true, false, _) => Intent::Leave,
+        }
+    }
+
     /// Returns true if the node lives, stays, and can store messages.
     pub fn takes_copies(&self) -> bool {
         self.state != MemberState::Down && !self.draining && !self.refuses_copies()

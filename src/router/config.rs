@@ -70,6 +70,7 @@ impl RouterConfig {
             room_members_max: room.members_max,
             ids_ms: millis(inbox.dedupe_window),
             absence_ms: millis(config.max_absence.unwrap_or(Config::MAX_ABSENCE)),
+            repair_after_ms: config.repair_after.map(millis),
             node_bytes_max: inbox.node_bytes_max,
             message_bytes_max: config.limits.message_bytes_max,
             shares: inbox.shares,

@@ -94,7 +94,6 @@ impl Router {
     pub(super) fn local_disk(&self) -> LocalDisk {
         match &self.journal {
             Some(handle) if handle.journal.refuses() => LocalDisk::Refusing,
-            Some(_) if self.is_draining() => LocalDisk::Draining,
             _ => LocalDisk::Usual,
         }
     }

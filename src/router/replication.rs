@@ -10,6 +10,7 @@ use super::state::topology::Topology;
 use crate::config::millis;
 use crate::id::NodeId;
 use crate::link::Request;
+use crate::partition::Shortfall;
 use crate::ring::view::MemberState;
 use crate::util::lock::locked;
 
@@ -48,7 +49,7 @@ impl Router {
         self.request_chunks();
     }
 
-    /// Returns whether there was a moment, since the node joined, with enough members and no under-replicated stream.
+    /// Returns whether there was a moment, since the node joined, with enough members and all its partitions taken over.
     pub(crate) fn has_taken_over(&self) -> bool {
         self.takeover.is_complete()
     }
@@ -98,25 +99,20 @@ impl Router {
 
     /// Returns the number of streams here with too few copies, plus one while a partition lacks an owner or a copy.
     pub fn under_replicated(&self) -> u64 {
-        let (lacking, is_settled) = self.count_lacking();
-        lacking + u64::from(!is_settled)
+        self.shortfall().under_replicated()
     }
 
-    /// Returns the number of streams here with too few copies, and true if no partition is on its way to this node or from it.
-    fn count_lacking(&self) -> (u64, bool) {
+    fn shortfall(&self) -> Shortfall {
         // A partition counts only once its shard has applied the last change.
         let topology = self.topology.load_full();
         let is_applied = || {
             let is_same = Arc::ptr_eq(&self.topology.load(), &topology);
             is_same && self.views_in_progress.load(Ordering::Acquire) == 0
         };
-        let (mut lacking, mut is_settled) = (0, self.has_majority() && is_applied());
-        self.with_each_shard(|shard, ctx, _| {
-            let (streams, settled) = shard.streams.lacking(ctx);
-            lacking += streams as u64;
-            is_settled &= settled;
-        });
-        (lacking, is_settled && is_applied())
+        let mut all = Shortfall::new(self.has_majority() && is_applied());
+        self.with_each_shard(|shard, ctx, _| all.add(shard.streams.shortfall(ctx)));
+        all.add(Shortfall::new(is_applied()));
+        all
     }
 
     /// Returns the last known value of [`Self::under_replicated`] for any member. After a ring change it is at least 1
@@ -136,9 +132,9 @@ impl Router {
     /// Counts this node's under-replicated streams, and reports them to the other nodes if that is due.
     pub(super) fn report_replication(&self) {
         let ring = self.topology.load().view.ring.digest;
-        let (lacking, is_settled) = self.count_lacking();
-        let streams = lacking + u64::from(!is_settled);
-        if is_settled && self.has_joined() && self.has_min_members() {
+        let shortfall = self.shortfall();
+        let streams = shortfall.under_replicated();
+        if shortfall.has_taken_over && self.has_joined() && self.has_min_members() {
             self.takeover.complete();
         }
         if self

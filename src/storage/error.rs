@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use crate::wire::WireError;
 
 /// The format of `proto/ringpost/disk/v1`. Each change of the files raises it, and a node reads no other one.
-pub(super) const FORMAT: u32 = 5;
+pub(super) const FORMAT: u32 = 6;
 
 /// Why a node must not use a directory. Its files are as they were, and only the operator can help. A disk that is full
 /// and files that are damaged are no such reasons.

@@ -99,6 +99,11 @@ impl Entry {
         self.changed_at(Offset::MAX)
     }
 
+    /// Returns true if an operation after `offset` has made this entry, or changed it in any way.
+    pub(crate) fn is_touched_after(&self, offset: Offset) -> bool {
+        self.last_change().max(self.rewritten_at()) > offset
+    }
+
     /// Returns the version of the last change. It is the default for a message without changes.
     fn change_version(&self) -> Version {
         self.version_as_of(Offset::MAX)
@@ -218,7 +223,7 @@ impl Entry {
         revision.steps.push(step);
     }
 
-    fn fold(&mut self, through: Offset) {
+    fn fold(&mut self, at: Offset, through: Offset) {
         let done = self.steps_through(through);
         let Some(last) = done.last() else { return };
         let folded = Folded {
@@ -229,6 +234,7 @@ impl Entry {
         let later = self.steps()[done.len()..].to_vec();
         self.message = self.as_of(through);
         self.set_changes(folded, later);
+        self.set_rewritten_at(at);
     }
 
     // ---- for readers ----------------------------------------------------------------------------
@@ -449,12 +455,12 @@ impl Stream {
         index.bytes += entry.revision_bytes();
     }
 
-    /// Folds the steps of the message at this place, up to an offset.
-    fn fold(&mut self, place: usize, through: Offset) {
+    /// Folds the steps of the message at this place up to an offset, by the operation `at`.
+    fn fold(&mut self, place: usize, at: Offset, through: Offset) {
         let entry = &mut self.entries[place];
         let before = entry.message.size();
         Self::unindex(&mut self.changes, entry);
-        entry.fold(through);
+        entry.fold(at, through);
         Self::index(&mut self.changes, entry);
         let (offset, after) = (entry.offset, entry.message.size());
         self.resize(offset, before, after);
@@ -547,7 +553,9 @@ impl PartitionLog {
 
     /// Applies [`Operation::Fold`].
     pub(super) fn fold(&mut self, key: &StreamKey, at: Offset, target: Offset, through: Offset) {
-        self.change_entry(key, at, target, |stream, place| stream.fold(place, through));
+        self.change_entry(key, at, target, |stream, place| {
+            stream.fold(place, at, through);
+        });
     }
 
     // ---- backups --------------------------------------------------------------------------------

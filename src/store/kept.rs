@@ -39,6 +39,11 @@ impl Kept {
         self.operations.push_back(kept);
     }
 
+    /// Returns the approximate size of all operations, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Returns the operations after an offset, as far as they are kept.
     pub fn after(&self, offset: Offset) -> impl Iterator<Item = &KeptOperation> {
         let first = self.operations.partition_point(|kept| kept.before < offset);

@@ -160,6 +160,16 @@ impl PartitionLog {
         oldest.map_or(self.end(), |kept| kept.before)
     }
 
+    /// Returns true if the copy has a gap, and still keeps all operations since.
+    pub(crate) fn keeps_all_after_gap(&self) -> bool {
+        self.kept_from() + 1 == self.extent.tail
+    }
+
+    /// Returns the approximate size of the operations that the copy keeps, in bytes.
+    pub(crate) fn kept_bytes(&self) -> usize {
+        self.kept.bytes()
+    }
+
     /// Returns true if the copy has everything that its owner has.
     pub fn is_complete(&self) -> bool {
         !self.extent.has_gap()
@@ -369,6 +379,17 @@ impl PartitionLog {
                 self.enter(history);
             }
         }
+    }
+
+    /// Brings this copy to the end of a later one of the same history, by the operations that this keeps. If they do not reach
+    /// back far enough, this copy gets a gap before them.
+    pub(crate) fn catch_up_with(&mut self, now: Millis, later: &Self) {
+        if self.end() < later.kept_from() {
+            self.skip_to(later.history(), later.kept_from());
+        }
+        let kept: Vec<_> = later.kept_after(self.end()).cloned().collect();
+        self.continue_with(now, later.history(), &kept);
+        self.commit(later.kept.committed);
     }
 
     /// Takes the epochs of a history up to the end of this copy, if the next operation is in another one.
@@ -589,6 +610,7 @@ impl PartitionLog {
         self.change(&mark.stream, mark.offset, |stream, _| {
             for entry in stream.entries.iter_mut().filter(|it| is_covered(it)) {
                 entry.version = version.next();
+                entry.set_rewritten_at(mark.offset);
             }
             stream.lookup.take();
         });
@@ -833,6 +855,7 @@ impl PartitionLog {
             has_dropped: stream.is_none_or(|stream| stream.has_dropped),
             is_notified: stream.is_some_and(|stream| stream.is_notified),
             entries,
+            unchanged: Vec::new(),
             after,
             through,
         }
@@ -880,7 +903,7 @@ impl PartitionLog {
         });
         if let Some(last) = chunk.streams.last().filter(|_| !self.is_complete())
             // A transfer that has resumed first repeats the streams which have changed since.
-            && (self.resume_point.as_ref()).is_none_or(|point| point.stream <= last.key)
+            && (self.resume_point.as_ref()).is_none_or(|point| (&point.stream, point.through) <= (&last.key, last.through))
         {
             self.resume_point = Some(ResumePoint {
                 stream: last.key.clone(),
@@ -947,6 +970,13 @@ impl PartitionLog {
             entry.at_ms = now.saturating_sub(age);
         }
         self.change(key, state.last, |stream, budget| {
+            let unchanged = state.unchanged.iter();
+            (state.entries).extend(
+                unchanged
+                    .filter_map(|offset| stream.entry(*offset))
+                    .cloned(),
+            );
+            state.entries.sort_by_key(|entry| entry.offset);
             let old_end = stream.history_end(key);
             let moved = stream.set_read(state.read);
             let history_end = stream.history_end(key);

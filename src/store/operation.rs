@@ -143,6 +143,17 @@ impl Operation {
         }
     }
 
+    /// Returns true if somebody has asked by this operation that text goes which may have come at `offset` or later.
+    pub(crate) fn erases_from(&self, offset: Offset) -> bool {
+        match self.plain() {
+            Self::Change { change, after, .. } => change.deletes() && *after >= offset,
+            Self::Put { key, state, .. } => {
+                matches!(key, Key::Messages | Key::MessagesFrom(_)) && state.value.is_mark()
+            }
+            _ => false,
+        }
+    }
+
     /// Returns the offset that the operation gets if it follows the one at `before`.
     pub fn offset_after(&self, before: Offset) -> Offset {
         match self {

@@ -23,6 +23,8 @@ pub struct StreamState {
     pub is_notified: bool,
     /// The messages after `after` and up to `through`. They replace the receiver's messages in this range, and its others stay.
     pub entries: Vec<Entry>,
+    /// The offsets of further messages in this range, rising. The receiver has them as the sender does, and keeps them.
+    pub unchanged: Vec<Offset>,
     pub after: Offset,
     pub through: Offset,
 }
@@ -30,6 +32,8 @@ pub struct StreamState {
 impl StreamState {
     /// Approximate size of an entry without its message, in bytes.
     pub(crate) const ENTRY_BYTES: usize = 24;
+    /// Approximate size of one of [`Self::unchanged`] on the wire, in bytes.
+    pub(crate) const UNCHANGED_BYTES: usize = 2;
 
     /// Returns the approximate size of a state without its entries, in bytes.
     pub(crate) fn header_bytes(key: &StreamKey) -> usize {
@@ -39,7 +43,9 @@ impl StreamState {
     /// Returns the approximate size in memory and on the wire, in bytes.
     pub fn size(&self) -> usize {
         let entries = (self.entries.iter()).map(|entry| Self::ENTRY_BYTES + entry.size());
-        Self::header_bytes(&self.key) + entries.sum::<usize>()
+        Self::header_bytes(&self.key)
+            + entries.sum::<usize>()
+            + Self::UNCHANGED_BYTES * self.unchanged.len()
     }
 }
 
@@ -50,18 +56,6 @@ pub struct ResumePoint {
     pub stream: StreamKey,
     pub through: Offset,
     pub end: Offset,
-}
-
-impl ResumePoint {
-    /// Returns the offset after which the receiver lacks the messages of a stream, or `None` if it has the stream. `last` is
-    /// the last operation that has changed the stream.
-    pub(crate) fn lacks_after(&self, key: &StreamKey, last: Offset) -> Option<Offset> {
-        if last > self.end || *key > self.stream {
-            Some(0)
-        } else {
-            (*key == self.stream).then_some(self.through)
-        }
-    }
 }
 
 /// Everything in a copy except its streams, keyed entries, events and ids.

@@ -42,6 +42,7 @@ pub struct Entry {
 struct Rare {
     is_restored: bool,
     revision: Option<Box<Revision>>,
+    rewritten_at: Offset,
 }
 
 impl Entry {
@@ -62,7 +63,7 @@ impl Entry {
             rare: is_restored.then(|| {
                 Box::new(Rare {
                     is_restored,
-                    revision: None,
+                    ..Rare::default()
                 })
             }),
         }
@@ -87,6 +88,17 @@ impl Entry {
     pub(super) fn revision_mut(&mut self) -> &mut Revision {
         let rare = self.rare.get_or_insert_default();
         rare.revision.get_or_insert_default()
+    }
+
+    /// Returns the last operation that has changed the entry without a reader noticing, or 0: it has folded changes into the
+    /// message, or given it another version. Only a copy that catches up cares.
+    pub fn rewritten_at(&self) -> Offset {
+        self.rare.as_ref().map_or(0, |rare| rare.rewritten_at)
+    }
+
+    /// Sets [`Self::rewritten_at`].
+    pub fn set_rewritten_at(&mut self, at: Offset) {
+        self.rare.get_or_insert_default().rewritten_at = at;
     }
 
     /// Returns the approximate size of the message and its changes in a snapshot, in bytes.

@@ -1002,6 +1002,8 @@ pub fn follow() -> Follow {
 
 pub fn stream() -> StreamState {
     let entry = |offset, is_restored| Entry::new(offset, 1500, message(), VERSION, is_restored);
+    let mut rewritten = entry(20, false);
+    rewritten.set_rewritten_at(21);
     StreamState {
         key: room("lobby"),
         now_ms: 2000,
@@ -1010,7 +1012,8 @@ pub fn stream() -> StreamState {
         last: 21,
         has_dropped: true,
         is_notified: false,
-        entries: vec![entry(18, true), entry(20, false)],
+        entries: vec![entry(18, true), rewritten],
+        unchanged: vec![19, 21],
         after: 17,
         through: 22,
     }
@@ -1318,5 +1321,12 @@ fn control() -> Vec<ReplicaMessage> {
         ReplicaMessage::Report(Box::default()),
         ReplicaMessage::Leftover,
         ReplicaMessage::Drop(order()),
+        ReplicaMessage::FillNow { attempt },
+        ReplicaMessage::Recall {
+            id: 4,
+            after: 8,
+            is_first: true,
+        },
+        ReplicaMessage::Recalled(Box::default()),
     ]
 }

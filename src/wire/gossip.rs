@@ -110,6 +110,7 @@ impl Wire for Identity {
             replicas: self.replicas.into(),
             draining: self.draining,
             leaving: self.leaving,
+            restarts: self.restarts,
             disk: self.disk.map(Disk::into_proto),
         }
     }
@@ -128,6 +129,7 @@ impl Wire for Identity {
             replicas: number(proto.replicas)?,
             draining: proto.draining,
             leaving: proto.leaving,
+            restarts: proto.restarts,
             disk: proto.disk.map(Disk::from_proto).transpose()?,
             state: MemberState::Alive,
         };

@@ -53,6 +53,17 @@ impl Wire for ReplicaMessage {
             }),
             Self::Snapshot(Some(chunk)) => Kind::SnapshotChunk(chunk.into_proto()),
             Self::Snapshot(None) => Kind::NoSnapshot(super::proto::Empty {}),
+            Self::FillNow { attempt } => Kind::FillNow(attempt),
+            Self::Recall {
+                id,
+                after,
+                is_first,
+            } => Kind::Recall(replication::Recall {
+                id,
+                after,
+                is_first,
+            }),
+            Self::Recalled(report) => Kind::Recalled(report.into_proto()),
             Self::Query { order, after } => Kind::Query(replication::Query {
                 order: Some(order.into_proto()),
                 after,
@@ -101,6 +112,13 @@ impl Wire for ReplicaMessage {
             },
             Kind::SnapshotChunk(chunk) => Self::Snapshot(Some(Box::new(Wire::from_proto(chunk)?))),
             Kind::NoSnapshot(_) => Self::Snapshot(None),
+            Kind::FillNow(attempt) => Self::FillNow { attempt },
+            Kind::Recall(recall) => Self::Recall {
+                id: recall.id,
+                after: number(recall.after)?,
+                is_first: recall.is_first,
+            },
+            Kind::Recalled(report) => Self::Recalled(Box::new(Wire::from_proto(report)?)),
             Kind::Query(query) => Self::Query {
                 order: required(query.order)?,
                 after: number(query.after)?,

@@ -489,7 +489,12 @@ impl Wire for StreamState {
     type Proto = proto::StreamState;
 
     fn into_proto(self) -> Self::Proto {
+        let before = std::iter::once(&self.after).chain(&self.unchanged);
+        let pairs = self.unchanged.iter().zip(before);
         proto::StreamState {
+            unchanged: pairs
+                .map(|(offset, before)| offset.saturating_sub(*before))
+                .collect(),
             key: Some(self.key.into_proto()),
             now_ms: self.now_ms,
             read: self.read,
@@ -504,7 +509,15 @@ impl Wire for StreamState {
     }
 
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
+        let unchanged = proto
+            .unchanged
+            .iter()
+            .scan(proto.after, |offset, distance| {
+                *offset = offset.saturating_add(*distance);
+                Some(*offset)
+            });
         let stream = Self {
+            unchanged: unchanged.collect(),
             key: required(proto.key)?,
             now_ms: number(proto.now_ms)?,
             read: number(proto.read)?,
@@ -524,7 +537,16 @@ impl Wire for StreamState {
         )?;
         let offsets = stream.entries.iter().map(|entry| entry.offset);
         ensure(is_rising(offsets, stream.through), "order of entries")?;
-        let is_within = |entry: &Entry| entry.last_change() <= stream.last;
+        let is_alone = |offset: &Offset| {
+            let entry = (stream.entries).binary_search_by_key(offset, |entry| entry.offset);
+            *offset > stream.after && entry.is_err()
+        };
+        ensure(
+            is_rising(stream.unchanged.iter().copied(), stream.through)
+                && stream.unchanged.iter().all(is_alone),
+            "order of unchanged entries",
+        )?;
+        let is_within = |entry: &Entry| !entry.is_touched_after(stream.last);
         ensure(stream.entries.iter().all(is_within), "offset of a change")?;
         Ok(stream)
     }
@@ -560,6 +582,7 @@ impl Wire for Entry {
             number: self.number,
             version: self.version.into_proto(),
             is_restored: self.is_restored(),
+            rewritten_at: self.rewritten_at(),
             revision: self.revision().map(write_revision).map(Box::new),
             message: Some(self.message.into_proto()),
         }
@@ -570,6 +593,9 @@ impl Wire for Entry {
         let (message, version) = (required(proto.message)?, Wire::from_proto(proto.version)?);
         let mut entry = Self::new(offset, at_ms, message, version, proto.is_restored);
         entry.number = number(proto.number)?;
+        if proto.rewritten_at > 0 {
+            entry.set_rewritten_at(number(proto.rewritten_at)?);
+        }
         if let Some(revision) = proto.revision {
             read_revision(*revision, &mut entry)?;
         }

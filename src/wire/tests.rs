@@ -425,6 +425,9 @@ fn invalid_copies_are_refused() {
         .is_err()
     );
     assert!(with(|it| it.entries.reverse()).is_err());
+    assert!(with(|state| state.unchanged = vec![19, 19]).is_err());
+    assert!(with(|state| state.unchanged = vec![20]).is_err());
+    assert!(with(|state| state.unchanged = vec![23]).is_err());
     assert!(
         with(|it| it.entries[0] = Entry::new(0, 7, message(), super::examples::VERSION, false))
             .is_err()
@@ -474,6 +477,7 @@ fn node(id: &str) -> Member {
         replicas: 2,
         draining: true,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     }

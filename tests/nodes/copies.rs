@@ -292,3 +292,52 @@ fn a_node_whose_disk_fails_hands_over_and_serves_sessions_until_the_disk_works_a
         USERS
     );
 }
+
+#[test]
+fn a_node_with_a_disk_is_expected_back_after_sigterm_and_nobody_copies_its_data() {
+    let cluster = Cluster::reserve(3)
+        .with(&PATIENT)
+        .with(&["--repair-after", "10m"]);
+    let mut cluster = cluster.with_disks("100ms").started();
+    send_to_all(&cluster.nodes[0], "before", 2);
+    let positions = read_all(&cluster.nodes[0], "before");
+    let held = |cluster: &Cluster| {
+        let others = cluster.nodes[..2].iter();
+        others
+            .map(|node| node.metric("ringpost_streams_held"))
+            .collect::<Vec<_>>()
+    };
+    let before = held(&cluster);
+
+    cluster.nodes[2].signal(Signal::Terminate);
+    assert!(cluster.nodes[2].wait_exit(settling()).success());
+    let absent = || cluster.nodes[0].view().expect("the node answers").0["absent"].clone();
+    wait_until(settling(), "n3 is an absent member", || {
+        absent() == json!(["n3"])
+    });
+    assert_eq!(held(&cluster), before);
+    send_to_all(&cluster.nodes[0], "meanwhile", 2);
+
+    cluster.nodes[2].start();
+    cluster.wait_settled(settling());
+    cluster.nodes[0].signal(Signal::Kill);
+    send_to_all(&cluster.nodes[2], "after", 2);
+    assert_eq!(
+        resume_all(&cluster.nodes[2], &positions, &["meanwhile", "after"]),
+        USERS
+    );
+}
+
+#[test]
+fn nodes_that_start_without_a_third_one_are_ready_although_they_put_off_its_repair() {
+    let cluster = Cluster::reserve(3)
+        .with(&PATIENT)
+        .with(&["--repair-after", "10m"]);
+    let mut cluster = cluster.with_disks("always").started();
+    send_to_all(&cluster.nodes[0], "before", 2);
+    kill(&mut cluster, &[0, 1, 2]);
+    cluster.start_in_order(&[0, 1]);
+    cluster.running().for_each(Node::wait_ready);
+    send_to_all(&cluster.nodes[0], "after", 2);
+    assert!(!cluster.settled());
+}

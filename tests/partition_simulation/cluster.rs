@@ -91,6 +91,7 @@ impl Cluster {
                     machine: other,
                     process: node.process,
                     phase: node.phase,
+                    restarts: node.restarts,
                     is_down: false,
                 })
             } else {

@@ -38,6 +38,7 @@ pub fn run(seed: u64, is_traced: bool) -> BTreeMap<&'static str, u64> {
         pace_ms: rng.choose(&[400, 1000, 4000]),
         chunk_bytes: rng.choose(&[100, 600, 65_536]),
         copying_ms: rng.choose(&[2, 200, 3000]),
+        repair_after_ms: rng.choose(&[Some(0), Some(3000), Some(20_000), None]),
         ages: rng.one_in(5),
         strike_one_in: rng.choose(&[None, Some(10), Some(40)]),
     };
@@ -73,7 +74,7 @@ impl World {
         self.after(delay, Event::Fault);
         let (one, other, time) = (self.victim(), self.victim(), self.duration());
         let all = 0..self.setup.machines;
-        match self.rng.below(26) {
+        match self.rng.below(28) {
             0..8 => self.strike(one),
             8 if self.rng.one_in(2) => {
                 self.log(|| "the POWER fails".to_owned());
@@ -98,8 +99,9 @@ impl World {
                     self.cluster.links[machine][one].doubted_until = until;
                 }
             }
-            21 | 22 => {
-                self.drain(one);
+            21 | 22 | 25 | 26 => {
+                let restarts = !self.rng.one_in(3);
+                self.drain(one, restarts);
                 self.after(time, Event::Start(one));
             }
             23 => self.remove(one),

@@ -3,18 +3,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use ringpost::config::MinCopies;
 use ringpost::id::{Generation, NodeId};
 use ringpost::map::{Holder, Standing};
-use ringpost::partition::{
-    ChunkWish, Holding, LocalDisk, Members, Partition, ReplicaMessage, Transfers,
-};
-use ringpost::ring::view::{LazyRing, Member, MemberState, View};
+use ringpost::partition::{ChunkWish, Holding, Members, Partition, ReplicaMessage, Transfers};
+use ringpost::ring::view::{Intent, LazyRing, Member, MemberState, View};
 use ringpost::ring::{PartitionId, Partitions, Seed};
 use ringpost::store::{Budget, Journal, Millis, Offset, Process, Retention, Version};
 
 use super::clients::{Asker, Request, Ticket};
 use super::disks::Waiting;
+use super::world::Setup;
 
 pub const PARTITIONS: Partitions = Partitions(1);
 
@@ -50,7 +48,7 @@ pub enum Phase {
     Running,
     /// It has left the ring, and keeps its copies.
     Draining,
-    /// It gives its copies away.
+    /// It gives up its places.
     Leaving,
 }
 
@@ -60,6 +58,7 @@ pub struct Rumour {
     pub machine: usize,
     pub process: Process,
     pub phase: Phase,
+    pub restarts: bool,
     pub is_down: bool,
 }
 
@@ -78,6 +77,7 @@ pub fn view_of(me: usize, rumours: &[Rumour]) -> View {
         replicas: 2,
         draining: rumour.phase != Phase::Running,
         leaving: rumour.phase == Phase::Leaving,
+        restarts: rumour.restarts,
         disk: None,
         state: if rumour.is_down {
             MemberState::Down
@@ -106,21 +106,25 @@ pub struct Placement {
     awaits_leases: bool,
     pub replicas: usize,
     pub min_copies: usize,
-    disk: LocalDisk,
+    pub repair_after_ms: Option<Millis>,
 }
 
 impl Placement {
-    pub fn new(node: &Node, replicas: usize, min_copies: MinCopies) -> Self {
+    pub fn new(node: &Node, setup: &Setup) -> Self {
+        let (replicas, min_copies) = (setup.replicas, setup.min_copies);
         let (map, voters) = (&node.standing.map, &node.standing.voters);
         let live = || node.rumours.iter().filter(|rumour| !rumour.is_down);
         let holders = map.members.iter().map(|(id, member)| {
             let process = Process::new(id, member.process);
+            let is_live = member.has_joined && live().any(|rumour| rumour.process == process);
+            let seen = node.view.member(id).filter(|_| is_live);
             Holding {
                 node: id.clone(),
                 holder: member.holder,
                 process,
-                is_live: member.has_joined && live().any(|rumour| rumour.process == process),
-                has_working_disk: member.has_disk,
+                is_live,
+                intent: seen.map_or(Intent::Stay, Member::intent),
+                has_disk: member.has_disk,
                 had_copies: member.had_copies,
             }
         });
@@ -149,11 +153,7 @@ impl Placement {
             awaits_leases: map.awaits_leases.is_some(),
             replicas,
             min_copies: min_copies.in_force(staying.count(), replicas),
-            disk: if node.phase != Phase::Running && node.journal.is_some() {
-                LocalDisk::Draining
-            } else {
-                LocalDisk::Usual
-            },
+            repair_after_ms: setup.repair_after_ms,
         }
     }
 
@@ -171,7 +171,7 @@ impl Placement {
             zones: &[],
             replicas: self.replicas,
             min_copies: self.min_copies,
-            disk: self.disk,
+            repair_after_ms: self.repair_after_ms,
             chunk_bytes: moment.chunk_bytes,
             delays: &[],
         }
@@ -211,6 +211,8 @@ pub struct Node {
     pub inbox: VecDeque<Input>,
     pub paused_until: Millis,
     pub phase: Phase,
+    /// It drains, and is expected back.
+    pub restarts: bool,
     /// In the order of the view's members.
     pub rumours: Vec<Rumour>,
     /// The time of the last news of each machine.
@@ -240,6 +242,7 @@ impl Node {
             machine,
             process,
             phase: Phase::Running,
+            restarts: false,
             is_down: false,
         }];
         Self {
@@ -247,13 +250,14 @@ impl Node {
             process,
             slots: PARTITIONS.all().map(slot).collect(),
             budget,
-            transfers: Transfers::default(),
+            transfers: Transfers::new(usize::MAX),
             journal: None,
             unwritten: Vec::new(),
             is_writing: false,
             inbox: VecDeque::new(),
             paused_until: 0,
             phase: Phase::Running,
+            restarts: false,
             view: Arc::new(view_of(machine, &rumours)),
             rumours,
             heard: BTreeMap::new(),

@@ -11,7 +11,7 @@ use super::disks::{Ending, Storage};
 use super::ledger::stream;
 use super::node::{Phase, Rumour, machine_of, node_id, view_of};
 use super::random::Rng;
-use super::world::{Setup, World};
+use super::world::{CHUNK_BYTES, RECALLED_BYTES, Setup, World};
 
 const PARTITION: PartitionId = PartitionId(0);
 /// Longer than any scenario.
@@ -23,6 +23,7 @@ fn ring(machines: impl IntoIterator<Item = usize>) -> Vec<usize> {
         machine,
         process: Process::default(),
         phase: Phase::Running,
+        restarts: false,
         is_down: false,
     };
     let rumours: Vec<Rumour> = machines.into_iter().map(rumour).collect();
@@ -41,6 +42,7 @@ fn cluster<const MACHINES: usize>(replicas: usize, storage: Storage) -> (World, 
         pace_ms: 20,
         chunk_bytes: 600,
         copying_ms: 2,
+        repair_after_ms: Some(0),
         ages: false,
         strike_one_in: None,
     };
@@ -149,6 +151,27 @@ impl World {
         self.stop(replica, Ending::Crash);
         self.expect(|world| world.stand_in().is_some() && world.serving().is_some());
         self.stand_in().expect("there is one")
+    }
+
+    /// Gives the partition much old data, and the nodes the default of `--repair-after`. Counts the transfers from now on.
+    fn fill_and_delay_repairs(&mut self, owner: usize) {
+        self.setup.repair_after_ms = None;
+        (100..200).for_each(|id| _ = self.store_at(owner, id));
+        self.settle();
+        self.counts.clear();
+    }
+
+    fn counted(&self, name: &str) -> u64 {
+        self.counts.get(name).copied().unwrap_or(0)
+    }
+
+    /// Sends a node SIGTERM, and returns when it has stopped.
+    fn terminate(&mut self, machine: usize) {
+        self.drain(machine, true);
+        assert!(
+            self.run_until(5000, |world| world.cluster.nodes[machine].is_none()),
+            "the drain takes long"
+        );
     }
 
     /// Heals everything, and checks the end. Returns the messages that are left, and whether there was a loss.
@@ -372,7 +395,7 @@ fn a_partition_begins_again_only_after_the_lease_of_its_removed_owner() {
 fn a_hand_over_leaves_no_outcome_unknown() {
     let (mut world, [owner, ..]) = cluster::<3>(2, Storage::Memory);
     world.add_senders();
-    world.drain(owner);
+    world.drain(owner, false);
     world.expect(|world| world.cluster.nodes[owner].is_none());
     assert!(!world.agreed.map().members.contains_key(&node_id(owner)));
     assert_ne!(world.expect_owner(), owner);
@@ -389,7 +412,7 @@ fn a_hand_over_leaves_no_outcome_unknown() {
 fn a_cluster_shrinks_to_one_node_by_drains() {
     let (mut world, [first, second, last]) = cluster(2, Storage::Memory);
     for machine in [first, second] {
-        world.drain(machine);
+        world.drain(machine, false);
         world.expect(|world| world.cluster.nodes[machine].is_none());
     }
     world.settle();
@@ -472,4 +495,87 @@ fn a_power_cut_under_sync_always_loses_nothing() {
     world.store_at(owner, 2);
     (0..3).for_each(|machine| world.stop(machine, Ending::Crash));
     assert_eq!(world.finish(), (vec![1, 2], false));
+}
+
+#[test]
+fn a_node_that_restarts_fetches_only_the_operations_that_it_has_missed() {
+    for place in 0..2 {
+        let (mut world, order) = cluster::<3>(2, Storage::Timed);
+        let (away, other) = (order[place], order[1 - place]);
+        world.fill_and_delay_repairs(order[0]);
+        world.terminate(away);
+        assert_eq!(
+            (world.in_sync(), world.stand_in()),
+            (vec![other], Some(order[2]))
+        );
+        assert_eq!(
+            (world.serving(), world.store_at(other, 2)),
+            (Some(other), 2)
+        );
+        world.run_for(50_000);
+        world.start(away);
+        world.settle();
+        assert!(world.has(away, 2) && world.counted(RECALLED_BYTES) > 0);
+        assert_eq!(world.counted(CHUNK_BYTES), 0);
+        assert!(!world.finish().1);
+    }
+}
+
+#[test]
+fn a_node_that_has_lost_its_last_writes_fetches_only_the_messages_that_it_lacks() {
+    let (mut world, [owner, replica, _]) = cluster(2, Storage::Timed);
+    world.fill_and_delay_repairs(owner);
+    world.disks[replica].back_up();
+    (2..5).for_each(|id| _ = world.store_at(owner, id));
+    world.stop(replica, Ending::Restore);
+    world.expect(|world| world.stand_in().is_some());
+    world.start(replica);
+    world.settle();
+    assert!(
+        (1..2000).contains(&world.counted(CHUNK_BYTES)),
+        "{:?}",
+        world.counts
+    );
+    assert!(!world.finish().1);
+}
+
+#[test]
+fn the_old_data_of_an_absent_node_is_copied_after_a_time_that_depends_on_its_disk() {
+    for (storage, delay) in [(Storage::Strict, 60_000), (Storage::Memory, 10_000)] {
+        let (mut world, [owner, replica, third]) = cluster(2, storage);
+        world.fill_and_delay_repairs(owner);
+        world.stop(replica, Ending::Crash);
+        world.expect(|world| world.stand_in() == Some(third));
+        assert!(!world.run_until(delay - 2000, |world| world.has(third, 1)));
+        assert!(world.run_until(5000, |world| world.in_sync() == sorted([owner, third])));
+    }
+}
+
+#[test]
+fn the_old_data_is_copied_at_once_if_its_node_is_removed_or_a_sender_waits_for_it() {
+    for is_removed in [true, false] {
+        let (mut world, [owner, replica, ..]) = cluster::<4>(2, Storage::Strict);
+        world.fill_and_delay_repairs(owner);
+        world.stop(replica, Ending::Crash);
+        world.expect(|world| world.stand_in().is_some() && world.serving().is_some());
+        if is_removed {
+            world.remove(replica);
+        } else {
+            let repeat = world.send_to(owner, 1);
+            assert_eq!(world.expect_answer(repeat).outcome, Outcome::Unknown);
+        }
+        assert!(world.run_until(3000, |world| world.in_sync().len() == 2));
+    }
+}
+
+#[test]
+fn a_cluster_with_disks_shrinks_to_one_node_by_drains_that_expect_a_restart() {
+    let (mut world, [first, second, last]) = cluster(2, Storage::Timed);
+    world.fill_and_delay_repairs(first);
+    world.terminate(first);
+    world.store_at(second, 2);
+    world.terminate(second);
+    assert_eq!((world.expect_owner(), world.store_at(last, 3)), (last, 1));
+    assert!(world.has(last, 1) && world.has(last, 2));
+    assert!(!world.finish().1);
 }

@@ -25,6 +25,10 @@ const DRAIN_MS: Millis = 10_000;
 /// A history with more events has nodes that answer each other without end.
 const EVENTS_MAX: u64 = 500_000;
 
+/// The names under which the bytes of all transfers are counted.
+pub const CHUNK_BYTES: &str = "bytes of chunks";
+pub const RECALLED_BYTES: &str = "bytes of recalled operations";
+
 /// The settings of a cluster, and of its surroundings.
 #[derive(Debug, Clone, Copy)]
 pub struct Setup {
@@ -39,6 +43,7 @@ pub struct Setup {
     pub chunk_bytes: usize,
     /// The longest wait for a chunk, while a node copies other partitions.
     pub copying_ms: Millis,
+    pub repair_after_ms: Option<Millis>,
     /// Messages, marks and epochs expire.
     pub ages: bool,
     /// If set, one in so many proposals and changes of the map is followed at once by a fault of a node that takes part in it.
@@ -274,13 +279,13 @@ impl World {
         }
     }
 
-    /// Sends a process SIGTERM.
-    pub fn drain(&mut self, machine: usize) {
+    /// Lets a process drain. It `restarts` as after SIGTERM if it has a disk, and else leaves for good.
+    pub fn drain(&mut self, machine: usize, restarts: bool) {
         let node = self.cluster.nodes[machine].as_mut();
         if let Some(node) = node.filter(|node| node.phase == Phase::Running) {
-            node.phase = Phase::Draining;
-            let process = node.process;
-            self.log(|| format!("n{machine} DRAINS"));
+            let (process, restarts) = (node.process, restarts && node.journal.is_some());
+            (node.phase, node.restarts) = (Phase::Draining, restarts);
+            self.log(|| format!("n{machine} DRAINS, and is expected back: {restarts}"));
             self.after(1000, Event::Drain(process, Phase::Draining));
             self.after(DRAIN_MS, Event::Drain(process, Phase::Leaving));
         }
@@ -419,8 +424,9 @@ impl World {
         let now = self.cluster.now;
         let node = self.cluster.node_mut(machine);
         let mut has_other_members = false;
-        if has_news || node.placement.replicas != self.setup.replicas {
-            let placement = Placement::new(node, self.setup.replicas, self.setup.min_copies);
+        let settings = (node.placement.replicas, node.placement.repair_after_ms);
+        if has_news || settings != (self.setup.replicas, self.setup.repair_after_ms) {
+            let placement = Placement::new(node, &self.setup);
             has_other_members = placement != node.placement;
             node.placement = placement;
         }
@@ -483,8 +489,10 @@ impl World {
             self.agreed
                 .applicant_mut(&node.id)
                 .expect("it runs")
-                .has_drained = true;
-            if self.agreed.has_left(&node.id) {
+                .has_drained = !node.restarts;
+            if self.agreed.has_left(&node.id)
+                || (node.restarts && self.agreed.has_resigned(&node.id))
+            {
                 self.end_phase(machine, Phase::Leaving);
             }
         }
@@ -525,6 +533,11 @@ impl World {
             Input::Message(partition, from, message) => {
                 if message.answers_fetch() {
                     node.transfers.answered(now, from, partition, &message);
+                    let kind = match message {
+                        ReplicaMessage::Recalled(_) => RECALLED_BYTES,
+                        _ => CHUNK_BYTES,
+                    };
+                    *self.counts.entry(kind).or_default() += message.size() as u64;
                 }
                 self.change(machine, partition, |state, step| {
                     state.receive(step, from, message);

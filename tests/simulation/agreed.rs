@@ -276,6 +276,11 @@ impl Agreed {
         })
     }
 
+    /// Returns true if a node that drains has given up its vote, or has nobody to leave it to.
+    pub fn has_resigned(&self, node: &NodeId) -> bool {
+        !self.map.goes_on_without(node) || self.voters().all(|voter| voter != node)
+    }
+
     // ---- time ------------------------------------------------------------------------------------
 
     /// Does all that is due. `unix_us` is the wall clock. The standings of nodes that are awake may have changed afterwards.

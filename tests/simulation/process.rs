@@ -46,6 +46,7 @@ impl Process {
             replicas: 2,
             draining: false,
             leaving: false,
+            restarts: false,
             disk: None,
             state: MemberState::Alive,
         });

@@ -178,9 +178,13 @@ impl World {
         };
         process.draining = true;
         let own_now = process.own_time(now);
-        process
-            .membership
-            .handle(own_now, Input::Drain { is_leaving: false });
+        process.membership.handle(
+            own_now,
+            Input::Drain {
+                is_leaving: false,
+                restarts: false,
+            },
+        );
         self.change();
         self.settle(machine);
     }

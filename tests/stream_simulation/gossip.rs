@@ -25,12 +25,14 @@ const STARTS_APART: u64 = 1_000_000;
 
 /// State of one machine's node. The greater of two records is the newer one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[expect(clippy::struct_excessive_bools, reason = "gossip has them, too")]
 pub struct Record {
     pub generation: u64,
     pub revision: u32,
     pub down: bool,
     pub draining: bool,
     pub leaving: bool,
+    pub restarts: bool,
 }
 
 impl fmt::Debug for Record {
@@ -50,6 +52,7 @@ impl Record {
             down: false,
             draining: false,
             leaving: false,
+            restarts: false,
         }
     }
 
@@ -106,6 +109,7 @@ impl Rings {
             replicas,
             draining: record.draining,
             leaving: record.leaving,
+            restarts: record.restarts,
             disk: self.has_disks.then_some(DISK),
             state: if record.down {
                 MemberState::Down

@@ -116,6 +116,7 @@ fn config(scenario: &Scenario) -> RouterConfig {
             ..LIMITS
         },
         ids_ms: 600_000,
+        repair_after_ms: Some(scenario.repair_after / MS),
         absence_ms: 30 * 24 * 3_600_000,
         node_bytes_max: scenario.memory,
         message_bytes_max: 64 * 1024,
@@ -392,10 +393,13 @@ impl World {
     }
 
     fn announce_drain(&mut self, pid: Pid, leaving: bool) {
+        // As after SIGTERM. The nodes of every third machine leave for good instead, as after `ringpost remove`.
+        let restarts = self.rings.has_disks && !pid.machine.is_multiple_of(3);
         let Some(process) = self.process_mut(pid) else {
             return;
         };
         let me = Record {
+            restarts,
             revision: process.me().revision + 1,
             draining: true,
             leaving,
@@ -414,15 +418,17 @@ impl World {
         // A node that was removed for its absence has nothing to give away.
         let holds = process.standing.map.members.contains_key(&node) && process.router.is_needed();
         let (lacking, leaving) = (process.router.under_replicated(), process.me().leaving);
+        let (restarts, is_done) = (process.me().restarts, sessions == 0 && !holds);
         if sessions > 0 {
             self.send_a_client_away(pid);
         } else if holds && lacking == 0 && !leaving {
             self.announce_drain(pid, true);
         }
         if let Some(applicant) = self.agreement.log.applicant_mut(&node) {
-            applicant.has_drained = sessions == 0 && !holds;
+            applicant.has_drained = is_done && !restarts;
         }
-        if !self.agreement.log.has_left(&node) {
+        let log = &self.agreement.log;
+        if !(log.has_left(&node) || (is_done && restarts && log.has_resigned(&node))) {
             return self.after(100 * MS, Event::Drained(pid));
         }
         let Some(process) = self.process_mut(pid) else {

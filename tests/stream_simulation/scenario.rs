@@ -201,6 +201,8 @@ pub struct Scenario {
     pub has_unreliable_log: bool,
     /// `--max-absence`, if it is so short that members are removed during a run.
     pub max_absence: Option<u64>,
+    /// `--repair-after`.
+    pub repair_after: u64,
     /// Time limit for all faults.
     pub end: u64,
     pub faults: Vec<(u64, Fault)>,
@@ -253,7 +255,7 @@ impl fmt::Display for Scenario {
         write!(
             f,
             "{} nodes, {} replicas, min-copies {:?}, {} zones, {} users, inboxes of {}, {} rooms and {} conversations of {}, disks: {}, careful: {}, unreliable log: {}, \
-             max-absence: {:?}, {} bytes of memory, one in {} bodies of {} bytes, {} bytes per second",
+             max-absence: {:?}, repair-after: {}, {} bytes of memory, one in {} bodies of {} bytes, {} bytes per second",
             self.nodes,
             self.replicas,
             self.min_copies,
@@ -267,6 +269,7 @@ impl fmt::Display for Scenario {
             self.careful,
             self.has_unreliable_log,
             self.max_absence,
+            self.repair_after,
             self.memory,
             self.large_one_in,
             self.large_bytes,
@@ -312,6 +315,7 @@ impl Scenario {
             careful,
             has_unreliable_log: rng.random_bool(0.3),
             max_absence: (!careful && rng.random_bool(0.4)).then_some(5 * SECOND),
+            repair_after: *[0, 3, 10].choose(rng).unwrap_or(&0) * SECOND,
             end,
             faults: Vec::new(),
         };

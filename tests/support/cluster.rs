@@ -293,6 +293,7 @@ pub fn embedded_configs(count: usize) -> Vec<Config> {
         let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         (config.listen, config.peer_listen, config.admin_listen) = (any, *peer, any);
         config.insecure_users = true;
+        config.repair_after = Some(Duration::ZERO);
         config.seeds = peers.iter().map(ToString::to_string).collect();
         config
     };

@@ -146,6 +146,8 @@ impl Machine {
         config.insecure_users = true;
         config.allowed_origins = origins.iter().map(Origin::to_string).collect();
         config.drain_timeout = DRAIN_TIMEOUT;
+        // A visitor who kills a node wants to see the new copies, and may kill the next one soon.
+        config.repair_after = Some(Duration::ZERO);
         // All nodes share the processors of this machine.
         config.threads = Some(1);
         Self {

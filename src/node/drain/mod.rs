@@ -1,4 +1,4 @@
-//! Drains a node: moves its sessions and its copies to the other nodes before it stops.
+//! Drains a node: moves its sessions and its partitions to the other nodes before it stops.
 
 mod schedule;
 
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use self::schedule::{Peer, Schedule, has_successor};
 use crate::error::CloseCode;
 use crate::id::NodeId;
-use crate::ring::view::{Member, MemberState};
+use crate::ring::view::{DiskState, Member, MemberState};
 use crate::router::{Router, Session};
 use crate::runtime::tasks::wait_until;
 use crate::util::lock::locked;
@@ -21,6 +21,8 @@ const EXPLAIN_EVERY: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub(super) struct Drain {
     router: Arc<Router>,
+    /// The node is expected back with its copies. So only those are copied away that no other node has whole.
+    pub restarts: bool,
     live_at_start: Vec<NodeId>,
     /// Last time at which one of them could take over, or the start of the drain.
     had_successor: Mutex<Instant>,
@@ -32,8 +34,11 @@ impl Drain {
         let topology = router.topology();
         let live_at_start = topology.links().map(|link| link.node().clone()).collect();
         router.start_draining();
+        let keeps_copies = router.disk_state() == Some(DiskState::Working);
+        let restarts = keeps_copies && !*router.is_dismissed.borrow();
         Self {
             router,
+            restarts,
             live_at_start,
             had_successor: Mutex::new(Instant::now()),
         }
@@ -147,7 +152,7 @@ impl Drain {
         }
     }
 
-    /// Waits until other nodes have taken all copies of this node, which must have announced that it leaves.
+    /// Waits until the partitions go on without this node, which must have announced that it leaves.
     pub async fn give_copies_away(&self, deadline: Instant) {
         self.wait(deadline, || self.why_needed(), || self.may_stop())
             .await;

@@ -45,6 +45,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: *state,
     });
@@ -95,6 +96,7 @@ impl World {
                 rooms: LIMITS,
                 conversations: LIMITS,
                 room_members_max: 100,
+                repair_after_ms: Some(0),
                 ids_ms: 40_000,
                 absence_ms: 30 * 24 * 3_600_000,
                 node_bytes_max: 1 << 20,

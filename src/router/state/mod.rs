@@ -202,7 +202,7 @@ impl Router {
             standstills: Standstills::default(),
             shards: (0..shards).map(shard).collect(),
             evictor: Mutex::default(),
-            transfers: Mutex::default(),
+            transfers: Mutex::new(Transfers::new(config.node.repair_rate)),
             sent: SentMarks::default(),
             journal: None,
             archive: None,

@@ -64,6 +64,7 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     });
@@ -140,6 +141,7 @@ fn node(view: &Arc<View>, queue_bytes_max: usize, clock: &Arc<ManualClock>) -> R
     config.streams = PartitionConfig {
         feed: crate::partition::FeedConfig::default(),
         min_copies: MinCopies::Fixed(1),
+        repair_after_ms: Some(0),
         inboxes: LIMITS,
         rooms: LIMITS,
         conversations: LIMITS,

@@ -71,7 +71,13 @@ fn step(membership: &mut Membership<GossipCodec>, now: &mut Duration, kind: u8, 
         _ if kind > 250 => membership.handle(*now, Input::Leave),
         _ => {
             let is_leaving = kind.is_multiple_of(2);
-            membership.handle(*now, Input::Drain { is_leaving });
+            membership.handle(
+                *now,
+                Input::Drain {
+                    is_leaving,
+                    restarts: kind.is_multiple_of(3),
+                },
+            );
         }
     }
 }
@@ -106,6 +112,7 @@ fn identity(id: &str) -> Identity {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     })

@@ -340,6 +340,7 @@ fn config() -> RouterConfig {
     config.streams = PartitionConfig {
         feed: ringpost::partition::FeedConfig::default(),
         min_copies: MinCopies::Fixed(1),
+        repair_after_ms: Some(0),
         inboxes: LIMITS,
         rooms: LIMITS,
         conversations: LIMITS,
@@ -369,6 +370,7 @@ fn view(count: usize) -> Arc<View> {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     };

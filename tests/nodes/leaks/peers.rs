@@ -45,6 +45,7 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         replicas: 2,
         draining: false,
         leaving: false,
+        restarts: false,
         disk: None,
         state: MemberState::Alive,
     });

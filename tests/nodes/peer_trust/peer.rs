@@ -195,6 +195,7 @@ impl Caller {
             replicas: 2,
             draining: false,
             leaving: false,
+            restarts: false,
             disk: None,
             state: MemberState::Alive,
         }
