@@ -42,7 +42,8 @@ pub fn main() -> ExitCode {
 }
 
 fn run() -> Outcome {
-    let (command, settings) = Settings::read(std::env::args_os())?;
+    let (command, settings) =
+        Settings::read(std::env::args_os(), ringpost::config::memory::limit())?;
     match command {
         Cli::Serve(args) => on_runtime(serve::run(*args, &settings)),
         Cli::Demo(args) => on_runtime(demo::run(args)),

@@ -49,7 +49,7 @@ pub async fn run(args: ServeArgs, settings: &Settings) -> Outcome {
     let connections = config.limits.connections_max;
     let files = raise_open_files(connections);
     // A node on a developer's machine never needs the default of --max-connections.
-    let is_default = connections == Config::new(config.id.clone()).limits.connections_max;
+    let is_default = settings.is_default("max_connections");
     let is_local = config.listen.ip().to_canonical().is_loopback();
     let files = files.filter(|_| !is_default || !is_local);
     let warnings = config.contradictions().into_iter().chain(misspelt);

@@ -1,4 +1,4 @@
-//! Settings from flags, environment variables and a TOML file, in this order of precedence.
+//! Settings from flags, environment variables, a TOML file and the memory limit, in this order of precedence.
 //!
 //! [`ringpost::Config`] and [`ServeArgs`] declare the settings, and clap reads flags and variables. Settings that only
 //! the file has are added to the command line, so clap reads them, too.
@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use super::outcome::{Failure, refused};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgMatches, Args as _, Command, CommandFactory as _, FromArgMatches as _};
-use ringpost::config::parts;
+use ringpost::config::{memory, parts};
 use toml::Value;
 
 use super::args::{Cli, ServeArgs};
@@ -22,19 +22,28 @@ pub struct Settings {
     words: Vec<OsString>,
     file: PathBuf,
     from_file: Vec<String>,
+    /// The keys of the settings that follow the memory limit.
+    from_limit: Vec<&'static str>,
     serve: ArgMatches,
 }
 
 impl Settings {
-    /// Reads a command line, and for `serve` its file.
-    pub fn read(words: impl IntoIterator<Item = OsString>) -> Result<(Cli, Self), Failure> {
+    /// Reads a command line, and for `serve` its file. `memory_limit` is that of the process, in bytes.
+    pub fn read(
+        words: impl IntoIterator<Item = OsString>,
+        memory_limit: Option<u64>,
+    ) -> Result<(Cli, Self), Failure> {
         let mut settings = Self::default();
         settings.words.extend(words);
         let mut matches = settings.matches()?;
-        let serve = matches.subcommand_matches("serve");
-        if let Some(file) = serve.and_then(|serve| serve.get_one::<PathBuf>("config")) {
-            settings.file.clone_from(file);
-            settings.add_file()?;
+        if let Some(serve) = matches.subcommand_matches("serve") {
+            if let Some(file) = serve.get_one::<PathBuf>("config") {
+                settings.file.clone_from(file);
+                settings.add_file()?;
+            }
+            for (key, value) in memory_limit.into_iter().flat_map(memory::defaults_within) {
+                settings.add_from_limit(key, value);
+            }
             matches = settings.matches()?;
         }
         if let Some(serve) = matches.subcommand_matches("serve") {
@@ -102,17 +111,33 @@ impl Settings {
         Ok(())
     }
 
-    /// The source of a setting, by its key in a file: `flag`, the variable or the file. `None`: it has its default.
+    /// Adds a setting that follows the memory limit, unless it is given.
+    fn add_from_limit(&mut self, key: &'static str, value: u64) {
+        if self.source(key).is_none() {
+            self.from_limit.push(key);
+            let flag = key.replace('_', "-");
+            self.words.push(format!("--{flag}={value}").into());
+        }
+    }
+
+    /// The source of a setting, by its key in a file: `flag`, the variable, the file or the limit. `None`: it has its default.
     fn source(&self, key: &str) -> Option<String> {
         let (flag, variable) = (format!("--{}", key.replace('_', "-")), variable(key));
         let is_flag = |word: &OsString| word.to_string_lossy().split('=').next() == Some(&*flag);
         if self.from_file.iter().any(|from_file| from_file == key) {
             Some(self.file.display().to_string())
+        } else if self.from_limit.contains(&key) {
+            Some("the memory limit".to_owned())
         } else if self.words.iter().any(is_flag) {
             Some("flag".to_owned())
         } else {
             std::env::var_os(&variable).map(|_| variable)
         }
+    }
+
+    /// Returns true if nobody has given this setting.
+    pub fn is_default(&self, key: &str) -> bool {
+        self.from_limit.contains(&key) || self.source(key).is_none()
     }
 
     /// Names a flag, its value, its source, the problem and the solution in one sentence.

@@ -19,6 +19,8 @@ use crate::id::{NodeId, ZoneName};
 pub(crate) mod address;
 mod check;
 mod key_urls;
+#[doc(hidden)]
+pub mod memory;
 mod secret;
 mod values;
 mod warnings;
@@ -509,7 +511,7 @@ pub struct InboxConfig {
 
     /// Memory for everything that this node stores, copies included. Default: 1073741824
     ///
-    /// Half of what the node may use. At least `--max-inbox-bytes`. When it runs short, the oldest acknowledged messages
+    /// Half of what the node may use: under a memory limit, as in a container, `ringpost serve` takes that instead. At least `--max-inbox-bytes`. When it runs short, the oldest acknowledged messages
     /// and messages of rooms are dropped. When unread messages fill it, senders get `inbox_full`.
     #[arg(id = "max_node_inbox_bytes", value_name = "BYTES", value_parser = number::<usize>,
           default_value_t = 1024 * 1024 * 1024)]
@@ -790,6 +792,8 @@ pub struct Limits {
     pub message_burst: u32,
 
     /// Client connections of this node; more get 503. Default: 200000
+    ///
+    /// Under a memory limit, as in a container, `ringpost serve` allows 16384 for each GiB of it instead.
     #[arg(id = "max_connections", value_name = "N", value_parser = number::<usize>, default_value_t = 200_000)]
     pub connections_max: usize,
 

@@ -1,15 +1,14 @@
 //! Warnings about a configuration that works but is unsafe.
 
-use std::fs::read_to_string;
 use std::path::Path;
 
 use super::check::is_local;
-use super::{Config, NOTHING_PUBLIC, Redirect, RedirectLocation, address};
+use super::{Config, NOTHING_PUBLIC, Redirect, RedirectLocation, address, memory};
 
 impl Config {
     /// Sentences about unsafe settings. Looks at the modes of files with secrets, and at the memory of this process.
     pub fn warnings(&self) -> Vec<String> {
-        self.warnings_with(memory_max())
+        self.warnings_with(memory::usable())
     }
 
     fn warnings_with(&self, memory: Option<u64>) -> Vec<String> {
@@ -103,22 +102,6 @@ impl Config {
             .flatten();
         sentences.map(str::to_owned).collect()
     }
-}
-
-/// Bytes of memory that this process may use: the least limit of its control groups, or all of the machine (Linux).
-fn memory_max() -> Option<u64> {
-    const GROUPS: &str = "/sys/fs/cgroup";
-    let machine = read_to_string("/proc/meminfo").unwrap_or_default();
-    let kib = (machine.lines()).find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"));
-    let machine = kib.and_then(|kib| Some(kib.trim().parse::<u64>().ok()? * 1024));
-    let own = read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let own = own.lines().find_map(|line| line.strip_prefix("0::/"));
-    let own = Path::new(GROUPS).join(own.unwrap_or_default());
-    let limit = |group: &Path| {
-        let limit = read_to_string(group.join("memory.max")).ok()?;
-        limit.trim().parse().ok()
-    };
-    own.ancestors().filter_map(limit).chain(machine).min()
 }
 
 #[cfg(unix)]

@@ -19,7 +19,7 @@ fn checked(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
     std::fs::write(&file, toml).unwrap();
     let words = ["ringpost", "serve", "--config", file.to_str().unwrap()];
     let words = words.into_iter().chain(line.split_whitespace());
-    let read = Settings::read(words.map(OsString::from));
+    let read = Settings::read(words.map(OsString::from), None);
     std::fs::remove_file(&file).unwrap();
     let (Cli::Serve(args), settings) = read? else {
         panic!("the subcommand is not serve");
@@ -30,6 +30,29 @@ fn checked(line: &str, toml: &str) -> Result<(Config, Settings), Failure> {
 }
 
 const USABLE: &str = "--id n1 --insecure-users";
+
+#[test]
+fn defaults_follow_the_memory_limit_and_given_settings_do_not() {
+    let within_2_gib = |flags: &str| {
+        let line = format!("ringpost serve {USABLE} {flags}");
+        let words = line.split_whitespace().map(OsString::from);
+        let Ok((Cli::Serve(args), settings)) = Settings::read(words, Some(2 << 30)) else {
+            panic!("{line} is refused");
+        };
+        let (inbox, limits) = (args.node.inbox, &args.node.limits);
+        let line = "max_connections = 32768  # the memory limit";
+        (
+            inbox.node_bytes_max,
+            limits.connections_max,
+            settings.to_toml().contains(line),
+        )
+    };
+    assert_eq!(
+        within_2_gib("--max-node-inbox-bytes 5000000"),
+        (5_000_000, 32_768, true)
+    );
+    assert_eq!(within_2_gib("--max-connections 7"), (1 << 30, 7, false));
+}
 
 #[test]
 fn flags_override_the_file_and_the_file_overrides_defaults() {
