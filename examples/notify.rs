@@ -54,7 +54,7 @@ async fn answer(
             (StatusCode::ACCEPTED, format!("stored on {copies} nodes"))
         }
         Ok(Receipt::Sent) => (StatusCode::ACCEPTED, "sent".to_owned()),
-        Ok(Receipt::Failed { code, message }) => (
+        Ok(Receipt::Failed { code, message, .. }) => (
             StatusCode::SERVICE_UNAVAILABLE,
             format!("{code}: {message}"),
         ),

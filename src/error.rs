@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::time::Duration;
 
 use crate::id::{Generation, NodeId};
 
@@ -99,13 +100,28 @@ pub struct Refusal {
     pub code: ErrorCode,
     /// Description for people.
     pub message: Cow<'static, str>,
+    /// The node is overloaded and has done nothing. The client should repeat the request after this time.
+    pub retry_after: Option<Duration>,
 }
 
 impl Refusal {
     /// Creates a refusal.
     pub fn new(code: ErrorCode, message: impl Into<Cow<'static, str>>) -> Self {
-        let message = message.into();
-        Self { code, message }
+        Self {
+            code,
+            message: message.into(),
+            retry_after: None,
+        }
+    }
+
+    /// Tells the client when to repeat the request: `retry_after_ms`, and in HTTP also `Retry-After`.
+    ///
+    /// Ringpost's own clients then hold back all their requests for this time, and repeat the refused one by themselves.
+    /// So it is only for a request that has had no effect.
+    #[must_use]
+    pub fn with_retry_after(mut self, wait: Duration) -> Self {
+        self.retry_after = Some(wait);
+        self
     }
 }
 

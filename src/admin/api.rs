@@ -11,7 +11,7 @@ use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 use serde::Serialize;
 
-use super::{Admin, Answer, json};
+use super::{Admin, Answer, json, set_retry_after};
 use crate::error::ErrorCode;
 use crate::id::{NodeId, UserId, ZoneName};
 use crate::partition::Availability;
@@ -101,10 +101,10 @@ impl Admin {
         Ok(match parse(&body, self.message_bytes_max)? {
             Order::One(item) => {
                 let (id, receipt) = self.send_one(item, trace).await;
-                json(
-                    reply::status(&receipt),
-                    reply::receipt(id.as_deref(), &receipt),
-                )
+                let body = reply::receipt(id.as_deref(), &receipt);
+                let mut response = json(reply::status(&receipt), body);
+                set_retry_after(&mut response, receipt.retry_after());
+                response
             }
             Order::Many(items) => {
                 let sent = items.into_iter().map(|item| self.send_one(item, trace));
@@ -155,9 +155,24 @@ impl Admin {
                     let receipt = receipt.await.unwrap_or_else(|_| ErrorCode::Unknown.into());
                     (Some(id), receipt.receipt)
                 }
-                Err((id, Fault { code, message, .. })) => {
+                Err((
+                    id,
+                    Fault {
+                        code,
+                        message,
+                        retry_after,
+                        ..
+                    },
+                )) => {
                     let message = message.into();
-                    (id, Receipt::Failed { code, message })
+                    (
+                        id,
+                        Receipt::Failed {
+                            code,
+                            message,
+                            retry_after,
+                        },
+                    )
                 }
             }
         }

@@ -31,6 +31,7 @@ use crate::protocol::api::order::{Item, Refused, check_count, push_for_users, to
 use crate::protocol::api::route::{ROOM_USERS_MAX, position};
 use crate::protocol::api::user::{IdempotencyKey, Removal, UserSession};
 use crate::protocol::api::{Fault, bad, body_bytes_max, room_name, user_id};
+use crate::protocol::json::objects::millis_rounded_up;
 use crate::protocol::{
     self, PAGE_MESSAGES_MAX, Page, Qos, REQUEST_ID_BYTES_MAX, Receipt, Recipient, SendKind,
     SendMeta, StoredMessage, check_body, check_promise, checked_target, is_request_id,
@@ -418,11 +419,16 @@ fn receipt_to_wire((id, receipt): Outcome) -> api::Receipt {
             duplicate,
             ..receipt_of(api::Status::Accepted)
         },
-        Receipt::Failed { code, message } => api::Receipt {
+        Receipt::Failed {
+            code,
+            message,
+            retry_after,
+        } => api::Receipt {
             error: Some(api::Error {
                 code: code.as_str().to_owned(),
                 message: message.into(),
                 retry: code.retry(),
+                retry_after_ms: retry_after.map(millis_rounded_up),
             }),
             ..receipt_of(api::Status::Failed)
         },

@@ -469,10 +469,19 @@ fn is_local(host: &str) -> bool {
 }
 
 fn refusal(fault: &Fault) -> Response<Body> {
-    let mut response = json(fault.status, reply::error(fault.code, &fault.message));
+    let mut response = json(fault.status, reply::error(fault));
+    set_retry_after(&mut response, fault.retry_after);
     let allow = fault.allow.map(|methods| ("allow", methods));
     set_headers(&mut response, allow.as_slice());
     response
+}
+
+/// Replaces the usual `Retry-After` of a refusal, which is one second, with the time that the node has named.
+fn set_retry_after(response: &mut Response<Body>, wait: Option<Duration>) {
+    if let Some(wait) = wait {
+        let seconds = wait.as_nanos().div_ceil(1_000_000_000).to_string();
+        set_headers(response, &[("retry-after", &seconds)]);
+    }
 }
 
 fn text(status: u16, text: impl Into<Bytes>) -> Response<Body> {
@@ -506,6 +515,16 @@ mod tests {
             request = request.header(HOST, *host);
         }
         refuse_strange_names(&request.body(()).unwrap()).is_ok()
+    }
+
+    #[test]
+    fn a_refusal_with_a_waiting_time_has_it_in_whole_seconds_as_retry_after() {
+        let mut fault = Fault::from(ErrorCode::RateLimited);
+        assert_eq!(refusal(&fault).headers()["retry-after"], "1");
+        fault.retry_after = Some(Duration::from_millis(2001));
+        assert_eq!(refusal(&fault).headers()["retry-after"], "3");
+        let body = reply::error(&fault);
+        assert!(body.ends_with(br#""retry":true,"retry_after_ms":2001}}"#));
     }
 
     #[test]

@@ -82,7 +82,7 @@ impl IntoFuture for Sent {
                 Ok(receipt) => receipt
                     .map_ok(|it| it.receipt)
                     .map_err(|_| ErrorCode::Unknown),
-                Err(Refusal { code, message }) => return Receipt::Failed { code, message },
+                Err(refusal) => return refusal.into(),
             };
             let receipt = self.handle.unless_stopped(receipt, ErrorCode::Unknown);
             receipt.await.unwrap_or_else(Receipt::from)

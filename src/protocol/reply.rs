@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use smallvec::SmallVec;
 use smol_str::SmolStr;
@@ -45,13 +46,34 @@ pub enum Receipt {
         code: ErrorCode,
         /// Description for people.
         message: Cow<'static, str>,
+        /// See [`Refusal::retry_after`].
+        retry_after: Option<Duration>,
     },
+}
+
+impl Receipt {
+    /// Returns the time after which an overloaded node wants the message again.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Sent | Self::Accepted { .. } => None,
+            Self::Failed { retry_after, .. } => *retry_after,
+        }
+    }
+}
+
+impl From<Refusal> for Receipt {
+    fn from(refusal: Refusal) -> Self {
+        Self::Failed {
+            code: refusal.code,
+            message: refusal.message,
+            retry_after: refusal.retry_after,
+        }
+    }
 }
 
 impl From<ErrorCode> for Receipt {
     fn from(code: ErrorCode) -> Self {
-        let message = code.message().into();
-        Self::Failed { code, message }
+        Refusal::from(code).into()
     }
 }
 

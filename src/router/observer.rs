@@ -231,7 +231,7 @@ impl Observer {
     ) {
         let messages = messages.into_iter();
         match receipt {
-            Receipt::Failed { code, message } => {
+            Receipt::Failed { code, message, .. } => {
                 self.all_refused(messages, *code, message);
             }
             Receipt::Accepted { copies, duplicate } if self.is_tailed() => {

@@ -115,10 +115,10 @@ impl Router {
         let pending = Box::new(pending);
         match (&send.to, send.qos) {
             (Recipient::Stream(to), Qos::AtLeastOnce) => {
-                if let Err(Refusal { code, message }) = check_exists(to) {
+                if let Err(refusal) = check_exists(to) {
                     let seen = Observation::default().with_send(from, send);
-                    self.observer.refused(&seen, code, &message);
-                    return pending.settle(Receipt::Failed { code, message });
+                    self.observer.refused(&seen, refusal.code, &refusal.message);
+                    return pending.settle(refusal.into());
                 }
                 let mut message = self.stored_message(from, send, send.meta.view());
                 message.mark_of_backend();

@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::session::Session;
 use super::state::Router;
 use super::state::senders::{Sender, TransientSender};
-use crate::error::{ErrorCode, Outcome};
+use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{Shown, StreamKey};
 use crate::inspect::Observation;
 use crate::link::{Answer, Item};
@@ -54,8 +54,7 @@ impl Router {
                 tracing::warn!(node = %self.me, user = %Shown::new(first.message.from()), refused,
                     "a user's messages have filled its share of a node's memory; more are refused");
             }
-            let message = why(outcome, code).into();
-            Receipt::Failed { code, message }
+            Refusal::new(code, why(outcome, code)).into()
         };
         let session = match &first.sender {
             Sender::Session(session) => Some(Arc::clone(session)),
@@ -157,9 +156,8 @@ impl Router {
         if let Some(path) = path.filter(|_| code.is_none()) {
             path.record_many(took, count);
         }
-        code.map_or(Receipt::Sent, |code| Receipt::Failed {
-            code,
-            message: why_transient(outcome, code).into(),
+        code.map_or(Receipt::Sent, |code| {
+            Refusal::new(code, why_transient(outcome, code)).into()
         })
     }
 

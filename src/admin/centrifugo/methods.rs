@@ -160,8 +160,8 @@ impl<'a> Call<'a> {
             .send_paced(&self.sender, &message, self.trace)
             .await;
         match sent.receipt {
-            Receipt::Failed { code, message } if code != ErrorCode::Offline => {
-                Err(Refusal { code, message }.into())
+            Receipt::Failed { code, message, .. } if code != ErrorCode::Offline => {
+                Err(Refusal::new(code, message).into())
             }
             _ => Ok(sent.position.map(Published::from).unwrap_or_default()),
         }

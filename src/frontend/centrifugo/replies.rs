@@ -71,7 +71,7 @@ impl Encoder<'_> {
         let empty = Some(proto::Empty {});
         Some(match reply {
             Reply::Receipts {
-                receipt: Receipt::Failed { code, message },
+                receipt: Receipt::Failed { code, message, .. },
                 ..
             } => refused(id, *code, message),
             Reply::Receipts { receipt, .. } if kind == Kind::Read => {

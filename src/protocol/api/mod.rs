@@ -7,6 +7,8 @@ pub mod route;
 pub mod sessions;
 pub mod user;
 
+use std::time::Duration;
+
 use crate::error::{ErrorCode, Refusal};
 use crate::id::{RoomName, UserId};
 
@@ -25,6 +27,8 @@ pub struct Fault {
     pub message: String,
     /// The allowed methods, with status 405.
     pub allow: Option<&'static str>,
+    /// See [`Refusal::retry_after`].
+    pub retry_after: Option<Duration>,
 }
 
 impl Fault {
@@ -39,6 +43,7 @@ impl Fault {
             code,
             message: message.into(),
             allow: None,
+            retry_after: None,
         }
     }
 }
@@ -57,7 +62,10 @@ pub fn room_name(name: &str) -> Result<RoomName, Fault> {
 
 impl From<Refusal> for Fault {
     fn from(refusal: Refusal) -> Self {
-        Self::new(refusal.code, refusal.message)
+        Self {
+            retry_after: refusal.retry_after,
+            ..Self::new(refusal.code, refusal.message)
+        }
     }
 }
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde::Serialize;
 
+use super::Fault;
 use super::user::{Removal, UserReport, UserSession};
-use crate::error::ErrorCode;
 use crate::id::RoomName;
 use crate::id::{SessionId, StreamKey, UserId};
 use crate::protocol::conversation::{Conversations, MemberPage};
@@ -203,28 +203,19 @@ pub(crate) fn removed(removal: &Removal, removed: u64) -> Bytes {
 }
 
 /// The body of a response to a call that has failed as a whole.
-pub fn error(code: ErrorCode, message: &str) -> Bytes {
+pub fn error(fault: &Fault) -> Bytes {
     #[derive(Serialize)]
     struct Failed<'a> {
-        error: Error<'a>,
+        error: objects::Fault<'a>,
     }
-    #[derive(Serialize)]
-    struct Error<'a> {
-        code: &'static str,
-        message: &'a str,
-        retry: bool,
-    }
-    let error = Error {
-        code: code.as_str(),
-        message,
-        retry: code.retry(),
-    };
-    to_vec(&Failed { error }).into()
+    let error = objects::Fault::new(fault.code, &fault.message).with_retry_after(fault.retry_after);
+    encoded(&Failed { error })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::{ErrorCode, Refusal};
     use crate::id::NodeId;
     use crate::protocol::api::user::InboxReport;
     use crate::store::Position;
@@ -240,10 +231,7 @@ mod tests {
             duplicate: true,
         };
         let offline = Receipt::from(ErrorCode::Offline);
-        let bad = Receipt::Failed {
-            code: ErrorCode::BadRequest,
-            message: "no".into(),
-        };
+        let bad = Receipt::from(Refusal::new(ErrorCode::BadRequest, "no"));
         let id = |id: &str| Some(id.to_owned());
         let all = [
             (id("a"), accepted),
@@ -319,7 +307,7 @@ mod tests {
     #[test]
     fn an_error_tells_whether_to_retry() {
         assert_eq!(
-            error(ErrorCode::Unreachable, "why"),
+            error(&Fault::new(ErrorCode::Unreachable, "why")),
             r#"{"error":{"code":"unreachable","message":"why","retry":true}}"#
         );
     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::time::Duration;
 
 use serde::{Serialize, Serializer};
 
@@ -313,8 +314,12 @@ impl<'a> From<&'a Receipt> for Status<'a> {
         match *receipt {
             Receipt::Sent => Self::Sent,
             Receipt::Accepted { copies, duplicate } => Self::Accepted { copies, duplicate },
-            Receipt::Failed { code, ref message } => Self::Failed {
-                error: Fault::new(code, message),
+            Receipt::Failed {
+                code,
+                ref message,
+                retry_after,
+            } => Self::Failed {
+                error: Fault::new(code, message).with_retry_after(retry_after),
             },
         }
     }
@@ -347,6 +352,8 @@ pub struct Fault<'a> {
     message: &'a str,
     /// The same request may succeed later.
     pub retry: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    retry_after_ms: Option<u64>,
 }
 
 impl<'a> Fault<'a> {
@@ -356,13 +363,26 @@ impl<'a> Fault<'a> {
             code: code.as_str(),
             message,
             retry: code.retry(),
+            retry_after_ms: None,
         }
     }
+
+    /// Adds the time after which to repeat the request, if there is one.
+    #[must_use]
+    pub fn with_retry_after(mut self, wait: Option<Duration>) -> Self {
+        self.retry_after_ms = wait.map(millis_rounded_up);
+        self
+    }
+}
+
+/// Returns a waiting time in milliseconds. It is rounded up, because a client that comes too early is refused again.
+pub(crate) fn millis_rounded_up(wait: Duration) -> u64 {
+    u64::try_from(wait.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 impl<'a> From<&'a Refusal> for Fault<'a> {
     fn from(refusal: &'a Refusal) -> Self {
-        Self::new(refusal.code, &refusal.message)
+        Self::new(refusal.code, &refusal.message).with_retry_after(refusal.retry_after)
     }
 }
 

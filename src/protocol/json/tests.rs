@@ -1,4 +1,5 @@
 use std::borrow::Cow;
+use std::time::Duration;
 
 use proptest::prelude::*;
 use serde_json::Value;
@@ -973,6 +974,31 @@ fn events_have_the_documented_order() {
             r#"{"type":"error","code":"not_allowed","message":"no","retry":false,"presence":{"user":"bob"}}"#,
         ),
     ]);
+}
+
+#[test]
+fn a_refusal_with_a_waiting_time_has_it_in_milliseconds_rounded_up() {
+    let wait = Duration::from_micros(249_001);
+    let refusal = Refusal::new(ErrorCode::RateLimited, "busy").with_retry_after(wait);
+    let fields = r#""code":"rate_limited","message":"busy","retry":true,"retry_after_ms":250"#;
+    let receipt =
+        format!(r#"{{"type":"receipt","id":"m","status":"failed","error":{{{fields}}}}}"#);
+    let of_request = Reply::Failed {
+        id: "m".into(),
+        refusal: refusal.clone(),
+    };
+    let of_message = Reply::Receipts {
+        ids: ["m".into()].into(),
+        receipt: refusal.clone().into(),
+    };
+    for reply in [of_request, of_message] {
+        assert_eq!(encode(&reply.into()), frame::text(receipt.as_bytes()));
+    }
+    let error = format!(r#"{{"type":"error",{fields}}}"#);
+    assert_eq!(
+        encode(&Event::Error(refusal).into()),
+        frame::text(error.as_bytes())
+    );
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn check_item(item: Result<order::Item<'_>, order::Refused>) {
 
 fn check_fault(fault: &Fault) {
     assert!((400..500).contains(&fault.status));
-    let answer = reply::error(fault.code, &fault.message);
+    let answer = reply::error(fault);
     assert!(answer.len() < 1000, "the reply quotes too much");
     assert!(serde_json::from_slice::<serde_json::Value>(&answer).is_ok());
 }

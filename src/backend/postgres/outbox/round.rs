@@ -48,7 +48,7 @@ pub(super) enum Status {
 impl Status {
     /// Returns what a receipt means for its message.
     pub fn of(receipt: Receipt, qos: Qos) -> Self {
-        let Receipt::Failed { code, message } = receipt else {
+        let Receipt::Failed { code, message, .. } = receipt else {
             return Self::Sent;
         };
         match code {
