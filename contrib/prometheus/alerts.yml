@@ -234,6 +234,16 @@ groups:
           description: "Add nodes, or raise --max-connections if there is memory for more."
           runbook_url: docs/operations.md#alert-ringpostoverconnectionlimit
 
+      - alert: RingpostOverloaded
+        expr: increase(ringpost_requests_shed_total[2m]) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} refuses requests: the cluster has more work than it can do"
+          description: "Add nodes or processors, or look for a slow disk. The node's log names the owner for which messages wait."
+          runbook_url: docs/operations.md#alert-ringpostoverloaded
+
       - alert: RingpostSlowReaders
         expr: rate(ringpost_slow_readers_total[5m]) > 0.1
         for: 10m

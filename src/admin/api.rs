@@ -106,10 +106,7 @@ impl Admin {
                 set_retry_after(&mut response, receipt.retry_after());
                 response
             }
-            Order::Many(items) => {
-                let sent = items.into_iter().map(|item| self.send_one(item, trace));
-                json(200, reply::receipts(&join_all(sent).await))
-            }
+            Order::Many(items) => json(200, reply::receipts(&self.send_all(items, trace).await)),
         })
     }
 
@@ -139,8 +136,35 @@ impl Admin {
         Ok(nodes.iter().map(ToString::to_string).collect())
     }
 
+    /// Like [`Self::send_all`], for one message.
+    pub(super) async fn send_one(
+        &self,
+        item: Result<Item<'_>, Refused>,
+        trace: Option<TraceContext>,
+    ) -> Outcome {
+        self.send_all(vec![item], trace).await.swap_remove(0)
+    }
+
+    /// Sends the messages of a call that are not refused already, or under overload none. Returns the outcome of each.
+    pub(super) async fn send_all(
+        &self,
+        items: Vec<Result<Item<'_>, Refused>>,
+        trace: Option<TraceContext>,
+    ) -> Vec<Outcome> {
+        let valid = items.iter().flatten().map(|item| (&item.from, &item.send));
+        let overload = self.service.admit(valid).err();
+        let sent = items.into_iter().map(|item| match (item, &overload) {
+            (Ok(item), Some(refusal)) => {
+                let refused = (Some(item.send.id.into_owned()), refusal.clone().into());
+                self.begin_send(Err(refused), trace)
+            }
+            (item, _) => self.begin_send(item, trace),
+        });
+        join_all(sent).await
+    }
+
     /// Sends a message at once, unless it is already refused. The future waits for the receipt.
-    pub(super) fn send_one(
+    fn begin_send(
         &self,
         item: Result<Item<'_>, Refused>,
         trace: Option<TraceContext>,

@@ -7,7 +7,6 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
 use tonic::codegen::BoxFuture;
@@ -140,8 +139,7 @@ impl Api for ApiService {
             }
         }
         check_count(items.len())?;
-        let sent = items.into_iter().map(|item| self.0.send_one(item, trace));
-        let sent = join_all(sent).await.into_iter();
+        let sent = self.0.send_all(items, trace).await.into_iter();
         let receipts = sent.map(receipt_to_wire).collect();
         Ok(Response::new(SendBatchResponse { receipts }))
     }

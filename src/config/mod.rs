@@ -314,6 +314,12 @@ impl Config {
     /// Most [`Config::replicas`]. Every accepted message waits for all of them.
     pub const REPLICAS_MAX: u8 = 5;
 
+    /// Returns [`Config::threads`], or else half of the processors.
+    pub(crate) fn network_threads(&self) -> usize {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        self.threads.map_or((processors / 2).max(1), usize::from)
+    }
+
     /// The defaults: a cluster of one on the loopback ports 7001 (clients), 7101 (peers) and 7201 (admin).
     ///
     /// [`Config::insecure_users`] is off, so this alone does not pass [`Config::check`].
@@ -776,6 +782,12 @@ pub struct Limits {
     /// Stored sends of one client without a receipt; then it has to wait. Default: 1024
     #[arg(id = "max_pending_sends", value_name = "N", value_parser = number::<usize>, default_value_t = 1024)]
     pub pending_sends_max: usize,
+
+    /// While all messages wait for longer than this, those of the busiest senders are refused; 0s refuses nothing. Default: 200ms
+    ///
+    /// It should be several times the usual time to a receipt. Raise it if the nodes are far apart, or their disks are slow.
+    #[arg(value_name = "TIME", value_parser = parse_duration, default_value = "200ms")]
+    pub overload_delay: Duration,
 
     /// Requests to `/locate` a second, and in one burst; more get 429. Default: 10000
     #[arg(value_name = "N", value_parser = number::<u32>, default_value_t = 10_000)]

@@ -7,6 +7,7 @@ use hyper::{HeaderMap, Response};
 use super::admitted::Admitted;
 use super::response::{Body, preflight, rejected};
 use crate::id::Shown;
+use crate::router::Slot;
 use crate::util::lock::locked;
 use crate::websocket::handshake::{self, Rejection, origin, set_headers};
 
@@ -14,19 +15,38 @@ use crate::websocket::handshake::{self, Rejection, origin, set_headers};
 pub(super) const STARTING: &str =
     "this node has not found its cluster yet: try another, or again in a second";
 const STOPPING: &str = "this node is about to stop: try another";
+const OVERLOADED: &str = "this node has more logins than it can handle: try again later";
 /// Longest `Origin` in the log, in characters.
 const ORIGIN_CHARS_MAX: usize = 128;
 
 impl Admitted {
-    /// Refuses a new session while the node starts or stops.
+    /// Refuses a new session while the node starts or stops, or has too many logins.
     pub fn check_serving(&self) -> Result<(), Rejection> {
         let router = &self.server.router;
         let why_not = match (router.is_draining(), router.has_joined()) {
             (true, _) => STOPPING,
             (_, false) => STARTING,
+            _ if router.slots().is_overloaded() => {
+                router.counters().requests_shed.add();
+                OVERLOADED
+            }
             _ => return Ok(()),
         };
         Err(Rejection::new(503, why_not))
+    }
+
+    /// Waits until an authenticated client may get its session. Fails with the reason if it should try again, maybe elsewhere.
+    pub async fn take_slot(&self) -> Result<Slot, &'static str> {
+        let router = &self.server.router;
+        let Some(slot) = router.slots().take().await else {
+            router.counters().requests_shed.add();
+            return Err(OVERLOADED);
+        };
+        // A drain that has begun meanwhile would not find the session.
+        if router.is_draining() {
+            return Err(STOPPING);
+        }
+        Ok(slot)
     }
 
     /// Refuses a page of a foreign origin. Returns the origin of an allowed page.

@@ -25,7 +25,7 @@ use crate::error::{CloseCode, ErrorCode};
 use crate::handler::Connection;
 use crate::limits::work;
 use crate::protocol::{ClientProtocol, Decoded, Input, Outgoing, RawMessage};
-use crate::router::{Session, SessionConfig};
+use crate::router::{Session, SessionConfig, Slot};
 use crate::session::{BACKPRESSURE_BYTES, ClientSession, welcome_delay};
 use crate::websocket::frame::{Deflate, Deflated, Event, Violation};
 
@@ -40,6 +40,7 @@ pub(super) struct NewSession {
     pub protocol: Box<dyn ClientProtocol>,
     /// What operators see as the protocol.
     pub protocol_name: &'static str,
+    pub slot: Slot,
 }
 
 /// Opens a session and serves it until its connection ends. It gets a new task, because a task never shrinks below its
@@ -50,6 +51,7 @@ pub(super) fn spawn(
         config,
         mut protocol,
         protocol_name,
+        slot,
     }: NewSession,
     mut transport: impl Transport,
     deflate: Option<Deflate>,
@@ -61,7 +63,9 @@ pub(super) fn spawn(
         .get_or_init(|| client.take_info(protocol_name));
     tasks.spawn(async move {
         let server = &*client.server;
+        let mut slot = Some(slot);
         if let Some(delay) = welcome_delay(&server.sessions, &session) {
+            slot = None;
             Box::pin(sleep(delay)).await;
         }
         let stage = Stage::Waiting {
@@ -70,7 +74,7 @@ pub(super) fn spawn(
         let timer = pin!(sleep_until(Instant::now()));
         let mut driver = ConnectionDriver {
             client: &client,
-            session: ClientSession::new(&server.sessions, &session),
+            session: ClientSession::new(&server.sessions, &session, slot),
             unread: VecDeque::new(),
             has_client_closed: false,
             wire: Wire {
@@ -163,6 +167,7 @@ impl<T: Transport> ConnectionDriver<'_, T> {
     fn poll_step(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Step>> {
         let (wire, limits) = (&mut self.wire, &self.client.server.config.limits);
         let outbox = wire.session.outbox().poll_state(cx);
+        self.session.end_slot_if_done();
         match wire.stage {
             Stage::Waiting { .. } if !outbox.is_held => {
                 wire.stage = Stage::Open(Heartbeat::start(Instant::now(), limits));
@@ -178,8 +183,11 @@ impl<T: Transport> ConnectionDriver<'_, T> {
         if !wire.writer.postpones(cx, &outbox, has_handler) && wire.poll_write(cx)?.is_ready() {
             return Poll::Ready(Ok(Step::Closed));
         }
-        if self.may_read(outbox.bytes) && self.poll_read(cx)?.is_ready() {
-            return Poll::Ready(Ok(Step::Read));
+        if self.may_read(outbox.bytes) {
+            if self.poll_read(cx)?.is_ready() {
+                return Poll::Ready(Ok(Step::Read));
+            }
+            self.session.on_no_input();
         }
         let deadline = self.deadline();
         self.wire

@@ -24,7 +24,7 @@ use crate::protocol::query::Query;
 use crate::protocol::raw::RawProtocol;
 use crate::protocol::redirect::{self, RedirectMode};
 use crate::protocol::{ClientProtocol, Close, Event, Reason};
-use crate::router::{Recovery, SessionConfig};
+use crate::router::{Recovery, SessionConfig, Slot};
 use crate::util::hidden::Hidden;
 use crate::util::lock::locked;
 use crate::websocket::handshake::{self, Rejection, SUBPROTOCOL_JSON};
@@ -52,7 +52,7 @@ impl Endpoint for Native {
 
 /// The node that should serve a client.
 enum Place {
-    Here(SessionConfig),
+    Here(SessionConfig, Slot),
     /// The user's owner, with the URL for the client.
     Elsewhere {
         node: NodeId,
@@ -75,7 +75,7 @@ impl Admitted {
         let refuses_in_frames = mode == RedirectMode::Frame
             || mode == RedirectMode::Never && redirect::is_browser(&head.headers);
         let next = match place {
-            Ok(Place::Here(config)) => {
+            Ok(Place::Here(config, slot)) => {
                 let (protocol, protocol_name): (Box<dyn ClientProtocol>, _) = if config.is_raw {
                     (Box::new(RawProtocol), "raw")
                 } else {
@@ -85,6 +85,7 @@ impl Admitted {
                     config,
                     protocol,
                     protocol_name,
+                    slot,
                 })
             }
             Ok(Place::Elsewhere { url, .. }) if mode == RedirectMode::Frame => {
@@ -163,8 +164,11 @@ impl Admitted {
             let node = owner.id.clone();
             return Ok(Place::Elsewhere { node, url });
         }
+        // It would keep an old topology alive during the wait.
+        drop(topology);
         self.check_serving()?;
-        Ok(Place::Here(SessionConfig {
+        let slot = (self.take_slot().await).map_err(|why| Rejection::new(503, why))?;
+        let config = SessionConfig {
             principal,
             onward: Query::onward_later(raw_query).into_boxed_str(),
             resume: query.resume,
@@ -174,7 +178,8 @@ impl Admitted {
             may_move,
             room_positions: Vec::new(),
             recovery: Recovery::Partial,
-        }))
+        };
+        Ok(Place::Here(config, slot))
     }
 
     /// Authenticates the client by its request.

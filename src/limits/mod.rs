@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod anonymous;
+pub(crate) mod overload;
 pub(crate) mod rate;
 pub(crate) mod strangers;
 pub(crate) mod user_work;

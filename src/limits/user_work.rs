@@ -9,6 +9,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use super::overload::RecentWork;
 use super::rate::{Rate, Used};
 use super::work;
 use crate::id::UserId;
@@ -87,13 +88,21 @@ struct Spent {
     of_modest_rate: Used,
     /// What `of_rate` will be when all booked work is done.
     booked: Used,
+    recent: RecentWork,
     member_listeners: usize,
 }
 
 impl UserBudget {
     /// Charges work. Returns the time until the user is within the limit again, as [`Rate::charge`] does.
     pub fn charge(&self, rate: &Rate, cost: u32, now: Duration) -> Duration {
-        rate.charge(&mut locked(&self.0).of_rate, cost, now)
+        let spent = &mut *locked(&self.0);
+        spent.recent.add(cost, now);
+        rate.charge(&mut spent.of_rate, cost, now)
+    }
+
+    /// Returns the work that was charged in the last seconds; see [`RecentWork`].
+    pub fn recent_work(&self, now: Duration) -> f64 {
+        locked(&self.0).recent.add(0, now)
     }
 
     /// Books large work. Returns the time until its turn, which is after the user's debt and all that was booked before. The

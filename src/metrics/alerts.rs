@@ -289,6 +289,9 @@ rules! {
     RingpostOverConnectionLimit: critical after 5 min of Increased("ringpost_connections_over_limit_total", 2),
         "this node refuses clients: it has --max-connections already",
         "Add nodes, or raise --max-connections if there is memory for more.";
+    RingpostOverloaded: warning after 5 min of Increased("ringpost_requests_shed_total", 2),
+        "this node refuses requests: the cluster has more work than it can do",
+        "Add nodes or processors, or look for a slow disk. The node's log names the owner for which messages wait.";
     RingpostSlowReaders: warning after 10 min of Other(slow_readers),
         "this node closes sessions that read too slowly",
         "Clients, or their networks, are too slow for what they get.";

@@ -202,6 +202,8 @@ counters! {
     access_expired,
     /// Messages refused because their session had sent too many in a short time.
     rate_limited,
+    /// Messages, logins, lists and pages refused because of overload.
+    requests_shed,
     /// Sessions closed because they kept sending too many messages.
     sessions_over_rate,
     /// Sessions closed because their token expired.

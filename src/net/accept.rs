@@ -11,6 +11,9 @@ use crate::runtime::log_throttle::LogThrottle;
 
 /// Delay after a failed `accept`. The usual cause is a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(50);
+/// Connections that are accepted before all other tasks get to run. The kernel keeps the others, so that the handshakes of a
+/// crowd do not hold up messages.
+const AT_ONCE: u32 = 16;
 
 pub(crate) async fn accept_all(
     listener: TcpListener,
@@ -19,6 +22,7 @@ pub(crate) async fn accept_all(
     mut take: impl FnMut(TcpStream, SocketAddr),
 ) {
     let mut failures = LogThrottle::default();
+    let mut count = 0;
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         match accepted {
             Ok((stream, remote)) => {
@@ -27,6 +31,10 @@ pub(crate) async fn accept_all(
                     tracing::debug!(%remote, %error, "cannot set TCP_NODELAY");
                 }
                 take(stream, remote);
+                count = (count + 1) % AT_ONCE;
+                if count == 0 {
+                    tokio::task::yield_now().await;
+                }
             }
             Err(error) => {
                 counters.accept_errors.add();

@@ -167,7 +167,7 @@ impl Node {
         let trust = prepared.trust;
         let halt = CancellationToken::new();
         let [network, control, gossip, map_thread] =
-            Threads::start(config.threads, &halt).map_err(StartError::Threads)?;
+            Threads::start(config.network_threads(), &halt).map_err(StartError::Threads)?;
         let sessions = match program {
             None => network.handle.clone(),
             Some(_) => runtime::Handle::current(),
@@ -251,6 +251,8 @@ impl Node {
         // On the runtime of the sessions, which write meanwhile, so that nothing piles up.
         let _inside = sessions.enter();
         let tasks = &node.tasks;
+        let probed = Arc::clone(&router);
+        tasks.spawn_essential("probe", async move { probed.keep_probing().await });
         tasks.spawn_essential("fan-out", async move { router.keep_fanning_out().await });
         tasks.spawn_essential("client listener", Arc::new(server).run(clients));
         tracing::info!(node = %node.ready.id, url = node.ready.url, peer = node.ready.peer,

@@ -22,11 +22,10 @@ pub(super) struct Threads {
 }
 
 impl Threads {
-    /// Starts the network threads, by default for half of the processors, the control threads, the one for gossip,
+    /// Starts the network threads, the control threads, the one for gossip,
     /// and the one for the partition map. All of them end with `halt`.
-    pub fn start(network: Option<u16>, halt: &CancellationToken) -> io::Result<[Self; 4]> {
+    pub fn start(network: usize, halt: &CancellationToken) -> io::Result<[Self; 4]> {
         let processors = thread::available_parallelism().map_or(1, usize::from);
-        let network = network.map_or((processors / 2).max(1), usize::from);
         let network = Self::named("ringpost-net", network, halt)?;
         let control = Self::named("ringpost-ctl", processors, halt)?;
         let gossip = Self::named("ringpost-gossip", 1, halt)?;

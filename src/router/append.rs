@@ -4,7 +4,7 @@
 
 use super::state::Router;
 use super::state::origin::{Origin, Waiter};
-use super::state::senders::Sender;
+use super::state::senders::{QueuedSender, Sender};
 use super::state::shard::Shard;
 use crate::error::Outcome;
 use crate::link::{Answer, Append, Item, Request, Source, Ticket};
@@ -21,7 +21,7 @@ impl Router {
         append: Append,
         ticket: Ticket,
     ) {
-        let is_stale = |sender: &Sender| match sender {
+        let is_stale = |sender: &QueuedSender| match &sender.who {
             Sender::Backend(pending) => pending.read_at.is_some_and(|at| self.is_stale(at)),
             Sender::Session(_) => false,
         };
@@ -105,10 +105,10 @@ impl Router {
     ) {
         let (to, _) = &ticket.send_queue;
         // Messages that were sent together and have the same outcome get their receipts together.
-        let (mut alike, mut last) = (Vec::<Item<Sender>>::new(), outcome);
+        let (mut alike, mut last) = (Vec::<Item<QueuedSender>>::new(), outcome);
         (shard.send_queues).outcome(ctx.now, ticket, (outcome, answer), |mut item, outcome| {
             if let Some(position) = ticket.position_of(&item, answer)
-                && let Sender::Backend(pending) = &mut item.sender
+                && let Sender::Backend(pending) = &mut item.sender.who
             {
                 pending.position = Some(position);
             }

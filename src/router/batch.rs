@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::session::Session;
 use super::state::Router;
-use super::state::senders::{Sender, TransientSender};
+use super::state::senders::{QueuedSender, Sender, TransientSender};
 use crate::id::{StreamKey, UserId};
 use crate::inspect::ActivityKind;
 use crate::link::{Contents, Envelope, Source};
@@ -140,6 +140,7 @@ impl Router {
     fn route_batch(&self, session: &Arc<Session>, batch: TransientBatch) {
         let mut messages = batch.messages;
         self.count_received(messages.count(), messages.body_bytes());
+        (self.door).note_transient(usize::try_from(messages.count()).unwrap_or(usize::MAX));
         messages.shrink_to_fit();
         (self.observer).show_each(ActivityKind::Sent, &session.observed(), messages.messages());
         let sender = batch.taken.map(|taken| TransientSender::Session {
@@ -184,7 +185,12 @@ impl Router {
         condition: SendCondition,
         trace: Option<TraceContext>,
     ) {
-        self.with_shard(&send_queue.0.clone(), |shard, ctx, _| {
+        self.with_shard(&send_queue.0.clone(), |shard, ctx, topology| {
+            let backlog = self.door.backlog_of(topology, &send_queue.0);
+            let messages = messages.into_iter().map(|(who, message)| {
+                let in_backlog = Some(backlog.enter());
+                (QueuedSender { who, in_backlog }, message)
+            });
             let deadline = ctx.now + self.config.node.limits.request_timeout;
             (shard.send_queues).push(
                 send_queue,

@@ -120,7 +120,7 @@ impl Router {
     }
 
     /// Charges work to the session's user. Returns the time until the user is within the limit again.
-    pub(crate) fn charge_user(&self, session: &Session, cost: u32) -> Duration {
+    pub fn charge_user(&self, session: &Session, cost: u32) -> Duration {
         self.user_work.charge(session, cost)
     }
 

@@ -25,6 +25,7 @@
 //! | `append`, `deliver` | stored messages: to the owner, and from there to the readers |
 //! | `transient`, `fan_out` | transient messages; any message to the listeners of a room |
 //! | `receipts`, `events`, `stats` | outcomes for senders, webhooks and operators |
+//! | `overload` | which messages are refused under overload; the slots of logins, lists and pages |
 //! | `anonymous` | the limits of anonymous clients |
 //! | `standstill` | whether a call of a backend has waited while this node stood still |
 //! | `state/` | [`Router`] and its parts |
@@ -58,6 +59,7 @@ mod memberships;
 mod observer;
 mod orders;
 mod outbox;
+mod overload;
 mod pages;
 mod peers;
 mod positions;
@@ -99,6 +101,7 @@ pub use self::state::journal::JournalHandle;
 pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::{BackendReceipt, PendingReceipt};
+pub(crate) use self::state::slots::Slot;
 pub(crate) use self::state::standstill::{BEAT, DELAY_MAX};
 pub use self::state::topology::Topology;
 pub use self::tick::TICK;

@@ -6,7 +6,7 @@ use super::anonymous::check_exists;
 use super::batch::{Batches, random_id};
 use super::session::Session;
 use super::state::Router;
-use super::state::senders::{PendingReceipt, Sender};
+use super::state::senders::{PendingReceipt, QueuedSender, Sender};
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{StreamKey, UserId};
 use crate::inspect::Observation;
@@ -86,7 +86,7 @@ impl Router {
             || Source::Backends(from.clone()),
             |it| Source::Session(it.id()),
         );
-        let (queue, sender) = ((to.clone(), source), session.cloned().map(Sender::Session));
+        let (queue, sender) = ((to.clone(), source), session.map(QueuedSender::of_failed));
         let message = self.stored_message(from, send, send.meta.view());
         self.with_shard(to, |shard, ctx, _| {
             let outcome = Outcome::RateLimited;

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use super::session::Session;
 use super::state::Router;
-use super::state::senders::{Sender, TransientSender};
+use super::state::senders::{QueuedSender, Sender, TransientSender};
 use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{Shown, StreamKey};
 use crate::inspect::Observation;
@@ -20,7 +20,7 @@ impl Router {
     pub(super) fn send_receipts(
         &self,
         to: &StreamKey,
-        items: Vec<Item<Sender>>,
+        items: Vec<Item<QueuedSender>>,
         outcome: Outcome,
         answer: &Answer,
         deliveries: &Histogram,
@@ -34,6 +34,9 @@ impl Router {
         self.timings.receipts[1].record_many(took, count);
         let (code, mut is_refused) = (self.error_of(outcome, count), false);
         let receipt = if let (None, &Answer::Appended { copies, .. }) = (code, answer) {
+            if let Some(in_backlog) = &first.sender.in_backlog {
+                in_backlog.backlog().record(items.len(), took);
+            }
             let duplicate = outcome == Outcome::Repeated;
             if duplicate {
                 self.counters.repeats.add_many(count);
@@ -56,7 +59,7 @@ impl Router {
             }
             Refusal::new(code, why(outcome, code)).into()
         };
-        let session = match &first.sender {
+        let session = match &first.sender.who {
             Sender::Session(session) => Some(Arc::clone(session)),
             Sender::Backend(_) => None,
         };
@@ -75,7 +78,7 @@ impl Router {
             sender, message, ..
         } in items
         {
-            match sender {
+            match sender.who {
                 Sender::Session(session) => {
                     if is_refused {
                         session.free(message.id());

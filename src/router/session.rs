@@ -65,6 +65,8 @@ pub struct Session {
     pending: AtomicUsize,
     /// Bytes of their bodies.
     pending_bytes: AtomicUsize,
+    /// Number of the pages among them.
+    pending_pages: AtomicU32,
     /// Number of the failed appends and opening sends that the send queues of all shards remember for this session.
     failed_parts: AtomicU32,
     /// Hashes of the id and the recipient of recent `qos` 1 sends.
@@ -223,6 +225,7 @@ impl Session {
             is_inbox_next: AtomicBool::new(false),
             pending: AtomicUsize::new(0),
             pending_bytes: AtomicUsize::new(0),
+            pending_pages: AtomicU32::new(0),
             failed_parts: AtomicU32::new(0),
             recent: Mutex::default(),
             recheck: AtomicBool::new(false),
@@ -390,10 +393,17 @@ impl Session {
 
     /// Counts a page of messages or members that the session waits for.
     pub(super) fn await_page(&self) {
+        self.pending_pages.fetch_add(1, Ordering::Relaxed);
         self.add_pending(PAGE_BYTES);
     }
 
+    /// Returns whether the session waits for a page or a list.
+    pub(crate) fn awaits_page(&self) -> bool {
+        self.pending_pages.load(Ordering::Relaxed) > 0
+    }
+
     pub(super) fn end_page(&self) {
+        self.pending_pages.fetch_sub(1, Ordering::Relaxed);
         self.take_pending(PAGE_BYTES);
         // The client may get nothing, but may be read again.
         self.outbox.wake();

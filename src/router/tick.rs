@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::readers::owner_of;
 use super::state::Router;
-use super::state::senders::Sender;
+use super::state::senders::{QueuedSender, Sender};
 use crate::id::{NodeId, StreamKey};
 use crate::link::Answer;
 
@@ -34,6 +34,9 @@ impl Router {
             self.update_shards(true);
         }
         self.update_shards(false);
+        self.door
+            .adjust(&self.topology.load(), self.clock.since_start());
+        self.slots.expire(self.clock.since_start());
         self.tick_transfers();
         self.tick_catch_ups();
         self.tick_members(now);
@@ -95,7 +98,7 @@ impl Router {
                 self.deliver_stored(shard, ctx, &key);
             }
             // A backend may not repeat its message, so the message is always sent.
-            let is_gone = |it: &Sender| matches!(it, Sender::Session(it) if it.is_gone());
+            let is_gone = |sender: &QueuedSender| matches!(&sender.who, Sender::Session(session) if session.is_gone());
             for (to, item, outcome) in shard.send_queues.tick(ctx.now, has_moved, is_gone) {
                 self.send_receipts(&to, vec![item], outcome, &Answer::None, &self.timings.local);
             }

@@ -9,9 +9,10 @@ use futures_util::future::{join_all, try_join_all};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use crate::config::millis;
-use crate::error::{ErrorCode, Outcome};
+use crate::error::{ErrorCode, Outcome, Refusal};
 use crate::id::{NodeId, RoomName, StreamKey, UserId};
 use crate::inspect::Observation;
+use crate::limits::overload;
 use crate::link::{Answer, Question, Remove, Request};
 use crate::protocol::api::sessions::{ListedRoom, NamePattern, NodeReport, SessionOrder};
 use crate::protocol::api::user::{IdempotencyKey, Removal, UserReport};
@@ -61,6 +62,34 @@ impl BackendService {
             capacity,
             paced,
         }
+    }
+
+    /// Decides whether the messages of one call, each with its sender, may be sent. Fails if there is overload.
+    pub fn admit<'a>(
+        &self,
+        messages: impl Iterator<Item = (&'a UserId, &'a SendRequest<'a>)> + Clone,
+    ) -> Result<(), Refusal> {
+        let router = &self.router;
+        if router.admits_call(messages.clone().map(|(_, send)| (send.to.key(), send))) {
+            return Ok(());
+        }
+        let refusal = overload::refusal();
+        for (from, send) in messages {
+            router.counters().requests_shed.add();
+            router.note_over_rate(from, None, send);
+            let seen = Observation::default().with_send(from, send);
+            (router.observer).refused(&seen, refusal.code, &refusal.message);
+        }
+        Err(refusal)
+    }
+
+    /// Like [`Self::admit`], for one message that goes to all of these streams.
+    pub fn admit_to_each(&self, send: &SendRequest<'_>, to: &[StreamKey]) -> Result<(), Refusal> {
+        if (self.router).admits_call(to.iter().map(|to| (Some(to), send))) {
+            return Ok(());
+        }
+        (self.router.counters().requests_shed).add_many(to.len() as u64);
+        Err(overload::refusal())
     }
 
     /// Sends a backend's message in the name of a user. If the node stops before the receipt, the outcome is unknown.

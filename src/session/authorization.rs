@@ -236,6 +236,8 @@ impl ClientSession<'_> {
         &mut self,
         answer: impl Future<Output = T>,
     ) -> Option<T> {
+        // A slow backend must not hold up the logins and lists of others.
+        self.slot = None;
         let (outbox, mut answer) = (self.session.outbox(), pin!(answer));
         let answer = poll_fn(|cx| {
             let is_closing = outbox.poll_state(cx).is_closing;

@@ -1,7 +1,7 @@
 //! One client: its requests, its rights and its limits, for all protocols and without a socket.
 //!
 //! The connection in `frontend` decodes a request and gives it to [`ClientSession::handle`]. The session counts it
-//! (`throttle`), checks the rights (`authorization`), shows a message to the backend if a rule says so (`moderation`),
+//! (`throttle`), refuses it or lets it wait under overload (`overload`), checks the rights (`authorization`), shows a message to the backend if a rule says so (`moderation`),
 //! asks the program's handler if there is one (`hooks`), and has the router carry it out (`requests`). Answers and messages return through the outbox of [`crate::router::Session`], which
 //! is the router's handle of the same client.
 //!
@@ -11,6 +11,7 @@ mod authorization;
 mod context;
 mod hooks;
 mod moderation;
+mod overload;
 mod relay;
 mod requests;
 mod rights;

@@ -46,6 +46,7 @@ impl ClientSession<'_> {
             self.router().ack(self.session, position);
         }
         self.settle_work();
+        self.pause_after_shedding();
     }
 
     /// Handles one input, which took `bytes` bytes. If that may take time, returns a future that does it. The caller must
@@ -59,7 +60,7 @@ impl ClientSession<'_> {
             Input::Raw(message) if self.admit_raw(bytes) => {
                 return Some(self.pass_raw(message).boxed());
             }
-            // These are over the rate.
+            // These are over the rate, or refused because of overload.
             Input::Request(Request::Send(send)) if send.meta.kind.is_part_of_text() => {
                 self.flush();
                 (self.router()).note_over_rate(self.session.user(), Some(self.session), &send);
@@ -79,7 +80,7 @@ impl ClientSession<'_> {
         None
     }
 
-    fn carry_out<'s>(&'s mut self, request: Request<'s>) -> Option<Waiting<'s>> {
+    pub(super) fn carry_out<'s>(&'s mut self, request: Request<'s>) -> Option<Waiting<'s>> {
         let is_join = matches!(request, Request::Join(_) | Request::JoinWithToken { .. });
         if !self.joins.is_empty() && !is_join {
             return Some(self.carry_out_after_joins(request));
@@ -87,6 +88,9 @@ impl ClientSession<'_> {
         if !matches!(request, Request::Send(_)) {
             // Requests are carried out in order.
             self.flush();
+        }
+        if self.lacks_slot(&request) {
+            return Some(self.carry_out_in_slot(request));
         }
         let waiting = match request {
             Request::Send(send) => return self.send(send),

@@ -11,6 +11,7 @@ use tracing::Span;
 
 use super::context::SessionContext;
 use super::hooks::Hooks;
+use super::overload::AwaitedRepeat;
 use super::rights::TOKEN_CHECK_MAX;
 use crate::auth::access::{Basis, Lease};
 use crate::config::millis;
@@ -19,7 +20,7 @@ use crate::id::Shown;
 use crate::limits::rate::Used;
 use crate::limits::work::{self, Work};
 use crate::protocol::{Event, Join, JoinRoom};
-use crate::router::{Batches, Router, Session};
+use crate::router::{Batches, Router, Session, Slot};
 use crate::store::Position;
 use crate::util::span;
 
@@ -72,6 +73,8 @@ pub(crate) struct ClientSession<'a> {
     pub(super) ack: Option<Position>,
     /// When to see whether the client needs a warning about its token; `None` if it does not.
     pub(super) warn_at: Option<Instant>,
+    /// Held while the login, or lists and pages, are under way.
+    pub(super) slot: Option<Slot>,
     pub(super) usage: Usage,
 }
 
@@ -90,11 +93,15 @@ pub(super) struct Usage {
     pub lacks_answers: bool,
     /// Nothing is read before this time, because the session has caused more work than it may.
     pub read_at: Option<Instant>,
+    /// A message of this read was refused because of overload.
+    pub has_shed: bool,
+    /// Boxed, because an idle session must stay small.
+    pub awaited_repeat: Option<Box<AwaitedRepeat>>,
 }
 
 impl<'a> ClientSession<'a> {
-    /// Begins to serve a session that the router has opened.
-    pub fn new(context: &'a SessionContext, session: &'a Arc<Session>) -> Self {
+    /// Begins to serve a session that the router has opened, in the slot of its login.
+    pub fn new(context: &'a SessionContext, session: &'a Arc<Session>, slot: Option<Slot>) -> Self {
         Self {
             context,
             session,
@@ -103,6 +110,7 @@ impl<'a> ClientSession<'a> {
             joins: Vec::new(),
             ack: None,
             warn_at: None,
+            slot,
             usage: Usage::default(),
         }
     }
@@ -126,6 +134,7 @@ impl<'a> ClientSession<'a> {
     /// Closes the session for all others, and then tells the handler, which may take long.
     pub async fn close(&mut self) {
         let (router, outbox) = (self.router(), self.session.outbox());
+        self.slot = None;
         self.charge_user();
         let code = outbox.close_code();
         if code == Some(CloseCode::TooSlow.number()) {
@@ -156,11 +165,16 @@ impl<'a> ClientSession<'a> {
 
     /// Returns when the session wants [`Self::on_deadline`] to be called, or may be read again.
     pub fn deadline(&self) -> Option<Instant> {
-        self.warn_at.into_iter().chain(self.usage.read_at).min()
+        let repeat_by = (self.usage.awaited_repeat.as_deref()).and_then(AwaitedRepeat::deadline);
+        let times = [self.warn_at, self.usage.read_at, repeat_by];
+        times.into_iter().flatten().min()
     }
 
-    /// Warns the client once before its token expires.
+    /// Stops waiting for the repeat of a refused message, and warns the client once before its token expires.
     pub fn on_deadline(&mut self, now: Instant) {
+        if let Some(awaited) = &mut self.usage.awaited_repeat {
+            awaited.on_deadline(now);
+        }
         let is_due = self.warn_at.take_if(|at| now >= *at).is_some();
         let Some(expires_at) = is_due.then(|| self.session.renews_at()).flatten() else {
             return;
@@ -197,6 +211,7 @@ impl<'a> ClientSession<'a> {
 
     /// Waits for a call of the handler. Returns `None` if the call has panicked, which closes the session.
     pub(super) async fn call<T>(&mut self, call: BoxFuture<'_, T>) -> Option<T> {
+        self.slot = None;
         let answer = AssertUnwindSafe(call).catch_unwind().await;
         self.after_wait();
         if answer.is_err() {

@@ -119,6 +119,9 @@ impl ClientSession<'_> {
                 return false;
             }
         }
+        if matches!(request, Request::Send(send) if self.shed(send)) {
+            return false;
+        }
         self.usage.work.owe(work::of_request(request));
         self.usage.work.step(work::of_signature(request));
         if self.context.config.postgres.archive {

@@ -13,6 +13,7 @@ use ringpost::store::Position;
 use super::conversations::Ask;
 use super::gossip::machine_of;
 use super::ledger::{Sent, Target};
+use super::overload;
 use super::rooms::{Membership, Place};
 use super::scenario::{MS, SECOND};
 use super::world::{Event, Pid, World};
@@ -164,7 +165,12 @@ impl World {
 
     /// Lets a client do its next action.
     pub fn wake(&mut self, client: usize) {
-        let rhythm = self.clients[client].rhythm;
+        let floods = self.floods(client);
+        let rhythm = if floods {
+            overload::RHYTHM
+        } else {
+            self.clients[client].rhythm
+        };
         let next = self.rng.random_range(rhythm / 4..rhythm * 2);
         self.after(next, Event::Wake(client));
         let Some(id) = self.clients[client].connection else {
@@ -179,6 +185,9 @@ impl World {
                 self.cut(client);
             }
             return;
+        }
+        if floods {
+            return self.send_burst(client, id);
         }
         self.note_acks(client);
         if !self.calm && self.rng.random_bool(0.02) {

@@ -85,6 +85,10 @@ impl World {
                     self.drain(pid, restart);
                 }
             }
+            Fault::Flood { time } => {
+                self.trace.say(format_args!("== {fault}"));
+                self.flood_until = self.now + time;
+            }
             Fault::Late { machine, by, time } => {
                 self.trace.say(format_args!("== {fault}"));
                 self.late.push((machine, by));

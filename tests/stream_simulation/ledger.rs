@@ -64,6 +64,8 @@ impl Sent {
 pub struct Ledger {
     pub messages: Vec<Sent>,
     by_id: BTreeMap<String, usize>,
+    /// Number of receipts with the code `unknown`.
+    pub unknown_outcomes: usize,
     /// The first violation.
     pub wrong: Option<String>,
 }

@@ -26,6 +26,7 @@ mod narrow;
 mod network;
 mod node;
 mod order;
+mod overload;
 mod reader;
 mod removals;
 mod rooms;

@@ -89,7 +89,8 @@ impl World {
     fn arrival(&mut self, stream: usize, back: bool, bytes: usize) -> u64 {
         let (from, to) = self.way(stream, back);
         let latency = self.latency(from, to);
-        let at = self.intakes[to].pass(self.now, bytes, self.scenario.bandwidth) + latency;
+        let bandwidth = self.bandwidth();
+        let at = self.intakes[to].pass(self.now, bytes, bandwidth) + latency;
         let stream = &mut self.streams[stream];
         let pipe = if back {
             &mut stream.replies

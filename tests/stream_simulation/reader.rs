@@ -259,8 +259,9 @@ impl World {
         if self.ledger.messages[number].accepted {
             return;
         }
+        self.ledger.unknown_outcomes += usize::from(code == "unknown");
         match code {
-            "inbox_full" | "unreachable" => {
+            "inbox_full" | "unreachable" | "rate_limited" => {
                 self.ledger.is_refused(number, code);
                 if last {
                     self.clients[client].pending.retain(|sent| *sent != number);

@@ -70,6 +70,8 @@ pub enum Fault {
     },
     /// A node gets membership news later for a while.
     Late { machine: usize, by: u64, time: u64 },
+    /// Most clients send more than the nodes can store, for a while.
+    Flood { time: u64 },
 }
 
 impl fmt::Display for Fault {
@@ -121,6 +123,7 @@ impl fmt::Display for Fault {
                     write!(f, ", and starts again {} ms later", after / MS)
                 })
             }
+            Self::Flood { time } => write!(f, "clients flood the nodes for {} ms", time / MS),
             Self::Late { machine, by, time } => write!(
                 f,
                 "m{machine} gets news {} ms later, for {} ms",
@@ -147,6 +150,7 @@ impl Fault {
             | Self::FalseDown { .. }
             | Self::Start { .. }
             | Self::Drain { .. }
+            | Self::Flood { .. }
             | Self::Late { .. } => None,
         }
     }
@@ -357,6 +361,12 @@ impl Scenario {
         scenario.vary_storage(rng);
         if workload == Workload::Conversations {
             scenario.converse(rng);
+        } else if !scenario.has_large_bodies() && rng.random_bool(0.15) {
+            let (at, time) = (rng.random_range(3..8), rng.random_range(3..6));
+            let flood = Fault::Flood {
+                time: time * SECOND,
+            };
+            scenario.faults.push((at * SECOND, flood));
         }
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario.faults.retain(|(at, _)| *at < end);

@@ -20,6 +20,9 @@ use super::rooms::room_name;
 use super::scenario::MS;
 use super::world::{Event, Pid, World};
 
+/// What a session charges its user for a message.
+const MESSAGE_WORK: u32 = 64;
+
 pub fn user_id(user: usize) -> UserId {
     UserId::new(&format!("u{user}")).expect("a valid name")
 }
@@ -96,7 +99,12 @@ impl World {
             if let Some(session) = &self.connections[id].session
                 && !session.outbox().is_closing()
             {
-                router.enqueue(session, &send, &mut batches);
+                router.charge_user(session, MESSAGE_WORK);
+                if router.is_overloaded_for(session, &send) {
+                    router.shed(session, &send);
+                } else {
+                    router.enqueue(session, &send, &mut batches);
+                }
             }
             next = self.next_send(id);
         }

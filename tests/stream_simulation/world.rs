@@ -124,6 +124,8 @@ pub struct World {
     pub slow: Vec<((usize, usize), u64)>,
     /// Machines that get membership news later, with the delay.
     pub late: Vec<(usize, u64)>,
+    /// The end of the last flood.
+    pub flood_until: u64,
     pub streams: Vec<Stream>,
     /// One for each machine.
     pub intakes: Vec<Intake>,
@@ -171,6 +173,7 @@ impl World {
             blocked: BTreeSet::new(),
             slow: Vec::new(),
             late: Vec::new(),
+            flood_until: 0,
             streams: Vec::new(),
             clients: Vec::new(),
             connections: Vec::new(),

@@ -294,6 +294,8 @@ pub fn embedded_configs(count: usize) -> Vec<Config> {
         (config.listen, config.peer_listen, config.admin_listen) = (any, *peer, any);
         config.insecure_users = true;
         config.repair_after = Some(Duration::ZERO);
+        // Tests send as fast as possible.
+        config.limits.overload_delay = Duration::ZERO;
         config.seeds = peers.iter().map(ToString::to_string).collect();
         config
     };

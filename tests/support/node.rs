@@ -90,6 +90,7 @@ impl Node {
         // Tests send as fast as possible. Flags override these variables.
         command.env("RINGPOST_MESSAGE_RATE", "1000000");
         command.env("RINGPOST_MESSAGE_BURST", "1000000");
+        command.env("RINGPOST_OVERLOAD_DELAY", "0s");
         // Most tests that kill a node wait for the new copies.
         command.env("RINGPOST_REPAIR_AFTER", "0s");
         command

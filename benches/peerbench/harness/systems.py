@@ -75,6 +75,7 @@ def start_ringpost(cluster, flags=()):
             "--clients-may-broadcast",
             "--message-rate=1000000",
             "--message-burst=1000000",
+            "--overload-delay=0s",
             *flags,
         )
 

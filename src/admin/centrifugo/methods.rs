@@ -121,6 +121,7 @@ impl<'a> Call<'a> {
     async fn publish(&self, it: &Publish<'_>) -> Outcome {
         let stream = self.stream(it.channel.as_deref())?;
         let message = it.message(self.admin.message_bytes_max)?;
+        (self.service).admit_to_each(&message, std::slice::from_ref(&stream))?;
         Ok(encoded(&self.send(stream, &message).await?))
     }
 
@@ -134,6 +135,10 @@ impl<'a> Call<'a> {
                 .because(format!("a broadcast may have {CHANNELS_MAX} channels")));
         }
         let message = &it.message(self.admin.message_bytes_max)?;
+        let streams = channels
+            .iter()
+            .flat_map(|channel| self.stream(Some(channel)));
+        (self.service).admit_to_each(message, &streams.collect::<Vec<_>>())?;
         let responses = stream::iter(0..channels.len()).map(|index| async move {
             self.send(self.stream(Some(&channels[index]))?, message)
                 .await

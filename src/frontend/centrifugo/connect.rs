@@ -93,11 +93,14 @@ impl Login for Opening {
                 version: &connect.version,
             },
         };
-        let authenticated = Unfinished::new(admitted)
-            .wait(held, admitted.authenticate(credentials))
-            .await;
+        let login = async {
+            let authenticated = admitted.authenticate(credentials).await?;
+            let slot = admitted.take_slot().await.map_err(AuthError::Unavailable)?;
+            Ok((authenticated, slot))
+        };
+        let authenticated = Unfinished::new(admitted).wait(held, login).await;
         let authenticated = authenticated.unwrap_or(Err(AuthError::Unavailable(EVICTED)));
-        let Authenticated { principal, data } =
+        let (Authenticated { principal, data }, slot) =
             authenticated.map_err(|error| self.refusal(id, &error))?;
         let resume = match inbox_position(&connect, &principal.user) {
             None => Resume::Unread,
@@ -139,6 +142,7 @@ impl Login for Opening {
             config,
             protocol,
             protocol_name: self.format.protocol_name(),
+            slot,
         })
     }
 

@@ -2,6 +2,7 @@
 
 pub(super) mod catch_ups;
 pub(super) mod conversations;
+pub(super) mod door;
 pub(super) mod fan_out_queue;
 pub(super) mod guests;
 pub(super) mod held;
@@ -24,6 +25,7 @@ pub(super) mod reports;
 pub(super) mod reservations;
 pub(super) mod senders;
 pub(super) mod shard;
+pub(super) mod slots;
 pub(super) mod standstill;
 pub(super) mod steps;
 pub(super) mod takeover;
@@ -39,6 +41,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use self::catch_ups::CatchUps;
 use self::conversations::ConversationWork;
+use self::door::Door;
 use self::fan_out_queue::FanOutQueue;
 use self::guests::GuestQueue;
 use self::held::HeldMessages;
@@ -53,6 +56,7 @@ use self::proposals::Proposals;
 use self::redirects::Redirects;
 use self::reports::ReplicationReports;
 use self::shard::{Locked, Shard};
+use self::slots::Slots;
 use self::standstill::Standstills;
 use self::takeover::Takeover;
 use self::topology::Topology;
@@ -121,6 +125,8 @@ pub struct Router {
     // Sessions
     pub(super) next_session: AtomicU64,
     pub(super) user_work: UserWork,
+    pub(super) door: Door,
+    pub(super) slots: Slots,
     pub(super) member_listeners: MemberListeners,
     /// No other lock is taken under this one.
     pub(super) anonymous: Mutex<AnonymousSessions>,
@@ -191,6 +197,9 @@ impl Router {
         let clock = NodeClock::start(clock);
         let node = &config.node;
         let counters = Arc::default();
+        // A client that waits for its handshake should get the refusal before it gives up.
+        let slot_wait_max =
+            (!node.limits.overload_delay.is_zero()).then_some(node.limits.handshake_timeout / 2);
         Self {
             observer: Observer::new(me.clone(), clock.clone(), Arc::clone(&counters)).into(),
             samples: Mutex::default(),
@@ -220,6 +229,8 @@ impl Router {
                 node.limits.connections_max,
             )),
             user_work: UserWork::new(node, clock.clone()),
+            door: Door::new(node.limits.overload_delay),
+            slots: Slots::new(node.network_threads(), slot_wait_max, clock.clone()),
             redirects: Redirects::new(node.redirect, config.ticket_key.clone(), clock.clone()),
             member_listeners: MemberListeners::default(),
             rights: OnceLock::new(),

@@ -12,6 +12,7 @@ use super::origin::Origin;
 use super::replies::unless_empty;
 use crate::auth::login::TicketKey;
 use crate::id::NodeId;
+use crate::limits::overload::MessageBacklog;
 use crate::link::{Link, PeerId, Request};
 use crate::metrics::counters::Counters;
 use crate::ring::view::Member;
@@ -24,6 +25,8 @@ pub struct PeerLink {
     /// Address at which the peer accepts links, as `host:port`.
     pub address: Arc<str>,
     link: Mutex<Link<Origin>>,
+    /// The stored messages of this node's senders for the partitions of the peer.
+    pub(in crate::router) backlog: Arc<MessageBacklog>,
     counters: Arc<Counters>,
     /// The task that sends the requests.
     sender: AtomicWaker,
@@ -50,6 +53,7 @@ impl PeerLink {
             member: member.into(),
             address: Arc::clone(&member.peer),
             link: Mutex::new(link),
+            backlog: Arc::default(),
             counters,
             sender: AtomicWaker::new(),
             broken: AtomicBool::new(false),

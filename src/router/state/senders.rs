@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::replies::ReplyTo;
 use crate::error::{ErrorCode, Outcome};
 use crate::id::StreamKey;
+use crate::limits::overload::InBacklog;
 use crate::link::SenderHandle;
 use crate::protocol::{Receipt, RequestIds, Shared, TransientMessages};
 use crate::router::session::Session;
@@ -21,16 +22,34 @@ pub enum Sender {
     Backend(Box<PendingReceipt>),
 }
 
-impl SenderHandle for Sender {
+/// What a send queue keeps with each message.
+#[derive(Debug)]
+pub struct QueuedSender {
+    pub who: Sender,
+    /// Counts the message until it has left the queue. `None` for a message that has failed, and is only remembered.
+    pub in_backlog: Option<InBacklog>,
+}
+
+impl QueuedSender {
+    /// Returns the sender of a message that is in no backlog.
+    pub fn of_failed(session: &Arc<Session>) -> Self {
+        Self {
+            who: Sender::Session(Arc::clone(session)),
+            in_backlog: None,
+        }
+    }
+}
+
+impl SenderHandle for QueuedSender {
     fn session(&self) -> Option<Self> {
-        match self {
-            Self::Session(session) => Some(Self::Session(Arc::clone(session))),
-            Self::Backend(_) => None,
+        match &self.who {
+            Sender::Session(session) => Some(Self::of_failed(session)),
+            Sender::Backend(_) => None,
         }
     }
 
     fn count_failed_parts(&self, before: usize, after: usize) {
-        if let Self::Session(session) = self {
+        if let Sender::Session(session) = &self.who {
             session.count_failed_parts(before, after);
         }
     }

@@ -7,7 +7,7 @@ use super::join::JoinTicket;
 use super::member_work::MemberStep;
 use super::origin::Waiter;
 use super::reservations::Reservations;
-use super::senders::{Sender, TransientSender};
+use super::senders::{QueuedSender, TransientSender};
 use crate::error::CloseCode;
 use crate::id::{Generation, NodeId, SessionId, StreamKey};
 use crate::limits::user_work::UserBudgets;
@@ -50,7 +50,7 @@ pub struct Shard {
     pub directory: Directory<Arc<Session>>,
     pub streams: PartitionSet<Waiter>,
     /// Messages from this node's sessions and backends to these keys, in order.
-    pub send_queues: SendQueues<Sender>,
+    pub send_queues: SendQueues<QueuedSender>,
     pub rooms: LocalRooms,
     /// Sessions in the rooms for which this node is a holder.
     pub rosters: Rosters,

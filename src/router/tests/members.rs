@@ -173,7 +173,7 @@ impl Chat {
         let text = request.to_string();
         let request = json::parse(&text, &context.request_limits()).unwrap();
         // Dropping it would close the session.
-        let mut client = ManuallyDrop::new(ClientSession::new(&context, session));
+        let mut client = ManuallyDrop::new(ClientSession::new(&context, session, None));
         client.begin_read();
         if let Some(rest) = client.handle(Input::Request(request), text.len()) {
             rest.now_or_never().unwrap();

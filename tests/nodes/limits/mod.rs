@@ -9,6 +9,7 @@ mod fairness;
 mod files;
 mod greedy;
 mod messages;
+mod overload;
 mod proxied;
 mod rates;
 mod slow;

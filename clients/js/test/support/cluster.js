@@ -8,7 +8,10 @@ import { binary } from "./platform.js";
 import { PATIENCE_MS, START_MS, until, within } from "./wait.js";
 
 /** Limits that do not slow down the tests. */
-const ROOMY = ["--message-rate", "1000000", "--message-burst", "1000000", "--max-inbox-messages", "100000"];
+const ROOMY = [
+  ...["--message-rate", "1000000", "--message-burst", "1000000"],
+  ...["--max-inbox-messages", "100000", "--overload-delay", "0s"],
+];
 
 /**
  * Returns free ports for the peer addresses, which all nodes must know in advance. They are below the range from which

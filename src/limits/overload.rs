@@ -1,0 +1,206 @@
+//! Decides which messages a node refuses because it, or the owner of their stream, has more work than it can do.
+//!
+//! A [`MessageBacklog`] counts the messages that wait in one place. As in `CoDel` (RFC 8289), it is too long if even the quickest
+//! message of an interval has waited for longer than a target. So neither a burst nor the messages of a partition that fails over
+//! count as overload. The backlog then gets a limit: as many messages as it finishes within the target (Little's law). Senders
+//! meet that limit in the order of their [`RecentWork`], so a quiet user still finds room.
+
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use crate::error::{ErrorCode, Refusal};
+use crate::util::lock::locked;
+
+/// How long a refused client should wait. A full backlog is worked off in less than that.
+pub const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// Time between two adjustments of a limit. It is the period of a container's CPU quota, so that an interval does not lie
+/// within one of its pauses.
+const INTERVAL: Duration = Duration::from_millis(100);
+/// A limit grows by this part of itself in each interval in which a message was quick.
+const GROWTH_DIVISOR: usize = 8;
+/// A limit ends when it has grown to this multiple without a late interval, which takes two seconds.
+const GROWTH_MAX: usize = 10;
+/// Time in which a sender's past work loses 63 % of its weight.
+const MEMORY: Duration = Duration::from_secs(4);
+/// Number of recent requests that decide what a typical sender is.
+const TYPICAL_OF: f64 = 64.0;
+
+/// Returns the refusal of a request that was not begun because of overload.
+pub fn refusal() -> Refusal {
+    let message = "the cluster has more work than it can do; nothing was done: try again later";
+    Refusal::new(ErrorCode::RateLimited, message).with_retry_after(RETRY_AFTER)
+}
+
+/// When a backlog counts as too long.
+#[derive(Debug, Clone, Copy)]
+pub struct Tolerance {
+    /// The longest wait that is no overload.
+    pub target: Duration,
+    /// No limit is lower. Fewer messages wait for a slow disk or network, and not for each other.
+    pub limit_min: usize,
+}
+
+/// The messages that were admitted for one place and are not finished yet. Only [`Self::adjust`] takes a lock.
+#[derive(Debug)]
+pub struct MessageBacklog {
+    len: AtomicUsize,
+    /// `usize::MAX` unless there is overload.
+    limit: AtomicUsize,
+    /// Number of messages that were finished in this interval.
+    finished: AtomicUsize,
+    /// The shortest wait among them, in microseconds.
+    shortest_us: AtomicU64,
+    previous: Mutex<Intervals>,
+}
+
+/// What a backlog remembers of its earlier intervals.
+#[derive(Debug, Default)]
+struct Intervals {
+    last_ended: Duration,
+    was_late: bool,
+    len: usize,
+    /// Finished messages a second, as a moving average.
+    rate: f64,
+    /// The limit after the last late interval.
+    lowered_to: usize,
+}
+
+impl Default for MessageBacklog {
+    fn default() -> Self {
+        Self {
+            len: AtomicUsize::new(0),
+            limit: AtomicUsize::new(usize::MAX),
+            finished: AtomicUsize::new(0),
+            shortest_us: AtomicU64::new(u64::MAX),
+            previous: Mutex::default(),
+        }
+    }
+}
+
+#[expect(
+    clippy::cast_precision_loss,
+    clippy::cast_possible_truncation,
+    clippy::cast_sign_loss,
+    reason = "limits are estimates, and a conversion to an integer saturates"
+)]
+impl MessageBacklog {
+    /// Counts a message until the returned value is dropped.
+    pub fn enter(self: &Arc<Self>) -> InBacklog {
+        self.add(1);
+        InBacklog(Arc::clone(self))
+    }
+
+    /// Counts messages until [`Self::finish_all`]. Returns the new length.
+    pub fn add(&self, messages: usize) -> usize {
+        self.len.fetch_add(messages, Relaxed) + messages
+    }
+
+    /// Ends the wait of all messages that were [added](Self::add).
+    pub fn finish_all(&self, waited: Duration) {
+        self.record(self.len.swap(0, Relaxed), waited);
+    }
+
+    /// Records that messages were finished after this time. Those that fail do not show how fast the place works.
+    pub fn record(&self, messages: usize, waited: Duration) {
+        let waited_us = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
+        self.finished.fetch_add(messages, Relaxed);
+        self.shortest_us.fetch_min(waited_us, Relaxed);
+    }
+
+    /// Returns whether there is overload, so that messages may be refused.
+    pub fn is_limited(&self) -> bool {
+        self.limit.load(Relaxed) != usize::MAX
+    }
+
+    /// Returns whether there is room for a message of a sender with this [share](TypicalSender::share_of) of the limit.
+    pub fn has_room(&self, share: f64) -> bool {
+        (self.len.load(Relaxed) as f64) < self.limit.load(Relaxed) as f64 * share
+    }
+
+    /// Ends the present interval if its time is over, and sets the limit for the next one.
+    pub fn adjust(&self, tolerance: Tolerance, now: Duration) {
+        let previous = &mut *locked(&self.previous);
+        let elapsed = now.saturating_sub(previous.last_ended);
+        if elapsed < INTERVAL {
+            return;
+        }
+        let (finished, len) = (self.finished.swap(0, Relaxed), self.len.load(Relaxed));
+        let shortest = Duration::from_micros(self.shortest_us.swap(u64::MAX, Relaxed));
+        previous.rate = (previous.rate).midpoint(finished as f64 / elapsed.as_secs_f64());
+        previous.last_ended = now;
+        if finished == 0 && len >= tolerance.limit_min {
+            // The place stands still, as in a failover. That tells nothing about its capacity.
+            return;
+        }
+        let is_late = finished > 0 && shortest >= tolerance.target;
+        // After a burst or a failover all messages are late, too, but their backlog shrinks by itself.
+        let stays = previous.was_late && len >= previous.len.max(tolerance.limit_min);
+        let mut limit = self.limit.load(Relaxed);
+        if is_late && (stays || self.is_limited()) {
+            let within_target = (previous.rate * tolerance.target.as_secs_f64()) as usize;
+            limit = within_target.min(limit).max(tolerance.limit_min);
+            previous.lowered_to = limit;
+        } else if limit / GROWTH_MAX >= previous.lowered_to {
+            limit = usize::MAX;
+        } else {
+            limit += limit.div_ceil(GROWTH_DIVISOR);
+        }
+        self.limit.store(limit, Relaxed);
+        (previous.was_late, previous.len) = (is_late, len);
+    }
+}
+
+/// One message in a [`MessageBacklog`].
+#[derive(Debug)]
+pub struct InBacklog(Arc<MessageBacklog>);
+
+impl InBacklog {
+    pub fn backlog(&self) -> &MessageBacklog {
+        &self.0
+    }
+}
+
+impl Drop for InBacklog {
+    fn drop(&mut self) {
+        self.0.len.fetch_sub(1, Relaxed);
+    }
+}
+
+/// The work that a sender has asked for in the last seconds, refused or not, in the units of [`super::work`].
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RecentWork {
+    amount: f64,
+    at: Duration,
+}
+
+impl RecentWork {
+    /// Adds work, and returns the amount.
+    pub fn add(&mut self, cost: u32, now: Duration) -> f64 {
+        let age = now.saturating_sub(self.at).div_duration_f64(MEMORY);
+        self.amount = self.amount * (-age).exp() + f64::from(cost);
+        self.at = self.at.max(now);
+        self.amount
+    }
+}
+
+/// The geometric mean of the [`RecentWork`] behind the last requests. Those who send most have most of the requests, so it is
+/// near to theirs.
+#[derive(Debug, Default)]
+pub struct TypicalSender {
+    log2_of_work: Option<f64>,
+}
+
+impl TypicalSender {
+    /// Counts a request. Returns the multiple of a limit up to which its sender is admitted: 1 for a typical sender, 2 for one
+    /// with a quarter of its work, 3 with a sixteenth, and at most 4. One with twice the work gets only half.
+    pub fn share_of(&mut self, recent_work: f64) -> f64 {
+        let own = recent_work.max(1.0).log2();
+        let typical = self.log2_of_work.get_or_insert(own);
+        *typical += (own - *typical) / TYPICAL_OF;
+        (1.0 + (*typical - own) / 2.0).clamp(0.5, 4.0)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,120 @@
+//! A session under overload: its messages may be refused, and its lists and pages wait for a slot.
+//!
+//! A client sends many messages before it reads the first receipt. If one were refused and the next accepted, the repeat of the
+//! first would come second. So after a refusal all stored messages of the session are refused, until the client repeats the first.
+
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::state::ClientSession;
+use crate::limits::overload;
+use crate::protocol::{Qos, Request, RequestId, SendRequest};
+use crate::router::Slot;
+
+/// How long the node waits for a repeat. It is longer than a round trip, so that the client has seen the refusal by then.
+const REPEAT_TIME: Duration = Duration::from_secs(1);
+/// A session is not read for this time after a refusal. To refuse messages one by one would cost nearly as much as to accept them.
+const READ_PAUSE: Duration = Duration::from_millis(100);
+
+/// The first stored message of a session that was refused, and has not come again.
+#[derive(Debug)]
+pub(super) struct AwaitedRepeat {
+    id: RequestId,
+    /// `None` once that time is over. What the client has sent until then is still refused, however late it is read.
+    until: Option<Instant>,
+}
+
+impl AwaitedRepeat {
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.until
+    }
+
+    pub(super) fn on_deadline(&mut self, now: Instant) {
+        self.until.take_if(|until| now >= *until);
+    }
+}
+
+/// Returns whether a request causes so much work at other nodes that it needs a slot.
+fn needs_slot(request: &Request<'_>) -> bool {
+    matches!(
+        request,
+        Request::Rooms { .. }
+            | Request::History { .. }
+            | Request::Members { .. }
+            | Request::RoomPresence { .. }
+            | Request::Clients { .. }
+    )
+}
+
+impl ClientSession<'_> {
+    /// Refuses a message if there is overload. Returns true then.
+    pub(super) fn shed(&mut self, send: &SendRequest<'_>) -> bool {
+        let (router, is_stored) = (self.router(), send.qos == Qos::AtLeastOnce);
+        let awaited = &mut self.usage.awaited_repeat;
+        awaited.take_if(|awaited| *awaited.id == *send.id);
+        let would_overtake = is_stored && awaited.is_some();
+        if !would_overtake && !router.is_overloaded_for(self.session, send) {
+            return false;
+        }
+        if is_stored && !would_overtake {
+            let (id, until) = (RequestId::new(&send.id), Some(Instant::now() + REPEAT_TIME));
+            *awaited = Some(Box::new(AwaitedRepeat { id, until }));
+        }
+        // With pauses, the node would never get to the end of what a busy client has sent.
+        let catches_up =
+            would_overtake && (awaited.as_ref()).is_some_and(|first| first.until.is_none());
+        self.usage.has_shed |= !catches_up;
+        router.shed(self.session, send);
+        true
+    }
+
+    /// Pauses reading if a message of this read was refused.
+    pub(super) fn pause_after_shedding(&mut self) {
+        if std::mem::take(&mut self.usage.has_shed) {
+            self.usage.read_at = self.usage.read_at.max(Some(Instant::now() + READ_PAUSE));
+        }
+    }
+
+    /// Notes that all is read which the client has sent so far.
+    pub fn on_no_input(&mut self) {
+        (self.usage.awaited_repeat).take_if(|awaited| awaited.until.is_none());
+    }
+
+    /// Returns whether a request has to wait for a slot. It takes one if it needs one, and one is free.
+    pub(super) fn lacks_slot(&mut self, request: &Request<'_>) -> bool {
+        if !needs_slot(request) {
+            return false;
+        }
+        if self.slot.as_ref().is_none_or(Slot::has_ended) {
+            self.slot = self.router().slots().try_take();
+        }
+        self.slot.is_none()
+    }
+
+    /// Carries out a request when the session has a slot, or refuses it if that takes too long.
+    pub(super) fn carry_out_in_slot<'s>(&'s mut self, request: Request<'s>) -> BoxFuture<'s, ()> {
+        Box::pin(async move {
+            let router = self.router();
+            let Some(slot) = self.wait_for_backend(router.slots().take()).await else {
+                return;
+            };
+            self.slot = slot;
+            if self.slot.is_none() {
+                router.counters().requests_shed.add();
+                (self.session).fail(request.id().unwrap_or_default(), overload::refusal());
+            } else if !self.session.outbox().is_closing()
+                && let Some(waiting) = self.carry_out(request)
+            {
+                waiting.await;
+            }
+        })
+    }
+
+    /// Gives up the session's slot if it has its `welcome` and all its pages.
+    pub fn end_slot_if_done(&mut self) {
+        let session = self.session;
+        (self.slot).take_if(|_| !session.awaits_page() && !session.outbox().is_held());
+    }
+}

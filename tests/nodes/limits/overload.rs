@@ -1,0 +1,154 @@
+//! A node with more work than it can do refuses some of it at once, and says when to try again.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::Instant;
+
+use serde_json::{Value, json};
+
+use crate::support::stored::{RECEIPT, stored_text};
+use crate::support::{Client, Cluster, Node, PATIENCE, Signal, http, wait_until};
+
+/// Messages of a greedy sender without a receipt, for each of which it sends another.
+const WINDOW: usize = 900;
+const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
+
+/// Starts two nodes for which any wait is overload.
+fn impatient_cluster() -> Cluster {
+    let flags = ["--overload-delay", "1ms", "--max-inbox-messages", "1000000"];
+    Cluster::of(2, &flags)
+}
+
+fn session_at(node: &Node, user: &str) -> Client {
+    Client::welcomed(&format!("{}&redirect=never", node.url(user))).0
+}
+
+/// Keeps [`WINDOW`] messages to a user under way, until `is_enough` says so of a receipt. Returns the receipts of all, by their numbers.
+fn flood(client: &mut Client, to: &str, is_enough: impl Fn(&Value) -> bool) -> Vec<Value> {
+    let text = |number: usize| stored_text(to, &number.to_string(), "1");
+    client.send_texts(&(0..WINDOW).map(text).collect::<Vec<_>>());
+    let (mut receipts, mut unanswered) = (vec![Value::Null; WINDOW], WINDOW);
+    let (mut goes_on, began) = (true, Instant::now());
+    while unanswered > 0 {
+        let receipt = client.recv_json(RECEIPT);
+        goes_on &= !is_enough(&receipt);
+        assert!(began.elapsed() < 3 * RECEIPT, "the flood never ends");
+        let number: usize = receipt["id"].as_str().unwrap().parse().unwrap();
+        receipts[number] = receipt;
+        if goes_on {
+            client.send_text(&text(receipts.len()));
+            receipts.push(Value::Null);
+        } else {
+            unanswered -= 1;
+        }
+    }
+    receipts
+}
+
+fn is_refusal(receipt: &Value) -> bool {
+    receipt["status"] == "failed"
+}
+
+#[track_caller]
+fn assert_is_overload(receipt: &Value) {
+    let error = &receipt["error"];
+    assert_eq!(error["code"], "rate_limited", "{receipt}");
+    assert_eq!(error["retry_after_ms"], 500, "{receipt}");
+}
+
+#[test]
+fn a_refused_message_is_not_stored_and_no_later_one_overtakes_its_repeat() {
+    let cluster = impatient_cluster();
+    let (node, to) = (&cluster.nodes[0], cluster.user_of(1, "reader"));
+    let mut greedy = session_at(node, "greedy");
+    let receipts = flood(&mut greedy, &to, is_refusal);
+    let first = receipts.iter().position(is_refusal).unwrap();
+    receipts[first..].iter().for_each(assert_is_overload);
+    let refused = (receipts.len() - first) as u64;
+    assert_eq!(node.metric("ringpost_requests_shed_total"), refused);
+    node.log_with("those of the busiest senders are refused");
+
+    greedy.store_accepted(&to, &first.to_string(), "1");
+    greedy.store_accepted(&to, "last", "1");
+    let mut reader = session_at(&cluster.nodes[1], &to);
+    let ids: Vec<_> = (0..=first).map(|number| number.to_string()).collect();
+    let ids: Vec<_> = ids.iter().map(String::as_str).chain(["last"]).collect();
+    reader.expect_messages(&ids);
+}
+
+#[test]
+fn a_client_that_does_not_repeat_a_refused_message_may_send_others_later() {
+    let cluster = impatient_cluster();
+    let (mut greedy, to) = (session_at(&cluster.nodes[0], "greedy"), "reader");
+    let count = flood(&mut greedy, to, is_refusal).len();
+    let mut numbers = count..;
+    wait_until(PATIENCE, "a new message is accepted", || {
+        !is_refusal(&greedy.store(to, &numbers.next().unwrap().to_string(), "1"))
+    });
+}
+
+#[test]
+fn a_quiet_user_and_a_quiet_backend_are_served_while_greedy_users_are_refused() {
+    let cluster = impatient_cluster();
+    let (node, to) = (&cluster.nodes[0], &cluster.user_of(1, "reader"));
+    let shed = || node.metric("ringpost_requests_shed_total");
+    let is_over = &AtomicBool::new(false);
+    thread::scope(|scope| {
+        for number in 0..4 {
+            let mut greedy = session_at(node, &format!("greedy{number}"));
+            scope.spawn(move || flood(&mut greedy, to, |_| is_over.load(Ordering::Relaxed)));
+        }
+        let mut quiet = session_at(node, "quiet");
+        wait_until(RECEIPT, "greedy users are refused", || shed() > 0);
+        // It is answered when the messages that came before the first refusal are finished.
+        wait_until(RECEIPT, "the first backlog is gone", || {
+            !is_refusal(&quiet.store(to, "first", "1"))
+        });
+        let (mut refused, shed_before, mut numbers) = (BTreeSet::new(), shed(), 0..);
+        while shed() < shed_before + 10 * WINDOW as u64 {
+            let id = format!("q{}", numbers.next().unwrap());
+            let message = json!({"from": "shop", "to": {"user": to}, "id": id, "body": 1});
+            let of_backend = http::call(
+                node.admin,
+                ("POST", "/v1/send"),
+                &JSON,
+                message.to_string().as_bytes(),
+            );
+            if is_refusal(&quiet.store(to, &id, "1")) || of_backend.unwrap().status != 200 {
+                refused.insert(id);
+            }
+        }
+        is_over.store(true, Ordering::Relaxed);
+        assert_eq!(refused, BTreeSet::new());
+    });
+}
+
+#[test]
+fn logins_that_would_wait_too_long_are_told_to_come_again() {
+    let flags = [
+        ["--overload-delay", "200ms"],
+        ["--threads", "1"],
+        ["--handshake-timeout", "1s"],
+    ];
+    let mut cluster = Cluster::of(2, flags.as_flattened());
+    let users = cluster.users_of(1, "user", 200);
+    // No login of its users ends now.
+    cluster.nodes[1].signal(Signal::Stop);
+    let node = &cluster.nodes[0];
+    let handshakes = users.iter().map(|user| {
+        let mut stream = super::connect_from(super::ELSEWHERE, node.listen);
+        let head = super::handshake(node, &format!("user={user}&redirect=never"));
+        std::io::Write::write_all(&mut stream, head.as_bytes()).unwrap();
+        stream
+    });
+    let mut streams: Vec<_> = handshakes.collect();
+    let answers = (streams.iter_mut()).map(|stream| http::read_response(stream).unwrap().0);
+    let refused: Vec<_> = answers.filter(|answer| answer.status != 101).collect();
+    assert!((1..=200 - 32).contains(&refused.len()), "{}", refused.len());
+    for answer in &refused {
+        super::assert_says_when(answer, 503);
+    }
+    let counted = node.metric("ringpost_requests_shed_total");
+    assert_eq!(counted, refused.len() as u64);
+}
