@@ -58,6 +58,7 @@ fn view(last: MemberState) -> Arc<View> {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: if number + 1 == NODES {
             last

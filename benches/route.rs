@@ -34,6 +34,7 @@ fn view() -> View {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     });

@@ -5,6 +5,7 @@
 
 mod simulation;
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -172,6 +173,123 @@ fn a_resumed_node_reads_its_packets_before_it_reports_others_as_down() {
             ]);
         }
         scenario
+    });
+}
+
+fn stutter(
+    nodes: impl IntoIterator<Item = usize>,
+    runs_ms: RangeInclusive<u64>,
+    stands_ms: RangeInclusive<u64>,
+    time: Duration,
+) -> Op {
+    Op::Stutter {
+        nodes: nodes.into_iter().collect(),
+        runs_ms,
+        stands_ms,
+        time,
+    }
+}
+
+#[test]
+fn nodes_that_are_all_late_take_nobody_for_dead_and_none_stands_aside() {
+    let name = "nodes_that_are_all_late_take_nobody_for_dead_and_none_stands_aside";
+    simulate(name, 1000, |rng| {
+        let nodes = rng.random_range(3..=12);
+        Scenario::new(nodes, 3).started(nodes).then([
+            Op::Watch,
+            stutter(0..nodes, 50..=500, 100..=1000, secs(10)),
+            // Longer than the time of a suspicion.
+            stutter(0..nodes, 50..=1500, 200..=2500, secs(120)),
+            Op::Wait(secs(20)),
+            Op::ExpectNoFalseAlarm,
+            Op::Crash(rng.random_range(0..nodes)),
+            Op::ExpectAgreement("crash after an overload known", secs(5)),
+        ])
+    });
+}
+
+#[test]
+fn a_quota_of_processor_time_makes_no_node_slow_and_hides_no_crash() {
+    let name = "a_quota_of_processor_time_makes_no_node_slow_and_hides_no_crash";
+    simulate(name, 1000, |rng| {
+        let nodes = rng.random_range(3..=8);
+        let throttled = rng.random_range(1..=nodes);
+        Scenario::new(nodes, 3).started(nodes).then([
+            Op::Watch,
+            stutter(0..throttled, 25..=25, 75..=75, secs(60)),
+            Op::ExpectNoFalseAlarm,
+            Op::Crash(rng.random_range(0..nodes)),
+            stutter(0..throttled, 25..=25, 75..=75, secs(5)),
+            Op::ExpectAgreement("crash under a quota known", Duration::ZERO),
+        ])
+    });
+}
+
+#[test]
+fn a_slow_node_stands_aside_until_it_has_been_steady() {
+    let name = "a_slow_node_stands_aside_until_it_has_been_steady";
+    simulate(name, 1000, |rng| {
+        let nodes = rng.random_range(3..=12);
+        let slow = rng.random_range(0..nodes);
+        Scenario::new(nodes, 3).started(nodes).then([
+            Op::Watch,
+            stutter([slow], 100..=100, 400..=400, secs(15)),
+            Op::ExpectAside(vec![slow]),
+            stutter([slow], 100..=100, 400..=400, secs(60)),
+            Op::Wait(secs(25)),
+            Op::ExpectAside(vec![slow]),
+            Op::Wait(secs(15)),
+            Op::ExpectAside(vec![]),
+            Op::ExpectNoFalseDown,
+        ])
+    });
+}
+
+#[test]
+fn a_node_stands_aside_after_its_third_crash_or_cut_in_a_row() {
+    let name = "a_node_stands_aside_after_its_third_crash_or_cut_in_a_row";
+    simulate(name, 1000, |rng| {
+        let nodes = rng.random_range(3..=12);
+        let node = rng.random_range(0..nodes);
+        let mut scenario = Scenario::new(nodes, 3).started(nodes);
+        for fall in 1..=4 {
+            let others = (0..nodes).filter(|other| *other != node).collect();
+            scenario = scenario.then(if rng.random() {
+                let away = ms(rng.random_range(0..8000));
+                [Op::Crash(node), Op::Wait(away), Op::Start(node)]
+            } else {
+                let cut = Op::Split(vec![vec![node], others]);
+                [cut, Op::Wait(secs(8)), Op::Heal]
+            });
+            let aside = if fall < 3 { vec![] } else { vec![node] };
+            scenario = scenario.then([Op::Wait(secs(10)), Op::ExpectAside(aside)]);
+        }
+        scenario.then([
+            Op::Wait(secs(45)),
+            Op::ExpectAside(vec![node]),
+            Op::Wait(secs(30)),
+            Op::ExpectAside(vec![]),
+        ])
+    });
+}
+
+#[test]
+fn no_number_of_rolling_restarts_makes_a_node_stand_aside() {
+    let name = "no_number_of_rolling_restarts_makes_a_node_stand_aside";
+    simulate(name, 1000, |rng| {
+        let nodes = rng.random_range(3..=5);
+        let restart = |node| {
+            [
+                Op::Drain(node),
+                Op::Wait(secs(1)),
+                Op::Leave(node),
+                Op::Start(node),
+                Op::Wait(secs(3)),
+                Op::ExpectAside(vec![]),
+            ]
+        };
+        let order = [0; 4].into_iter().chain((0..nodes).cycle().take(4 * nodes));
+        (Scenario::new(nodes, 3).started(nodes)).then(order.flat_map(restart))
     });
 }
 

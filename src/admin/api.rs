@@ -233,6 +233,16 @@ impl Admin {
             .collect();
         let (sessions, guests) = (router.session_count(), router.guest_count());
         let uneven_zones = topology.view.uneven_zones();
+        let unsteady = topology.view.members.iter().filter_map(|member| {
+            let reason = member.unsteady.filter(|_| member.takes_copies())?.name();
+            let effect = if topology.view.stands_aside(member) {
+                "gets its partitions back when it has been steady"
+            } else {
+                "keeps its partitions, because too few other nodes are steady"
+            };
+            Some(format!("{} is {reason}, and {effect}", member.id))
+        });
+        let warnings = uneven_zones.iter().map(ToString::to_string).chain(unsteady);
         let standing = &topology.standing;
         let absent = standing.map.members.keys().filter(|node| {
             let seen = topology.view.member(node);
@@ -250,7 +260,7 @@ impl Admin {
             partitions: Partitions::new(topology.availability()),
             members: members.collect(),
             failed_seeds,
-            warnings: uneven_zones.iter().map(ToString::to_string).collect(),
+            warnings: warnings.collect(),
         })
     }
 

@@ -84,6 +84,9 @@ fn read_node(router: &Router, readiness: &Readiness) -> NodeReadings {
         members_alive: members(|it| it.state == MemberState::Alive),
         members_suspect: members(|it| it.state == MemberState::Suspect),
         members_draining: members(|it| it.draining && it.state != MemberState::Down),
+        members_unsteady: members(|member| {
+            member.unsteady.is_some() && member.state != MemberState::Down
+        }),
         members_absent: topology.placement.absent,
         min_copies: router.min_copies(),
         has_majority: router.has_majority(),

@@ -56,6 +56,7 @@ pub(super) fn view(live: &[&str]) -> View {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     };

@@ -7,6 +7,7 @@
 //! - **Generations**: a restarted node is a new member that replaces the old one at once.
 //! - **Stale verdicts**: a member that was cut off has taken the others for dead, and says so when it returns. So for a
 //!   while after its return it is not believed about deaths. Otherwise each heal would make healthy nodes drop each other.
+//! - **Health**: a node that is late waits longer for others, and one that is slow or flaps says so. See `health.rs`.
 //! - **Views**: every change becomes an immutable [`View`] with its ring.
 //! - **Checks**: a member may be malicious, so a record that would break others or could not be replaced never reaches
 //!   foca. Other processes with this node's name do not either: foca would spread that they are down, even a later one.
@@ -15,6 +16,7 @@
 //!
 //! Time is a [`Duration`] since the start of the node and never runs backwards.
 
+mod health;
 pub(crate) mod seeds;
 
 #[cfg(test)]
@@ -39,6 +41,7 @@ use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::health::{Health, WITNESSES};
 use crate::config::GossipConfig;
 use crate::config::address::{self, AddressError};
 use crate::id::{Generation, NodeId};
@@ -46,6 +49,8 @@ use crate::ring::view::{Disk, DiskState, Member, MemberState, View};
 use crate::ring::{Partitions, Seed};
 use crate::util::lock::locked;
 use crate::util::networks::permits;
+
+pub use self::health::Opinion;
 
 /// Maximum size of a gossip packet, in bytes. gRPC has no MTU. With foca's default of 1,400, 100 nodes that join
 /// together took 67 s instead of 1.2 s (measured).
@@ -66,7 +71,7 @@ const ASKED_AT_ONCE: usize = 3;
 /// Minimum time between two questions to a process that may have this node's name.
 const ASK_RIVAL_EVERY: Duration = Duration::from_secs(1);
 /// If a timer is later than this, the node did not run or is overloaded. Less than the timeout of a probe, and more than
-/// the usual delays of a busy machine.
+/// the usual delays of a busy machine, or the wait of a container that has used up its quota of processor time.
 const LATE: Duration = Duration::from_millis(100);
 /// Time after its return in which a member is not believed that others are down. A partition heals within this time, and
 /// then the member has heard from them itself.
@@ -417,6 +422,8 @@ pub struct Exchange {
     /// All records of the sender. An answer has none if the fingerprints are equal, and a request of a node that has
     /// other members has at most the record of the receiver.
     pub members: Vec<Record>,
+    /// What the sender of an answer thinks of the node that has asked. It means nothing in a request.
+    pub opinion: Opinion,
 }
 
 /// The state machine of membership on one node. `C` encodes foca's packets.
@@ -436,6 +443,8 @@ pub struct Membership<C: foca::Codec<Identity>> {
     /// Fingerprint of the members at the last round of exchanges.
     exchanged: u64,
     ask_rival_at: Duration,
+    /// This node's incarnation when it last looked for denials.
+    incarnation: Incarnation,
     /// An exchange with another node has succeeded.
     accepted: bool,
     /// The node has left or was replaced, and ignores all events.
@@ -490,6 +499,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             exchange_at: Duration::ZERO,
             exchanged: 0,
             ask_rival_at: Duration::ZERO,
+            incarnation: Incarnation::default(),
             accepted: false,
             left: false,
         }
@@ -556,11 +566,14 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
                 }
             }
             Input::ExchangeAnswered(answer) => {
-                let from = answer.from.id().clone();
+                let (from, opinion) = (answer.from.id().clone(), answer.opinion);
                 // This node may be one of its own seeds.
                 if from != *self.foca.identity() && self.take_in(answer) {
                     self.face_rival();
-                    self.accepted |= from.id != self.foca.identity().id;
+                    if from.id != self.foca.identity().id {
+                        self.accepted = true;
+                        self.hear(from.id.clone(), opinion);
+                    }
                 }
             }
             Input::Drain {
@@ -624,8 +637,34 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             if !all.any(|it| it.id() == member_id && it.incarnation() == *incarnation))
     }
 
+    /// Notes an opinion about this node. The first bad one makes it ask others at once, before it is given partitions.
+    fn hear(&mut self, from: NodeId, opinion: Opinion) {
+        let Effects { now, health, .. } = &mut self.effects;
+        let was_in_doubt = health.is_in_doubt(*now);
+        health.hear(*now, from, opinion);
+        if !was_in_doubt && health.is_in_doubt(*now) {
+            self.exchange_at = *now;
+        }
+    }
+
+    /// Notes a denial, and tells the others when this node has become unsteady or steady.
+    fn check_health(&mut self) {
+        let (now, incarnation) = (self.effects.now, self.watch().incarnation);
+        if std::mem::replace(&mut self.incarnation, incarnation) < incarnation {
+            self.effects.health.note_denial(now);
+        }
+        let unsteady = self.effects.health.judge(now, &self.view);
+        let own = self.foca.identity();
+        if own.unsteady != unsteady && !own.draining && !self.left {
+            let own = own.revised(|own| own.unsteady = unsteady);
+            self.change_identity(own);
+            self.gossip();
+        }
+    }
+
     fn settle(&mut self) {
         self.face_rival();
+        self.check_health();
         let own = self.foca.identity().clone();
         if self.watch().set_identity(own) && !self.left {
             // After a change of identity foca probes nobody until it hears from somebody. An empty update ends that.
@@ -642,6 +681,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         if self.accepted != self.view.accepted || members != self.view.members {
             let mut view = self.view.with_members(members);
             view.accepted = self.accepted;
+            (self.effects.health).note_view(self.effects.now, &self.view, &view);
             self.view = Arc::new(view);
             (self.effects.outputs).push_back(Output::ViewChanged(self.view()));
         }
@@ -691,6 +731,7 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
     }
 
     /// Asks a live member, some that are suspect or down, and some seeds, or all seeds if there is no other member.
+    /// A node that may be unsteady asks several live members.
     ///
     /// A node never stops asking its seeds: after a network partition only they know members of the other side.
     fn exchange(&mut self) {
@@ -711,7 +752,12 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
         self.exchange_at = self.effects.now + pause;
         let count = self.seeds.len();
         let seeds = (0..count).sample(&mut self.rng, if alone { count } else { ASKED_AT_ONCE });
-        let live = self.foca.iter_members().choose(&mut self.rng);
+        let live = if self.effects.health.is_in_doubt(self.effects.now) {
+            self.foca.iter_members().sample(&mut self.rng, WITNESSES)
+        } else {
+            let one = self.foca.iter_members().choose(&mut self.rng);
+            one.into_iter().collect()
+        };
         let all = self.foca.iter_membership_state();
         let doubted = all.filter(|record| record.state() != State::Alive);
         let doubted = doubted.sample(&mut self.rng, ASKED_AT_ONCE);
@@ -738,15 +784,15 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             from: self.own_record(),
             digest: self.digest(),
             members,
+            opinion: Opinion::default(),
         }
     }
 
     /// Handles the request of an exchange, and returns the answer.
     pub fn exchange_asked(&mut self, now: Duration, asked: Exchange) -> Exchange {
-        let known = asked.digest;
+        let (known, from) = (asked.digest, asked.from.id().clone());
         if !self.left {
             self.effects.set_now(now);
-            let from = asked.from.id().clone();
             if self.take_in(asked) && !self.accepted && from.id != self.identity().id {
                 // The peer sends clients to this node now. They are refused until this node has joined.
                 let members = self.records();
@@ -755,7 +801,10 @@ impl<C: foca::Codec<Identity, Error: std::error::Error>> Membership<C> {
             self.settle();
         }
         let is_same = self.digest() == known;
-        self.exchange_with(if is_same { Vec::new() } else { self.records() })
+        Exchange {
+            opinion: self.effects.health.opinion_of(now, &from.id, &self.view),
+            ..self.exchange_with(if is_same { Vec::new() } else { self.records() })
+        }
     }
 
     /// Takes over the records of another node. Returns false if that node's own record is refused.
@@ -815,6 +864,7 @@ struct Effects {
     outputs: VecDeque<Output>,
     /// Ordered by time, then in the order that foca demands.
     timers: BinaryHeap<Reverse<(Duration, Timer<Identity>)>>,
+    health: Health,
 }
 
 impl Effects {
@@ -832,10 +882,12 @@ impl Effects {
     }
 
     /// Postpones all timers by the delay of the earliest one, if that is long. A process that was stopped finds all
-    /// timers due and its packets unread. It must read the packets before it suspects members.
+    /// timers due and its packets unread. It must read the packets before it suspects members. The delay also
+    /// counts against its health.
     pub fn postpone_late_timers(&mut self) {
         let earliest = self.next_timer().unwrap_or(self.now);
         let missed = self.now.saturating_sub(earliest);
+        (self.health).note_timers(self.now, missed.saturating_sub(LATE));
         if missed > LATE {
             let timers = std::mem::take(&mut self.timers).into_iter();
             let later = timers.map(|Reverse((at, timer))| Reverse((at + missed, timer)));
@@ -855,6 +907,13 @@ impl Runtime<Identity> for &mut Effects {
     }
 
     fn submit_after(&mut self, event: Timer<Identity>, after: Duration) {
+        let after = match event {
+            Timer::ProbeRandomMember(_)
+            | Timer::SendIndirectProbe { .. }
+            | Timer::ChangeSuspectToDown { .. } => after.mul_f64(self.health.stretch(self.now)),
+            // Gossip keeps its pace, because it carries the denials.
+            _ => after,
+        };
         self.timers.push(Reverse((self.now + after, event)));
     }
 }

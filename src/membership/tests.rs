@@ -21,6 +21,7 @@ pub fn node(id: &str, generation: u64) -> Identity {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     })
@@ -41,6 +42,7 @@ fn membership(id: &str, generation: u64) -> Membership<GossipCodec> {
 /// Runs an exchange between two memberships.
 fn exchange(asking: &mut Membership<GossipCodec>, asked: &mut Membership<GossipCodec>) {
     let exchange = Exchange {
+        opinion: Opinion::default(),
         from: asking.own_record(),
         digest: asking.digest(),
         members: Vec::new(),
@@ -56,6 +58,7 @@ fn hear(membership: &mut Membership<GossipCodec>, from: &str, members: Vec<Recor
 
 fn hear_from(membership: &mut Membership<GossipCodec>, from: Identity, members: Vec<Record>) {
     let answer = Exchange {
+        opinion: Opinion::default(),
         from: Record::alive(from),
         digest: 0,
         members,
@@ -258,6 +261,7 @@ fn the_last_generation_cannot_be_exceeded() {
     let answer = membership.exchange_asked(
         NOW,
         Exchange {
+            opinion: Opinion::default(),
             from: Record::alive(node("n2", 1)),
             digest: 0,
             members: Vec::new(),
@@ -361,6 +365,7 @@ fn senders_with_invalid_records_are_ignored() {
     let gossip = packet(stranger.clone(), &membership, &members);
     membership.handle(NOW, Input::Packet(gossip));
     let exchange = Exchange {
+        opinion: Opinion::default(),
         from: Record::alive(stranger.clone()),
         digest: 0,
         members: members.to_vec(),

@@ -75,6 +75,8 @@ readings! {
         gauge members_suspect: usize,
         /// Members that are stopping and own nothing any more.
         gauge members_draining: usize,
+        /// Live members that are slow or flap. They own nothing while enough others are steady.
+        gauge members_unsteady: usize,
         /// Nodes that belong to the cluster and are not live, until they have been absent for --max-absence.
         gauge members_absent: usize,
         /// Copies that a message needs now: --min-copies, or what auto stands for.

@@ -744,6 +744,7 @@ fn own_member(config: &Config, ready: &Ready, generation: Generation) -> Member 
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: config.data_dir.is_some().then_some(Disk {
             state: DiskState::Working,
         }),

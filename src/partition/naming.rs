@@ -3,7 +3,6 @@
 use super::follower::Follower;
 use super::step::Members;
 use crate::map::{Entry, Holder, ProposedCopy};
-use crate::ring::view::Intent;
 use crate::store::{Offset, Process};
 
 /// What an owner knows when it chooses.
@@ -36,7 +35,7 @@ pub(super) fn next_named(
         return None;
     }
     let working = followers.iter().filter(|follower| {
-        !follower.is_failing(members) && members.intent_of(follower.holder) != Intent::RestartNow
+        !follower.is_failing(members) && !members.intent_of(follower.holder).yields_to_stand_ins()
     });
     let is_home = |follower: &&Follower| home.contains(&follower.process);
     let has_all = |follower: &&Follower| follower.acked() >= Some(committed);

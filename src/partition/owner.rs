@@ -588,7 +588,7 @@ impl<T> Owner<T> {
             let is_ready = out.is_empty() && step.is_at_home(entry);
             step.first().filter(|first| is_ready && *first != self.me)
         } else {
-            // A node that drains does not wait for new copies, which may never be filled if it restarts.
+            // A node that drains or stands aside does not wait for new copies, which may never be filled if it restarts.
             let mut heirs = step.heirs(entry);
             let heir = heirs.find(|heir| !out.contains(&heir.process));
             heir.map(|heir| heir.holder)
@@ -606,7 +606,7 @@ impl<T> Owner<T> {
             && self.disk.as_ref().is_some_and(is_unwritten)
     }
 
-    /// Forgets the replicas that are dead, and those that are not awaited and fail or are about to stop.
+    /// Forgets the replicas that are dead, and those that are not awaited and fail, stand aside or are about to stop.
     fn pass_over_failing(&mut self, step: &mut Step<'_, T>) {
         let (now, end) = (step.now, self.copy.end());
         self.passed_over
@@ -621,7 +621,7 @@ impl<T> Owner<T> {
             follower.excuse(now, end, self.question);
             let is_awaited = self.awaited.contains(&follower.holder);
             if !follower.is_failing(step) {
-                return is_awaited || step.intent_of(follower.holder) != Intent::RestartNow;
+                return is_awaited || !step.intent_of(follower.holder).yields_to_stand_ins();
             }
             if !std::mem::replace(&mut follower.is_reported, true) {
                 step.out.push(Output::Silent(follower.process));

@@ -57,7 +57,7 @@ pub struct Placement {
     pub(super) me: Option<Holder>,
     /// The members of the map.
     pub(super) holders: Vec<Holding>,
-    /// Those of them that live, are about to stop, and still keep their copies.
+    /// Those of them that live, are off the ring, and still keep their copies.
     draining: Vec<Process>,
     /// Number of the map's members, without those that are leaving.
     pub(crate) staying: usize,
@@ -98,6 +98,22 @@ impl Placement {
             awaits_leases: map.awaits_leases.is_some(),
             ..Self::default()
         };
+        // Gossip counts a node before it has joined the map. Until enough have, one that stands aside keeps its copies as in a drain.
+        let steady = map.members.iter().filter(|(node, joined)| {
+            view.member(node).is_some_and(|member| {
+                let has_joined = joined.has_joined && member.generation == joined.process;
+                has_joined && member.takes_copies() && member.unsteady.is_none()
+            })
+        });
+        let steady = steady.count();
+        let is_replaceable = |member: &Member| steady >= usize::from(member.replicas);
+        let intent_of = |member: &Member| {
+            if view.stands_aside(member) && is_replaceable(member) {
+                Intent::StandAside
+            } else {
+                member.intent()
+            }
+        };
         for (node, joined) in &map.members {
             let member = live(node)
                 .filter(|member| joined.has_joined && member.generation == joined.process);
@@ -107,7 +123,7 @@ impl Placement {
                 holder: joined.holder,
                 process: Process::new(node, joined.process),
                 is_live: member.is_some(),
-                intent: member.map_or(Intent::Stay, Member::intent),
+                intent: member.map_or(Intent::Stay, intent_of),
                 has_disk: joined.has_disk,
                 had_copies: joined.had_copies,
             });
@@ -129,7 +145,8 @@ impl Placement {
                 continue;
             }
             all.others_storing += usize::from(member.id != view.me);
-            if has_joined && member.draining && !member.leaving {
+            let is_still_needed = view.stands_aside(member) && !is_replaceable(member);
+            if has_joined && (is_still_needed || (member.draining && !member.leaving)) {
                 all.draining.push(process);
             }
         }

@@ -75,7 +75,10 @@ fn expected_back<'a>(members: &Members<'a>, entry: &Entry) -> Vec<&'a Holding> {
     }
     // The ring does not want the stand-in of a node that lives, and is too slow or still catches up.
     let is_wanted = members.wanted().contains(&me.process);
-    let is_away = |member: &&Holding| !member.is_live || member.intent.is_restart() || !is_wanted;
+    let is_away = |member: &&Holding| {
+        let is_off_ring = member.intent.is_restart() || member.intent == Intent::StandAside;
+        !member.is_live || is_off_ring || !is_wanted
+    };
     let holders = members.holders.iter();
     let mentioned =
         holders.filter(|member| member.holder != me.holder && entry.mentions(&member.node));

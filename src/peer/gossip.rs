@@ -200,6 +200,7 @@ impl Driver {
                 Output::ViewChanged(view) => {
                     let before = self.views.send_replace(Arc::clone(&view));
                     log_changes(&before, &view);
+                    log_unsteady(&before, &view);
                     self.zone_log.note(view.uneven_zones());
                 }
                 Output::Replaced { by, peer } => {
@@ -290,6 +291,32 @@ fn log_changes(before: &View, now: &View) {
             (Some(_), false) if is_new => info!(%node, peer, "{id} was started again"),
             (None, false) => info!(%node, peer, "{id} is a member"),
             _ => {}
+        }
+    }
+}
+
+/// Logs which members, this node included, have begun or ceased to stand aside.
+fn log_unsteady(before: &View, now: &View) {
+    for member in now.members.iter().filter(|member| member.takes_copies()) {
+        let (node, id) = (&now.me, &member.id);
+        let state = |view: &View| {
+            let member = view.member(id)?;
+            Some((member.unsteady?.name(), view.stands_aside(member)))
+        };
+        let was = before.member(id);
+        let is_same_process = was.is_some_and(|was| was.generation == member.generation);
+        if state(now) == state(before) {
+            continue;
+        }
+        match state(now) {
+            Some((reason, true)) => {
+                tracing::warn!(%node, "{id} is {reason}: others take its partitions until it has been steady");
+            }
+            Some((reason, false)) => {
+                tracing::warn!(%node, "{id} is {reason}, and keeps its partitions: too few other nodes are steady");
+            }
+            None if is_same_process => tracing::info!(%node, "{id} is steady again"),
+            None => {}
         }
     }
 }

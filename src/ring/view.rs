@@ -33,9 +33,30 @@ pub struct Member {
     pub leaving: bool,
     /// The node drains, and is expected back with its data directory.
     pub restarts: bool,
+    /// Why the node asks to be left off the ring for now. [`View::stands_aside`] says whether it is.
+    pub unsteady: Option<Unsteady>,
     /// The node's data directory, if it has one.
     pub disk: Option<Disk>,
     pub state: MemberState,
+}
+
+/// Why a member should hold no partitions until it has been steady for a while.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unsteady {
+    /// It stands still for much of its time, and most other nodes do not.
+    Slow,
+    /// It has crashed or was cut off several times in a row.
+    Flapping,
+}
+
+impl Unsteady {
+    /// Returns the word for operators.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Slow => "slow",
+            Self::Flapping => "flapping",
+        }
+    }
 }
 
 /// What a member is about to do.
@@ -48,12 +69,19 @@ pub enum Intent {
     RestartNow,
     /// It drains, and others take its copies for good.
     Leave,
+    /// It is unsteady, so stand-ins take the places of its copies, as if it were absent.
+    StandAside,
 }
 
 impl Intent {
     /// Returns true if the member drains, and is expected back.
     pub fn is_restart(self) -> bool {
         matches!(self, Self::RestartSoon | Self::RestartNow)
+    }
+
+    /// Returns true if no commit should wait for the member any more.
+    pub fn yields_to_stand_ins(self) -> bool {
+        matches!(self, Self::RestartNow | Self::StandAside)
     }
 }
 
@@ -115,18 +143,31 @@ pub struct View {
     places: Vec<usize>,
     /// The normalized URL of each of `members`.
     entrances: Vec<String>,
+    /// The ring does without the unsteady members.
+    spares_unsteady: bool,
+}
+
+/// Returns true if the steady members can hold all copies, and are the majority. Otherwise they would only be overloaded in turn.
+fn can_spare_unsteady(members: &[Member]) -> bool {
+    let live = (members.iter()).filter(|member| member.state != MemberState::Down);
+    let replicas = live.map(|member| member.replicas).max().unwrap_or(1);
+    let able = || members.iter().filter(|member| member.takes_copies());
+    let steady = able().filter(|member| member.unsteady.is_none()).count();
+    steady >= usize::from(replicas) && 2 * steady > able().count()
 }
 
 impl View {
     /// Creates the view of the node `me`. The ring has the members that are neither down nor draining, whose ids must
-    /// differ. It leaves out those that refuse copies, unless all of them do.
+    /// differ. It leaves out those that refuse copies, unless all of them do, and those that [stand aside](Self::stands_aside).
     pub fn new(me: NodeId, seed: Seed, partitions: Partitions, mut members: Vec<Member>) -> Self {
         members.sort_by(|a, b| a.id.cmp(&b.id));
         let (mut places, mut nodes) = (Vec::new(), Vec::new());
         let all_refuse = !members.iter().any(Member::takes_copies);
+        let spares_unsteady = can_spare_unsteady(&members);
         for (place, member) in members.iter().enumerate() {
             let stays = member.state != MemberState::Down && !member.draining;
-            if stays && (all_refuse || !member.refuses_copies()) {
+            let is_spared = spares_unsteady && member.unsteady.is_some();
+            if stays && !is_spared && (all_refuse || !member.refuses_copies()) {
                 places.push(place);
                 nodes.push(RingNode {
                     id: member.id.clone(),
@@ -150,7 +191,13 @@ impl View {
             ring: Arc::new(LazyLock::new(Box::new(build))),
             nodes,
             places,
+            spares_unsteady,
         }
+    }
+
+    /// Returns true if a member is off the ring only because it is unsteady. It is back at once when the others need it.
+    pub fn stands_aside(&self, member: &Member) -> bool {
+        self.spares_unsteady && member.unsteady.is_some() && member.takes_copies()
     }
 
     /// This node's view of other members. Keeps the ring if it has the same nodes.

@@ -11,8 +11,8 @@ use super::proto::gossip_header::{IndirectProbe, Kind};
 use super::{Wire, WireError, proto};
 use crate::config::Config;
 use crate::id::{Generation, NodeId, ZoneName};
-use crate::membership::{Exchange, Identity, Record};
-use crate::ring::view::{Disk, DiskState, Member, MemberState};
+use crate::membership::{Exchange, Identity, Opinion, Record};
+use crate::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
 
 /// Longest `host:port` or URL of a member, in bytes.
 const ADDRESS_BYTES_MAX: usize = 1024;
@@ -76,6 +76,8 @@ impl From<Exchange> for proto::MemberList {
             from: Some(exchange.from.into_proto()),
             digest: exchange.digest,
             members: exchange.members.into_proto(),
+            is_late: exchange.opinion.is_late,
+            falls: exchange.opinion.falls,
             ..Self::default()
         }
     }
@@ -90,6 +92,10 @@ impl TryFrom<proto::MemberList> for Exchange {
         Ok(Self {
             from: required(list.from)?,
             digest: list.digest,
+            opinion: Opinion {
+                is_late: list.is_late,
+                falls: list.falls,
+            },
             members: members.filter_map(Result::ok).collect(),
         })
     }
@@ -111,6 +117,11 @@ impl Wire for Identity {
             draining: self.draining,
             leaving: self.leaving,
             restarts: self.restarts,
+            unsteady: i32::from(match self.unsteady {
+                None => proto::Unsteady::Unspecified,
+                Some(Unsteady::Slow) => proto::Unsteady::Slow,
+                Some(Unsteady::Flapping) => proto::Unsteady::Flapping,
+            }),
             disk: self.disk.map(Disk::into_proto),
         }
     }
@@ -118,6 +129,11 @@ impl Wire for Identity {
     fn from_proto(proto: Self::Proto) -> Result<Self, WireError> {
         let zone = ZoneName::new(&proto.zone).ok();
         ensure(zone.is_some() || proto.zone.is_empty(), "zone")?;
+        let unsteady = match proto.unsteady() {
+            proto::Unsteady::Unspecified => None,
+            proto::Unsteady::Slow => Some(Unsteady::Slow),
+            proto::Unsteady::Flapping => Some(Unsteady::Flapping),
+        };
         let member = Member {
             id: NodeId::from_proto(proto.id)?,
             generation: Generation(number(proto.generation)?),
@@ -130,6 +146,7 @@ impl Wire for Identity {
             draining: proto.draining,
             leaving: proto.leaving,
             restarts: proto.restarts,
+            unsteady,
             disk: proto.disk.map(Disk::from_proto).transpose()?,
             state: MemberState::Alive,
         };

@@ -17,11 +17,11 @@ use crate::link::Contents;
 use crate::link::{
     Answer, Append, ClientReport, Delivery, Envelope, Registration, Reply, Request, Standing,
 };
-use crate::membership::{Identity, Record};
+use crate::membership::{Exchange, Identity, Opinion, Record};
 use crate::partition::{Follow, ReplicaMessage};
 use crate::protocol::api::backup::Block;
 use crate::protocol::presence::{ClientChanges, Profile};
-use crate::ring::view::{Disk, DiskState, Member, MemberState};
+use crate::ring::view::{Disk, DiskState, Member, MemberState, Unsteady};
 use crate::ring::{Digest, PartitionId, Partitions};
 use crate::store::{
     Change, Changes, CopyExtent, Count, Entry, EpochId, Message, MessageKey, Meta, Operation,
@@ -167,6 +167,10 @@ fn the_encoding_of_all_messages_is_unchanged() {
     let others = [
         ("record", encoded(&record())),
         ("disk", encoded(&disk())),
+        (
+            "opinion",
+            proto::MemberList::from(answer()).encode_to_vec().into(),
+        ),
         ("journal", encoded(&changes())),
         ("partition map", encoded(&partition_map())),
     ];
@@ -478,6 +482,7 @@ fn node(id: &str) -> Member {
         draining: true,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     }
@@ -495,6 +500,27 @@ fn a_disk_survives_encoding() {
 
 fn record() -> Record {
     Record::new(Identity::new(node("n1")), 9, foca::State::Suspect)
+}
+
+/// Returns the answer of an unsteady node in an exchange.
+fn answer() -> Exchange {
+    let (is_late, falls) = (true, 3);
+    let from = Member {
+        unsteady: Some(Unsteady::Flapping),
+        ..node("n1")
+    };
+    Exchange {
+        from: Record::alive(Identity::new(from)),
+        digest: 0,
+        members: Vec::new(),
+        opinion: Opinion { is_late, falls },
+    }
+}
+
+#[test]
+fn unsteadiness_and_opinions_survive_encoding() {
+    let read = Exchange::try_from(proto::MemberList::from(answer())).unwrap();
+    assert_eq!((read.from, read.opinion), (answer().from, answer().opinion));
 }
 
 /// Returns a header of every kind.

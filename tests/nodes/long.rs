@@ -32,5 +32,6 @@ mod rust_client;
 mod support;
 mod tls;
 mod tokens;
+mod unsteady;
 mod webhooks;
 mod zones;

@@ -78,6 +78,7 @@ pub fn view_of(me: usize, rumours: &[Rumour]) -> View {
         draining: rumour.phase != Phase::Running,
         leaving: rumour.phase == Phase::Leaving,
         restarts: rumour.restarts,
+        unsteady: None,
         disk: None,
         state: if rumour.is_down {
             MemberState::Down

@@ -47,6 +47,7 @@ impl Process {
             draining: false,
             leaving: false,
             restarts: false,
+            unsteady: None,
             disk: None,
             state: MemberState::Alive,
         });

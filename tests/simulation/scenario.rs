@@ -1,13 +1,14 @@
 //! What happens to a cluster, as data, and what is expected of it.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use ringpost::id::{Generation, NodeId};
 
-use super::world::World;
+use super::world::{World, id_of};
 
 /// One step. Steps follow each other; a node is named by the number of its machine.
 #[derive(Debug, Clone)]
@@ -28,6 +29,15 @@ pub enum Op {
     Stop(usize),
     /// … until now.
     Continue(usize),
+    /// For this time, each of these nodes runs and stands still in turns, for random milliseconds in these ranges.
+    Stutter {
+        nodes: Vec<usize>,
+        runs_ms: RangeInclusive<u64>,
+        stands_ms: RangeInclusive<u64>,
+        time: Duration,
+    },
+    /// All running nodes leave exactly these off the ring, and no other node calls itself unsteady.
+    ExpectAside(Vec<usize>),
     /// So much of all that is sent is lost, in percent.
     Loss(u32),
     /// Nothing passes between these groups.
@@ -67,6 +77,8 @@ impl fmt::Display for Op {
             Self::Drain(node) => write!(f, "{node} drains"),
             Self::Stop(node) => write!(f, "stop {node}"),
             Self::Continue(node) => write!(f, "continue {node}"),
+            Self::Stutter { .. } => write!(f, "{self:?}"),
+            Self::ExpectAside(nodes) => write!(f, "expect that {nodes:?} stand aside"),
             Self::Loss(percent) => write!(f, "lose {percent} %"),
             Self::Split(groups) => write!(f, "split into {groups:?}"),
             Self::OneWay(from, to) => write!(f, "block the way from {from:?} to {to:?}"),
@@ -201,6 +213,13 @@ impl Run {
             Op::Drain(node) => world.drain(*node),
             Op::Stop(node) => world.pause(*node),
             Op::Continue(node) => world.resume(*node),
+            Op::Stutter {
+                nodes,
+                runs_ms,
+                stands_ms,
+                time,
+            } => world.stutter(nodes, runs_ms, stands_ms, *time),
+            Op::ExpectAside(nodes) => return self.aside(nodes),
             Op::Loss(percent) => world.loss = f64::from(*percent) / 100.0,
             Op::Split(groups) => split(world, groups),
             Op::OneWay(from, to) => {
@@ -226,6 +245,19 @@ impl Run {
                 ));
             }
             Op::ExpectReplaced(_) => {}
+        }
+        Ok(())
+    }
+
+    fn aside(&self, nodes: &[usize]) -> Result<(), String> {
+        for (_, process) in self.world.running() {
+            let view = &process.view;
+            for member in &view.members {
+                let is_expected = nodes.iter().any(|node| id_of(*node) == member.id);
+                if [member.unsteady.is_some(), view.stands_aside(member)] != [is_expected; 2] {
+                    return Err(format!("{} sees {member:?}", view.me));
+                }
+            }
         }
         Ok(())
     }
@@ -285,6 +317,21 @@ impl Run {
 
     fn quiet(&mut self, time: Duration) -> Result<(), String> {
         let world = &mut self.world;
+        // A node that has flapped changes its identity once more, when it has been steady for at most four minutes.
+        let is_unsteady = |world: &World| {
+            let mut running = world.running();
+            running.any(|(_, process)| process.membership.identity().unsteady.is_some())
+        };
+        let deadline = world.now + Duration::from_secs(300);
+        while is_unsteady(world) {
+            if world.now > deadline {
+                return Err("a node stays unsteady".to_owned());
+            }
+            world.run_until(world.now + Duration::from_secs(1));
+            if !is_unsteady(world) {
+                world.run_until(world.now + Duration::from_secs(5));
+            }
+        }
         let different = world.fingerprints();
         if different != 1 {
             return Err(format!("{different} different fingerprints"));

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -206,6 +207,36 @@ impl World {
                 missed
             };
             self.push(delay, to, event);
+        }
+    }
+
+    /// Lets time pass while each of these machines runs and stands still in turns. All of them run in the end.
+    pub fn stutter(
+        &mut self,
+        machines: &[usize],
+        runs_ms: &RangeInclusive<u64>,
+        stands_ms: &RangeInclusive<u64>,
+        time: Duration,
+    ) {
+        let end = self.now + time;
+        let mut turns = BTreeSet::new();
+        for machine in machines {
+            turns.insert((self.now + self.jitter(0, *stands_ms.end()), *machine));
+        }
+        while let Some((at, machine)) = turns.pop_first().filter(|(at, _)| *at < end) {
+            self.run_until(at);
+            let next_ms = if self.machines[machine].paused.is_some() {
+                self.resume(machine);
+                runs_ms
+            } else {
+                self.pause(machine);
+                stands_ms
+            };
+            turns.insert((at + self.jitter(*next_ms.start(), *next_ms.end()), machine));
+        }
+        self.run_until(end);
+        for machine in machines {
+            self.resume(*machine);
         }
     }
 

@@ -110,6 +110,7 @@ impl Rings {
             draining: record.draining,
             leaving: record.leaving,
             restarts: record.restarts,
+            unsteady: None,
             disk: self.has_disks.then_some(DISK),
             state: if record.down {
                 MemberState::Down

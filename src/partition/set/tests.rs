@@ -46,6 +46,7 @@ fn view(members: &[(&str, MemberState)]) -> View {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: *state,
     });

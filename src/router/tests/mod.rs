@@ -65,6 +65,7 @@ fn view_of(me: &str, names: &[&str]) -> Arc<View> {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     });

@@ -113,6 +113,7 @@ fn identity(id: &str) -> Identity {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     })

@@ -371,6 +371,7 @@ fn view(count: usize) -> Arc<View> {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     };

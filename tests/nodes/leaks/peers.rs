@@ -46,12 +46,14 @@ fn exchange(peer: &str, url: &str) -> proto::MemberList {
         draining: false,
         leaving: false,
         restarts: false,
+        unsteady: None,
         disk: None,
         state: MemberState::Alive,
     });
     proto::MemberList {
         caller: Some(caller("ringpost", "n9")),
         ..proto::MemberList::from(Exchange {
+            opinion: ringpost::membership::Opinion::default(),
             from: Record::alive(identity),
             digest: 0,
             members: Vec::new(),

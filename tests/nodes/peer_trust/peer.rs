@@ -196,6 +196,7 @@ impl Caller {
             draining: false,
             leaving: false,
             restarts: false,
+            unsteady: None,
             disk: None,
             state: MemberState::Alive,
         }
@@ -212,6 +213,7 @@ impl Caller {
         proto::MemberList {
             caller: Some(self.0.clone()),
             ..proto::MemberList::from(Exchange {
+                opinion: ringpost::membership::Opinion::default(),
                 from: record(from),
                 digest: 0,
                 members: others.into_iter().map(record).collect(),
