@@ -369,7 +369,7 @@ export interface Client extends AsyncIterable<Message> {
  * `disconnected`, `replaced`, `not_understood`.
  */
 export declare class RingpostError extends Error {
-  constructor(code: string, message: string, more?: { retry?: boolean; definite?: boolean; closeCode?: number });
+  constructor(code: string, message: string, more?: { retry?: boolean; definite?: boolean; closeCode?: number; retryAfterMs?: number });
   name: string;
   code: string;
   /** Whether the same request may succeed later. */
@@ -378,6 +378,11 @@ export declare class RingpostError extends Error {
   definite: boolean;
   /** The close code, if a connection was closed. */
   closeCode?: number;
+  /**
+   * Set if the node is overloaded: it has done nothing, and wants no request for this time. The client waits and repeats
+   * the request by itself, unless it is a call or a message with qos 0, or the client is closed meanwhile.
+   */
+  retryAfterMs?: number;
 }
 
 /**

@@ -65,6 +65,9 @@ export function createConnections(settings, host, session) {
   let leaving;
   let redirects = 0;
 
+  /** The next attempt also waits for the time that its node has named. */
+  const nextTryAt = () => (retryAt < Infinity ? Math.max(retryAt, route.freeAt()) : retryAt);
+
   const leaveAt = () => (leaving ? (session.dependsOn(leaving) ? leaving.by : leaving.notBefore) : Infinity);
 
   /** Scripts cannot see a node's WebSocket pings, so the client sends `ping` messages of its own after a silence. */
@@ -120,6 +123,13 @@ export function createConnections(settings, host, session) {
       return failed(broken(link, `redirected to ${where}`), false);
     }
     link.url = url;
+    link.retryAfterMs = undefined;
+    if (route.freeAt(link.host) > host.now()) {
+      // The ticket in the URL may expire meanwhile, so the client starts again from a configured node.
+      trial = undefined;
+      retryAt = route.freeAt(link.host);
+      return;
+    }
     if (reason) {
       redirects += 1;
       host.tell("redirect", { to: link.host, reason });
@@ -173,7 +183,10 @@ export function createConnections(settings, host, session) {
    * @param {RingpostError} error @param {boolean} definite another attempt would fail in the same way
    */
   function failed(error, definite) {
-    const isLocated = !!trial?.located;
+    const { located, rejected, retryAfterMs, host: node } = /** @type {Link} */ (trial);
+    const isLocated = !!located;
+    error.retryAfterMs = rejected?.retryAfterMs ?? retryAfterMs;
+    if (error.retryAfterMs !== undefined) route.spare(node, host.now(), error.retryAfterMs);
     trial = undefined;
     if (route.failed(error, definite) && !current) return session.end(error);
     // The cluster may not have noticed yet that the located node is down. Skip `/locate` next: any node serves a client
@@ -201,7 +214,7 @@ export function createConnections(settings, host, session) {
 
   /** @param {RingpostError} error */
   function tellWhy(error) {
-    host.tell("state", { state: "connecting", error, retryInMs: trial ? 0 : Math.ceil(Math.max(retryAt - host.now(), 0)) });
+    host.tell("state", { state: "connecting", error, retryInMs: trial ? 0 : Math.ceil(Math.max(nextTryAt() - host.now(), 0)) });
   }
 
   function letGo() {
@@ -219,7 +232,7 @@ export function createConnections(settings, host, session) {
     /** Returns when `tick` has to be called next. */
     deadline: () =>
       Math.min(
-        trial?.by ?? Math.min(retryAt, current?.moving?.at ?? Infinity),
+        trial?.by ?? Math.min(nextTryAt(), current?.moving?.at ?? Infinity),
         beatAt(),
         leaveAt(),
       ),
@@ -237,7 +250,7 @@ export function createConnections(settings, host, session) {
       } else if (current?.moving && current.moving.at <= host.now()) {
         move(current);
       }
-      if (!trial && retryAt <= host.now()) tryNext();
+      if (!trial && nextTryAt() <= host.now()) tryNext();
     },
 
     /** The network may be back: pings the current connection now, and shortens the wait for the next attempt. */

@@ -22,11 +22,13 @@ export class RingpostError extends Error {
   definite = true;
   /** @type {number | undefined} */
   closeCode;
+  /** @type {number | undefined} */
+  retryAfterMs;
 
   /**
    * @param {string} code an error code of the protocol or of this client
    * @param {string} message
-   * @param {{retry?: boolean, definite?: boolean, closeCode?: number}} [more]
+   * @param {{retry?: boolean, definite?: boolean, closeCode?: number, retryAfterMs?: number}} [more]
    */
   constructor(code, message, more) {
     super(message);
@@ -36,8 +38,8 @@ export class RingpostError extends Error {
 }
 
 /** Returns the error in an `error` message or a failed receipt. @param {any} said */
-export const refusal = ({ code = "unknown", message = "no reason given", retry = false } = {}) =>
-  new RingpostError(code, message, { retry, definite: code !== "unknown" });
+export const refusal = ({ code = "unknown", message = "no reason given", retry = false, retry_after_ms: retryAfterMs } = {}) =>
+  new RingpostError(code, message, { retry, retryAfterMs, definite: code !== "unknown" });
 
 /**
  * Returns the error for a closed connection. Code 1006 means that it broke or was never opened.

@@ -20,6 +20,8 @@ export class Link {
    * @type {RingpostError | undefined}
    */
   rejected;
+  /** If this attempt fails, the node wants no other for this time. @type {number | undefined} */
+  retryAfterMs;
   /** Time of the last message from the node. */
   heard = 0;
   /** The client pings after this silence. */

@@ -7,6 +7,7 @@ import { createCatchUp } from "./catchup.js";
 import { createConnections } from "./connections.js";
 import { outcomeUnknown, refusal, RingpostError } from "./errors.js";
 import { Inbox } from "./inbox.js";
+import { createPace } from "./pace.js";
 import { beginningOf, isReached, positionOf } from "./position.js";
 import { Rooms } from "./rooms.js";
 import { Seen } from "./seen.js";
@@ -26,12 +27,14 @@ import { byteLength, newId, roomOf, take, textOf, untyped } from "./wire.js";
  * - `silentIn`: the room from which this message must not come back to this client
  * - `appendsTo`: names the message to which it appends
  * - `blockedBy`: the error of an earlier append to that message
- * - `written`: the last connection on which it was sent
- * - `repeated`: it was sent more than once
+ * - `written`: the last connection on which it was sent, unless that was its only attempt and was refused for overload
+ * - `repeated`: it was sent before, and the outcome of that attempt is unknown
+ * - `sequence`: its number among the written requests
+ * - `refused`: the refusal for overload after which it waits for its repeat
  * @typedef {{
  *   id: string, text: string, bytes: number, repeatable: boolean, number: number, written?: Link, repeated?: boolean,
  *   kind: string, room?: string, rewinds?: boolean, keys?: string[], subscribe?: boolean, silentIn?: string,
- *   appendsTo?: string, blockedBy?: RingpostError,
+ *   appendsTo?: string, blockedBy?: RingpostError, sequence?: number, refused?: RingpostError,
  *   resolve: (reply?: any) => void, reject: (error: RingpostError) => void,
  * }} Request
  */
@@ -76,6 +79,9 @@ export function createMachine(settings, host) {
   /** Pending requests by id, in the order of their creation. @type {Map<string, Request>} */
   const requests = new Map();
   let requestNumber = 0;
+  /** The pending requests that the current connection has yet to get, in their order. @type {Request[]} */
+  let held = [];
+  const pace = createPace(host);
   // A member goes on getting the messages, also those that the replay of a join was to bring.
   const rooms = new Rooms((name, arrived) => catchUp.restart(name, arrived, true), (name) => host.tell("gap", { stream: `room:${name}` }));
   const subscriptions = createSubscriptions(host, rooms);
@@ -135,9 +141,11 @@ export function createMachine(settings, host) {
     const position = positionOf(welcome);
     if (position) inbox.adopt(position);
     if (recovered === false) host.tell("gap", { stream: "inbox" });
+    pace.reset();
     askAgain();
     // Repeat everything except requests that may be sent only once.
-    unanswered().filter(({ repeatable, written }) => repeatable || !written).forEach(write);
+    held = unanswered().filter(({ repeatable, written }) => repeatable || !written);
+    writeHeld();
     inbox.repeatAck();
     ackDue();
   }
@@ -150,6 +158,8 @@ export function createMachine(settings, host) {
   function said(said, late) {
     const { type, id, room } = said;
     if (!late && type !== "welcome") host.heard?.(said);
+    const waitMs = (type === "error" ? said : said.error)?.retry_after_ms;
+    if (!late && waitMs >= 0) pace.pause(waitMs);
     if (ENTRIES.includes(type)) entry(said, late);
     else if (REPLIES.includes(type)) {
       // The new connection decides about rooms, and about requests that failed on the old one but were repeated.
@@ -180,6 +190,7 @@ export function createMachine(settings, host) {
       subscriptions.ended(rooms, room, said.retry);
       host.tell("not_rejoined", { room, error: refusal(said) });
     } else host.tell("gap", { stream: `room:${room}` });
+    writeHeld();
   }
 
   /**
@@ -204,6 +215,20 @@ export function createMachine(settings, host) {
   }
 
   /**
+   * Returns whether a later request has been written that a repeat of this one would undo: a `leave` after a `join`, the
+   * end of a subscription after its start, or the other way round.
+   * @param {Request} request
+   */
+  function isOvertaken({ number, kind, room, keys, subscribe }) {
+    const isOpposite = (/** @type {Request} */ later) =>
+      room !== undefined
+        ? later.room === room && later.kind !== kind
+        : later.subscribe === !subscribe && later.keys?.some((key) => keys?.includes(key));
+    const changesState = room !== undefined || subscribe !== undefined;
+    return changesState && unanswered().some((later) => later.number > number && later.written && isOpposite(later));
+  }
+
+  /**
    * Ends the client: sends the last ack, closes all connections and settles all requests.
    * @param {RingpostError} [error]
    */
@@ -213,7 +238,7 @@ export function createMachine(settings, host) {
     why = error ?? why;
     ack();
     connections.shutDown();
-    for (const { written, kind, reject } of unanswered()) reject(written ? outcomeUnknown(why, kind) : why);
+    for (const { refused, written, kind, reject } of unanswered()) reject(refused ?? (written ? outcomeUnknown(why, kind) : why));
     requests.clear();
     host.tell("state", { state: "closed", error });
     host.tell("closed", { error });
@@ -271,19 +296,22 @@ export function createMachine(settings, host) {
   function receipt(said) {
     const { id, status, error, recovered } = said;
     if (subscriptions.receipt(said) || catchUp.reply(said)) return;
-    const request = take(requests, id);
+    const request = requests.get(id);
     // The request is unknown or already has its reply.
     if (!request) return;
+    pace.answered(request.sequence ?? 0);
     const { kind, room = "", rewinds, number, repeated, resolve } = request;
     const position = positionOf(said);
     if (status === "failed" || error || (kind === "join" && !position)) {
       const failure = refusal(error);
       // An earlier attempt may have been accepted although its receipt was lost.
       failure.definite &&= !repeated;
+      if (failure.retryAfterMs !== undefined && request.repeatable && !isOvertaken(request)) return hold(request, failure);
       // The client may have lost a room that it was in.
       if (kind === "join" && failure.retry) subscriptions.ended(rooms, room, true);
       return fail(request, failure);
     }
+    requests.delete(id);
     if (kind === "leave") {
       // Entries that were on their way have left a position.
       if (!catchUp.memberOf(room)) catchUp.member(room);
@@ -303,6 +331,17 @@ export function createMachine(settings, host) {
   }
 
   /**
+   * Keeps a request that was refused for overload, to repeat it in its place among the others.
+   * @param {Request} request @param {RingpostError} error
+   */
+  function hold(request, error) {
+    request.refused = error;
+    if (!request.repeated) request.written = undefined;
+    held.push(request);
+    held.sort((one, other) => one.number - other.number);
+  }
+
+  /**
    * Rejects a request. A node refuses the appends behind a failed one, but only in the same session. So these are not
    * sent on another connection, where they would leave a hole in the text.
    * @param {Request} request @param {RingpostError} error
@@ -316,6 +355,7 @@ export function createMachine(settings, host) {
   /** @param {any} said */
   function presence(said) {
     const request = take(requests, said.id);
+    if (request) pace.answered(request.sequence ?? 0);
     subscriptions.presence(said, request?.subscribe ? request.keys : undefined);
     // The reply to an earlier request may have restored a subscription that this request ends.
     unwatch(request ?? {});
@@ -326,6 +366,15 @@ export function createMachine(settings, host) {
   /** @param {{keys?: string[], subscribe?: boolean}} request */
   function unwatch({ keys, subscribe }) {
     if (subscribe === false) keys?.forEach((key) => watches.delete(key));
+  }
+
+  /** Sends the requests that wait, as far as the node's load allows. */
+  function writeHeld() {
+    while (held.length && current() && pace.mayWrite()) {
+      const request = /** @type {Request} */ (held.shift());
+      // The previous connection may have brought its receipt.
+      if (requests.get(request.id) === request) write(request);
+    }
   }
 
   /** Sends a request if there is a current connection. @param {Request} request */
@@ -341,6 +390,8 @@ export function createMachine(settings, host) {
     if (request.silentIn) silent.add(request.silentIn, user, id);
     request.repeated = !!written;
     request.written = link;
+    request.sequence = pace.wrote();
+    request.refused = undefined;
     host.write(link, text);
   }
 
@@ -395,7 +446,7 @@ export function createMachine(settings, host) {
       if (phase === "ended") return Infinity;
       if (isDone()) return host.now();
       const again = phase === "running" ? Math.min(subscriptions.retryAt(), catchUpAt()) : Infinity;
-      const connected = current() ? Math.min(inbox.ackAt, again) : Infinity;
+      const connected = current() ? Math.min(inbox.ackAt, pace.pausedUntil() || again) : Infinity;
       return Math.min(connected, closeBy, connections.deadline());
     },
 
@@ -406,14 +457,19 @@ export function createMachine(settings, host) {
       // A trial may have prevented this when the program took the messages.
       renewIfRoom();
       connections.tick();
-      if (subscriptions.retryAt() <= host.now()) askAgain();
-      if (current() && phase === "running" && catchUpAt() <= host.now()) catchUp.ask(post);
+      if (pace.pausedUntil() <= host.now()) {
+        // As on a new connection, the rooms go ahead of the program's requests.
+        if (pace.pausedUntil() || subscriptions.retryAt() <= host.now()) askAgain();
+        pace.resume();
+        writeHeld();
+        if (current() && phase === "running" && catchUpAt() <= host.now()) catchUp.ask(post);
+      }
       ackDue();
       if (isDone()) end();
     },
 
     /**
-     * Sends a request, or queues it until there is a connection.
+     * Sends a request, or queues it until there is a connection to a node that is not overloaded.
      * @param {{type: string, [field: string]: any}} message without its id
      * @param {RequestOptions} [options]
      * @returns {Promise<any>} the reply
@@ -435,7 +491,10 @@ export function createMachine(settings, host) {
         const appendsTo = type === "append" ? textOf([fields.to, fields.target]) : undefined;
         const request = { ...rest, appendsTo, id, text, bytes, repeatable, number: ++requestNumber, kind: type, resolve, reject };
         requests.set(id, request);
-        write(request);
+        // The session would end if its new token waited for too long.
+        if (type === "auth") return write(request);
+        held.push(request);
+        writeHeld();
       });
     },
 

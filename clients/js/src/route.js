@@ -1,6 +1,7 @@
 // Selects the next node and the time of the next attempt.
 
 import { createBackoff } from "./backoff.js";
+import { jittered } from "./pace.js";
 
 /** @param {import("./options.js").Settings} settings @param {() => number} random */
 export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backoffMaxMs }, random) {
@@ -12,6 +13,8 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
   let definites = 0;
   /** Number of refused tokens in a row. */
   let unauthorized = 0;
+  /** The hosts that have named a time for the next attempt, each with that time. @type {Map<string, number>} */
+  const busy = new Map();
 
   const newRound = () => void (tried = 0);
 
@@ -31,6 +34,15 @@ export function createRoute({ nodes, token, backoffMinMs, backoffFirstMs, backof
 
     /** The reason for requesting a token. @returns {"connect" | "refused"} */
     tokenReason: () => (unauthorized ? "refused" : "connect"),
+
+    /** Records that a node wants no attempt for some time. @param {string} host @param {number} now @param {number} namedMs */
+    spare(host, now, namedMs) {
+      for (const [other, until] of busy) if (until <= now) busy.delete(other);
+      busy.set(host, now + jittered(namedMs, random()));
+    },
+
+    /** Returns the time from which a node may be asked, by default the next one. @param {string} [host] */
+    freeAt: (host = new URL(nodes[next]).host) => busy.get(host) ?? 0,
 
     /** Returns the next node, and counts the attempt. */
     take() {

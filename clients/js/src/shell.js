@@ -107,6 +107,9 @@ export function createShell(settings, events) {
       const code = CLOSE_NAMES[answer.status + 4100];
       if (code) throw new RingpostError(code, `${link.host} answered ${answer.status}: ${text.slice(0, 200).trim()}`);
       if (answer.ok) to = JSON.parse(text).url;
+      // The node may refuse only lookups, so the client still connects. But scripts cannot see the header of a handshake.
+      const seconds = Number(answer.headers.get("retry-after"));
+      if (seconds > 0) link.retryAfterMs = seconds * 1000;
     } catch (error) {
       // Other errors may mean that `/locate` is blocked or the node is down. Connecting to the node shows which.
       if (error instanceof RingpostError) return refused(link, error);

@@ -112,6 +112,8 @@ export function createSubscriptions(host, rooms) {
             retryAt = host.now();
           } else if (error.retry) retryLater();
           if (!of.refused(key, isSplit || error.retry) || isSplit) continue;
+          // An overloaded node has done nothing, and the client only has to wait.
+          if (error.retryAfterMs !== undefined) continue;
           if (of === rooms) host.tell("not_rejoined", { room: key, error });
           else if (!error.retry) {
             error.message = `${nameOf(key)}: ${error.message}`;

@@ -85,7 +85,7 @@ export function fakePlatform() {
   const fetch = async (url, { headers }) => {
     fetches.push({ url, headers });
     if (!locate.status) throw new TypeError("fetch failed");
-    return new Response(JSON.stringify(locate.body), { status: locate.status });
+    return new Response(JSON.stringify(locate.body), { status: locate.status, headers: locate.headers });
   };
   return { WebSocket, fetch, sockets, fetches, locate };
 }
