@@ -85,7 +85,11 @@ impl Admitted {
         if let Some(origin) = origin {
             set_headers(
                 &mut response,
-                &[("access-control-allow-origin", &origin), ("vary", "Origin")],
+                &[
+                    ("access-control-allow-origin", &origin),
+                    ("access-control-expose-headers", "Retry-After"),
+                    ("vary", "Origin"),
+                ],
             );
             // A client without a token sends its cookies, since it cannot know whether they count.
             let users = &self.server.config.users;

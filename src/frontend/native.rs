@@ -16,7 +16,7 @@ use super::endpoint::{Answer, Endpoint, Next};
 use super::response::{Answered, JSON, response};
 use crate::auth::login::{Introduction, Principal};
 use crate::config::{Redirect, address};
-use crate::error::{CloseCode, ErrorCode};
+use crate::error::{CloseCode, ErrorCode, Refusal};
 use crate::id::NodeId;
 use crate::limits::rate::Rate;
 use crate::protocol::json::{self, JsonProtocol};
@@ -117,11 +117,11 @@ impl Admitted {
                     403 => (ErrorCode::NotAllowed, CloseCode::NotAllowed),
                     _ => (ErrorCode::RateLimited, CloseCode::TryLater),
                 };
-                let close = Close {
-                    error: Some(code),
-                    ..Close::new(close.number(), &refused.message)
-                };
-                Next::Goodbye(json::encode(&close.into()))
+                let close = Close::new(close.number(), &refused.message);
+                let mut refusal = Refusal::new(code, refused.message);
+                refusal.retry_after = code.retry().then_some(handshake::RETRY_AFTER);
+                let error = json::encode(&Event::Error(refusal).into());
+                Next::Goodbye([error, close.frame()].concat().into())
             }
         };
         Ok(Answer::upgrade(self, head, &upgrade, next))

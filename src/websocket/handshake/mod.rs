@@ -4,6 +4,8 @@ pub mod forwarded;
 pub mod origin;
 mod request;
 
+use std::time::Duration;
+
 use hyper::header::{
     AUTHORIZATION, CONNECTION, CONTENT_LENGTH, HOST, HeaderName, HeaderValue,
     SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_PROTOCOL, SEC_WEBSOCKET_VERSION,
@@ -40,6 +42,9 @@ impl Upgrade {
         super::upgrade::accept(&self.key)
     }
 }
+
+/// The time that [`headers_of`] names in `Retry-After`.
+pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The headers of a response with an error status.
 pub(crate) fn headers_of(status: u16) -> &'static [(&'static str, &'static str)] {

@@ -100,6 +100,7 @@ fn is_told_in_frames(node: &Node, code: &str) -> bool {
     assert_eq!(error["type"], "error", "{error}");
     assert_eq!(error["code"], code, "{error}");
     assert_eq!(error["retry"], true, "{error}");
+    assert_eq!(error["retry_after_ms"], 1000, "{error}");
     true
 }
 
