@@ -40,6 +40,8 @@ pub enum Error {
         status: u16,
         /// The status and the message in the body, in one line.
         answer: String,
+        /// The header `Retry-After`, if it is a number of seconds.
+        retry_after: Option<Duration>,
     },
     /// The URL of a redirect is invalid.
     #[error(
@@ -126,6 +128,9 @@ pub struct Failure {
     pub message: String,
     /// True if the same request may succeed later, and a repeat does no harm. The client does not repeat it by itself.
     pub retry: bool,
+    /// Set if the node is overloaded: it has done nothing, and wants no request for this time. The program sees such a
+    /// failure only if the client could not repeat the request; see [`Options::wait_out_overload`](super::Options::wait_out_overload).
+    pub retry_after_ms: Option<u64>,
     /// True if certainly nothing was delivered, on any connection. Always false for the code `unknown`.
     #[serde(skip)]
     pub definite: bool,
@@ -135,6 +140,10 @@ pub struct Failure {
 }
 
 impl Failure {
+    pub(super) fn retry_after(&self) -> Option<Duration> {
+        self.retry_after_ms.map(Duration::from_millis)
+    }
+
     /// Completes the `error` of a reply. A reply of the wrong type, which no node should send, has none.
     pub(super) fn new(error: Option<Self>, json: &Arc<str>) -> Self {
         let error = error.unwrap_or_else(|| Self {

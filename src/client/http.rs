@@ -2,6 +2,8 @@
 //!
 //! Redirects are not followed, and failures are not retried.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use fastwebsockets::handshake::generate_key;
 use http_body_util::{BodyExt, Full, Limited};
@@ -9,6 +11,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, Parts};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Builder;
+use hyper::http::response::Parts as Head;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
@@ -50,10 +53,10 @@ pub async fn send(
 ) -> Result<Bytes, Error> {
     let request = request.header(header::CONNECTION, "close");
     let (response, _connection) = exchange(target, request, authorization, body).await?;
-    let status = response.status();
-    let body = read(target, response, bytes_max).await?;
-    if !status.is_success() {
-        return Err(refused(target, status, &body));
+    let (head, body) = response.into_parts();
+    let body = read(target, body, bytes_max).await?;
+    if !head.status.is_success() {
+        return Err(refused(target, &head, &body));
     }
     Ok(body)
 }
@@ -77,13 +80,13 @@ impl Streamed {
     ) -> Result<Self, Error> {
         let (response, connection) =
             exchange(target, Request::get(path), authorization, Bytes::new()).await?;
-        let status = response.status();
-        if !status.is_success() {
-            let body = read(target, response, BODY_BYTES_MAX).await?;
-            return Err(refused(target, status, &body));
+        let (head, body) = response.into_parts();
+        if !head.status.is_success() {
+            let body = read(target, body, BODY_BYTES_MAX).await?;
+            return Err(refused(target, &head, &body));
         }
         Ok(Self {
-            body: response.into_body(),
+            body,
             _connection: connection,
         })
     }
@@ -129,14 +132,14 @@ pub(super) async fn upgrade(
 
 /// Any answer but a redirect is an error.
 async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Redirect, Error> {
-    let status = response.status();
-    let location = response.headers().get(header::LOCATION).cloned();
-    let body = read(target, response, BODY_BYTES_MAX).await?;
+    let (head, body) = response.into_parts();
+    let location = head.headers.get(header::LOCATION);
+    let body = read(target, body, BODY_BYTES_MAX).await?;
     let value = parse_value(&body).unwrap_or_default();
-    let location = location.as_ref().and_then(|url| url.to_str().ok());
+    let location = location.and_then(|url| url.to_str().ok());
     let url = value["url"].as_str().or(location);
-    let url = url.filter(|_| status.is_redirection());
-    let url = url.ok_or_else(|| refused(target, status, &body))?;
+    let url = url.filter(|_| head.status.is_redirection());
+    let url = url.ok_or_else(|| refused(target, &head, &body))?;
     Ok(Redirect {
         url: url.to_owned(),
         reason: "not_owner".to_owned(),
@@ -145,7 +148,10 @@ async fn redirect(target: &Target, response: Response<Incoming>) -> Result<Redir
 }
 
 /// Describes an unexpected answer in one line: its status and the message in its body.
-fn refused(target: &Target, status: StatusCode, body: &[u8]) -> Error {
+fn refused(target: &Target, head: &Head, body: &[u8]) -> Error {
+    let status = head.status;
+    let retry_after = head.headers.get(header::RETRY_AFTER);
+    let seconds = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
     let text = String::from_utf8_lossy(body);
     let value = parse_value(body).unwrap_or_default();
     let message = value.pointer("/error/message");
@@ -157,6 +163,7 @@ fn refused(target: &Target, status: StatusCode, body: &[u8]) -> Error {
         node: target.clone(),
         status: status.as_u16(),
         answer: answer.trim_end_matches(": ").to_owned(),
+        retry_after: seconds.map(Duration::from_secs),
     }
 }
 
@@ -210,12 +217,8 @@ async fn connect(target: &Target) -> Result<Socket, Error> {
     })
 }
 
-async fn read(
-    target: &Target,
-    response: Response<Incoming>,
-    bytes_max: usize,
-) -> Result<Bytes, Error> {
-    let body = Limited::new(response.into_body(), bytes_max);
+async fn read(target: &Target, body: Incoming, bytes_max: usize) -> Result<Bytes, Error> {
+    let body = Limited::new(body, bytes_max);
     let body = body.collect().await.map_err(|error| {
         let reason = "sent an answer that is incomplete or over";
         Error::strange(target, format!("{reason} {bytes_max} bytes: {error}"))
@@ -225,4 +228,23 @@ async fn read(
 
 fn not_http(target: &Target, error: &dyn std::fmt::Display) -> Error {
     Error::strange(target, format!("did not answer as an HTTP server: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_the_seconds_of_its_retry_after() {
+        let wait_of = |value: &str| {
+            let response = Response::builder().status(503).header("retry-after", value);
+            let (head, ()) = response.body(()).unwrap().into_parts();
+            match refused(&"a:1".parse().unwrap(), &head, b"") {
+                Error::Refused { retry_after, .. } => retry_after,
+                other => panic!("{other:?}"),
+            }
+        };
+        assert_eq!(wait_of("3"), Some(Duration::from_secs(3)));
+        assert_eq!(wait_of("Fri, 31 Dec 1999 23:59:59 GMT"), None);
+    }
 }

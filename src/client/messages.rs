@@ -461,6 +461,17 @@ pub(super) enum ServerMessage {
     Other,
 }
 
+impl ServerMessage {
+    /// Returns the error that this message reports, if any.
+    pub fn failure(&self) -> Option<&Failure> {
+        match self {
+            Self::Reply(reply) => reply.error.as_ref(),
+            Self::Error { failure, .. } => Some(failure),
+            _ => None,
+        }
+    }
+}
+
 /// The first message of a session.
 #[derive(Debug, Deserialize)]
 pub(super) struct Welcome {

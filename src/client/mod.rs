@@ -7,6 +7,7 @@
 //!   each room of which the user is a member;
 //! - then sends requests without a receipt again, in order and under the same ids (qos 1), or reports that their outcome
 //!   is unknown (qos 0);
+//! - waits when a node is overloaded, and then repeats the requests that it has refused;
 //! - drops repeated messages, acknowledges messages, and leaves a server that does not answer.
 //!
 //! Every queue is bounded; [`Options`] describes each limit and the behaviour at the limit. `wss://` is TLS 1.2 or 1.3;

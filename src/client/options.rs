@@ -41,6 +41,10 @@ pub struct Options {
     /// for each connection and each new membership, and at least one for each room that has gone on. Meanwhile the client
     /// holds up to 1,024 live messages and changes.
     pub catch_up: bool,
+    /// When a node refuses a request for overload, hold back all requests for the time that it names, with jitter, and then
+    /// repeat the refused ones in their order. Calls and messages with qos 0 fail. If off, the program gets every refusal,
+    /// and nothing is held back.
+    pub wait_out_overload: bool,
     /// Maximum number of requests without a receipt, at least 1; further ones wait. After a reconnect all of them are
     /// sent again at once, so keep this below the nodes' `--message-burst`.
     pub outstanding_max: usize,
@@ -108,6 +112,7 @@ impl Default for Options {
             keep_trying: false,
             auto_ack: true,
             catch_up: true,
+            wait_out_overload: true,
             outstanding_max: 512,
             events_ahead: 256,
             seen_max: 8192,

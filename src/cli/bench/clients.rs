@@ -26,6 +26,8 @@ impl BenchArgs {
         options.seen_max = 0;
         // Its users are members of no room.
         options.catch_up = false;
+        // The test counts refusals, and its load must not depend on them.
+        options.wait_out_overload = false;
         let opening = timeout(self.connect_timeout, Client::connect(&nodes[0], options));
         let client = opening.await.map_err(|_| Error::Timeout {
             node: self.node[turn].clone(),

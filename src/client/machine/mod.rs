@@ -9,6 +9,7 @@
 mod catch_up;
 mod halves;
 mod holes;
+mod pace;
 mod progress;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque, hash_map};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hyper::http::uri::Authority;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -35,6 +37,7 @@ use catch_up::CatchUp;
 use halves::Halves;
 pub(super) use holes::OpenMessage;
 use holes::{Append, Holes};
+use pace::{Pace, jittered};
 use progress::{Acks, Seen, Stream};
 
 /// Maximum number of redirects in a row. One is usual: nodes do not redirect a client that comes with `hop`.
@@ -121,14 +124,18 @@ pub(super) enum Kind {
 
 #[derive(Debug)]
 struct Pending {
-    /// After a reconnect, requests are sent again in the order of their numbers.
+    /// After a reconnect or an overload, requests are sent again in the order of their numbers.
     number: u64,
     kind: Kind,
     text: Bytes,
-    /// Connection on which the request was last sent.
+    /// Connection on which the request was last sent, unless that was its only attempt and was refused for overload.
     written: Option<ConnectionId>,
     /// True if the request was also sent on an earlier connection, where its outcome is unknown.
     repeated: bool,
+    /// Its number among the written requests, for [`Pace`].
+    sequence: u64,
+    /// The refusal for overload after which it waits for its repeat.
+    refusal: Option<Box<Failure>>,
     caller: Caller,
 }
 
@@ -210,6 +217,8 @@ pub(super) struct Machine {
     /// Permanent refusals in a row.
     refusals: usize,
     backoff: Backoff,
+    /// The nodes that have refused a handshake and named a time, each with the time from which it may be asked again.
+    busy: HashMap<Authority, Instant>,
     /// Time to try the next node. `None` while there is a trial.
     retry_at: Option<Instant>,
     pub attempt: Option<Attempt>,
@@ -220,6 +229,9 @@ pub(super) struct Machine {
 
     /// Requests without a reply, by id. The caller limits their number.
     requests: HashMap<String, Pending>,
+    /// The ids of the requests that the current connection has yet to get, by their numbers.
+    held: BTreeMap<u64, String>,
+    pace: Pace,
     /// The last number of a request or connection.
     last_number: u64,
     holes: Holes,
@@ -265,6 +277,7 @@ impl Machine {
             tried: 0,
             refusals: 0,
             backoff: Backoff::spread(min, first, max),
+            busy: HashMap::new(),
             retry_at: Some(now),
             attempt: None,
             trial: None,
@@ -272,6 +285,8 @@ impl Machine {
             leaving: None,
             welcomed: false,
             requests: HashMap::new(),
+            held: BTreeMap::new(),
+            pace: Pace::default(),
             last_number: 0,
             holes: Holes::default(),
             events: VecDeque::new(),
@@ -287,7 +302,7 @@ impl Machine {
         }
     }
 
-    /// Sends a request, now or once there is a connection.
+    /// Sends a request, now or once there is a connection to a node that is not overloaded.
     pub fn request(
         &mut self,
         id: &str,
@@ -309,9 +324,12 @@ impl Machine {
             text: text.into(),
             written: None,
             repeated: false,
+            sequence: 0,
+            refusal: None,
             caller,
         });
-        self.write_request(id);
+        self.held.insert(self.last_number, id.to_owned());
+        self.write_held();
         Ok(())
     }
 
@@ -350,7 +368,9 @@ impl Machine {
         (self.events.len(), self.welcomed, closed, ended)
     }
 
-    fn timers(&self) -> [Timer; 9] {
+    fn timers(&self) -> [Timer; 10] {
+        let paused_until = self.pace.paused_until();
+        let unless_paused = |at: Option<Instant>| at.filter(|_| paused_until.is_none());
         let welcome_by = self.trial.as_ref().and_then(|it| it.answer_by);
         let moving = self.current.as_ref().and_then(|it| it.moving.as_ref());
         [
@@ -360,8 +380,9 @@ impl Machine {
             (moving.map(|(at, _)| *at), Self::start_move),
             (self.retry_at, Self::try_next),
             (welcome_by, Self::time_out),
-            (self.rejoin_at, |it, _| it.rejoin()),
-            (self.catch_up.due, Self::ask_to_catch_up),
+            (paused_until, |machine, _| machine.resume()),
+            (unless_paused(self.rejoin_at), |it, _| it.rejoin()),
+            (unless_paused(self.catch_up.due), Self::ask_to_catch_up),
             (self.acks.due, |it, _| it.write_ack()),
         ]
     }
@@ -391,7 +412,13 @@ impl Machine {
         } else if let Some(current) = self.current.as_mut().filter(|it| it.id == connection) {
             (current.heard, current.answer_by) = (now, None);
             match input {
-                Input::Text(Ok(said), text) => self.said(now, said, text),
+                Input::Text(Ok(said), text) => {
+                    if let Some(named) = said.failure().and_then(|failure| self.wait_after(failure))
+                    {
+                        self.pace.pause(now, named, self.random.random());
+                    }
+                    self.said(now, said, text);
+                }
                 Input::Text(Err(error), _) => {
                     let message = format!("cannot parse a message of {}: {error}", current.node);
                     let code = "not_understood".to_owned();
@@ -409,11 +436,21 @@ impl Machine {
                 Input::Heard | Input::Text(..) => {}
             }
         }
+        self.write_held();
         self.close_if_done();
     }
 
     fn handle_trial(&mut self, now: Instant, trial: Link, input: Input) {
         let redirects = trial.redirects;
+        let named = match &input {
+            Input::Ended(Error::Refused { retry_after, .. }) => *retry_after,
+            Input::Text(Ok(said), _) => said.failure().and_then(Failure::retry_after),
+            Input::Heard | Input::Text(..) | Input::Ended(_) => None,
+        };
+        if let Some(named) = named {
+            let until = now + jittered(named, self.random.random());
+            self.busy.insert(trial.node.authority.clone(), until);
+        }
         match input {
             // The Close that follows an error repeats its message, and tells whether to retry.
             Input::Heard | Input::Text(Ok(ServerMessage::Error { .. }), _) => {
@@ -482,14 +519,12 @@ impl Machine {
             self.catch_up.welcomed(now, resumes);
         }
         self.holes.welcomed();
-        let mut waiting: Vec<_> = (self.requests.iter())
+        self.pace.reset();
+        self.held = (self.requests.iter())
             .filter(|(_, request)| request.written.is_none() || request.kind != Kind::AtMostOnce)
             .map(|(id, request)| (request.number, id.clone()))
             .collect();
-        waiting.sort_unstable();
-        for (_, id) in waiting {
-            self.write_request(&id);
-        }
+        self.write_held();
         // The previous connection may not have delivered the last ack.
         self.write_ack();
     }
@@ -701,6 +736,58 @@ impl Machine {
         }
     }
 
+    /// Writes the requests that wait, in their order, as far as the node's load allows.
+    fn write_held(&mut self) {
+        while self.current.is_some()
+            && self.pace.may_write()
+            && let Some((_, id)) = self.held.pop_first()
+        {
+            self.write_request(&id);
+        }
+    }
+
+    /// Returns the time that an overloaded node has named, if the client has to wait for it.
+    fn wait_after(&self, failure: &Failure) -> Option<Duration> {
+        (failure.retry_after()).filter(|_| self.options.wait_out_overload)
+    }
+
+    /// Ends the pause after an overload. As on a new connection, the rooms go ahead of the program's requests.
+    fn resume(&mut self) {
+        self.pace.resume();
+        self.rejoin();
+        self.write_held();
+    }
+
+    /// Returns whether a request that was refused for overload may be sent again.
+    fn may_repeat(&self, request: &Pending) -> bool {
+        // The node may have carried out a later request about the same room, and the repeat would undo that.
+        let is_followed_by = |is_opposite: &dyn Fn(&Kind) -> bool| {
+            self.requests.values().any(|later| {
+                later.number > request.number && later.written.is_some() && is_opposite(&later.kind)
+            })
+        };
+        match &request.kind {
+            Kind::AtMostOnce => false,
+            Kind::Join { room, .. } => {
+                !is_followed_by(&|kind| matches!(kind, Kind::Leave(left) if left == room))
+            }
+            Kind::Leave(left) => {
+                !is_followed_by(&|kind| matches!(kind, Kind::Join { room, .. } if room == left))
+            }
+            Kind::AtLeastOnce | Kind::Append { .. } | Kind::Other => true,
+        }
+    }
+
+    /// Keeps a request that was refused for overload, to repeat it in its place among the others.
+    fn hold(&mut self, id: String, mut request: Pending, refusal: Failure) {
+        request.refusal = Some(Box::new(refusal));
+        if !request.repeated {
+            request.written = None;
+        }
+        self.held.insert(request.number, id.clone());
+        self.requests.insert(id, request);
+    }
+
     /// Writes a pending request to the current connection, if there is one.
     fn write_request(&mut self, id: &str) {
         let (Some(current), Some(request)) = (&self.current, self.requests.get(id)) else {
@@ -734,6 +821,8 @@ impl Machine {
             let _ = current.texts.send(text);
             if let Some(request) = self.requests.get_mut(id) {
                 request.repeated = request.written.replace(current.id).is_some();
+                request.sequence = self.pace.wrote();
+                request.refusal = None;
             }
             return;
         };
@@ -765,10 +854,16 @@ impl Machine {
                 None => self.rejoined(now, &reply),
             };
         };
+        // The leaving connection may bring the receipt of a request that waits for its repeat.
+        self.held.remove(&request.number);
+        self.pace.answered(request.sequence);
         if reply.error.is_some() || reply.status == "failed" {
             let mut failure = Failure::new(reply.error.take(), &reply.json);
             // An earlier attempt may have been accepted, and its receipt lost.
             failure.definite &= !request.repeated;
+            if self.wait_after(&failure).is_some() && self.may_repeat(&request) {
+                return self.hold(reply.id, request, failure);
+            }
             if let (true, Kind::Join { room, .. }) = (failure.retry, &request.kind) {
                 self.fell_out(now, room);
             }
@@ -800,12 +895,13 @@ impl Machine {
     /// Fails the requests that only this connection could answer; without a connection, all.
     fn fail(&mut self, error: &Error, connection: Option<ConnectionId>) {
         let is_lost = |request: &Pending| connection.is_none_or(|it| request.depends_on(it));
-        for (_, request) in (self.requests).extract_if(|_, request| is_lost(request)) {
-            let failed = match request.written {
-                Some(_) => SendError::Unknown,
-                None => SendError::NotSent,
+        for (_, mut request) in (self.requests).extract_if(|_, request| is_lost(request)) {
+            let failed = match (request.refusal.take(), request.written) {
+                (Some(refusal), _) => SendError::Failed(refusal),
+                (None, Some(_)) => SendError::Unknown(error.clone()),
+                (None, None) => SendError::NotSent(error.clone()),
             };
-            request.settle(Err(failed(error.clone())));
+            request.settle(Err(failed));
         }
     }
 
@@ -840,7 +936,14 @@ impl Machine {
     }
 
     fn try_next(&mut self, now: Instant) {
-        self.tried += 1;
+        self.busy.retain(|_, until| *until > now);
+        let is_free = |node: &Target| !self.busy.contains_key(&node.authority);
+        let Some(skipped) = self.nodes.iter().position(is_free) else {
+            self.retry_at = self.busy.values().min().copied();
+            return;
+        };
+        self.nodes.rotate_left(skipped);
+        self.tried += skipped + 1;
         let user = self.options.user.as_deref().map(encoded);
         let user = user.map_or(String::new(), |user| format!("user={user}&"));
         let follows = self.options.follow_redirects;
@@ -906,6 +1009,11 @@ impl Machine {
         let error = if redirects == REDIRECTS_MAX {
             Error::strange(from, format!("redirected more than {redirects} times"))
         } else if let Some((node, path)) = resolved.filter(|(node, _)| may_be(node)) {
+            if let Some(until) = self.busy.get(&node.authority).filter(|until| **until > now) {
+                // The ticket in the URL may expire meanwhile, so the client starts again from a given node.
+                self.retry_at = Some(*until);
+                return;
+            }
             self.stats.redirects += 1;
             let (to, reason) = (node.to_string(), redirect.reason.clone());
             self.notice(Event::Redirected { to, reason });
@@ -1167,7 +1275,10 @@ impl Machine {
             } else {
                 self.unsubscribed(&room);
             }
-            self.events.push_back(Event::NotRejoined { room, failure });
+            // An overloaded node has done nothing, and the client only has to wait.
+            if !failure.retry || self.wait_after(&failure).is_none() {
+                self.events.push_back(Event::NotRejoined { room, failure });
+            }
         }
     }
 }

@@ -3,6 +3,7 @@
 mod connecting;
 mod conversations;
 mod moving;
+mod overload;
 mod random;
 mod random_conversation;
 mod rooms;
@@ -324,6 +325,7 @@ fn refusal(status: u16) -> Error {
         node: "a:1".parse().unwrap(),
         status,
         answer: status.to_string(),
+        retry_after: None,
     }
 }
 

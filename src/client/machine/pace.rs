@@ -1,0 +1,81 @@
+//! Decides when requests may be written to a node that has said that it is overloaded.
+//!
+//! A refusal with `retry_after_ms` begins a pause. After it the client sends one request, and one more at a time for each
+//! reply, so that its backlog does not overload the node again.
+//!
+//! A node refuses requests as it reads them. So a reply shows that no earlier request of the connection will be refused for
+//! overload any more, and only the later ones count against the window.
+
+use std::time::{Duration, Instant};
+
+/// Bounds of the time that a node may name. Without the lower one a client could repeat as fast as it is refused.
+const WAIT_MIN: Duration = Duration::from_millis(10);
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// Returns a wait of at least the time that a node has named, and up to half as long again. `random` is from 0 to 1.
+pub(super) fn jittered(named: Duration, random: f64) -> Duration {
+    let least = named.clamp(WAIT_MIN, WAIT_MAX);
+    least + least.mul_f64(random / 2.0)
+}
+
+/// The pause and the window of the current connection.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    paused_until: Option<Instant>,
+    /// Maximum number of requests that are written after the last one that has a reply. `None` before the first pause.
+    window: Option<u64>,
+    /// The sequence number of the last written request.
+    written: u64,
+    /// The highest sequence number that has a reply.
+    answered: u64,
+}
+
+impl Pace {
+    /// Time at which to call [`Self::resume`].
+    pub fn paused_until(&self) -> Option<Instant> {
+        self.paused_until
+    }
+
+    /// Returns whether the next request may be written now.
+    pub fn may_write(&self) -> bool {
+        let unanswered = self.written - self.answered;
+        self.paused_until.is_none() && self.window.is_none_or(|window| unanswered < window)
+    }
+
+    /// Counts a written request, and returns its sequence number.
+    pub fn wrote(&mut self) -> u64 {
+        self.written += 1;
+        self.written
+    }
+
+    /// Counts the reply to the request with this sequence number.
+    pub fn answered(&mut self, sequence: u64) {
+        self.answered = self.answered.max(sequence);
+        // Replies during the pause say nothing about the node's load after it. And with a window of one, the first repeat
+        // waits for all requests that may yet be refused.
+        if let (None, Some(window)) = (self.paused_until, &mut self.window) {
+            *window += 1;
+        }
+    }
+
+    /// Begins or extends the pause. `random` is from 0 to 1.
+    pub fn pause(&mut self, now: Instant, named: Duration, random: f64) {
+        self.window = Some(1);
+        // The latest of many random times would be nearly the same for all clients.
+        let earliest = now + jittered(named, 0.0);
+        if self.paused_until.is_none_or(|until| until < earliest) {
+            self.paused_until = Some(now + jittered(named, random));
+        }
+    }
+
+    /// Ends the pause.
+    pub fn resume(&mut self) {
+        self.paused_until = None;
+    }
+
+    /// Starts over on a new connection. Sequence numbers go on, because the previous one may still bring replies.
+    pub fn reset(&mut self) {
+        (self.paused_until, self.window) = (None, None);
+        self.answered = self.written;
+    }
+}
