@@ -81,7 +81,7 @@ chaos rounds="8":
     RINGPOST_CHAOS_ROUNDS={{rounds}} .ci/run tools chaos
 
 # Keeps three nodes under load, with removals and faults, and checks that nothing is lost, returns or grows. Writes a plot.
-soak minutes="60" rate="3000" fault_seconds="120":
+soak minutes="60" rate="2000" fault_seconds="120":
     RINGPOST_SOAK_MINUTES={{minutes}} RINGPOST_SOAK_RATE={{rate}} RINGPOST_SOAK_FAULT_SECONDS={{fault_seconds}} \
         cargo test --locked --profile checked --test soak -- --nocapture
 

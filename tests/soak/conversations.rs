@@ -19,10 +19,11 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::ledger::{Connection, SharedLedger, User};
+use crate::archive::RoomReader;
+use crate::ledger::{Connection, FEED_TIME, SharedLedger, User};
 use crate::room::{Action, Author, CANCEL_TIME, Checks, Delivery, Listed, Room, Shown, Step};
 use crate::support::{Cluster, promised};
-use crate::{NODES, login};
+use crate::{NODES, login, webhook};
 
 /// Time between two actions of a desk.
 const PACE: Duration = Duration::from_millis(500);
@@ -42,7 +43,9 @@ const RETRY: Duration = Duration::from_millis(300);
 const CATCH_UP_TIME: Duration = Duration::from_secs(8);
 /// Time between two looks at the screens of a room's members.
 const POLL: Duration = Duration::from_millis(20);
-/// Time in which the desks end their last actions and audits.
+/// Time between two looks at the archive.
+const FEED_POLL: Duration = Duration::from_millis(250);
+/// Time in which the desks end their last actions and audits, apart from waiting for the feed.
 const FINISH_TIME: Duration = Duration::from_secs(120);
 const ASSISTANT: &str = "assistant";
 
@@ -69,25 +72,26 @@ struct Audit {
 }
 
 /// What all desks and users share.
-struct Office {
+pub struct Office {
     admins: Vec<Target>,
     clients: Vec<Client>,
     /// The present room of each desk. Lock it before the ledger.
     rooms: Vec<Mutex<Room>>,
     ledger: SharedLedger,
+    archive: RoomReader,
     is_over: CancellationToken,
 }
 
 /// All conversations, on a thread of their own. They end when this is dropped.
 pub struct Conversations {
-    office: Arc<Office>,
+    pub office: Arc<Office>,
     desks: JoinSet<()>,
     runtime: Runtime,
 }
 
 impl Conversations {
     /// Connects the users, and starts the desks beside a main load of `rate` messages a second.
-    pub fn start(cluster: &Cluster, ledger: &SharedLedger, rate: u32) -> Self {
+    pub fn start(cluster: &Cluster, ledger: &SharedLedger, archive: RoomReader, rate: u32) -> Self {
         let mut builder = Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).enable_all().build();
         let runtime = runtime.expect("the runtime starts");
@@ -108,6 +112,7 @@ impl Conversations {
                 .map(|desk| Mutex::new(new_room(desk, 0)))
                 .collect(),
             ledger: ledger.clone(),
+            archive,
             is_over: CancellationToken::new(),
         });
         let mut desks = JoinSet::new();
@@ -138,7 +143,7 @@ impl Conversations {
             }
             Some(())
         };
-        let ended = async { timeout(promised(FINISH_TIME), all).await };
+        let ended = async { timeout(promised(FINISH_TIME + FEED_TIME), all).await };
         self.runtime.block_on(ended) == Ok(Some(()))
     }
 }
@@ -196,6 +201,31 @@ impl Office {
         self.rooms[desk]
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Hands an event `message` or `changed` of the webhook to the ledger of its room, unless that is erased.
+    pub fn take_event(&self, event: webhook::Event) {
+        let stream = event.stream.expect("a message has a stream");
+        let mut room = self.room(number_in(&stream));
+        if stream.strip_prefix("room:") == Some(&room.name) {
+            let shown = Shown {
+                id: step_of(&event.message_id.expect("a message has an id")),
+                text: event.body,
+                state: event.state,
+            };
+            room.take_event(event.id, event.version.expect("it has a version"), shown);
+        }
+    }
+
+    /// Returns the archived messages of a room, the oldest first.
+    async fn archived(&self, room: &str) -> Vec<Shown> {
+        let rows = self.archive.rows(room).await.into_iter();
+        let shown = rows.map(|(id, text, state)| Shown {
+            id: step_of(&id),
+            text,
+            state,
+        });
+        shown.collect()
     }
 
     /// Checks all that reaches a user, for ever.
@@ -356,12 +386,16 @@ impl Desk {
                     self.audit_erased(rand::random_range(0..self.erased)).await;
                 }
             }
+            if is_known && step >= lifetime {
+                self.audit_feed().await;
+            }
             if !is_known || step >= lifetime {
                 self.erase().await;
                 lifetime = rand::random_range(LIFETIME);
             }
         }
         self.audit().await;
+        self.audit_feed().await;
         for generation in 0..self.erased {
             self.audit_erased(generation).await;
         }
@@ -581,17 +615,51 @@ impl Desk {
         Ok(found)
     }
 
-    /// Checks that an erased room has no members and no messages.
+    /// Waits until the webhook and the archive have all messages of the room in their last form. Faults excuse nothing here.
+    async fn audit_feed(&self) {
+        let (name, deadline) = (
+            self.room().name.clone(),
+            Instant::now() + promised(FEED_TIME),
+        );
+        loop {
+            let rows = self.office.archived(&name).await;
+            let differences = {
+                let room = self.room();
+                [&room.at_webhook(), &rows].map(|found| room.feed_difference(found))
+            };
+            if differences == [None, None] || Instant::now() > deadline {
+                let findings = &mut self.office.ledger.lock().findings;
+                findings.conversations.in_feed += rows.len();
+                let violations = [&mut findings.not_at_webhook, &mut findings.not_archived];
+                for (violations, difference) in violations.into_iter().zip(differences) {
+                    if let Some(example) = difference {
+                        violations.add(example);
+                    }
+                }
+                return;
+            }
+            sleep(FEED_POLL).await;
+        }
+    }
+
+    /// Checks that an erased room has no members and no messages, and waits until it has no rows in the archive.
     async fn audit_erased(&self, generation: usize) {
         let (office, room) = (&self.office, room_name(self.number, generation));
         let queries = async { Ok((office.members(&room).await?, office.history(&room).await?)) };
         let Some((members, history)) = self.outside_faults(queries, Instant::now()).await else {
             return;
         };
+        let deadline = Instant::now() + promised(FEED_TIME);
+        let mut rows = office.archived(&room).await;
+        while !rows.is_empty() && Instant::now() < deadline {
+            sleep(FEED_POLL).await;
+            rows = office.archived(&room).await;
+        }
         let findings = &mut office.ledger.lock().findings;
         findings.conversations.erased_rooms += 1;
-        if !members.is_empty() || !history.is_empty() {
-            let example = format!("{room} is erased, and has {members:?} and {history:?}");
+        if !members.is_empty() || !history.is_empty() || !rows.is_empty() {
+            let example =
+                format!("{room} is erased, and has {members:?}, {history:?} and the rows {rows:?}");
             findings.returned.add(example);
         }
     }

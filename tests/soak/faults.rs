@@ -4,26 +4,29 @@ use std::fmt;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::NODES;
 use crate::network::Network;
 use crate::samples::mib;
 use crate::support::view::agree;
 use crate::support::{Cluster, Node, Signal, http, promised};
 
-/// Deadline for each step of a fault. It only ends a run that hangs: the times are judged by their growth.
-const STEP_TIME: Duration = Duration::from_secs(120);
+/// The node that is never restarted, so that a slow leak shows. It is only cut off.
+pub const STEADY: usize = 0;
+/// Deadline for each step of a fault. It only ends a run that hangs: times depend on the machine, and are not judged.
+const STEP_TIME: Duration = Duration::from_secs(240);
 /// Time between two checks whether the cluster has settled. Each check takes the locks of all shards.
-const POLL: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(250);
 /// Time in which the usual traffic between the nodes is measured before a fault.
 const BASELINE_TIME: Duration = Duration::from_secs(2);
 
 /// What happens to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// `kill -9`, and a start from its data directory.
+    /// `kill -9`, and a start from its data directory when the others have copied all that it had.
     Kill,
-    /// A drain, and a start from its data directory.
+    /// A drain, and a start from its data directory at once, as in a rolling update.
     Restart,
-    /// The node is cut off from both others. Its clients still reach it.
+    /// The node is cut off from both others until they have copied all that it had. Its clients still reach it.
     Split,
 }
 
@@ -41,6 +44,20 @@ impl Kind {
     }
 }
 
+/// Returns the kind and the victim of the fault with this number. Each kind hits its nodes in turn.
+pub fn plan(number: usize) -> (Kind, usize) {
+    let (round, kind) = (
+        number / Kind::ALL.len(),
+        Kind::ALL[number % Kind::ALL.len()],
+    );
+    let victim = match kind {
+        Kind::Kill => STEADY + 1 + round % (NODES - 1),
+        Kind::Restart => STEADY + 1 + (round + 1) % (NODES - 1),
+        Kind::Split => STEADY + round,
+    };
+    (kind, victim % NODES)
+}
+
 /// A fault that is over.
 #[derive(Debug, Clone, Copy)]
 pub struct Fault {
@@ -48,8 +65,8 @@ pub struct Fault {
     pub victim: usize,
     /// Its start, since the start of the load.
     pub at: Duration,
-    /// Time until the two other nodes own everything, with all copies.
-    pub failover: Duration,
+    /// Time until the node has drained, or until the two others have all copies.
+    pub away: Duration,
     /// Time from then, when the node comes back, until all three have their partitions and copies.
     pub recovery: Duration,
     /// MiB between the nodes in both times, beyond the usual traffic.
@@ -66,7 +83,7 @@ impl fmt::Display for Fault {
             self.at.as_secs_f64() / 60.0,
             self.kind.name(),
             self.victim + 1,
-            self.failover.as_secs_f64(),
+            self.away.as_secs_f64(),
             self.recovery.as_secs_f64(),
             self.mib,
         )
@@ -80,7 +97,7 @@ pub fn usual_traffic(network: &Network) -> f64 {
     mib(network.bytes() - bytes) / began.elapsed().as_secs_f64()
 }
 
-/// Takes a node away until the others have replaced it, and brings it back. Returns when the cluster has settled.
+/// Takes a node away, and brings it back. Returns when the cluster has settled.
 pub fn cause(
     cluster: &mut Cluster,
     network: &Network,
@@ -99,10 +116,12 @@ pub fn cause(
         }
         Kind::Split => network.cut_off(victim, node.pid()),
     }
-    let others = cluster.nodes.iter().enumerate();
-    let others = others.filter_map(|(index, node)| (index != victim).then_some(node));
-    wait_settled(&others.collect::<Vec<_>>());
-    let failover = began.elapsed();
+    if kind != Kind::Restart {
+        let others = cluster.nodes.iter().enumerate();
+        let others = others.filter_map(|(index, node)| (index != victim).then_some(node));
+        wait_settled(&others.collect::<Vec<_>>());
+    }
+    let away = began.elapsed();
     match kind {
         Kind::Kill | Kind::Restart => {
             let node = &mut cluster.nodes[victim];
@@ -118,8 +137,8 @@ pub fn cause(
         kind,
         victim,
         at: began - load_began,
-        failover,
-        recovery: took.saturating_sub(failover),
+        away,
+        recovery: took.saturating_sub(away),
         mib: (mib(network.bytes() - bytes) - usual_mib * took.as_secs_f64()).max(0.0),
         usual_mib,
     }

@@ -1,15 +1,15 @@
 //! Compares the last third of a run with the second. In the first one the nodes fill up.
+//!
+//! Only bytes and counts are compared. Times vary with whatever else runs on the same cores.
 
 use std::time::Duration;
 
 use crate::NODES;
-use crate::faults::{Fault, Kind};
+use crate::faults::{Fault, Kind, STEADY};
 use crate::samples::Sample;
 
 /// A figure of the last third may be this many times that of the second.
 const GROWTH_MAX: f64 = 1.2;
-/// Nodes report missing copies about once a second, so shorter times of a fault cannot be told apart.
-const RESOLUTION_S: f64 = 1.0;
 /// Number of faults of one kind that each third needs for a comparison. Single ones vary too much.
 const FAULTS_MIN: usize = 2;
 
@@ -31,39 +31,48 @@ impl Comparison {
     }
 }
 
-/// Compares the highest memory, disk and number of marks of any node, and the median cost of each kind of fault.
+/// Compares the highest memory, disk and number of marks, and the median bytes of the faults that end in a full repair.
 pub fn compare(samples: &[Sample], faults: &[Fault], duration: Duration) -> Vec<Comparison> {
+    type Figure = fn(&Sample) -> [Option<f64>; NODES];
     let thirds = [duration / 3..duration * 2 / 3, duration * 2 / 3..duration];
     let both = |[second, last]: [Option<f64>; 2]| Some([second?, last?]);
-    let highest = |name: &str, of: fn(&Sample) -> [Option<f64>; NODES]| Comparison {
-        name: name.to_owned(),
-        values: both(thirds.each_ref().map(|third| {
-            let samples = samples.iter().filter(|sample| third.contains(&sample.at));
-            samples.flat_map(of).flatten().reduce(f64::max)
-        })),
-        resolution: 0.0,
-    };
-    let mut all = vec![
-        highest("highest resident memory of a node, MiB", |it| it.memory),
-        highest("largest data directory, MiB", |it| it.disk),
-        highest("most marks of removal on a node, thousands", |it| it.marks),
+    let figures: [(&str, Figure); 3] = [
+        ("highest resident memory, MiB", |sample| sample.memory),
+        ("largest data directory, MiB", |sample| sample.disk),
+        ("most marks of removal, thousands", |sample| sample.marks),
     ];
+    let mut all = Vec::new();
+    // Apart, so that the peaks of a node that starts do not hide the slow growth of the one that never does.
+    for (nodes, is_steady) in [
+        ("the node that is never restarted", true),
+        ("the others", false),
+    ] {
+        for (name, figure) in figures {
+            let highest = thirds.each_ref().map(|third| {
+                let samples = samples.iter().filter(|sample| third.contains(&sample.at));
+                let values = samples.flat_map(|sample| figure(sample).into_iter().enumerate());
+                let values = values.filter(|(node, _)| (*node == STEADY) == is_steady);
+                values.filter_map(|(_, value)| value).reduce(f64::max)
+            });
+            all.push(Comparison {
+                name: format!("{nodes}: {name}"),
+                values: both(highest),
+                resolution: 0.0,
+            });
+        }
+    }
     // The bytes of a fault are a difference from the usual traffic, which itself varies by about that of a second.
     let usual_mib = median(faults.iter().map(|fault| fault.usual_mib).collect());
-    for kind in Kind::ALL {
-        let typical = |name: &str, resolution, of: fn(&Fault) -> f64| Comparison {
-            name: format!("{}: {name}", kind.name()),
+    // A node that restarts at once fetches what it has missed, so its bytes measure only how long it took to start.
+    for kind in [Kind::Kill, Kind::Split] {
+        all.push(Comparison {
+            name: format!("{}: MiB between nodes", kind.name()),
             values: both(thirds.each_ref().map(|third| {
-                let alike = |it: &&Fault| it.kind == kind && third.contains(&it.at);
-                median(faults.iter().filter(alike).map(of).collect())
+                let alike = |fault: &&Fault| fault.kind == kind && third.contains(&fault.at);
+                median(faults.iter().filter(alike).map(|fault| fault.mib).collect())
             })),
-            resolution,
-        };
-        all.extend([
-            typical("failover, s", RESOLUTION_S, |it| it.failover.as_secs_f64()),
-            typical("recovery, s", RESOLUTION_S, |it| it.recovery.as_secs_f64()),
-            typical("MiB between nodes", usual_mib.unwrap_or(0.0), |it| it.mib),
-        ]);
+            resolution: usual_mib.unwrap_or(0.0),
+        });
     }
     all
 }
@@ -80,12 +89,12 @@ mod tests {
 
     const MINUTE: Duration = Duration::from_secs(60);
 
-    /// Returns the figures that have grown in an hour in which the disk and the bytes of splits follow these functions.
+    /// Returns the figures that have grown in an hour in which the disk of the steady node and the bytes of splits follow these functions.
     fn grown(disk: fn(u32) -> f64, split_mib: fn(u32) -> f64) -> Vec<String> {
         let sample = |minute| Sample {
             at: MINUTE * minute,
             memory: [Some(100.0); NODES],
-            disk: [None, Some(disk(minute)), Some(1.0)],
+            disk: [Some(disk(minute)), None, Some(1000.0)],
             marks: [Some(10.0); NODES],
             ..Sample::default()
         };
@@ -93,7 +102,7 @@ mod tests {
             kind,
             victim: 0,
             at: MINUTE * minute,
-            failover: Duration::from_secs(3),
+            away: MINUTE * minute,
             recovery: Duration::from_secs(5),
             mib: if kind == Kind::Split {
                 split_mib(minute)
@@ -120,7 +129,7 @@ mod tests {
         assert_eq!(grown(levels_off, levels_off), [""; 0]);
         assert_eq!(
             grown(f64::from, levels_off),
-            ["largest data directory, MiB"]
+            ["the node that is never restarted: largest data directory, MiB"]
         );
         assert_eq!(grown(levels_off, f64::from), ["split: MiB between nodes"]);
     }

@@ -1,7 +1,7 @@
 //! Records what is sent, accepted, delivered and removed, and finds what breaks a promise. It has no socket and no clock.
 //!
-//! A message is known by its number. The ledger has an entry for it only until it is delivered, or for
-//! [`OVERDUE`]; after that it keeps one bit.
+//! A message is known by its number. The ledger has an entry for it only until its readers, the webhook and the
+//! archive have it, or for [`OVERDUE`]; after that it keeps one bit.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
@@ -13,6 +13,8 @@ use crate::room::Checks;
 
 /// A message that has not arrived after this time is lost. No fault and no absence of a user lasts so long.
 pub const OVERDUE: Duration = Duration::from_secs(600);
+/// Time in which an event of the feed must have its effect. It covers a fault, and catching up afterwards.
+pub const FEED_TIME: Duration = Duration::from_secs(180);
 /// Time for which a message may be in queues and sockets on its way to a connected reader, while it is removed.
 const IN_FLIGHT: Duration = Duration::from_secs(5);
 /// Number of cases that are described for each broken promise.
@@ -78,7 +80,14 @@ impl Connection {
     }
 }
 
-/// A message that lacks its receipt or a delivery.
+/// A consumer of the feed.
+#[derive(Debug, Clone, Copy)]
+pub enum Sink {
+    Webhook,
+    Archive,
+}
+
+/// A message that lacks its receipt, a delivery, its event or its row.
 #[derive(Debug)]
 struct Open {
     message: Message,
@@ -87,6 +96,15 @@ struct Open {
     missing: u8,
     /// A removal ran while the message was open.
     may_be_removed: bool,
+    is_at_webhook: bool,
+    is_archived: bool,
+}
+
+impl Open {
+    /// A removal may delete the row before anybody sees it. The event still comes, without the body.
+    fn lacks_row(&self) -> bool {
+        !self.is_archived && !self.may_be_removed
+    }
 }
 
 /// A removal that was answered with 200.
@@ -134,10 +152,37 @@ pub struct Findings {
     pub refused_in_faults: usize,
     /// Streams that were searched for removed messages.
     pub audits: usize,
+    /// Events and rows of the load, without repeats.
+    pub at_webhook: usize,
+    pub archived: usize,
     pub lost: Violations,
+    pub not_at_webhook: Violations,
+    pub not_archived: Violations,
     pub returned: Violations,
     pub refused: Violations,
     pub conversations: Checks,
+}
+
+impl Findings {
+    /// Returns all promises that the ledgers check, each with the cases in which it was broken.
+    pub fn violations(&self) -> [(&'static str, &Violations); 10] {
+        let checks = &self.conversations;
+        [
+            ("accepted and lost", &self.lost),
+            ("wrong or missing at the webhook", &self.not_at_webhook),
+            ("wrong or missing in the archive", &self.not_archived),
+            ("removed and returned", &self.returned),
+            ("refused outside a fault", &self.refused),
+            ("wrong members or lists", &checks.wrong_members),
+            ("wrong unread counts", &checks.wrong_unread),
+            ("wrong or missing texts", &checks.wrong_text),
+            (
+                "wrong or missing at a member's client",
+                &checks.wrong_screen,
+            ),
+            ("delivered to a user that is no member", &checks.leaked),
+        ]
+    }
 }
 
 /// The state of all messages and removals.
@@ -201,6 +246,8 @@ impl Ledger {
             may_be_removed: self
                 .removing
                 .is_some_and(|it| message.scopes().contains(&it)),
+            is_at_webhook: false,
+            is_archived: false,
         };
         self.open.insert(number, open);
         message
@@ -234,8 +281,8 @@ impl Ledger {
     }
 
     fn close_if_done(&mut self, number: usize) {
-        let is_delivered = self.open.get(&number).is_some_and(|it| it.missing == 0);
-        if is_delivered && !self.unanswered.contains(&number) {
+        let is_done = |open: &Open| open.missing == 0 && open.is_at_webhook && open.is_archived;
+        if self.open.get(&number).is_some_and(is_done) && !self.unanswered.contains(&number) {
             self.open.remove(&number);
         }
     }
@@ -258,19 +305,33 @@ impl Ledger {
         }
     }
 
-    /// Records that a message is in a page of history, which was asked for at this time.
-    pub fn find_stored(&mut self, message: Message, asked: Instant) {
+    /// Records that the webhook or the archive has a message. Only a removal may have taken its body.
+    pub fn reach(&mut self, number: usize, sink: Sink, has_body: bool) {
+        let open = self.open.get_mut(&number);
+        let Some(open) = open.filter(|open| has_body || open.may_be_removed) else {
+            return;
+        };
+        let (is_there, count) = match sink {
+            Sink::Webhook => (&mut open.is_at_webhook, &mut self.findings.at_webhook),
+            Sink::Archive => (&mut open.is_archived, &mut self.findings.archived),
+        };
+        *count += usize::from(!std::mem::replace(is_there, true));
+        self.close_if_done(number);
+    }
+
+    /// Records that a message is in a place which must know of all removals before the time `asked`.
+    pub fn find_stored(&mut self, message: Message, asked: Instant, place: &str) {
         if self
             .removed_at(message)
             .is_some_and(|removed| removed < asked)
         {
-            let example = format!("{message:?} is stored after its removal");
+            let example = format!("{message:?} is in {place} after its removal");
             self.findings.returned.add(example);
         }
     }
 
     /// Returns the time of a 200 that covers this message.
-    fn removed_at(&self, message: Message) -> Option<Instant> {
+    pub fn removed_at(&self, message: Message) -> Option<Instant> {
         let number = message.number;
         let is_accepted = self.accepted[number / 64] & (1 << (number % 64)) != 0;
         let marks = message
@@ -327,8 +388,11 @@ impl Ledger {
 
     /// Returns true if all messages have their receipts, and have arrived or need not.
     pub fn is_balanced(&self) -> bool {
-        let is_excused = |open: &Open| open.may_be_removed || self.may_be_evicted(open);
-        self.unanswered.is_empty() && self.open.values().all(is_excused)
+        let is_settled = |open: &Open| {
+            let is_read = open.missing == 0 || open.may_be_removed || self.may_be_evicted(open);
+            is_read && open.is_at_webhook && !open.lacks_row()
+        };
+        self.unanswered.is_empty() && self.open.values().all(is_settled)
     }
 
     /// Judges the messages that are [`OVERDUE`].
@@ -353,10 +417,18 @@ impl Ledger {
             message, missing, ..
         } = open;
         if self.unanswered.remove(&message.number) {
-            self.findings
-                .refused
-                .add(format!("{message:?} has got no receipt"));
-        } else if open.may_be_removed {
+            return (self.findings.refused).add(format!("{message:?} has got no receipt"));
+        }
+        if !open.is_at_webhook {
+            (self.findings.not_at_webhook).add(format!("{message:?} has no event"));
+        }
+        if open.lacks_row() {
+            (self.findings.not_archived).add(format!("{message:?} has no row"));
+        }
+        if *missing == 0 {
+            return;
+        }
+        if open.may_be_removed {
             self.findings.removed_unread += 1;
         } else if self.may_be_evicted(open) {
             self.findings.evicted += 1;
@@ -378,6 +450,8 @@ mod tests {
     fn accepted(ledger: &mut Ledger, to: Stream, now: Instant) -> Message {
         let message = ledger.send(7, to, now);
         ledger.accept(message.number);
+        ledger.reach(message.number, Sink::Webhook, true);
+        ledger.reach(message.number, Sink::Archive, true);
         message
     }
 
@@ -397,6 +471,34 @@ mod tests {
         assert!(!ledger.is_balanced());
         ledger.close_overdue(now + 2 * OVERDUE);
         assert_eq!((ledger.findings.lost.count, ledger.open.len()), (1, 0));
+    }
+
+    #[test]
+    fn a_removal_excuses_the_row_and_the_body_of_the_event_but_not_the_event() {
+        for (is_removed, has_event, wrong) in [
+            (false, true, [1, 1]),
+            (true, true, [0, 0]),
+            (true, false, [1, 0]),
+        ] {
+            let (mut ledger, now) = (Ledger::default(), Instant::now());
+            let message = ledger.send(7, INBOX, now);
+            ledger.accept(message.number);
+            ledger.deliver(message, 1, since(now), now);
+            if is_removed {
+                ledger.begin_removal(Scope::SentBy(7));
+            }
+            if has_event {
+                ledger.reach(message.number, Sink::Webhook, false);
+            }
+            assert_eq!(ledger.is_balanced(), wrong == [0, 0]);
+            ledger.close_all();
+            let findings = &ledger.findings;
+            assert_eq!(
+                [findings.not_at_webhook.count, findings.not_archived.count],
+                wrong
+            );
+            assert_eq!((findings.lost.count, findings.removed_unread), (0, 0));
+        }
     }
 
     #[test]
@@ -433,11 +535,11 @@ mod tests {
             ledger.end_removal(below, now + SECOND);
             let later = now + 2 * SECOND;
             ledger.deliver(removed, 1, since(now), later);
-            ledger.find_stored(undecided, later);
+            ledger.find_stored(undecided, later, "the history");
             assert_eq!(ledger.findings.returned.count, 0);
             ledger.deliver(removed, 1, since(later), later);
             ledger.deliver(removed, 1, since(now), later + IN_FLIGHT);
-            ledger.find_stored(removed, later);
+            ledger.find_stored(removed, later, "the history");
             assert_eq!(ledger.findings.returned.count, 3);
             accepted(&mut ledger, INBOX, later);
             ledger.close_all();

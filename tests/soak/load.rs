@@ -16,7 +16,7 @@ use crate::support::{Cluster, PATIENCE, promised, wait_until};
 use crate::{NODES, login};
 
 /// Size of a body, in bytes.
-const BODY_BYTES: usize = 1000;
+pub const BODY_BYTES: usize = 1000;
 /// Number of inboxes that each user writes to, besides its room.
 const FRIENDS: usize = 4;
 /// One of so many users leaves from time to time. So a room has at most one of them.
@@ -72,14 +72,29 @@ impl Names {
     }
 }
 
+fn user_named(name: &str) -> Option<User> {
+    name.strip_prefix('u')?.split('-').next()?.parse().ok()
+}
+
+/// Returns true if this is the name of a user of the load, and not of the conversations.
+pub fn is_user(name: &str) -> bool {
+    user_named(name).is_some()
+}
+
+/// Returns the stream with this name, which is `inbox:USER` or `room:NAME`.
+pub fn stream(name: &str) -> Stream {
+    let stream = match name.strip_prefix("inbox:") {
+        Some(user) => user_named(user).map(Stream::Inbox),
+        None => (name.strip_prefix("room:r")).and_then(|room| room.parse().ok().map(Stream::Room)),
+    };
+    stream.expect("the stream is one of the load")
+}
+
 /// Returns the message with this sender and id in a stream.
 pub fn message(from: &str, id: &str, to: Stream) -> Message {
-    let from = from
-        .strip_prefix('u')
-        .and_then(|it| it.split('-').next()?.parse().ok());
     Message {
         number: id.parse().expect("the id is a number"),
-        from: from.expect("the sender is one of the users"),
+        from: user_named(from).expect("the sender is one of the users"),
         to,
     }
 }

@@ -51,7 +51,7 @@ pub fn draw(samples: &[Sample], faults: &[Fault], duration: Duration) -> String 
         ("Messages accepted in a second", vec![rate]),
         ("Resident memory, MiB", of_nodes(|it| it.memory)),
         ("Data directory, MiB", of_nodes(|it| it.disk)),
-        ("Failover, s", of_faults(|it| it.failover.as_secs_f64())),
+        ("Time away, s", of_faults(|fault| fault.away.as_secs_f64())),
         ("MiB between nodes for a fault", of_faults(|it| it.mib)),
     ];
     let mut svg = vec![
@@ -79,7 +79,7 @@ fn panel(all: &[Series], faults: &[Fault], duration: Duration) -> Vec<String> {
     let y = |value: f64| HEIGHT * (1.0 - value / top);
     let mut svg = Vec::new();
     for fault in faults {
-        let (left, width) = (x(fault.at), x(fault.failover + fault.recovery));
+        let (left, width) = (x(fault.at), x(fault.away + fault.recovery));
         svg.push(format!(
             r##"<rect x="{left:.1}" width="{width:.1}" height="{HEIGHT}" fill="#eee"/>"##
         ));

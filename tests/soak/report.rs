@@ -56,8 +56,12 @@ impl Report {
         }
         report.add_conversations(&findings.conversations);
         report.add_messages(findings);
+        report.line("\n| broken promises | |\n| --- | --- |");
+        for (name, violations) in findings.violations() {
+            report.add_violations(name, violations);
+        }
         report.add_growth(samples, faults, settings.duration);
-        report.line("\n| minute | fault | failover, s | recovery, s | MiB between nodes |");
+        report.line("\n| minute | fault | away, s | recovery, s | MiB between nodes |");
         report.line("| --- | --- | --- | --- | --- |");
         for fault in faults {
             report.line(&fault.to_string());
@@ -80,6 +84,8 @@ impl Report {
             ("sent", findings.sent),
             ("accepted", findings.accepted),
             ("deliveries, with repeats", findings.deliveries),
+            ("events at the webhook", findings.at_webhook),
+            ("rows in the archive", findings.archived),
             ("requests refused in a fault", findings.refused_in_faults),
             ("removals", findings.removals),
             ("streams searched for removed messages", findings.audits),
@@ -90,13 +96,6 @@ impl Report {
             ),
         ] {
             self.line(&format!("| {name} | {count} |"));
-        }
-        for (name, violations) in [
-            ("accepted and lost", &findings.lost),
-            ("removed and returned", &findings.returned),
-            ("refused outside a fault", &findings.refused),
-        ] {
-            self.add_violations(name, violations);
         }
     }
 
@@ -117,6 +116,10 @@ impl Report {
             ("erased rooms checked", checks.erased_rooms),
             ("deliveries checked", checks.deliveries),
             ("texts checked at members' clients", checks.screen_texts),
+            (
+                "messages checked at the webhook and in the archive",
+                checks.in_feed,
+            ),
             ("rooms checked after a fault", checks.audits_after_faults),
         ] {
             self.line(&format!("| {name} | {count} |"));
@@ -129,18 +132,6 @@ impl Report {
             ("rooms given up in an unknown state", checks.given_up),
         ] {
             self.line(&format!("| {name} | {count} |"));
-        }
-        for (name, violations) in [
-            ("wrong members or lists", &checks.wrong_members),
-            ("wrong unread counts", &checks.wrong_unread),
-            ("wrong or missing texts", &checks.wrong_text),
-            (
-                "wrong or missing at a member's client",
-                &checks.wrong_screen,
-            ),
-            ("delivered to a user that is no member", &checks.leaked),
-        ] {
-            self.add_violations(name, violations);
         }
     }
 

@@ -132,6 +132,7 @@ pub struct Checks {
     pub deliveries: usize,
     pub screen_texts: usize,
     pub audits_after_faults: usize,
+    pub in_feed: usize,
     pub gaps: usize,
     pub given_up: usize,
     pub wrong_members: Violations,
@@ -155,6 +156,10 @@ pub struct Room {
     messages: BTreeMap<Step, Stored>,
     /// The answer that the assistant is writing.
     answer: Option<Step>,
+    /// The ids of the events that the webhook has got.
+    events: BTreeSet<String>,
+    /// Each message as a backend would put it together from these events, with the version of the one that counts.
+    at_webhook: BTreeMap<Step, (u64, Shown)>,
 }
 
 impl Room {
@@ -168,6 +173,8 @@ impl Room {
             allowed: BTreeMap::new(),
             messages: BTreeMap::new(),
             answer: None,
+            events: BTreeSet::new(),
+            at_webhook: BTreeMap::new(),
         }
     }
 
@@ -390,6 +397,49 @@ impl Room {
         }
     }
 
+    /// Applies an event `message` or `changed` by the rules of `docs/backends.md`.
+    pub fn take_event(&mut self, event_id: String, version: u64, shown: Shown) {
+        let is_deleted = |shown: &Shown| shown.state == Some(MessageState::Deleted);
+        let counts = (self.at_webhook.get(&shown.id)).is_none_or(|(known_version, known)| {
+            is_deleted(&shown) || !is_deleted(known) && version >= *known_version
+        });
+        if self.events.insert(event_id) && counts {
+            self.at_webhook.insert(shown.id, (version, shown));
+        }
+    }
+
+    /// Returns the messages as the webhook knows them, the oldest first.
+    pub fn at_webhook(&self) -> Vec<Shown> {
+        let known = self.at_webhook.values();
+        known.map(|(_, shown)| shown.clone()).collect()
+    }
+
+    /// Describes the first difference between the messages and what the webhook or the archive has of them.
+    pub fn feed_difference(&self, found: &[Shown]) -> Option<String> {
+        let name = &self.name;
+        let ids: Vec<_> = found.iter().map(|shown| shown.id).collect();
+        if !self.messages.keys().eq(&ids) {
+            let sent = self.messages.keys();
+            return Some(format!("{name} has the messages {ids:?}, not {sent:?}"));
+        }
+        found.iter().find_map(|found| {
+            let expected = &self.messages[&found.id].shown;
+            let is_right = match (expected.state, found.state) {
+                // The feed has no appends.
+                (Some(MessageState::Open), Some(MessageState::Open)) => {
+                    let texts = expected.text.as_ref().zip(found.text.as_ref());
+                    texts.is_some_and(|(whole, beginning)| whole.starts_with(beginning))
+                }
+                // The answer was abandoned. `check_history` judges the time of its end.
+                (Some(MessageState::Open), Some(MessageState::Cancelled)) => {
+                    found.text == expected.text
+                }
+                _ => found == expected,
+            };
+            (!is_right).then(|| format!("{name} has {found:?}, not {expected:?}"))
+        })
+    }
+
     /// Checks the members, which are sorted.
     pub fn check_members(&self, found: &[User], checks: &mut Checks) {
         checks.member_lists += 1;
@@ -561,6 +611,25 @@ mod tests {
             room.screen_difference().is_none()
         });
         assert_eq!(is_right, [false, true, false]);
+    }
+
+    #[test]
+    fn the_webhook_is_right_only_with_the_last_text_and_a_repeat_changes_nothing() {
+        let (author, target) = (Author::User(0), 2);
+        let actions = [
+            Action::Add(0),
+            Action::Send(0),
+            Action::Edit { author, target },
+        ];
+        let mut room = room_after(&actions, Instant::now());
+        assert!(room.feed_difference(&[]).is_some());
+        let (sent, edited) = (("a", "2", None), ("b", "3", Some(MessageState::Edited)));
+        let is_right = [sent, edited, sent].map(|(event, text, state)| {
+            let (id, text) = (target, Some(text.to_owned()));
+            room.take_event(event.to_owned(), 1, Shown { id, text, state });
+            room.feed_difference(&room.at_webhook()).is_none()
+        });
+        assert_eq!(is_right, [false, true, true]);
     }
 
     #[test]

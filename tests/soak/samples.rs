@@ -1,4 +1,5 @@
 //! Measures the memory, the disk and the marks of each node, and the rate of messages, at regular intervals.
+//! Prints the progress, and each broken promise as soon as a ledger has it.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -9,10 +10,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::NODES;
-use crate::ledger::SharedLedger;
+use crate::ledger::{Findings, SharedLedger};
 use crate::support::{Cluster, http};
 
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Number of samples between two lines about the progress.
+const PROGRESS_SAMPLES: usize = 15;
 
 /// Converts a count for a figure.
 #[expect(clippy::cast_precision_loss, reason = "counts are far below 2^53")]
@@ -40,6 +43,8 @@ pub struct Sample {
     pub marks: [Option<f64>; NODES],
     /// Messages that were accepted in a second, since the last sample.
     pub rate: f64,
+    /// Age of the oldest event that waits for the webhook, and for the archive, in seconds.
+    pub lag: [f64; 2],
     /// True if a node has evicted history by now.
     pub is_full: bool,
 }
@@ -63,21 +68,33 @@ impl Sampler {
         }
     }
 
-    /// Takes samples until the run is over, and returns them. Also lets the ledger judge overdue messages.
-    pub fn run(&self, is_over: &AtomicBool) -> Vec<Sample> {
-        let (mut samples, mut last, mut accepted) = (Vec::new(), Sample::default(), 0);
+    /// Adds samples until the run is over. Also lets the ledger judge overdue messages.
+    pub fn run(&self, is_over: &AtomicBool, samples: &mut Vec<Sample>) {
+        let (mut last, mut printed) = (Sample::default(), Findings::default());
         loop {
             thread::sleep(INTERVAL);
             if is_over.load(Ordering::Relaxed) {
-                return samples;
+                return;
             }
-            let mut sample = last;
+            let mut sample = Sample {
+                lag: [0.0; 2],
+                ..last
+            };
             for (index, (admin, directory)) in self.nodes.iter().enumerate() {
                 let text = http::get(*admin, "/metrics").map(|answer| answer.text());
-                let metric = |name: &str| {
+                let value = |name: &str| {
                     let mut lines = text.as_ref().ok()?.lines();
-                    lines.find_map(|it| it.strip_prefix(name)?.trim().parse::<u64>().ok())
+                    lines.find_map(|line| Some(line.strip_prefix(name)?.trim()))
                 };
+                let metric = |name: &str| value(name)?.parse::<u64>().ok();
+                let lags = [
+                    "ringpost_feed_lag_seconds ",
+                    "ringpost_archive_lag_seconds ",
+                ];
+                for (highest, name) in sample.lag.iter_mut().zip(lags) {
+                    let lag = value(name).and_then(|text| text.parse().ok());
+                    *highest = highest.max(lag.unwrap_or(0.0));
+                }
                 sample.memory[index] = metric("process_resident_memory_bytes ").map(mib);
                 sample.disk[index] = Some(mib(space_of(directory)));
                 let marks = metric("ringpost_removal_marks ").and_then(|it| it.try_into().ok());
@@ -87,11 +104,41 @@ impl Sampler {
             let mut ledger = self.ledger.lock();
             sample.at = self.began.elapsed();
             let took = sample.at.saturating_sub(last.at).as_secs_f64();
-            sample.rate = real(ledger.findings.accepted - accepted) / took;
-            (last, accepted) = (sample, ledger.findings.accepted);
+            sample.rate = real(ledger.findings.accepted - printed.accepted) / took;
+            last = sample;
             ledger.is_full = sample.is_full;
             ledger.close_overdue(Instant::now());
+            let findings = ledger.findings.clone();
+            drop(ledger);
             samples.push(sample);
+            if samples.len().is_multiple_of(PROGRESS_SAMPLES) {
+                print_progress(&sample, &findings);
+            }
+            print_new_violations(sample.at, &printed, &findings);
+            printed = findings;
+        }
+    }
+}
+
+fn print_progress(sample: &Sample, findings: &Findings) {
+    let (minute, rate) = (sample.at.as_secs_f64() / 60.0, sample.rate);
+    let [memory, disk] =
+        [sample.memory, sample.disk].map(|nodes| nodes.map(Option::unwrap_or_default));
+    let (accepted, [webhook, archive]) = (findings.accepted, sample.lag);
+    println!(
+        "minute {minute:.1}: {accepted} accepted, now {rate:.0} a second; memory {memory:.0?} MiB, disk {disk:.0?} MiB; \
+         the webhook lags {webhook:.1} s, the archive {archive:.1} s"
+    );
+}
+
+fn print_new_violations(at: Duration, before: &Findings, now: &Findings) {
+    let minute = at.as_secs_f64() / 60.0;
+    for ((name, now), (_, before)) in now.violations().into_iter().zip(before.violations()) {
+        if now.count > before.count {
+            println!("minute {minute:.2}: FAILED: {name}: {} so far", now.count);
+            for example in &now.examples[before.examples.len()..] {
+                println!("  - {example}");
+            }
         }
     }
 }
