@@ -23,6 +23,8 @@ pub(crate) async fn enforce(
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
+        rights.wait_until_due().await;
+        // The checks of many sessions gather, so that not each of them wakes a thread.
         ticks.tick().await;
         let now = Instant::now();
         while let Some(session) = rights.next_due(now) {

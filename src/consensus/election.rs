@@ -28,6 +28,7 @@ const DOUBLINGS_MAX: u32 = 2;
 /// Never returns.
 pub(super) async fn run(replica: &Replica, context: &Context) {
     let (mut attempts, mut due, mut last_vote) = (0_u32, None, None);
+    let mut was_leader = false;
     loop {
         let (is_leader, vote, leader) = replica.metrics(|metrics| {
             let leader = metrics.current_leader.as_ref();
@@ -37,8 +38,10 @@ pub(super) async fn run(replica: &Replica, context: &Context) {
                 leader.map(|leader| leader.node.clone()),
             )
         });
-        // A leader needs Raft's timer to recover from a hand-over that has failed.
-        replica.raft.runtime_config().elect(is_leader);
+        // A leader needs Raft's timer to recover from a hand-over that has failed. Each call wakes Raft.
+        if std::mem::replace(&mut was_leader, is_leader) != is_leader {
+            replica.raft.runtime_config().elect(is_leader);
+        }
         let silence = replica.silence();
         if is_leader || silence < LOYALTY {
             (attempts, due) = (0, None);

@@ -364,6 +364,11 @@ impl<S: SenderHandle> SendQueues<S> {
         expired
     }
 
+    /// Returns true if no message waits.
+    pub fn is_empty(&self) -> bool {
+        self.by_key.is_empty()
+    }
+
     /// Returns the number of messages in all queues.
     pub fn len(&self) -> usize {
         self.by_key

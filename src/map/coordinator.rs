@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::elections::elections;
+use super::elections::ElectionSearch;
 use super::{EntryChange, EntryChanges, MapMember, PartitionMap, Record, Removal};
 use crate::config::Config;
 use crate::id::NodeId;
@@ -37,6 +37,7 @@ pub struct Coordinator {
     since: Option<Duration>,
     /// The members as they have joined, each with the time at which this coordinator has first seen that version.
     joined: BTreeMap<NodeId, (u64, Duration)>,
+    elections: ElectionSearch,
 }
 
 /// The absence of a member, as this coordinator has seen it.
@@ -63,6 +64,7 @@ impl Coordinator {
             awaited: None,
             since: None,
             joined: BTreeMap::new(),
+            elections: ElectionSearch::default(),
         }
     }
 
@@ -121,7 +123,7 @@ impl Coordinator {
         let last_join = self.joined.values().map(|(_, seen)| *seen).max();
         let awaits_joins =
             now < (last_join.unwrap_or(since) + JOIN_PATIENCE).min(since + JOINS_MAX);
-        elections(map, view, may_have_lease, awaits_joins)
+        self.elections.due(map, view, may_have_lease, awaits_joins)
     }
 
     fn judge_absence(

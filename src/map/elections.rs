@@ -4,10 +4,10 @@
 //! node has the data.
 
 use super::entries::{Entry, EntryChange, EntryChangeKind, Owner};
-use super::{Holder, PartitionMap};
+use super::{Holder, PartitionMap, Stamp};
 use crate::id::NodeId;
-use crate::ring::PartitionId;
 use crate::ring::view::{MemberState, View};
+use crate::ring::{Digest, PartitionId};
 use crate::store::Process;
 
 /// A member that lives and has joined the map.
@@ -17,6 +17,50 @@ struct Candidate<'a> {
     owner: Owner,
     /// Its disk has failed under `--sync always`, so it commits nothing.
     refuses: bool,
+}
+
+/// All on which [`elections`] depends.
+#[derive(Debug, PartialEq, Eq)]
+struct Premises {
+    map: Stamp,
+    ring: Digest,
+    /// [`Candidate::owner`] and [`Candidate::refuses`].
+    candidates: Vec<Option<(Owner, bool)>>,
+    awaits_joins: bool,
+}
+
+/// Searches the partitions for elections only when something has changed since a search that found none.
+#[derive(Debug, Default)]
+pub struct ElectionSearch {
+    found_none: Option<Premises>,
+}
+
+impl ElectionSearch {
+    /// Returns the same as [`elections`].
+    pub fn due(
+        &mut self,
+        map: &PartitionMap,
+        view: &View,
+        has_lease: impl Fn(&NodeId) -> bool,
+        awaits_joins: bool,
+    ) -> Vec<EntryChange> {
+        let candidates = candidates(map, view, &has_lease).into_iter();
+        let premises = Premises {
+            map: map.stamp,
+            ring: view.ring.digest,
+            candidates: candidates
+                .map(|member| member.map(|candidate| (candidate.owner, candidate.refuses)))
+                .collect(),
+            awaits_joins,
+        };
+        if self.found_none.as_ref() == Some(&premises) {
+            debug_assert_eq!(elections(map, view, has_lease, awaits_joins), []);
+            return Vec::new();
+        }
+        let due = elections(map, view, has_lease, awaits_joins);
+        self.found_none = due.is_empty().then_some(premises);
+        due
+    }
 }
 
 /// Returns the elections that are due. `has_lease` says whether a member is in touch with the coordinator.
@@ -29,19 +73,7 @@ pub fn elections(
     has_lease: impl Fn(&NodeId) -> bool,
     awaits_joins: bool,
 ) -> Vec<EntryChange> {
-    let candidates = view.members.iter().map(|member| {
-        let joined = map.members.get(&member.id)?;
-        let is_live = member.state != MemberState::Down && member.generation == joined.process;
-        (is_live && joined.has_joined && has_lease(&member.id)).then(|| Candidate {
-            node: &member.id,
-            owner: Owner {
-                holder: joined.holder,
-                process: Process::from(member),
-            },
-            refuses: member.refuses_copies(),
-        })
-    });
-    let candidates: Vec<Option<Candidate<'_>>> = candidates.collect();
+    let candidates = candidates(map, view, has_lease);
     let elect = |partition: PartitionId| {
         let entry = map.entries.of(partition);
         let first = view.home(partition).next()?;
@@ -54,6 +86,27 @@ pub fn elections(
         Some(entry.change(partition, EntryChangeKind::Elect(holder)))
     };
     view.partitions.all().filter_map(elect).collect()
+}
+
+/// Returns the candidate that each member of the view is, if it is one.
+fn candidates<'a>(
+    map: &PartitionMap,
+    view: &'a View,
+    has_lease: impl Fn(&NodeId) -> bool,
+) -> Vec<Option<Candidate<'a>>> {
+    let candidates = view.members.iter().map(|member| {
+        let joined = map.members.get(&member.id)?;
+        let is_live = member.state != MemberState::Down && member.generation == joined.process;
+        (is_live && joined.has_joined && has_lease(&member.id)).then(|| Candidate {
+            node: &member.id,
+            owner: Owner {
+                holder: joined.holder,
+                process: Process::from(member),
+            },
+            refuses: member.refuses_copies(),
+        })
+    });
+    candidates.collect()
 }
 
 /// Returns the holder that should replace the owner of a partition, if one should. `candidates` come in the order of preference.

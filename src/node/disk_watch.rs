@@ -3,7 +3,6 @@
 //! A failure is announced at once. A recovery waits: a full disk works again as soon as the node has given its copies
 //! away, and would fail again when they come back.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -11,7 +10,7 @@ use tokio::sync::mpsc;
 use crate::membership::Input;
 use crate::peer::Command;
 use crate::ring::view::DiskState;
-use crate::router::{Router, TICK};
+use crate::router::Router;
 
 /// Time for which a disk must work after its first failure. It doubles with each further one, up to the maximum. A disk
 /// that has worked for the maximum after that begins anew.
@@ -55,10 +54,30 @@ impl Probation {
     }
 }
 
-/// Keeps the state of the disk in this node's identity up to date. Returns at once if the node has no data directory.
-pub(super) async fn run(router: Arc<Router>, commands: mpsc::Sender<Command>) {
-    let mut probation = Probation::new();
-    while let Some(state) = router.disk_state() {
+/// Keeps the state of the disk in this node's identity up to date.
+#[derive(Debug)]
+pub(super) struct DiskWatch {
+    probation: Probation,
+    commands: mpsc::Sender<Command>,
+}
+
+impl DiskWatch {
+    pub fn new(commands: mpsc::Sender<Command>) -> Self {
+        Self {
+            probation: Probation::new(),
+            commands,
+        }
+    }
+
+    /// Announces the state if it has changed. Does nothing if the node has no data directory.
+    pub fn tick(&mut self, router: &Router) {
+        let Self {
+            probation,
+            commands,
+        } = self;
+        let Some(state) = router.disk_state() else {
+            return;
+        };
         let (now, before) = (router.clock().since_start(), probation.announced);
         let state = probation.judge(now, state, !router.others_can_store());
         match (before, state) {
@@ -73,10 +92,9 @@ pub(super) async fn run(router: Arc<Router>, commands: mpsc::Sender<Command>) {
         }
         let known = router.topology().view.me().and_then(|me| me.disk);
         if known.is_some_and(|disk| disk.state != state) {
-            // If the queue is full, the next turn tries again.
+            // If the queue is full, the next tick tries again.
             let _ = commands.try_send(Command::Input(Input::Disk(state)));
         }
-        tokio::time::sleep(TICK).await;
     }
 }
 
@@ -84,6 +102,7 @@ pub(super) async fn run(router: Arc<Router>, commands: mpsc::Sender<Command>) {
 mod tests {
     use super::*;
     use crate::ring::view::DiskState::{Refusing, Working};
+    use crate::router::TICK;
 
     /// Lets the disk fail for a moment at `at` seconds. Returns the seconds until it is announced to work.
     fn wait_after_failure(probation: &mut Probation, at: u64) -> u64 {

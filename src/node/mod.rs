@@ -287,8 +287,7 @@ impl Node {
         let router = Arc::clone(&parts.router);
         self.tasks.spawn_essential("beats", async move {
             loop {
-                router.beat();
-                tokio::time::sleep(crate::router::BEAT).await;
+                tokio::time::sleep(router.beat()).await;
             }
         });
         (self.tasks).spawn_essential("admin listener", Arc::new(admin).run(listener));
@@ -416,10 +415,9 @@ impl Node {
         self.tasks.spawn_essential("outbox", relay.run());
     }
 
-    /// Writes the journal to the data directory, and watches its disk, on the present runtime.
+    /// Writes the journal to the data directory, on the present runtime.
     fn spawn_journal(&self, writer: Option<storage::JournalWriter>) {
-        let (tasks, router) = (&self.tasks, Arc::clone(&self.parts.router));
-        tasks.spawn_essential("disk watch", disk_watch::run(router, self.commands.clone()));
+        let tasks = &self.tasks;
         let (written, stop) = (self.written.clone(), tasks.stop.clone());
         let writing = writer.map(|writer| writer.run(stop));
         let writing = OptionFuture::from(writing).map(move |_| written.cancel());
@@ -458,13 +456,17 @@ impl Node {
         let mut standings = self.map.standings();
         // The map's thread has begun already.
         standings.mark_changed();
+        let mut disk_watch = disk_watch::DiskWatch::new(self.commands.clone());
         // Views, standings and ticks share a task, so that they are never handled at the same time.
         self.tasks.spawn_essential("ticks", async move {
             let mut ticks = tokio::time::interval(TICK);
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 tokio::select! {
-                    _ = ticks.tick() => router.tick(),
+                    _ = ticks.tick() => {
+                        disk_watch.tick(&router);
+                        router.tick();
+                    }
                     Ok(()) = standings.changed() => {
                         let standing = standings.borrow_and_update().clone();
                         router.apply_standing(standing);

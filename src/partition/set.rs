@@ -490,7 +490,7 @@ impl<T> PartitionSet<T> {
         });
     }
 
-    /// Does the work that is due. Call it every 50 ms.
+    /// Does the work that is due. Call it every 50 ms, or less often while all [is settled](Self::is_settled).
     pub fn tick(&mut self, ctx: &Context<'_>) {
         self.turn = (self.turn + 1) % TURNS;
         let now = millis(ctx.now);
@@ -504,7 +504,7 @@ impl<T> PartitionSet<T> {
         {
             self.change(ctx, partition, Partition::tick);
         }
-        if !self.unwritten.is_empty() {
+        if self.awaits_disk() {
             // The writer reports only new changes, and a rebuilt copy may have been on the disk already.
             self.changes_written(ctx);
         }
@@ -553,6 +553,24 @@ impl<T> PartitionSet<T> {
     pub fn copies(&self) -> impl Iterator<Item = (PartitionId, &PartitionLog)> {
         let all = self.ids().zip(&self.all);
         all.filter_map(|(id, partition)| Some((id, partition.copy()?)))
+    }
+
+    /// Returns true if these partitions lack nothing, and wait for no other node and no disk.
+    pub fn is_settled(&self) -> bool {
+        self.active.is_empty()
+            && self.ownerless.is_empty()
+            && self.unready.is_empty()
+            && !self.awaits_disk()
+    }
+
+    /// Returns true if [`Self::changes_written`] may have something to do.
+    pub fn awaits_disk(&self) -> bool {
+        !self.unwritten.is_empty()
+    }
+
+    /// Returns true if the repair of indexes may find work here.
+    pub fn needs_repair(&self) -> bool {
+        !self.repairing.is_empty()
     }
 
     /// Returns what these partitions lack.

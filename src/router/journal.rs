@@ -54,7 +54,10 @@ impl Router {
 
     /// Continues with what has waited for the disk.
     pub fn changes_written(&self) {
-        self.with_each_shard(|shard, ctx, _| shard.streams.changes_written(ctx));
+        self.with_shards_that(
+            |shard| shard.streams.awaits_disk(),
+            |shard, ctx, _| shard.streams.changes_written(ctx),
+        );
         self.run_jobs();
     }
 

@@ -91,7 +91,7 @@ impl Router {
 
     /// Makes the sessions of a user on other nodes register again, and so read the index.
     pub(super) fn announcement_failed(&self, inbox: &StreamKey) {
-        let shard = &mut *self.shard(inbox);
+        let shard = &mut **self.shard(inbox);
         let subscribers = shard.directory.subscribers_mut(inbox).iter_mut();
         let guests = subscribers.filter(|it| it.node != self.me);
         for progress in guests.filter_map(|it| it.progress.as_mut()) {

@@ -102,7 +102,7 @@ pub use self::state::peer_link::PeerLink;
 pub use self::state::replies::ReplyQueue;
 pub(crate) use self::state::senders::{BackendReceipt, PendingReceipt};
 pub(crate) use self::state::slots::Slot;
-pub(crate) use self::state::standstill::{BEAT, DELAY_MAX};
+pub(crate) use self::state::standstill::DELAY_MAX;
 pub use self::state::topology::Topology;
 pub use self::tick::TICK;
 

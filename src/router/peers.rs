@@ -26,7 +26,7 @@ impl Router {
     pub fn peer_opened(&self, peer: &NodeId) {
         let now = self.clock.since_start();
         for shard in &self.shards {
-            let shard = &mut *locked(shard);
+            let shard = &mut **locked(shard);
             for room in shard.directory.retain_nodes(|node| node != peer) {
                 shard.await_listeners(now, room);
             }

@@ -191,8 +191,8 @@ impl Router {
     pub(super) fn tick_sent_marks(&self) {
         let now = millis(self.clock.since_start());
         let mut new = self.sent.take_abandoned(now);
-        for shard in &self.shards {
-            new.append(&mut locked(shard).new_sent_marks);
+        for mut shard in self.shards.iter().map(locked) {
+            new.append(&mut shard.without_waking().new_sent_marks);
         }
         if !new.is_empty() {
             for link in self.topology.load().links() {

@@ -110,7 +110,10 @@ impl Router {
             is_same && self.views_in_progress.load(Ordering::Acquire) == 0
         };
         let mut all = Shortfall::new(self.has_majority() && is_applied());
-        self.with_each_shard(|shard, ctx, _| all.add(shard.streams.shortfall(ctx)));
+        self.with_shards_that(
+            |shard| !shard.streams.is_settled(),
+            |shard, ctx, _| all.add(shard.streams.shortfall(ctx)),
+        );
         all.add(Shortfall::new(is_applied()));
         all
     }

@@ -1,9 +1,11 @@
 //! Runs work under the lock of a shard, and carries out its effects before the lock is released.
 
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 use super::state::Router;
 use super::state::hooks::ArchiveRequest;
+use super::state::pace::Paced;
 use super::state::shard::{Locked, Shard, TimedAppend};
 use super::state::topology::Topology;
 use crate::error::Outcome;
@@ -28,9 +30,31 @@ impl Router {
     }
 
     /// Calls `f` with each shard in turn, like [`Self::with_shard`].
-    pub(super) fn with_each_shard(&self, mut f: impl FnMut(&mut Shard, &Context<'_>, &Topology)) {
-        for shard in &self.shards {
-            self.with_locked(shard, &mut f);
+    pub(super) fn with_each_shard(&self, f: impl FnMut(&mut Shard, &Context<'_>, &Topology)) {
+        self.with_shards_that(|_| true, f);
+    }
+
+    /// Like [`Self::with_each_shard`], for the shards that `is_wanted` chooses. The others go on resting.
+    pub(super) fn with_shards_that(
+        &self,
+        is_wanted: impl Fn(&Shard) -> bool,
+        mut f: impl FnMut(&mut Shard, &Context<'_>, &Topology),
+    ) {
+        for mut shard in self.shards.iter().map(locked) {
+            if is_wanted(&shard) {
+                shard.wake();
+                self.with_guard(shard, &mut f);
+            }
+        }
+    }
+
+    /// Like [`Self::with_each_shard`], for the shards that get this tick; see [`Paced`].
+    pub(super) fn tick_shards(&self, mut f: impl FnMut(&mut Shard, &Context<'_>, &Topology)) {
+        let now = self.clock.since_start();
+        for mut shard in self.shards.iter().map(locked) {
+            if shard.takes_tick(now) || shard.is_busy() {
+                self.with_guard(shard, &mut f);
+            }
         }
     }
 
@@ -41,6 +65,16 @@ impl Router {
         f: impl FnOnce(&mut Shard, &Context<'_>, &Topology) -> R,
     ) -> R {
         let mut shard = locked(shard);
+        shard.wake();
+        self.with_guard(shard, f)
+    }
+
+    fn with_guard<R>(
+        &self,
+        mut guard: MutexGuard<'_, Paced<Shard>>,
+        f: impl FnOnce(&mut Shard, &Context<'_>, &Topology) -> R,
+    ) -> R {
+        let shard = guard.without_waking();
         // Load the topology under the shard's lock: a newer one is applied to this shard after the lock is released.
         let topology = self.topology.load();
         let access = self.config.access.load();
@@ -60,11 +94,11 @@ impl Router {
             rules: &access.rules,
             disk: self.local_disk(),
         };
-        let result = f(&mut shard, &ctx, &topology);
-        self.carry_out(&mut shard, &ctx, &topology);
+        let result = f(shard, &ctx, &topology);
+        self.carry_out(shard, &ctx, &topology);
         let notices = std::mem::take(&mut shard.notices);
         let member_steps = std::mem::take(&mut shard.member_steps);
-        drop(shard);
+        drop(guard);
         if let Some(journal) = &self.journal {
             journal.wake_writer();
         }

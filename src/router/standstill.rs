@@ -5,13 +5,14 @@ use std::time::Duration;
 use super::state::Router;
 
 impl Router {
-    /// Records that the threads which serve backends run. They call this every [`super::BEAT`].
-    pub(crate) fn beat(&self) {
+    /// Records that the threads which serve backends run. Returns the time after which they must call this again.
+    pub(crate) fn beat(&self) -> Duration {
         if let Some(time) = self.standstills.beat(&self.clock) {
             self.counters.standstills.add();
             tracing::warn!(node = %self.me, ?time,
                 "this node has stood still: it refuses the changes that backends have asked for meanwhile");
         }
+        self.standstills.pause()
     }
 
     /// Returns whether a call that this node has read at `read_at`, by [`Self::since_start`], may have waited through a

@@ -6,8 +6,11 @@ use std::time::Duration;
 use super::readers::owner_of;
 use super::state::Router;
 use super::state::senders::{QueuedSender, Sender};
+use super::state::shard::Shard;
+use super::state::topology::Topology;
 use crate::id::{NodeId, StreamKey};
 use crate::link::Answer;
+use crate::partition::Context;
 
 /// Interval between calls of [`Router::tick`].
 pub const TICK: Duration = Duration::from_millis(50);
@@ -64,7 +67,11 @@ impl Router {
         let topology = self.topology.load_full();
         let registered = (self.reports)
             .registered_at(topology.links().map(|link| link.node()), topology.routing());
-        self.with_each_shard(|shard, ctx, topology| {
+        let update = |shard: &mut Shard, ctx: &Context<'_>, topology: &Topology| {
+            #[cfg(test)]
+            {
+                shard.ticks += 1;
+            }
             if has_new_view {
                 let is_live = |node: &NodeId| topology.link(node).is_some();
                 self.announce_lost_sessions(shard, is_live);
@@ -110,7 +117,12 @@ impl Router {
             self.tick_watches(shard, ctx);
             shard.user_budgets.expire(ctx.now);
             shard.reservations.expire(ctx.now);
-        });
+        };
+        if has_new_view {
+            self.with_each_shard(update);
+        } else {
+            self.tick_shards(update);
+        }
         if self.reports.note_own(topology.routing()) {
             for link in topology.links() {
                 self.report_registered(link.node());

@@ -139,7 +139,7 @@ impl Router {
         let (mut handed, mut nodes, messages) = (0, Vec::new(), envelope.messages());
         let (mut here, mut unaware) = (Outcome::Offline, Vec::new());
         {
-            let shard = &mut *locked(self.mutex_of(partition));
+            let shard = &mut **locked(self.mutex_of(partition));
             // The copy of a node without a majority may lack changes of members.
             let served = (shard.streams.of(partition).served()).filter(|_| !self.is_cut_off());
             if let (false, Contents::Messages(messages)) = (to_guests, &envelope.payload) {

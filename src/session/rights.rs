@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::auth::access::{Basis, Change, Lease, Leased, Question, Subject, Verdict};
 use crate::error::{ErrorCode, Refusal};
@@ -35,13 +35,19 @@ pub(crate) struct Rights {
     router: Arc<Router>,
     /// The sessions whose rights end or need a renewal, by the time of their next check. A session has at most one entry.
     timers: Mutex<BTreeMap<(Instant, SessionId), Weak<Session>>>,
+    /// Notified when another check becomes the first of `timers`.
+    has_new_first: Notify,
 }
 
 impl Rights {
     /// Creates the timers for the sessions of this router.
     pub fn new(router: Arc<Router>) -> Self {
         let timers = Mutex::default();
-        Self { router, timers }
+        Self {
+            router,
+            timers,
+            has_new_first: Notify::new(),
+        }
     }
 
     /// Opens a session in the router, and watches its token from then on.
@@ -100,7 +106,22 @@ impl Rights {
         if let Some(later) = planned.replace(at) {
             timers.remove(&(later, session.id()));
         }
+        if (timers.first_key_value()).is_none_or(|((first, _), _)| at < *first) {
+            self.has_new_first.notify_one();
+        }
         timers.insert((at, session.id()), Arc::downgrade(session));
+    }
+
+    /// Waits until a check may be due. Only one task may do so.
+    pub async fn wait_until_due(&self) {
+        let first = locked(&self.timers)
+            .first_key_value()
+            .map(|((at, _), _)| *at);
+        let has_new_first = self.has_new_first.notified();
+        match first {
+            Some(at) => _ = tokio::time::timeout_at(at.into(), has_new_first).await,
+            None => has_new_first.await,
+        }
     }
 
     /// Removes the planned check of a session.
@@ -347,5 +368,37 @@ impl SessionRights for Rights {
 
     fn expiry_changed(&self, session: &Arc<Session>) {
         self.check_token(session);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+    use crate::id::UserId;
+    use crate::router::tests::{doubtful, session};
+
+    #[tokio::test]
+    async fn only_an_earlier_check_ends_the_wait_for_the_first_one() {
+        let router = Arc::new(doubtful().0);
+        let rights = Rights::new(Arc::clone(&router));
+        let plan = |user, hours| {
+            let session = session(&router, &UserId::new(user).unwrap());
+            rights.check_at(&session, Instant::now() + TOKEN_CHECK_MAX * hours);
+        };
+        assert!(rights.wait_until_due().now_or_never().is_none());
+        plan("alice", 2);
+        assert!(rights.wait_until_due().now_or_never().is_some());
+        let mut waiting = pin!(rights.wait_until_due());
+        plan("bob", 3);
+        assert!(waiting.as_mut().now_or_never().is_none());
+        plan("carol", 0);
+        assert!(waiting.now_or_never().is_some());
+        // That check is due, so the next wait ends by itself.
+        let due = tokio::time::timeout(Duration::from_secs(60), rights.wait_until_due());
+        due.await.unwrap();
     }
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{MissedTickBehavior, sleep, timeout};
+use tokio::time::{Instant, Interval, MissedTickBehavior, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::disk::{Commit, Disk, Source};
@@ -24,6 +24,8 @@ const RETRY: Duration = Duration::from_secs(5);
 pub(super) const SLOW: Duration = Duration::from_secs(5);
 /// While the disk has failed, what waits for it goes on from memory after this time, unless the node refuses messages.
 const RELEASE: Duration = Duration::from_millis(50);
+/// Longest time between two steps while nothing changes. They check the files, and begin the compactions that are due.
+const IDLE_STEP: Duration = Duration::from_secs(1);
 
 impl Source for Router {
     fn clock(&self) -> u64 {
@@ -81,7 +83,7 @@ impl JournalWriter {
         let config = &self.router.config.node;
         // Urgent changes are written at once. Ticks also begin the compactions that are due.
         let mut ticks = tokio::time::interval(match config.sync {
-            DiskSync::Always => Duration::from_secs(1),
+            DiskSync::Always => IDLE_STEP,
             DiskSync::Within(time) => time.min(config.compact_interval / 10),
         });
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -90,7 +92,7 @@ impl JournalWriter {
                 Ok(commit) if commit.has_more || commit.compacts => {}
                 Ok(_) => tokio::select! {
                     () = self.urgent.notified() => {}
-                    _ = ticks.tick() => {}
+                    () = self.tick_with_work(&mut ticks) => {}
                     () = stop.cancelled() => {}
                 },
                 Err(error) => {
@@ -104,6 +106,22 @@ impl JournalWriter {
             match self.finish().await {
                 Ok(()) => return,
                 Err(error) => self.report(&error),
+            }
+        }
+    }
+
+    /// Waits for a tick at which changes wait, or at which the files were not looked at for a while. A step takes another
+    /// thread, which costs more than the rest of an idle node's tick.
+    async fn tick_with_work(&self, ticks: &mut Interval) {
+        let pause = IDLE_STEP.min(self.router.config.node.compact_interval / 10);
+        // The last tick that is not too late.
+        let due = Instant::now() + pause.saturating_sub(ticks.period());
+        loop {
+            ticks.tick().await;
+            let journal = &self.journal;
+            if journal.count() > journal.written() || journal.has_failed() || Instant::now() >= due
+            {
+                return;
             }
         }
     }

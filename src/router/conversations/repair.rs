@@ -19,8 +19,10 @@ const WALK_STEP: usize = 512;
 impl Router {
     /// Sends the pending changes of members, and the removals that marks "all rooms" ask for.
     pub(in crate::router) fn repair_indexes(&self) {
-        self.sweep(Task::Index);
-        self.sweep(Task::Expel);
+        if (self.shards.iter()).any(|shard| locked(shard).streams.needs_repair()) {
+            self.sweep(Task::Index);
+            self.sweep(Task::Expel);
+        }
         self.report_losses();
         if locked(&self.conversations.walk).is_new_day(self.unix_ms()) {
             self.reindex(self.partitions());

@@ -15,6 +15,7 @@ pub(super) mod member_listeners;
 pub(super) mod member_work;
 pub(super) mod orders;
 pub(super) mod origin;
+pub(super) mod pace;
 pub(super) mod peer_link;
 pub(super) mod proposals;
 pub(super) mod redirects;
@@ -52,6 +53,7 @@ use self::member_listeners::MemberListeners;
 use self::member_work::MemberTimers;
 use self::orders::OrderQueue;
 use self::origin::{Origin, Waiter};
+use self::pace::Paced;
 use self::proposals::Proposals;
 use self::redirects::Redirects;
 use self::reports::ReplicationReports;
@@ -192,7 +194,7 @@ impl Router {
         let shards = Self::SHARDS_MAX.min(partitions.count().into());
         let shard = |index| {
             let streams = PartitionSet::new(process, (index, shards), &budget, partitions);
-            Mutex::new(Shard::new(me.clone(), generation, streams))
+            Mutex::new(Paced::new(Shard::new(me.clone(), generation, streams)))
         };
         let clock = NodeClock::start(clock);
         let node = &config.node;
@@ -331,7 +333,7 @@ impl Router {
     }
 
     /// Locks the shard of a key, for work that has no effects. For other work there is [`Self::with_shard`].
-    pub(super) fn shard(&self, key: &StreamKey) -> MutexGuard<'_, Shard> {
+    pub(super) fn shard(&self, key: &StreamKey) -> MutexGuard<'_, Paced<Shard>> {
         locked(self.mutex_of_key(key))
     }
 

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::join::JoinTicket;
 use super::member_work::MemberStep;
 use super::origin::Waiter;
+use super::pace::Paced;
 use super::reservations::Reservations;
 use super::senders::{QueuedSender, TransientSender};
 use crate::error::CloseCode;
@@ -74,6 +75,9 @@ pub struct Shard {
     /// Marks that partitions of this shard have brought into the node's index. The next tick passes them on.
     pub new_sent_marks: Vec<SentMark>,
     pub user_budgets: UserBudgets,
+    /// Number of ticks that the shard has got.
+    #[cfg(test)]
+    pub ticks: u128,
 }
 
 impl Shard {
@@ -97,7 +101,17 @@ impl Shard {
             member_steps: Vec::new(),
             new_sent_marks: Vec::new(),
             user_budgets: UserBudgets::default(),
+            #[cfg(test)]
+            ticks: 0,
         }
+    }
+
+    /// Returns true if somebody waits for work that the ticks repeat. Such a shard does not rest, however long that takes.
+    pub fn is_busy(&self) -> bool {
+        !(self.streams.is_settled()
+            && self.send_queues.is_empty()
+            && self.to_deliver.is_empty()
+            && self.rooms.restless.is_empty())
     }
 
     /// Keeps undelivered messages of a room that has lost a subscriber, because its node may register it again.
@@ -117,7 +131,7 @@ impl Shard {
 }
 
 /// A shard with its lock.
-pub type Locked = Mutex<Shard>;
+pub type Locked = Mutex<Paced<Shard>>;
 
 /// Counts the rooms and presence subscriptions of the user's other sessions. `shard` is that of the user.
 pub fn other_subscriptions(shard: &Shard, session: &Session) -> Subscriptions {

@@ -10,8 +10,10 @@ use std::time::Duration;
 use crate::runtime::clock::NodeClock;
 use crate::util::lock::locked;
 
-/// Time between two calls of [`Standstills::beat`].
+/// Time between two calls of [`Standstills::beat`] in the backlog of a standstill.
 pub const BEAT: Duration = Duration::from_millis(50);
+/// The same at other times. It is part of the gap between two beats, so a pause may count that is this much shorter than [`DELAY_MAX`].
+const CALM_BEAT: Duration = Duration::from_millis(250);
 /// A change must not begin so long after it was last known to be wanted, because its caller may have given up. It is the
 /// shortest standstill, and the time for which a change is valid on its way to the owner. Callers time out after seconds,
 /// and a busy machine delays a timer for much less.
@@ -72,6 +74,14 @@ impl Standstills {
             state.stale_until = now.since_start;
         }
         None
+    }
+
+    /// Returns the time until the next beat.
+    pub fn pause(&self) -> Duration {
+        match locked(&self.0).backlog_beats {
+            0 => CALM_BEAT,
+            _ => BEAT,
+        }
     }
 
     /// Returns whether a call that the node has read at `read_at` may have waited through a standstill, then or since.

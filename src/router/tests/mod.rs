@@ -5,6 +5,7 @@ mod cleanup;
 mod counting;
 mod fan_out;
 mod followers;
+mod idle;
 mod lost_nodes;
 mod members;
 mod moves;

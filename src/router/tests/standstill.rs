@@ -13,7 +13,8 @@ use crate::error::ErrorCode;
 use crate::id::{RoomName, StreamKey, UserId};
 use crate::protocol::api::user::Removal;
 use crate::protocol::{Qos, Receipt, Recipient, SendMeta, SendRequest};
-use crate::router::{BEAT, DELAY_MAX, Router};
+use crate::router::state::standstill::BEAT;
+use crate::router::{DELAY_MAX, Router};
 use crate::service::BackendService;
 use crate::util::lock::locked;
 
@@ -59,6 +60,16 @@ fn calls_are_stale_from_before_a_standstill_until_its_backlog_is_read() {
     assert!(!router.has_just_woken());
     assert!(router.is_stale(before) && router.is_stale(in_backlog));
     assert_eq!(router.counters().standstills.get(), 1);
+}
+
+#[test]
+fn beats_are_fast_only_in_the_backlog_of_a_standstill() {
+    let (router, clock) = running();
+    assert!(router.beat() > BEAT);
+    stand_still(&clock, DELAY_MAX);
+    assert_eq!(router.beat(), BEAT);
+    beat_for(&router, &clock, SECOND);
+    assert!(router.beat() > BEAT);
 }
 
 #[test]
