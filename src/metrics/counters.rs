@@ -106,6 +106,8 @@ counters! {
     sessions_cut_off,
     /// Replicas replaced because they did not acknowledge.
     holders_passed_over,
+    /// Bytes of old data that this node has fetched from others, for new copies and for those that were behind.
+    fetched_bytes,
     /// Transfers of a partition that were given up, because the other node sent no chunk at all for 10 s.
     transfers_stalled,
     /// Times that the data directory could not be written, and damaged files that were found in it.

@@ -111,6 +111,7 @@ impl Router {
             self.with_locked(self.mutex_of(partition), |shard, ctx, _| {
                 self.time_replication(shard, (from, partition), &messages);
                 for answer in messages.iter().filter(|message| message.answers_fetch()) {
+                    self.counters.fetched_bytes.add_many(answer.size() as u64);
                     locked(&self.transfers).answered(millis(ctx.now), from, partition, answer);
                 }
                 shard.streams.receive(ctx, from, partition, messages);

@@ -320,6 +320,7 @@ fn a_node_with_a_disk_is_expected_back_after_sigterm_and_nobody_copies_its_data(
 
     cluster.nodes[2].start();
     cluster.wait_settled(settling());
+    assert!(cluster.nodes[2].metric("ringpost_fetched_bytes_total") > 0);
     cluster.nodes[0].signal(Signal::Kill);
     send_to_all(&cluster.nodes[2], "after", 2);
     assert_eq!(
