@@ -12,7 +12,6 @@
 mod support;
 
 mod answers;
-mod backend;
 mod large_room;
 mod many_rooms;
 mod memberships;
@@ -20,7 +19,7 @@ mod memberships;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use support::{Cluster, Node};
+use support::{Cluster, Node, backend};
 
 /// Measures something and prints it. Returns true if the target is met.
 type Part = fn(Scale) -> bool;

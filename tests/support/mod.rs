@@ -8,6 +8,7 @@
 // `write!` to a string needs an `expect`, although it cannot fail.
 #![allow(clippy::format_push_string)]
 
+pub mod backend;
 pub mod client;
 pub mod cluster;
 pub mod frames;
@@ -15,6 +16,7 @@ pub mod herd;
 pub mod http;
 pub mod namespaces;
 pub mod node;
+pub mod plot;
 pub mod postgres;
 pub mod process;
 pub mod python;

@@ -52,6 +52,8 @@ pub struct Node {
     pub args: Vec<String>,
     /// A program with arguments that runs the node, for example `ip netns exec …`.
     pub runner: Vec<String>,
+    /// [`BINARY`], unless another build is to run.
+    pub program: String,
     pub log: PathBuf,
     child: Option<Child>,
 }
@@ -68,6 +70,7 @@ impl Node {
             seeds: String::new(),
             args: Vec::new(),
             runner: Vec::new(),
+            program: BINARY.to_owned(),
             log: directory.join(format!("{id}.log")),
             child: None,
         }
@@ -75,7 +78,7 @@ impl Node {
 
     /// Returns the command line: `ringpost serve` with all flags.
     pub fn command(&self) -> Command {
-        let mut words = self.runner.iter().map(String::as_str).chain([BINARY]);
+        let mut words = self.runner.iter().chain([&self.program]);
         let mut command = Command::new(words.next().expect("the command line has a program"));
         command.args(words).args(["serve", "--id", &self.id]);
         command.args(["--listen", &self.listen.to_string()]);
@@ -309,13 +312,7 @@ impl Node {
 
     /// Returns the CPU time that the process has used, to 10 ms. Linux only.
     pub fn cpu_time(&self) -> Duration {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid()));
-        let stat = stat.expect("the process runs");
-        // proc_pid_stat(5): `utime` and `stime` are the 12th and 13th field after the name, in hundredths of a second.
-        let fields = stat.rsplit(')').next().unwrap_or_default();
-        let ticks = fields.split_whitespace().skip(11).take(2);
-        let ticks = ticks.map(|field| field.parse::<u64>().expect("a number"));
-        Duration::from_millis(10 * ticks.sum::<u64>())
+        process::cpu_time(self.pid())
     }
 }
 

@@ -4,6 +4,7 @@ use std::fs;
 use std::io::{BufRead as _, BufReader, Read};
 use std::process::Child;
 use std::sync::mpsc;
+use std::time::Duration;
 use std::{iter, thread};
 
 use super::wait::PATIENCE;
@@ -55,4 +56,15 @@ pub fn has_stopped(pid: u32) -> bool {
         // The state comes after the name, which may contain any character.
         (stat.rsplit(')').next()).is_none_or(|rest| rest.trim_start().starts_with('T'))
     })
+}
+
+/// Returns the CPU time that a process has used, to 10 ms. Linux only.
+pub fn cpu_time(pid: u32) -> Duration {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"));
+    let stat = stat.expect("the process runs");
+    // proc_pid_stat(5): `utime` and `stime` are the 12th and 13th field after the name, in hundredths of a second.
+    let fields = stat.rsplit(')').next().unwrap_or_default();
+    let ticks = fields.split_whitespace().skip(11).take(2);
+    let ticks = ticks.map(|field| field.parse::<u64>().expect("a number"));
+    Duration::from_millis(10 * ticks.sum::<u64>())
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::support::{Node, http};
+use super::{Node, http};
 
 /// Most users, or messages, in one call.
 const LIST: usize = 1000;
