@@ -93,6 +93,10 @@ models:
 bench:
     .ci/run bench
 
+# Measures restarts, scaling, overload and crowds on nodes with a quarter of a core each. Writes a table and plots.
+operations *scenarios:
+    cargo bench --locked --profile checked --bench operations -- {{scenarios}}
+
 # Tests the load generator of `compare` and `scaling`.
 peerbench:
     .ci/run optimised peerbench
