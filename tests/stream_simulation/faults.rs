@@ -85,6 +85,13 @@ impl World {
                     self.drain(pid, restart);
                 }
             }
+            Fault::Unsteady { machine, time } => {
+                if let Some(pid) = self.pid_of(machine).filter(|pid| !self.is_paused(*pid)) {
+                    self.trace.say(format_args!("== {fault}"));
+                    self.announce_unsteady(pid, true);
+                    self.after(time, Event::Steady(pid));
+                }
+            }
             Fault::Flood { time } => {
                 self.trace.say(format_args!("== {fault}"));
                 self.flood_until = self.now + time;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rand::RngExt as _;
 use ringpost::id::{Generation, NodeId, StreamKey, ZoneName};
-use ringpost::ring::view::{Disk, DiskState, Member, MemberState, View};
+use ringpost::ring::view::{Disk, DiskState, Member, MemberState, Unsteady, View};
 use ringpost::ring::{PartitionId, Partitions, Seed};
 
 use super::scenario::{MS, SECOND};
@@ -33,6 +33,7 @@ pub struct Record {
     pub draining: bool,
     pub leaving: bool,
     pub restarts: bool,
+    pub unsteady: bool,
 }
 
 impl fmt::Debug for Record {
@@ -53,6 +54,7 @@ impl Record {
             draining: false,
             leaving: false,
             restarts: false,
+            unsteady: false,
         }
     }
 
@@ -110,7 +112,7 @@ impl Rings {
             draining: record.draining,
             leaving: record.leaving,
             restarts: record.restarts,
-            unsteady: None,
+            unsteady: record.unsteady.then_some(Unsteady::Slow),
             disk: self.has_disks.then_some(DISK),
             state: if record.down {
                 MemberState::Down

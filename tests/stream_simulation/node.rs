@@ -400,11 +400,26 @@ impl World {
         };
         let me = Record {
             restarts,
-            revision: process.me().revision + 1,
             draining: true,
             leaving,
             ..process.me()
         };
+        self.announce(pid, me);
+    }
+
+    /// Lets a node say whether it should stand aside.
+    pub fn announce_unsteady(&mut self, pid: Pid, unsteady: bool) {
+        if let Some(me) = self.process(pid).map(Process::me) {
+            self.announce(pid, Record { unsteady, ..me });
+        }
+    }
+
+    /// Spreads the next revision of a node's own record.
+    fn announce(&mut self, pid: Pid, mut me: Record) {
+        let Some(process) = self.process_mut(pid) else {
+            return;
+        };
+        me.revision += 1;
         process.known.insert(pid.machine, me);
         self.publish(pid);
         self.spread(pid.machine, pid.machine, me);

@@ -70,6 +70,8 @@ pub enum Fault {
     },
     /// A node gets membership news later for a while.
     Late { machine: usize, by: u64, time: u64 },
+    /// A node says for a while that it is slow, and so stands aside if the others can do without it.
+    Unsteady { machine: usize, time: u64 },
     /// Most clients send more than the nodes can store, for a while.
     Flood { time: u64 },
 }
@@ -123,6 +125,9 @@ impl fmt::Display for Fault {
                     write!(f, ", and starts again {} ms later", after / MS)
                 })
             }
+            Self::Unsteady { machine, time } => {
+                write!(f, "m{machine} is unsteady for {} ms", time / MS)
+            }
             Self::Flood { time } => write!(f, "clients flood the nodes for {} ms", time / MS),
             Self::Late { machine, by, time } => write!(
                 f,
@@ -150,6 +155,7 @@ impl Fault {
             | Self::FalseDown { .. }
             | Self::Start { .. }
             | Self::Drain { .. }
+            | Self::Unsteady { .. }
             | Self::Flood { .. }
             | Self::Late { .. } => None,
         }
@@ -367,6 +373,13 @@ impl Scenario {
                 time: time * SECOND,
             };
             scenario.faults.push((at * SECOND, flood));
+        }
+        while rng.random_bool(0.3) {
+            let at = rng.random_range(2 * SECOND..end);
+            let (machine, time) = (rng.random_range(0..machines), rng.random_range(0..end - at));
+            scenario
+                .faults
+                .push((at, Fault::Unsteady { machine, time }));
         }
         scenario.faults.sort_by_key(|(at, _)| *at);
         scenario.faults.retain(|(at, _)| *at < end);

@@ -47,6 +47,7 @@ pub enum Event {
     Unblock(Vec<(usize, usize)>),
     Quicken(usize, usize),
     Punctual(usize),
+    Steady(Pid),
     Detect(usize),
     Removal(usize),
     CheckRemoved,
@@ -249,6 +250,7 @@ impl World {
             Event::Unblock(ways) => self.unblock(&ways),
             Event::Quicken(from, to) => self.slow.retain(|(way, _)| *way != (from, to)),
             Event::Punctual(machine) => self.late.retain(|(late, _)| *late != machine),
+            Event::Steady(pid) => self.announce_unsteady(pid, false),
             Event::Detect(machine) => self.detect(machine),
             Event::Removal(index) => self.continue_removal(index),
             Event::CheckRemoved => {
@@ -307,6 +309,7 @@ impl World {
             | Event::Exchange(pid)
             | Event::Resume(pid)
             | Event::Drained(pid)
+            | Event::Steady(pid)
             | Event::Dial(pid, _) => Some(*pid),
             Event::Gossip { to, .. } => Some(*to),
             Event::Requests(stream) => Some(self.streams[*stream].to),
