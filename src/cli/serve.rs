@@ -88,16 +88,27 @@ async fn run_node(
     let node = started.map_err(|error| format!("the node cannot start: {error}"))?;
     node.offer_controls(controls);
     announce(node.ready());
-    tokio::select! {
+    let has_had_signal = tokio::select! {
         ended = node.wait() => return outcome(ended),
         Some((signal, _)) = signals.recv() => {
             info!(signal, "draining; a second signal exits at once");
+            true
         }
-        () = node.dismissed() => info!("draining, because an operator removes this node"),
+        () = node.dismissed() => {
+            info!("draining, because an operator removes this node");
+            false
+        }
         never = notify_readiness(&node) => match never {},
         never = reload_on(&mut reloads, &node) => match never {},
-    }
+    };
     notify_systemd("STOPPING=1\nSTATUS=draining");
+    let second_signal = async {
+        // A supervisor that scales down may stop a node that is being removed. That must not cut its drain short.
+        if !has_had_signal {
+            signals.recv().await;
+        }
+        signals.recv().await
+    };
     tokio::select! {
         () = node.drain() => match node.wait().await {
             // The next process of this node may start during the drain.
@@ -105,7 +116,7 @@ async fn run_node(
             ended => outcome(ended),
         },
         never = reload_on(&mut reloads, &node) => match never {},
-        Some((signal, exit_code)) = signals.recv() => {
+        Some((signal, exit_code)) = second_signal => {
             warn!(signal, "exiting without having drained");
             flush_log();
             std::process::exit(exit_code)

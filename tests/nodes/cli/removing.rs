@@ -4,7 +4,7 @@ use serde_json::json;
 
 use super::{output, ringpost};
 use crate::support::node::Signal;
-use crate::support::{Cluster, PATIENCE, promised, wait_until};
+use crate::support::{Client, Cluster, PATIENCE, http, promised, wait_until};
 
 /// Runs a command at the first node. Returns its exit code, its output and its errors.
 fn at_first(cluster: &Cluster, line: &str) -> (i32, String, String) {
@@ -54,6 +54,19 @@ fn a_live_member_gives_its_copies_away_and_stops() {
         "{status}"
     );
     first.log_with("a cluster of two");
+}
+
+#[test]
+fn the_first_signal_does_not_cut_the_drain_of_a_removed_member_short() {
+    let mut cluster = settled(3, &[]);
+    let user = cluster.user_of(2, "bob");
+    // A client that does not move keeps the drain going for seconds.
+    let _stays = Client::welcomed(&cluster.nodes[2].url(&user));
+    let target = ("DELETE", "/v1/cluster/members/n3");
+    let answer = http::call(cluster.nodes[0].admin, target, &[], b"").unwrap();
+    assert_eq!(answer.status, 202, "{}", answer.text());
+    cluster.nodes[2].signal(Signal::Terminate);
+    assert!(cluster.nodes[2].wait_exit(promised(2 * PATIENCE)).success());
 }
 
 #[test]
